@@ -2,6 +2,8 @@
 //!
 //! The successor may be a later release. A new field therefore needs a serde default, and no field may be renamed.
 
+use std::collections::BTreeMap;
+
 use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, Ino, LogIndex, SessionId, SizeEpoch, Term};
 use dfs_proto::meta::{Access, Grant, LockClaim};
 use dfs_proto::status::Status;
@@ -38,6 +40,17 @@ pub struct AtRisk {
     pub locks: bool,
 }
 
+/// A fact that a file's next `fsync` must check or report, even if another client serves it after a crash.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum SyncRisk {
+    /// Writes that a chunk acknowledged in version `since` or later may not be on disk.
+    Chunk { chunk: ChunkId, index: ChunkIndex, since: ChunkVersion },
+    /// The record `index` changed the file. The leader of `term` had it, and had synced its log up to `durable`.
+    Change { term: Term, index: LogIndex, durable: LogIndex },
+    /// Writes were lost, and no call has reported that.
+    Loss,
+}
+
 /// The calls that would have to report a loss of queued changes if the client crashed now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct QueueAtRisk {
@@ -50,7 +63,30 @@ pub(crate) enum SavedSession {
     /// The successor resumes it.
     Live(LiveSession),
     /// The successor ends it, and opens another.
-    Crashed(SessionId),
+    Crashed(SessionId, LogPosition),
+}
+
+/// The part of the log that a crashed client's changes depend on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct LogPosition {
+    pub(crate) term: Term,
+    pub(crate) seen: LogIndex,
+    pub(crate) durable: LogIndex,
+}
+
+impl LogPosition {
+    /// Returns the position that covers the changes of the latest term.
+    fn covering(risks: &[(Ino, SyncRisk)]) -> LogPosition {
+        risks.iter().fold(LogPosition::default(), |log, (_, risk)| match *risk {
+            SyncRisk::Change { term, index, durable } if term > log.term => {
+                LogPosition { term, seen: index, durable }
+            }
+            SyncRisk::Change { term, index, durable } if term == log.term => {
+                LogPosition { term, seen: log.seen.max(index), durable: log.durable.max(durable) }
+            }
+            _ => log,
+        })
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -129,21 +165,30 @@ impl Handover {
     /// Describes a client that has crashed.
     ///
     /// - An open file with anything at risk fails permanently. The others are reopened.
-    /// - `closed` are files that were closed before their writes were flushed.
+    /// - `risks` are the last results of [`Client::sync_risks`](crate::Client::sync_risks), and a [`SyncRisk::Loss`] for each file that
+    ///   was closed before its writes were flushed.
     /// - Every file that lost writes reports that once on its other handles, or on its next one.
     /// - `queue` is the last report of [`Upcalls::queue_at_risk`](crate::Upcalls::queue_at_risk).
     #[must_use]
     pub fn after_crash(
         session: SessionId,
         open: &[CrashedFile],
-        closed: &[Ino],
+        risks: &[(Ino, SyncRisk)],
         queue: QueueAtRisk,
     ) -> Handover {
-        let mut lost: Vec<Ino> =
-            open.iter().filter(|file| file.at_risk.writes).map(|file| file.ino).collect();
-        lost.extend(closed);
-        lost.sort_unstable();
-        lost.dedup();
+        let log = LogPosition::covering(risks);
+        let buffered = open.iter().filter(|file| file.at_risk.writes).map(|file| (file.ino, SyncRisk::Loss));
+        let mut unsynced = BTreeMap::new();
+        for (ino, risk) in risks.iter().copied().chain(buffered) {
+            let SavedUnsynced(_, chunks, last, lost) =
+                unsynced.entry(ino).or_insert(SavedUnsynced(ino, Vec::new(), LogIndex(0), false));
+            match risk {
+                SyncRisk::Chunk { chunk, index, since } => chunks.push((chunk, index, since)),
+                SyncRisk::Change { term, index, .. } if term == log.term => *last = index.max(*last),
+                // A new session can ask about only one term.
+                SyncRisk::Change { .. } | SyncRisk::Loss => *lost = true,
+            }
+        }
         let handle = |(number, file): (u64, &CrashedFile)| SavedHandle {
             ino: file.ino,
             btime: file.btime,
@@ -151,14 +196,14 @@ impl Handover {
             first_id: if file.executes { Handle(number).for_execute() } else { Handle(number) },
             cached: file.cached,
             phase: if file.at_risk == AtRisk::default() { SavedPhase::Suspended } else { SavedPhase::Failed },
-            error: lost.binary_search(&file.ino).ok().map(|_| Status::Io),
+            error: unsynced.get(&file.ino).and_then(|SavedUnsynced(.., lost)| lost.then_some(Status::Io)),
             lockers: (Vec::new(), None),
         };
         Handover {
-            session: SavedSession::Crashed(session),
+            session: SavedSession::Crashed(session, log),
             inodes: Vec::new(),
             handles: (1..).zip(open).map(handle).collect(),
-            unsynced: lost.iter().map(|ino| SavedUnsynced(*ino, Vec::new(), LogIndex(0), true)).collect(),
+            unsynced: unsynced.into_values().collect(),
             dirs: SavedDirs {
                 queue_lost: (queue.next_change, queue.next_directory_fsync),
                 ..SavedDirs::default()

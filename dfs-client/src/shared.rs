@@ -39,6 +39,8 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) files: Arc<Files<N>>,
     pub(crate) prefetch: Arc<Prefetch<N>>,
     pub(crate) namespace: Arc<Namespace<N>>,
+    /// Held while the start, resume or end of a session is applied to the folders. It is taken before any other lock.
+    pub(crate) session_change: Mutex<()>,
 }
 
 impl<N: Net> std::fmt::Debug for Shared<N> {
@@ -81,6 +83,7 @@ impl<N: Net> Shared<N> {
             files,
             prefetch,
             namespace,
+            session_change: Mutex::default(),
         }
     }
 }

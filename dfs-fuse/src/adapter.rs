@@ -149,7 +149,7 @@ impl Shared {
             files: Handles::new(),
             dirs: Handles::new(),
             opened_by: Mutex::default(),
-            risks: risks::Risks::default(),
+            risks: risks::Risks::new(recalls.saved.clone()),
             gate: gate::Gate::default(),
             control: control::Control::default(),
             readdir_cache: ReaddirCache::default(),

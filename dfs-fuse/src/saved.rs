@@ -7,6 +7,7 @@
 
 mod cached;
 mod records;
+mod unsynced;
 
 use std::fs::File;
 use std::io;
@@ -26,6 +27,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use cached::Cached;
 pub(crate) use records::{Entry, Record, flag};
+pub(crate) use unsynced::UnsyncedRecords;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"dfsmount");
 const VERSION: u64 = 1;

@@ -77,8 +77,7 @@ pub struct Outcome {
     pub parallel_copies: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
-    /// Sessions that passed to another client.
-    pub handovers: u64,
+    pub successors: Successors,
     /// Changes of replicas that were packed.
     pub unpackings: u64,
     /// Heartbeats between the parts of an inventory, not counting those after failovers.
@@ -93,6 +92,15 @@ pub struct Outcome {
     pub simulated_us: u64,
     /// The last events, if the options enabled text.
     pub tail: Vec<String>,
+}
+
+/// The clients that were replaced.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Successors {
+    /// Sessions that passed to another client.
+    pub handovers: u64,
+    /// Crashed clients that got a successor.
+    pub takeovers: u64,
 }
 
 /// The world, and the signal that wakes the event pump when a task changes it.

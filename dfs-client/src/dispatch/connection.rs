@@ -188,6 +188,7 @@ impl<N: Net> Shared<N> {
             seen_index,
         };
         let (opened, sent) = self.call_on(link, &request, self.env.config.master_deadline).await?;
+        let _changing = lock(&self.session_change);
         // The previous session may have been lost with the master's log tail.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
@@ -232,6 +233,7 @@ impl<N: Net> Shared<N> {
         };
         match self.call_on(link, &request, self.env.config.master_deadline).await {
             Ok((resumed, sent)) => {
+                let _changing = lock(&self.session_change);
                 if resumed.tail_lost {
                     log::error!("the master lost the tail of its log; unsynced changes may be lost");
                     self.lose_changes_after(durable);
@@ -254,9 +256,12 @@ impl<N: Net> Shared<N> {
         log::warn!(
             "the master ended the session: unflushed writes and locks are lost, open files are reopened"
         );
-        self.session.ended();
-        self.namespace.drop_session();
-        self.files.drop_session();
+        {
+            let _changing = lock(&self.session_change);
+            self.session.ended();
+            self.namespace.drop_session();
+            self.files.drop_session();
+        }
         // The reopens must wait for the new session.
         self.session.admit();
         self.env.spawn(Arc::clone(&self.files).reopen_suspended());

@@ -40,6 +40,10 @@ impl InodeTable {
 }
 
 impl TableGuard<'_> {
+    pub(crate) fn get(&self, ino: Ino) -> Option<&Inode> {
+        self.0.get(&ino).map(Arc::as_ref)
+    }
+
     pub(crate) fn get_or_create(&mut self, ino: Ino, incarnation: u64, chunk: ChunkSize) -> Arc<Inode> {
         Arc::clone(self.0.entry(ino).or_insert_with(|| Arc::new(Inode::new(ino, incarnation, chunk))))
     }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::deadline::Until;
 use crate::error::Error;
-use crate::handover::SavedUnsynced;
+use crate::handover::{SavedUnsynced, SyncRisk};
 use crate::inode::{Inode, State, Unsynced};
 use crate::io::Io;
 use crate::mutex::lock;
@@ -57,7 +57,7 @@ impl UnsyncedFile {
 }
 
 /// This client's metadata changes to an inode.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Change {
     /// The log index of the last change.
     last: LogIndex,
@@ -214,6 +214,37 @@ impl<N: Net> Io<N> {
         );
         saved.retain(|SavedUnsynced(_, chunks, last, lost)| !chunks.is_empty() || *last > durable || *lost);
         saved
+    }
+
+    /// See [`Client::sync_risks`](crate::Client::sync_risks).
+    pub(crate) fn sync_risks(&self, ino: Ino) -> Vec<SyncRisk> {
+        let (chunks, Change { last, lost }) = self.unsynced_state(ino);
+        let (term, seen, durable) = self.session.last_seen();
+        // After the loss of a log tail, an inode keeps an index that the new log may not have reached.
+        let index = last.min(seen);
+        let of_chunk = |Unsynced { chunk, index, since, .. }| SyncRisk::Chunk { chunk, index, since };
+        let mut risks: Vec<SyncRisk> = chunks.into_iter().map(of_chunk).collect();
+        risks.extend((index > durable).then_some(SyncRisk::Change { term, index, durable }));
+        risks.extend(lost.then_some(SyncRisk::Loss));
+        risks.sort_unstable();
+        risks.dedup();
+        risks
+    }
+
+    /// Returns the unsynced state of an inode, evicted or not.
+    fn unsynced_state(&self, ino: Ino) -> (Vec<Unsynced>, Change) {
+        // These locks keep an eviction or an open from moving the state meanwhile.
+        let inodes = self.inodes.lock();
+        let state = inodes.get(ino).map(Inode::lock);
+        let table = lock(&self.unsynced);
+        let mut chunks = state.as_ref().map(|state| state.sync.unsynced()).unwrap_or_default();
+        chunks.extend(table.chunks.get(&ino).into_iter().flatten());
+        let mut change = table.changes.get(&ino).copied().unwrap_or_default();
+        if let Some(state) = &state {
+            change.last = change.last.max(state.sync.last_change());
+            change.lost |= state.errors.is_unreported();
+        }
+        (chunks, change)
     }
 
     /// Adopts a predecessor's [`Io::save_unsynced`], as if all its inodes had been evicted.

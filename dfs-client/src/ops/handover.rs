@@ -5,13 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_proto::ids::{Ino, Term};
 use tokio::sync::mpsc;
 
 use crate::client::Client;
 use crate::config::{Config, Upcalls};
 use crate::deadline::Until;
-use crate::handover::{Handover, SavedDirs, SavedSession};
+use crate::handover::{Handover, SavedDirs, SavedSession, SyncRisk};
 use crate::inode::FileHandle;
+use crate::mutex::lock;
 use crate::net::{NOTICES_MAX, Net};
 use crate::shared::Shared;
 
@@ -88,6 +90,21 @@ impl<N: Net> Client<N> {
         })
     }
 
+    /// Returns what a file's next `fsync` must check or report, sorted. It covers the writes that have been flushed.
+    ///
+    /// An outdated result is safe in [`Handover::after_crash`]. After [`Client::term`] has changed, it can cause a needless error.
+    #[must_use]
+    pub fn sync_risks(&self, ino: Ino) -> Vec<SyncRisk> {
+        let _stable = lock(&self.shared.session_change);
+        self.shared.io.sync_risks(ino)
+    }
+
+    /// Returns the term of the last leader that has served this client.
+    #[must_use]
+    pub fn term(&self) -> Term {
+        self.shared.session.last_seen().0
+    }
+
     /// Creates the successor of a client, without contacting the cluster. Its calls wait until [`Client::reconnect`].
     ///
     /// `config` must have the predecessor's name and boot id, by which the master recognises the session's owner.
@@ -97,7 +114,7 @@ impl<N: Net> Client<N> {
         let shared = Arc::new(Shared::new(config, net, upcalls));
         match session {
             SavedSession::Live(session) => shared.session.restore(&session),
-            SavedSession::Crashed(session) => shared.session.succeed(session, handles.len() as u64),
+            SavedSession::Crashed(session, log) => shared.session.succeed(session, log, handles.len() as u64),
         }
         shared.io.restore_all_unsynced(unsynced);
         shared.namespace.restore_changes(dirs.changed, dirs.lost);

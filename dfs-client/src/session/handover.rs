@@ -4,7 +4,7 @@ use dfs_proto::ids::SessionId;
 
 use super::request_ids::RequestIds;
 use super::{NO_SESSION, Session};
-use crate::handover::LiveSession;
+use crate::handover::{LiveSession, LogPosition};
 use crate::mutex::lock;
 use crate::net::LinkId;
 
@@ -57,8 +57,9 @@ impl Session {
     }
 
     /// Starts frozen, as the successor of a crashed client whose files have taken the first `handles` numbers.
-    pub(crate) fn succeed(&self, crashed: SessionId, handles: u64) {
+    pub(crate) fn succeed(&self, crashed: SessionId, log: LogPosition, handles: u64) {
         let mut state = lock(&self.state);
+        (state.term, state.seen, state.durable) = (log.term, log.seen, log.durable);
         (state.crashed, state.next_handle) = (Some(crashed).filter(|id| *id != NO_SESSION), handles);
         drop(state);
         self.view.modify(|view| view.frozen = true);

@@ -8,6 +8,7 @@ mod fake;
 mod appends;
 mod copies;
 mod cost;
+mod crashes;
 mod durable_writes;
 mod truncation;
 mod open_prefetch;

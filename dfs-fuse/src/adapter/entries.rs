@@ -318,6 +318,7 @@ pub(crate) fn setattr(
             unless_running(|| changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid)).await;
         if truncates {
             changer.inodes.lag(ino, Lag::truncated);
+            changer.save_unsynced(ino);
         }
         changer.inodes.changed(ino);
         let attr = result?;

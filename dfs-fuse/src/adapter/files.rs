@@ -171,8 +171,10 @@ impl Shared {
         if !file.is_settled() {
             self.inodes.uncommitted(file.ino());
         }
-        self.inodes.released(file.ino(), !direct);
+        let ino = file.ino();
+        self.inodes.released(ino, !direct);
         self.client.release(file);
+        self.review_loss(ino);
     }
 }
 
@@ -383,7 +385,7 @@ pub(crate) fn write(
         fs.inodes.written(ino, end);
         fs.note_write(&file);
         // Without a grant, nothing stays buffered.
-        file.review();
+        fs.review(&file);
         if append && file.direct && file.known_size() > end {
             // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
             Box::pin(fs.pages.refresh(ino, file.known_size())).await;
@@ -417,9 +419,9 @@ pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 impl Shared {
     /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.
     pub(super) fn note_sync(&self, file: &Opened) {
-        file.review();
+        self.review(file);
         if file.is_stale() {
-            self.note_loss_reported(file.ino());
+            self.review_loss(file.ino());
         }
         self.inodes.committed(file.ino());
         // Check after recording the commit: a concurrent writer then records its write last.
@@ -436,7 +438,7 @@ pub(crate) fn flush(shared: &Arc<Shared>, pid: u32, fh: FileHandle, owner: LockO
     // Before any wait: the owner may lock again, or the kernel may reuse its number.
     let locked = shared.client.end_locks(&file, owner.0);
     if locked {
-        file.review();
+        shared.review(&file);
         // The owner may have locked through another handle.
         shared.review_soon();
     }

@@ -56,8 +56,9 @@ pub(crate) fn set(
     client.charge_locks_to(&file, caller.uid);
     if lock.typ == libc::F_UNLCK {
         let Some(range) = lock.range() else { return reply.error(Errno::EINVAL) };
+        let fs = Arc::clone(shared);
         let unlock =
-            async move { client.unlock(&file, lock.owner, range).await.inspect(|()| _ = file.review()) };
+            async move { client.unlock(&file, lock.owner, range).await.inspect(|()| _ = fs.review(&file)) };
         // The owner may have locked through another handle.
         shared.review_soon();
         return shared.tasks.run(thread, unlock, empty(reply));
@@ -82,7 +83,8 @@ pub(crate) fn flock(
     let (client, thread) = (shared.client.clone(), caller.pid);
     client.charge_locks_to(&file, caller.uid);
     if typ == libc::F_UNLCK {
-        let unlock = async move { client.funlock(&file).await.inspect(|()| _ = file.review()) };
+        let fs = Arc::clone(shared);
+        let unlock = async move { client.funlock(&file).await.inspect(|()| _ = fs.review(&file)) };
         return shared.tasks.run(thread, unlock, empty(reply));
     }
     let Some(kind) = kind_of(typ) else { return reply.error(Errno::EINVAL) };

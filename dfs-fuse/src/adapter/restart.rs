@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 
-use dfs_client::{AtRisk, CrashedFile, FileHandle as OpenFile};
+use dfs_client::{AtRisk, CrashedFile, FileHandle as OpenFile, SyncRisk};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr};
 use serde::{Deserialize, Serialize};
@@ -43,7 +43,7 @@ pub(crate) struct Inherited {
     records: Vec<(Entry, Record)>,
     handles: Vec<u64>,
     held: Vec<Attr>,
-    /// The files whose writes a crash has lost.
+    /// The files that have lost writes, unless a handover says otherwise.
     lost: BTreeSet<Ino>,
     pub(crate) has_crashed: bool,
 }
@@ -52,18 +52,19 @@ impl Inherited {
     /// Takes over the records. Without a handover, it derives the library's state from them.
     pub(crate) fn read(saved: &Saved, handover: Option<Handover>) -> (Inherited, dfs_client::Handover) {
         let records = saved.inherit_records();
-        if let Some(Handover { client, handles, held, .. }) = handover {
-            return (Inherited { records, handles, held, lost: BTreeSet::new(), has_crashed: false }, client);
-        }
         let files_with = |flags| -> BTreeSet<Ino> {
             let flagged = |(entry, record): &(Entry, Record)| match entry {
                 Entry::File { ino, .. } if record.flags().any(flags) => Some(*ino),
+                Entry::Unsynced { ino, risk: SyncRisk::Loss } => Some(*ino),
                 _ => None,
             };
             records.iter().filter_map(flagged).collect()
         };
-        let lost = files_with(flag::BUFFERED | flag::LOST);
-        let in_doubt = files_with(flag::BUFFERED | flag::LOST | flag::UNSYNCED);
+        let lost = files_with(flag::BUFFERED);
+        if let Some(Handover { client, handles, held, .. }) = handover {
+            return (Inherited { records, handles, held, lost, has_crashed: false }, client);
+        }
+        let in_doubt = files_with(flag::BUFFERED | flag::UNSYNCED);
         for ino in lost.iter().take(LOSSES_LOGGED) {
             log::warn!(ino:%; "a crash may have lost writes to this file");
         }
@@ -92,8 +93,12 @@ impl Inherited {
             log::warn!("a crash may have lost queued changes");
         }
         log::warn!(open = open.len(), failed; "taking over after a crash; descriptors that lost buffered writes or locks fail");
-        let closed: Vec<Ino> = lost.iter().copied().collect();
-        let client = dfs_client::Handover::after_crash(saved.session(), &open, &closed, queue);
+        let recorded = records.iter().filter_map(|(entry, _)| match *entry {
+            Entry::Unsynced { ino, risk } => Some((ino, risk)),
+            _ => None,
+        });
+        let risks: Vec<_> = recorded.chain(lost.iter().map(|ino| (*ino, SyncRisk::Loss))).collect();
+        let client = dfs_client::Handover::after_crash(saved.session(), &open, &risks, queue);
         (Inherited { records, handles, held: Vec::new(), lost, has_crashed: true }, client)
     }
 }
@@ -105,6 +110,8 @@ pub(crate) struct Unanswered {
     waiting: Vec<u64>,
     /// Records to free once this process serves the mount.
     needless: Vec<Record>,
+    /// The files whose unsynced state must be saved before that.
+    unsaved: BTreeSet<Ino>,
 }
 
 /// A handle that a predecessor has opened.
@@ -154,9 +161,7 @@ impl Shared {
         let (mut unanswered, mut opened_by) = (Unanswered::default(), HashMap::new());
         for (entry, record) in inherited.records {
             match entry {
-                Entry::File { ino, .. } if record.flags().any(flag::LOST) => {
-                    self.keep_loss(ino, Some(record))
-                }
+                Entry::Unsynced { ino, risk } => self.risks.unsynced().inherit(ino, risk, record),
                 Entry::File { handle, request, ino, .. } => match files.remove(&handle) {
                     Some(file) => {
                         self.inodes.inherit_open(ino, !record.flags().any(flag::DIRECT));
@@ -181,11 +186,17 @@ impl Shared {
                 }
             }
         }
-        inherited.lost.into_iter().for_each(|ino| self.keep_loss(ino, None));
+        unanswered.unsaved = inherited.lost;
         *self.opened_by() = opened_by;
         inherited.held.iter().for_each(|attr| self.inodes.inherit_attr(attr));
         self.review_soon();
         unanswered
+    }
+
+    /// Frees the predecessor's needless records, once this process serves the mount.
+    pub(crate) fn finish_restore(&self, unanswered: Unanswered) {
+        unanswered.unsaved.into_iter().for_each(|ino| _ = self.save_unsynced(ino));
+        drop(unanswered.needless);
     }
 
     /// Returns the inodes of all open files.

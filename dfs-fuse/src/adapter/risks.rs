@@ -3,54 +3,76 @@
 //! A flag is set before the reply that makes it true. It is cleared by the call that makes it false, or else by a sweep. A flag
 //! that is set too long fails a descriptor needlessly, and is never unsafe.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dfs_client::Error;
 use dfs_proto::ids::Ino;
-use dfs_proto::units::Timespec;
 
 use super::Shared;
 use super::files::Opened;
-use crate::saved::flag::{BUFFERED, CLOSED, IN_DOUBT, LOCKED, LOST, UNSYNCED, those};
-use crate::saved::{Entry, Record};
+use crate::saved::flag::{BUFFERED, CLOSED, IN_DOUBT, LOCKED, UNSYNCED, those};
+use crate::saved::{Saved, UnsyncedRecords};
 
 /// The interval at which the flags follow the background writeback.
 const SWEEP: Duration = Duration::from_millis(100);
 
-/// The state of the sweep.
-#[derive(Debug, Default)]
+/// The state of the sweep, and the records that outlive a handle.
+#[derive(Debug)]
 pub(super) struct Risks {
     is_due: AtomicBool,
     /// Files that were released with buffered writes.
     closed: Mutex<Vec<Opened>>,
-    /// The [`LOST`] records, by which an unreported loss survives another crash.
-    lost: Mutex<HashMap<Ino, Record>>,
+    unsynced: Mutex<UnsyncedRecords>,
 }
 
 impl Risks {
-    fn lost(&self) -> MutexGuard<'_, HashMap<Ino, Record>> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Opened {
-    /// Clears the flags that are no longer true. Returns whether writes may still be buffered.
-    pub(super) fn review(&self) -> bool {
-        let seen = self.record.flags();
-        if !seen.any(BUFFERED | LOCKED) {
-            return false;
+    pub(super) fn new(saved: Saved) -> Risks {
+        Risks {
+            is_due: AtomicBool::new(false),
+            closed: Mutex::default(),
+            unsynced: Mutex::new(UnsyncedRecords::new(saved)),
         }
-        let at_risk = self.at_risk();
-        let over = those(&[(BUFFERED, !at_risk.writes), (LOCKED, !at_risk.locks)]);
-        self.record.clear_unless_marked(over, seen);
-        self.record.flags().any(BUFFERED)
+    }
+
+    pub(super) fn unsynced(&self) -> MutexGuard<'_, UnsyncedRecords> {
+        self.unsynced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Shared {
+    /// Clears a handle's flags that are no longer true. Returns whether writes may still be buffered.
+    pub(super) fn review(&self, file: &Opened) -> bool {
+        let seen = file.record.flags();
+        if !seen.any(BUFFERED | LOCKED) {
+            return false;
+        }
+        let at_risk = file.at_risk();
+        // Writes that have left this process can still be lost, so the file's records must cover them first.
+        let is_flushed = seen.any(BUFFERED) && !at_risk.writes && self.save_unsynced(file.ino());
+        file.record.clear_unless_marked(those(&[(BUFFERED, is_flushed), (LOCKED, !at_risk.locks)]), seen);
+        file.record.flags().any(BUFFERED)
+    }
+
+    /// Records what a file's next fsync must check or report. Returns false if the table is full.
+    pub(super) fn save_unsynced(&self, ino: Ino) -> bool {
+        !self.saved.survives_crash() || self.follow_term().update(ino, |ino| self.client.sync_risks(ino))
+    }
+
+    fn follow_term(&self) -> MutexGuard<'_, UnsyncedRecords> {
+        let mut records = self.risks.unsynced();
+        records.follow(self.client.term(), |ino| self.client.sync_risks(ino));
+        records
+    }
+
+    /// Removes the record of a file's loss if a call has reported it.
+    pub(super) fn review_loss(&self, ino: Ino) {
+        if self.risks.unsynced().has_loss(ino) {
+            self.save_unsynced(ino);
+        }
+    }
+
     /// Records a change of a file's data, before its reply.
     pub(super) fn note_write(&self, file: &Opened) {
         if !file.record.mark(BUFFERED | UNSYNCED).any(BUFFERED) {
@@ -73,26 +95,16 @@ impl Shared {
         self.risks.is_due.store(true, Ordering::Release);
     }
 
-    /// Keeps an inherited [`LOST`] record, or adds one, until a call has reported the file's loss.
-    pub(super) fn keep_loss(&self, ino: Ino, inherited: Option<Record>) {
-        let mut lost = self.risks.lost();
-        if !lost.contains_key(&ino) {
-            let entry = Entry::File { handle: 0, request: 0, ino, btime: Timespec::default() };
-            let record = inherited.or_else(|| self.saved.add(entry, CLOSED | LOST));
-            lost.extend(record.map(|record| (ino, record)));
-        }
-    }
-
-    pub(super) fn note_loss_reported(&self, ino: Ino) {
-        self.risks.lost().remove(&ino);
-    }
-
     /// Syncs a file.
     pub(super) async fn fsync(&self, file: &Opened, datasync: bool) -> Result<(), Error> {
         let seen = file.record.flags();
         let synced = self.client.fsync(file, datasync).await;
+        if synced.is_err() {
+            // After a crash before the reply, the repeated call must fail too.
+            file.record.mark(UNSYNCED);
+        }
         self.note_sync(file);
-        self.note_loss_reported(file.ino());
+        self.save_unsynced(file.ino());
         if synced.is_ok() {
             file.record.clear_unless_marked(UNSYNCED, seen);
         }
@@ -106,7 +118,7 @@ impl Shared {
     /// Keeps the record of a released handle until its writes have left this process.
     pub(super) fn note_release(&self, file: &Opened) {
         file.record.mark(CLOSED);
-        if file.review() && !file.is_stale() {
+        if self.review(file) && !file.is_stale() {
             self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner).push(file.clone());
             self.review_soon();
         }
@@ -116,13 +128,14 @@ impl Shared {
     pub(crate) async fn sweep_risks(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SWEEP).await;
+            drop(self.follow_term());
             if !self.risks.is_due.swap(false, Ordering::AcqRel) {
                 continue;
             }
             let flagged = self.files.select(|file| file.record.flags().any(BUFFERED | LOCKED));
-            let buffered = flagged.iter().filter(|(_, file)| file.review() && !file.is_stale()).count();
+            let buffered = flagged.iter().filter(|(_, file)| self.review(file) && !file.is_stale()).count();
             let mut closed = self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner);
-            closed.retain(Opened::review);
+            closed.retain(|file| self.review(file));
             if buffered + closed.len() > 0 {
                 self.review_soon();
             }

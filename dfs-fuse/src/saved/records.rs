@@ -1,16 +1,17 @@
-//! The table of fixed-size records: one for each thing that the kernel refers to and the cluster does not know.
+//! The table of fixed-size records: one for each thing that a successor needs and the cluster does not know.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use dfs_proto::ids::Ino;
-use dfs_proto::units::Timespec;
+use dfs_client::SyncRisk;
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, Term};
+use dfs_proto::units::{ChunkIndex, Timespec};
 
 use super::{RECORDS_AT, Saved, Word};
 
 /// The most records.
 pub(super) const CAPACITY: usize = 1 << 22;
-/// Only handles may take the last quarter, so that cached inodes cannot make opens fail.
+/// Cached inodes may not take the last quarter, so that they cannot make opens fail.
 const FOR_ANY_ENTRY: usize = CAPACITY / 4 * 3;
 const WORDS: usize = 8;
 pub(super) const BYTES: usize = WORDS * 8;
@@ -41,8 +42,6 @@ pub(crate) mod flag {
     pub(crate) const IN_DOUBT: u64 = 1 << 19;
     /// The inode was created with O_TMPFILE and has no name.
     pub(crate) const UNNAMED: u64 = 1 << 20;
-    /// The record has no handle. A crash has lost writes to its file, and no call has reported that.
-    pub(crate) const LOST: u64 = 1 << 21;
 
     /// Returns the flags whose condition is true.
     pub(crate) fn those(flags: &[(u64, bool)]) -> u64 {
@@ -80,6 +79,11 @@ pub(crate) enum Entry {
     Request {
         id: u64,
     },
+    /// A fact that the next fsync of a file, open or closed, depends on.
+    Unsynced {
+        ino: Ino,
+        risk: SyncRisk,
+    },
 }
 
 impl Entry {
@@ -95,10 +99,18 @@ impl Entry {
                 [4, number, ino.0, generation, dir, name, 0, 0]
             }
             Entry::Request { id } => [5, id, 0, 0, 0, 0, 0, 0],
+            Entry::Unsynced { ino, risk } => match risk {
+                SyncRisk::Chunk { chunk, index, since } => {
+                    [6, ino.0, chunk.0, index.0, since.0.into(), 0, 0, 0]
+                }
+                SyncRisk::Change { term, index, durable } => [7, ino.0, term.0, index.0, durable.0, 0, 0, 0],
+                SyncRisk::Loss => [8, ino.0, 0, 0, 0, 0, 0, 0],
+            },
         }
     }
 
     fn decode([first, a, b, c, d, e, ..]: [u64; WORDS]) -> Option<Entry> {
+        let unsynced = |risk| Entry::Unsynced { ino: Ino(a), risk };
         Some(match first & KIND_MASK {
             1 => {
                 let btime = Timespec { sec: d.cast_signed(), nsec: u32::try_from(e).ok()? };
@@ -110,6 +122,12 @@ impl Entry {
                 Entry::Snapshot { number: a, ino: Ino(b), generation: c, series: (d != 0).then_some((d, e)) }
             }
             5 => Entry::Request { id: a },
+            6 => {
+                let since = ChunkVersion(u32::try_from(d).ok()?);
+                unsynced(SyncRisk::Chunk { chunk: ChunkId(b), index: ChunkIndex(c), since })
+            }
+            7 => unsynced(SyncRisk::Change { term: Term(b), index: LogIndex(c), durable: LogIndex(d) }),
+            8 => unsynced(SyncRisk::Loss),
             _ => return None,
         })
     }
@@ -246,7 +264,7 @@ mod tests {
     use super::*;
 
     /// One entry of each kind with its words in version 1.
-    const GOLDEN: [(Entry, [u64; WORDS]); 5] = [
+    const GOLDEN: [(Entry, [u64; WORDS]); 8] = [
         (
             Entry::File { handle: 7, request: 8, ino: Ino(9), btime: Timespec { sec: -1, nsec: 5 } },
             [1, 7, 8, 9, u64::MAX, 5, 0, 0],
@@ -258,6 +276,21 @@ mod tests {
             [4, 7, 9, 2, 3, 4, 0, 0],
         ),
         (Entry::Request { id: 8 }, [5, 8, 0, 0, 0, 0, 0, 0]),
+        (
+            Entry::Unsynced {
+                ino: Ino(9),
+                risk: SyncRisk::Chunk { chunk: ChunkId(2), index: ChunkIndex(3), since: ChunkVersion(4) },
+            },
+            [6, 9, 2, 3, 4, 0, 0, 0],
+        ),
+        (
+            Entry::Unsynced {
+                ino: Ino(9),
+                risk: SyncRisk::Change { term: Term(2), index: LogIndex(4), durable: LogIndex(3) },
+            },
+            [7, 9, 2, 4, 3, 0, 0, 0],
+        ),
+        (Entry::Unsynced { ino: Ino(9), risk: SyncRisk::Loss }, [8, 9, 0, 0, 0, 0, 0, 0]),
     ];
 
     #[test]

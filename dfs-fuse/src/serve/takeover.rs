@@ -132,7 +132,7 @@ pub(super) fn start(
     }
     let cached = saved.cached();
     let live = base.serve(config, (setup.mount, device), &shared, session, setup.supports_epoch)?;
-    drop(unanswered);
+    shared.finish_restore(unanswered);
     tokio::spawn(open_admin_port(live.config.clone(), Arc::clone(&shared), keyring.clone()));
     tokio::spawn(async move {
         // The kernel may have pages that the predecessor was about to invalidate, or that hold its lost writes.

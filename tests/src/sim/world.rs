@@ -147,7 +147,7 @@ pub struct World {
     pub tails_lost: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
-    pub handovers: u64,
+    pub successors: super::Successors,
     over: bool,
     /// Load-driven backfills.
     pub backfills: Backfills,
@@ -299,7 +299,7 @@ impl World {
             lossy_power_cut: false,
             tails_lost: 0,
             calls_after_reopen: 0,
-            handovers: 0,
+            successors: super::Successors::default(),
             backfills: Backfills::default(),
             injects_faults: options.faults,
             over: false,
@@ -694,7 +694,7 @@ impl World {
             copies_met: self.backfills.met,
             parallel_copies: self.backfills.parallel,
             calls_after_reopen: self.calls_after_reopen,
-            handovers: self.handovers,
+            successors: self.successors,
             unpackings: self.fabric.unpackings,
             beats_during_inventory: self.fabric.beats_during_inventory,
             failovers: self.masters.failovers,

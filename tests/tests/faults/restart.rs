@@ -7,6 +7,7 @@
 
 mod crashes;
 mod load;
+mod replicas;
 mod store;
 mod upgrades;
 

@@ -22,7 +22,7 @@ fn seeds_violate_no_guarantee() {
     let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
     let (mut judged, mut reached) = (Judged::default(), Reached::default());
     let mut conversions = Conversions::default();
-    let (mut unpackings, mut beats_during_inventory, mut handovers) = (0, 0, 0);
+    let (mut unpackings, mut beats_during_inventory, mut handovers, mut takeovers) = (0, 0, 0, 0);
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
         let replay = format!("cargo run --release -p dfs-tests --bin simulate -- --seed {seed}");
@@ -31,7 +31,8 @@ fn seeds_violate_no_guarantee() {
         judged += outcome.judged;
         conversions += outcome.conversions;
         reached += outcome.reached;
-        handovers += outcome.handovers;
+        handovers += outcome.successors.handovers;
+        takeovers += outcome.successors.takeovers;
         unpackings += outcome.unpackings;
         beats_during_inventory += outcome.beats_during_inventory;
         failovers += outcome.failovers;
@@ -61,6 +62,7 @@ fn seeds_violate_no_guarantee() {
         "a conversion was not reached: {conversions:?}"
     );
     assert!(handovers > 0, "no seed restarted a client");
+    assert!(takeovers > 0, "no seed replaced a crashed client");
     assert!(unpackings > 0, "no seed changed a packed replica");
     assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");
     assert!(failovers > 0, "no seed changed its leader");

@@ -1,11 +1,12 @@
 //! A program whose client hands over to a successor between two calls, with a data file and a lock file open.
 //!
-//! The oracles of the data and lock programs judge it: a restart must change nothing that they can see.
+//! The oracles of the data and lock programs judge it: a restart must change nothing that they can see. The client also
+//! crashes after closing its files, and a later `fsync` must still cover what it wrote.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_client::{Client, Config, FileHandle, NoUpcalls, Successor};
+use dfs_client::{Client, Config, FileHandle, Handover, NoUpcalls, QueueAtRisk, Successor};
 use dfs_disk::sim::Rng;
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -45,6 +46,9 @@ pub(super) async fn run(mut program: Program, node: Node, config: Config) {
         if let Some((_, handle)) = locked {
             locks::close(&program, handle).await;
         }
+        if program.below(3) == 0 {
+            crash(&mut program, node, &config).await;
+        }
     }
     _ = program.client.shutdown(Duration::from_secs(20)).await;
 }
@@ -59,7 +63,34 @@ async fn restart(program: &mut Program, node: Node, config: &Config, files: Vec<
         // The successor could not be executed.
         return old.reconnect();
     }
-    _ = old.shutdown(Duration::ZERO).await;
+    shared.act(|world| world.successors.handovers += 1);
+    replace(program, node, config, handover, files).await;
+}
+
+/// Replaces a client that has no buffered writes. Its successor gets only what a mount keeps in its records.
+async fn crash(program: &mut Program, node: Node, config: &Config) {
+    let old = &program.client;
+    // This disconnects it without a word to the master.
+    if old.hand_over(&[]).is_err() {
+        return;
+    }
+    let files = program.shared.act(|world| world.files.clone());
+    let risks = files.iter().flat_map(|(_, ino)| old.sync_risks(*ino).into_iter().map(|risk| (*ino, risk)));
+    let handover =
+        Handover::after_crash(old.session(), &[], &risks.collect::<Vec<_>>(), QueueAtRisk::default());
+    program.shared.act(|world| world.successors.takeovers += 1);
+    replace(program, node, config, handover, Vec::new()).await;
+}
+
+async fn replace(
+    program: &mut Program,
+    node: Node,
+    config: &Config,
+    handover: Handover,
+    files: Vec<&mut FileHandle>,
+) {
+    let shared = Arc::clone(&program.shared);
+    _ = program.client.shutdown(Duration::ZERO).await;
     let most = if program.below(8) == 0 { GAP_MAX_US } else { 20_000 };
     shared.sleep_us(program.below(most)).await;
 
@@ -73,7 +104,6 @@ async fn restart(program: &mut Program, node: Node, config: &Config, files: Vec<
     inherited.get(1).into_iter().for_each(|handle| locks::inherit(program, handle));
     program.client.reconnect();
     shared.act(|world| {
-        world.handovers += 1;
         world.note([119, program.actor.client.into(), 0], || format!("{node:?} has a new client"));
     });
 }

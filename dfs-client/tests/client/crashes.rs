@@ -1,0 +1,79 @@
+//! What `fsync` reports about the closed files of a client that has crashed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_client::{Client, Config, Error, Handover, NoUpcalls, QueueAtRisk, SyncRisk};
+use dfs_proto::ids::{Ino, OsBootId};
+
+use crate::fake::{CALLER, FakeNet, pattern};
+use crate::{RW, make, put};
+
+/// Writes and closes a file, whose log records stay off the master's disk.
+async fn closed_file(net: &FakeNet, client: &Client<FakeNet>, name: &str) -> Ino {
+    net.world().master.not_durable = 100;
+    let file = make(client, name).await;
+    put(client, &file, 0, &pattern(10, 1)).await;
+    client.flush(&file).await.unwrap();
+    let ino = file.ino();
+    client.release(file);
+    ino
+}
+
+fn risks(client: &Client<FakeNet>, ino: Ino) -> Vec<(Ino, SyncRisk)> {
+    client.sync_risks(ino).into_iter().map(|risk| (ino, risk)).collect()
+}
+
+async fn fail_over(net: &FakeNet, loses_tail: bool) {
+    net.world().master.term += 1;
+    net.world().master.tail_lost = loses_tail;
+    net.cut_links();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
+/// Returns a successor that has not connected yet.
+fn successor(net: &FakeNet, crashed: &Client<FakeNet>, risks: &[(Ino, SyncRisk)]) -> Client<FakeNet> {
+    net.world().master.end_sessions();
+    net.world().master.not_durable = 0;
+    let handover = Handover::after_crash(crashed.session(), &[], risks, QueueAtRisk::default());
+    Client::inherit(Config::new("test", OsBootId(1), 7), net.clone(), Arc::new(NoUpcalls), handover).client
+}
+
+async fn first_fsync(client: &Client<FakeNet>, ino: Ino) -> Result<(), Error> {
+    client.reconnect();
+    let file = client.open(ino, RW, false, CALLER).await.unwrap();
+    let first = client.fsync(&file, false).await;
+    assert_eq!(client.fsync(&file, false).await, Ok(()));
+    assert_eq!(client.sync_risks(ino), []);
+    first
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_log_tail_is_reported_whether_it_precedes_or_follows_two_crashes() {
+    for (before, after) in [(false, false), (true, false), (false, true)] {
+        let net = FakeNet::new();
+        let first = net.client().await;
+        let ino = closed_file(&net, &first, "a").await;
+        fail_over(&net, before).await;
+        first.hand_over(&[]).unwrap();
+        let second = successor(&net, &first, &risks(&first, ino));
+        assert_eq!(second.sync_risks(ino), first.sync_risks(ino));
+        let third = successor(&net, &first, &risks(&second, ino));
+        fail_over(&net, after).await;
+        assert_eq!(first_fsync(&third, ino).await, if before || after { Err(Error::Io) } else { Ok(()) });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_of_an_earlier_term_counts_as_lost() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let old = closed_file(&net, &client, "old").await;
+    let mut recorded = risks(&client, old);
+    fail_over(&net, true).await;
+    let new = closed_file(&net, &client, "new").await;
+    recorded.extend(risks(&client, new));
+    client.hand_over(&[]).unwrap();
+    let next = successor(&net, &client, &recorded);
+    assert_eq!((first_fsync(&next, old).await, first_fsync(&next, new).await), (Err(Error::Io), Ok(())));
+}
