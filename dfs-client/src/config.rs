@@ -141,6 +141,12 @@ pub trait Upcalls: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether an application will see the result of the call that is being polled. If not, the call leaves the errors that
+    /// are reported only once to the next one.
+    fn caller_waits(&self) -> bool {
+        true
+    }
+
     /// Reports a new session before any request uses it. See [`Handover::after_crash`](crate::Handover::after_crash).
     fn session_opened(&self, _session: SessionId) {}
 

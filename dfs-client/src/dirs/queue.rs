@@ -177,9 +177,10 @@ impl<N: Net> Dirs<N> {
 
     /// Fails once after changes were lost.
     pub(super) fn report_to_change(&self, state: &mut State) -> Result<()> {
-        if !std::mem::take(&mut state.queue.fails_change) {
+        if !state.queue.fails_change {
             return Ok(());
         }
+        state.queue.fails_change = !self.env.upcalls.caller_waits();
         self.env.upcalls.queue_at_risk(state.queue.at_risk());
         Err(Error::Io)
     }
@@ -252,7 +253,7 @@ impl<N: Net> Dirs<N> {
     pub(crate) async fn sync(&self, until: Until) -> Result<()> {
         self.drain(until).await?;
         let Some(mut state) = self.lock().filter(|state| state.queue.fails_sync) else { return Ok(()) };
-        state.queue.fails_sync = false;
+        state.queue.fails_sync = !self.env.upcalls.caller_waits();
         self.env.upcalls.queue_at_risk(state.queue.at_risk());
         Err(Error::Io)
     }

@@ -103,8 +103,12 @@ impl<N: Net> Files<N> {
         file
     }
 
-    /// Records that a failed handle has reported the loss of its writes, so that later opens of the file need not.
-    pub(crate) fn note_loss_reported(&self, ino: Ino) {
+    /// Records that a handle has reported an error. If it has failed, that is the loss of its writes, which later opens need not report.
+    pub(crate) fn note_loss_reported(&self, handle: &FileHandle) {
+        if !handle.is_stale() {
+            return;
+        }
+        let ino = handle.ino();
         self.io.forget_loss(ino);
         self.inodes.get(ino).iter().for_each(|inode| inode.lock().errors.note_reported_elsewhere());
     }

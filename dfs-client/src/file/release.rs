@@ -41,6 +41,10 @@ impl Releases {
 impl<N: Net> Files<N> {
     /// Releases a handle. Its unlocks and its flush continue in the background.
     pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
+        // Only now is that close known to be the final one.
+        if lock(&handle.open().seen).close_failed() {
+            self.note_loss_reported(&handle);
+        }
         let open = self.unbind(&handle);
         let inode = &open.inode;
         if handle.0.leased.is_some() {

@@ -31,6 +31,7 @@ pub(crate) struct Seen {
     /// The count at the last close. That close was of one duplicate of the descriptor, and not necessarily the final
     /// one.
     at_close: u64,
+    close_failed: bool,
     /// The count at the last write.
     at_write: u64,
     /// An unreported error from an earlier session.
@@ -38,6 +39,11 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
+    /// Returns whether the last close returned an error.
+    pub(crate) fn close_failed(&self) -> bool {
+        self.close_failed
+    }
+
     /// Adds an error that is not in the latch of the handle's inode.
     pub(crate) fn inherit(&mut self, error: Error) {
         self.inherited = Some(error);
@@ -64,7 +70,7 @@ impl ErrSeq {
     /// Returns the state of a handle that is opened now. It skips the errors that were already reported.
     pub(crate) fn now(&self) -> Seen {
         let before = self.count - u64::from(self.is_unreported());
-        Seen { reported: before, at_close: before, at_write: before, inherited: None }
+        Seen { reported: before, at_close: before, at_write: before, ..Seen::default() }
     }
 
     /// Returns the most recent error, whether or not it was reported.
@@ -99,7 +105,7 @@ impl ErrSeq {
     /// Returns an unreported error to a close. The next fsync still reports it.
     pub(crate) fn at_close(&self, seen: &mut Seen) -> Result<(), Error> {
         let due = self.due(*seen);
-        seen.at_close = self.count;
+        (seen.at_close, seen.close_failed) = (self.count, due.is_err());
         if planted!(CloseTakesError) {
             seen.reported = self.count;
         }

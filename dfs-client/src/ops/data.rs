@@ -76,7 +76,7 @@ impl<N: Net> Client<N> {
         let open = handle.open();
         let flushed = self.shared.io.close(&open.inode, open.has_written(), until).await;
         open.inode.lock().attrs.set_newly_created(false);
-        self.note_report(handle, open.at_close())?;
+        open.at_close()?;
         flushed
     }
 
@@ -102,15 +102,7 @@ impl<N: Net> Client<N> {
             }
             flushed
         };
-        flushed.then(|| self.note_report(handle, open.at_close()))
-    }
-
-    /// Passes on the result of a close or an fsync. Once a failed handle has reported its loss, later opens do not.
-    fn note_report(&self, handle: &FileHandle, reported: Result<()>) -> Result<()> {
-        if reported.is_err() && handle.is_stale() {
-            self.shared.files.note_loss_reported(handle.ino());
-        }
-        reported
+        flushed.then(|| open.at_close())
     }
 
     /// Flushes the file and makes it durable on all replicas and masters. With `datasync`, a change of only the mtime
@@ -121,7 +113,9 @@ impl<N: Net> Client<N> {
             self.shared.io.sync_inode(&open.inode, datasync, until).await
         };
         let synced = self.shared.files.across_sessions(handle, until, sync).await;
-        self.note_report(handle, handle.open().report())?;
+        if self.shared.env.upcalls.caller_waits() {
+            handle.open().report().inspect_err(|_| self.shared.files.note_loss_reported(handle))?;
+        }
         synced
     }
 

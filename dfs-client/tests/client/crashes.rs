@@ -1,9 +1,11 @@
-//! What `fsync` reports about the closed files of a client that has crashed.
+//! What `fsync` reports about the files of a client that has crashed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_client::{Client, Config, Error, Handover, NoUpcalls, QueueAtRisk, SyncRisk};
+use dfs_client::{
+    AtRisk, Client, Config, CrashedFile, Error, Handover, NoUpcalls, QueueAtRisk, Successor, SyncRisk,
+};
 use dfs_proto::ids::{Ino, OsBootId};
 
 use crate::fake::{CALLER, FakeNet, pattern};
@@ -36,7 +38,11 @@ fn successor(net: &FakeNet, crashed: &Client<FakeNet>, risks: &[(Ino, SyncRisk)]
     net.world().master.end_sessions();
     net.world().master.not_durable = 0;
     let handover = Handover::after_crash(crashed.session(), &[], risks, QueueAtRisk::default());
-    Client::inherit(Config::new("test", OsBootId(1), 7), net.clone(), Arc::new(NoUpcalls), handover).client
+    inherit(net, handover).client
+}
+
+fn inherit(net: &FakeNet, handover: Handover) -> Successor<FakeNet> {
+    Client::inherit(Config::new("test", OsBootId(1), 7), net.clone(), Arc::new(NoUpcalls), handover)
 }
 
 async fn first_fsync(client: &Client<FakeNet>, ino: Ino) -> Result<(), Error> {
@@ -76,4 +82,29 @@ async fn change_of_an_earlier_term_counts_as_lost() {
     client.hand_over(&[]).unwrap();
     let next = successor(&net, &client, &recorded);
     assert_eq!((first_fsync(&next, old).await, first_fsync(&next, new).await), (Err(Error::Io), Ok(())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_final_close_of_a_failed_handle_consumes_the_loss() {
+    for (closes, releases, later) in
+        [(true, false, Err(Error::Io)), (false, true, Err(Error::Io)), (true, true, Ok(()))]
+    {
+        let net = FakeNet::new();
+        let crashed = net.client().await;
+        let ino = make(&crashed, "a").await.ino();
+        let (btime, at_risk) =
+            (net.world().master.files[&ino].attr.btime, AtRisk { writes: true, locks: false });
+        crashed.hand_over(&[]).unwrap();
+        net.world().master.end_sessions();
+        let open = CrashedFile { ino, btime, access: RW, executes: false, cached: true, at_risk };
+        let Successor { client, files } =
+            inherit(&net, Handover::after_crash(crashed.session(), &[open], &[], QueueAtRisk::default()));
+        if closes {
+            assert_eq!(client.flush(&files[0]).await, Err(Error::Io));
+        }
+        if releases {
+            client.release(files[0].clone());
+        }
+        assert_eq!(first_fsync(&client, ino).await, later, "{closes} {releases}");
+    }
 }

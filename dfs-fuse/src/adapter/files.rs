@@ -18,7 +18,7 @@ use fuser::{
 
 use super::privileges::DataChange;
 use super::programs::unless_running;
-use super::tasks::{Interrupts, code};
+use super::tasks::{Interrupts, code, uncancellable};
 use super::{GENERATION, Shared, empty};
 use crate::device::RESENT;
 use crate::inodes::{NameHash, SharedWrite};
@@ -396,8 +396,7 @@ pub(crate) fn write(
         if syncs {
             let datasync = flags & libc::O_SYNC != libc::O_SYNC;
             let sync = async move { fs.fsync(&file, datasync).await };
-            // A separate task completes the sync even if the caller is released early.
-            tokio::spawn(sync).await.map_err(|_| Error::Io)??;
+            uncancellable(sync).await.map_err(|_| Error::Io)??;
         }
         Ok(written)
     };
@@ -420,9 +419,6 @@ impl Shared {
     /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.
     pub(super) fn note_sync(&self, file: &Opened) {
         self.review(file);
-        if file.is_stale() {
-            self.review_loss(file.ino());
-        }
         self.inodes.committed(file.ino());
         // Check after recording the commit: a concurrent writer then records its write last.
         if !file.is_settled() {

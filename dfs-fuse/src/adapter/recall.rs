@@ -63,6 +63,10 @@ impl Upcalls for Recalls {
         true
     }
 
+    fn caller_waits(&self) -> bool {
+        super::tasks::caller_waits()
+    }
+
     fn session_opened(&self, session: SessionId) {
         self.saved.set_session(session);
     }

@@ -12,6 +12,7 @@ use dfs_proto::ids::Ino;
 
 use super::Shared;
 use super::files::Opened;
+use super::tasks::caller_waits;
 use crate::saved::flag::{BUFFERED, CLOSED, IN_DOUBT, LOCKED, UNSYNCED, those};
 use crate::saved::{Saved, UnsyncedRecords};
 
@@ -108,7 +109,7 @@ impl Shared {
         if synced.is_ok() {
             file.record.clear_unless_marked(UNSYNCED, seen);
         }
-        if file.record.take(IN_DOUBT) {
+        if caller_waits() && file.record.take(IN_DOUBT) {
             log::warn!(ino:% = file.ino(); "fsync fails once: a client that crashed had unsynced writes to this file");
             return Err(Error::Io);
         }

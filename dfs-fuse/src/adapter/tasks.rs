@@ -15,6 +15,7 @@
 
 mod interrupts;
 mod parked;
+mod released;
 mod told;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -35,6 +36,7 @@ use crate::stats::{Kind, Stats};
 pub(super) use interrupts::Interrupts;
 use interrupts::Registration;
 use parked::{Parked, Started, begin};
+pub(super) use released::{caller_waits, uncancellable};
 use told::Call;
 
 /// The interval at which a waiting caller is checked for signals. Shorter calls are never interrupted.
@@ -224,7 +226,7 @@ impl Tasks {
                     respond(Err(reason.code()));
                     replied();
                     if let Some((undo, operation)) = rest
-                        && let Ok(late) = operation.await
+                        && let Ok(late) = released::finish(operation).await
                     {
                         undo(late);
                     }
