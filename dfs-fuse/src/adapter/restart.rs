@@ -217,7 +217,7 @@ impl Shared {
         }
     }
 
-    /// Fails the requests that a crashed client has left, on a kernel that cannot resend them. Must precede the first read.
+    /// Fails the requests that a predecessor has left, on a kernel that cannot resend them. Must precede the first read.
     ///
     /// The kernel does not list them, but it refuses a reply to any other request. Those that had begun to wait have a record.
     /// The others are near the last ID that each reader recorded.

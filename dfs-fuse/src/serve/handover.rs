@@ -65,7 +65,7 @@ pub(super) async fn restart(live: &Live) -> anyhow::Error {
         anyhow!(exec::replace(role, &live.config, &fds))
             .context(format!("cannot execute {}", program.display()))
     };
-    hand_over(live, check, replace).await
+    hand_over(live, live.can_resend, check, replace).await
 }
 
 /// Runs the installed binary's check. Returns its pid, and the metadata of the file that passed it.
@@ -104,8 +104,11 @@ async fn check_successor(live: &Live) -> anyhow::Result<(u32, Metadata)> {
 }
 
 /// Stops the client and calls `leave`, which returns only if it fails. `check` runs while the kernel caches no metadata.
+///
+/// With `passes_waits`, blocked lock requests are left to the successor, which fails them if the kernel cannot resend them.
 pub(super) async fn hand_over<T>(
     live: &Live,
+    passes_waits: bool,
     check: impl Future<Output = anyhow::Result<T>>,
     leave: impl Fn(&T) -> anyhow::Error,
 ) -> anyhow::Error {
@@ -121,24 +124,24 @@ pub(super) async fn hand_over<T>(
         anyhow::Ok(checked)
     };
     let error = match prepare.await {
-        Ok(checked) => stop_in_rounds(live, || leave(&checked)).await,
+        Ok(checked) => stop_in_rounds(live, passes_waits, || leave(&checked)).await,
         Err(error) => error,
     };
     shared.callbacks.resume_caching();
     error
 }
 
-async fn stop_in_rounds(live: &Live, leave: impl Fn() -> anyhow::Error) -> anyhow::Error {
-    let (shared, can_resend) = (&live.shared, live.can_resend);
+async fn stop_in_rounds(live: &Live, passes_waits: bool, leave: impl Fn() -> anyhow::Error) -> anyhow::Error {
+    let shared = &live.shared;
     let (deadline, mut round) = (Instant::now() + QUIESCE_LIMIT, FIRST_ROUND);
     // Applications must not wait for a lock's holder, which would itself be waiting for this restart.
-    let mut obstacle = shared.blocked_lock(can_resend).map(str::to_owned);
+    let mut obstacle = shared.blocked_lock(passes_waits).map(str::to_owned);
     while Instant::now() < deadline {
-        if shared.blocked_lock(can_resend).is_none() {
+        if shared.blocked_lock(passes_waits).is_none() {
             let gate = shared.gate.close();
             let end = deadline.min(Instant::now() + round);
             obstacle = Some(match timeout_at(end, quiesce(live, &gate)).await {
-                Ok(()) => match leave_now(live, &leave) {
+                Ok(()) => match leave_now(live, passes_waits, &leave) {
                     Ok(error) => return error,
                     Err(obstacle) => obstacle.to_owned(),
                 },
@@ -150,7 +153,7 @@ async fn stop_in_rounds(live: &Live, leave: impl Fn() -> anyhow::Error) -> anyho
         }
         sleep(BETWEEN_ROUNDS).await;
     }
-    let obstacle = shared.blocked_lock(can_resend).map(str::to_owned).or(obstacle).unwrap_or_default();
+    let obstacle = shared.blocked_lock(passes_waits).map(str::to_owned).or(obstacle).unwrap_or_default();
     anyhow!("after {} s, {obstacle}", QUIESCE_LIMIT.as_secs())
 }
 
@@ -168,9 +171,13 @@ async fn quiesce(live: &Live, gate: &Closed<'_>) {
 }
 
 /// Returns the error of a failure that is final, or the obstacle that another round may not meet.
-fn leave_now(live: &Live, leave: impl Fn() -> anyhow::Error) -> Result<anyhow::Error, &'static str> {
+fn leave_now(
+    live: &Live,
+    passes_waits: bool,
+    leave: impl Fn() -> anyhow::Error,
+) -> Result<anyhow::Error, &'static str> {
     let shared = &live.shared;
-    shared.blocked_lock(live.can_resend).map_or(Ok(()), Err)?;
+    shared.blocked_lock(passes_waits).map_or(Ok(()), Err)?;
     let _stopped = stop_notifications().ok_or(INVALIDATING)?;
     let error = match shared.saved.write_handover(&shared.hand_over()?) {
         Ok(()) => leave(),

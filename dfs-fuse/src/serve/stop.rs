@@ -90,7 +90,12 @@ async fn serve(
         };
         if leaves {
             let exit = |(): &()| leave_mount("handed over; the next client continues");
-            let error = handover::hand_over(live, async { Ok(()) }, exit).await;
+            let mut error = handover::hand_over(live, live.can_resend, async { Ok(()) }, exit).await;
+            if live.shared.blocked_lock(live.can_resend).is_some() {
+                // This process cannot stay, and leaving without a handover would also cost every lock that is held.
+                log::warn!("{error:#}; that call will fail");
+                error = handover::hand_over(live, true, async { Ok(()) }, exit).await;
+            }
             leave_mount(&format!("cannot hand over: {error:#}; the next client continues as after a crash"));
         }
         let error = tokio::select! {

@@ -127,7 +127,7 @@ pub(super) fn start(
         Session::start(&device, &shared, Some(setup.handshake)).context("cannot replay the handshake")?;
     if session.handshake.can_resend {
         device.resend().context("cannot get the unanswered requests from the kernel")?;
-    } else if has_crashed {
+    } else if has_crashed || !is_restart {
         shared.fail_unanswered(&device, &unanswered).context("cannot fail the unanswered requests")?;
     }
     let cached = saved.cached();

@@ -59,10 +59,14 @@ fn mount_outlives_its_supervisor_and_its_store_in_turn() {
     store.0.wait().unwrap();
     store = Running(plugin.spawn().unwrap());
     until("second deposit", || holds_the_mount(&store));
+    pod.run("flock held true 8>&- 2>/dev/null & waiter=$!").unwrap();
+    until("lock wait", || pod.run(&format!("grep -q '^{} ' /proc/$waiter/syscall", libc::SYS_flock)).is_ok());
     assert!(supervisor.stop(Signal::TERM).success() && is_mounted(&mount));
     supervisor = Running(mounter.spawn().unwrap());
     pod.run("echo 2 >&7").unwrap();
     assert!(is_locked(&cluster.path("held")));
+    assert_eq!(pod.run("flock -u 8; wait $waiter").is_ok(), can_resend());
+    pod.run("flock 8").unwrap();
 
     let client = mount.client();
     supervisor.stop(Signal::KILL);
