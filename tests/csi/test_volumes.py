@@ -78,10 +78,11 @@ def test_class_parameters_apply_and_are_recorded(cluster, controller, export, no
     # Later releases must accept this record.
     assert os.getxattr(data.parent, "trusted.dfs.csi") == b"version=1\ngoal=3\ntrash=604800\nsource=\n"
 
-    data = export.data(controller.create(parameters={"trashRetention": "off"}).volume_id)
-    (data / "doomed").touch()
-    (data / "doomed").unlink()
-    assert "doomed" not in cluster.dfs("trash", "list", data)
+    for off in "off", "false":
+        data = export.data(controller.create(parameters={"trashRetention": off}).volume_id)
+        (data / "doomed").touch()
+        (data / "doomed").unlink()
+        assert "doomed" not in cluster.dfs("trash", "list", data)
 
 
 def test_unusual_names_get_safe_ids(controller, export):

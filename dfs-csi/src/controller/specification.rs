@@ -89,7 +89,8 @@ pub(super) fn own_parameters(all: &HashMap<String, String>) -> impl Iterator<Ite
 }
 
 fn retention(text: &str) -> Option<u64> {
-    if matches!(text, "off" | "0") {
+    // Helm reads an unquoted `off` as a boolean.
+    if matches!(text, "off" | "false" | "0") {
         return Some(0);
     }
     let duration = dfs_proto::values::duration(text, None).ok()?;
