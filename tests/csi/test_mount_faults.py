@@ -42,6 +42,7 @@ def test_hung_mount(machine):
     mounter, node = machine
     published, late = node.publish("a"), node.target()
     mounter.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, mounter.process.pid, os.WSTOPPED)
     # More calls than the plugin has threads for.
     with ThreadPoolExecutor(70) as pool:
         publishing = pool.submit(node.publish, "a", late, call=node.once)
@@ -91,5 +92,6 @@ def test_open_file_survives_the_replacement_of_the_plugin_and_the_mounter(cluste
         pod.stdin.close()
         assert pod.wait(60) == 0
         assert (node.publish("a") / "file").read_bytes() == (export.data("a") / "file").read_bytes() == b"123"
-        assert len(mounts_at(target)) == 1 and not node.stats("a", target).volume_condition.abnormal
+        assert len(mounts_at(target)) == 1
+        until("the volume is healthy", lambda: not node.stats("a", target).volume_condition.abnormal)
     node.kill()

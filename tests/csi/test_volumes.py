@@ -33,7 +33,7 @@ def test_quota_limits_a_volume_until_it_is_expanded(controller, node):
     assert (space.unit, space.total, space.used + space.available) == (space.BYTES, 16 * MIB, 16 * MIB)
     assert 11 * MIB <= space.used <= 13 * MIB
     assert (inodes.unit, inodes.used + inodes.available) == (inodes.INODES, inodes.total)
-    assert not node.stats(volume, target).volume_condition.abnormal
+    until("the volume is healthy", lambda: not node.stats(volume, target).volume_condition.abnormal)
 
 
 def test_expansion_errors(controller, volume):

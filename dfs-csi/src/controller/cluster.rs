@@ -20,7 +20,11 @@ const STAGING_PREFIX: &str = "dfs-csi-";
 
 /// Logs that a change is about to be sent. The tests kill the controller at each of these lines.
 pub(super) fn step(change: &str) {
-    log::debug!(target: "dfs_csi::step", "{change}");
+    const TARGET: &str = "dfs_csi::step";
+    if log::log_enabled!(target: TARGET, log::Level::Debug) {
+        // A full log pipe holds this call, and must not hold the runtime's other tasks.
+        tokio::task::block_in_place(|| log::debug!(target: TARGET, "{change}"));
+    }
 }
 
 pub(super) struct Cluster {

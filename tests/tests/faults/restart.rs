@@ -28,6 +28,7 @@ use rustix::process::{Pid, Signal, kill_process};
 /// The limit for any step, on a busy or emulated machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const PAGE: usize = 4096;
+const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
 
 fn rounds(usual: u32) -> u32 {
     std::env::var("DFS_RESTARTS").map_or(usual, |text| text.parse().unwrap())

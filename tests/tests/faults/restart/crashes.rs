@@ -1,11 +1,38 @@
 //! `kill -9` of a supervised client: what continues, what fails, and what is reported.
 
+use std::os::unix::fs::OpenOptionsExt;
+
 use dfs_tests::cluster::sh;
 
 use super::*;
 
 fn errno<T: std::fmt::Debug>(result: io::Result<T>) -> i32 {
     result.unwrap_err().raw_os_error().unwrap()
+}
+
+/// Writes and closes `d/closed` while the servers are stopped, and kills the client. Returns another open file of that directory.
+fn crash_after_close(cluster: &Cluster, mount: &Installed, before_close: impl Fn(&File)) -> File {
+    // A close waits for the servers unless its directory is granted, and a slow fsync can outlast the grant.
+    for _ in 0..8 {
+        fs::create_dir(mount.path("d")).unwrap();
+        (0..8).for_each(|n| fs::write(mount.path(&format!("d/{n}")), b"early").unwrap());
+        let [closed, other] = ["d/closed", "d/other"].map(|name| open(&mount.path(name)));
+        File::open(mount.path("d")).unwrap().sync_all().unwrap();
+        SERVERS.iter().for_each(|server| cluster.send_signal(server, Signal::STOP));
+        closed.write_all_at(b"is lost", 0).unwrap();
+        before_close(&other);
+        let close = std::thread::spawn(move || drop(closed));
+        let returned = clock::poll(Duration::from_secs(2), || Ok(close.is_finished().then_some(()))).unwrap();
+        returned.inspect(|()| mount.crash());
+        SERVERS.iter().for_each(|server| cluster.resume(server));
+        close.join().unwrap();
+        if returned.is_some() {
+            return other;
+        }
+        drop(other);
+        fs::remove_dir_all(mount.path("d")).unwrap();
+    }
+    panic!("every close waited for the servers");
 }
 
 #[test]
@@ -74,18 +101,10 @@ fn unreported_losses_survive_a_restart_and_another_crash() {
     let mut mount = Installed::mount(&cluster, "a", "supervise,writebehind");
     let [writer, sibling] = ["f", "f"].map(|name| open(&mount.path(name)));
     writer.sync_all().unwrap();
-    // A close does not wait in a directory that has been granted.
-    fs::create_dir(mount.path("d")).unwrap();
-    (0..8).for_each(|n| fs::write(mount.path(&format!("d/{n}")), b"early").unwrap());
-    let [closed, changed] = ["d/closed", "d/changed"].map(|name| open(&mount.path(name)));
-    File::open(mount.path("d")).unwrap().sync_all().unwrap();
-    let servers = ["cs1", "cs2", "cs3"];
-    servers.iter().for_each(|server| cluster.send_signal(server, Signal::STOP));
-    [&writer, &closed].iter().for_each(|file| file.write_all_at(b"is lost", 0).unwrap());
-    changed.set_permissions(fs::Permissions::from_mode(0o777)).unwrap();
-    drop(closed);
-    mount.crash();
-    servers.iter().for_each(|server| cluster.resume(server));
+    let changed = crash_after_close(&cluster, &mount, |other| {
+        writer.write_all_at(b"is lost", 0).unwrap();
+        other.set_permissions(fs::Permissions::from_mode(0o777)).unwrap();
+    });
     drop(writer);
     mount.restart().unwrap();
     mount.crash();
@@ -131,18 +150,8 @@ fn kernel_keeps_nothing_that_the_crashed_client_gave_it() {
 fn lost_queue_and_lost_closed_file_are_reported() {
     let cluster = Cluster::production(&["--replicas", "3"]);
     let mount = Installed::mount(&cluster, "a", "supervise,writebehind");
-    fs::create_dir(mount.path("d")).unwrap();
+    drop(crash_after_close(&cluster, &mount, |_| ()));
     let dir = File::open(mount.path("d")).unwrap();
-    (0..8).for_each(|n| fs::write(mount.path(&format!("d/{n}")), b"early").unwrap());
-    dir.sync_all().unwrap();
-    let last = open(&mount.path("d/last"));
-    dir.sync_all().unwrap();
-    let servers = ["cs1", "cs2", "cs3"];
-    servers.iter().for_each(|server| cluster.send_signal(server, Signal::STOP));
-    last.write_all_at(b"is lost", 0).unwrap();
-    drop(last);
-    mount.crash();
-    servers.iter().for_each(|server| cluster.resume(server));
 
     assert_eq!(errno(fs::create_dir(mount.path("e"))), libc::EIO);
     // Each kind of call reports the loss once, however many crashes follow.
@@ -150,7 +159,7 @@ fn lost_queue_and_lost_closed_file_are_reported() {
     fs::create_dir(mount.path("e")).unwrap();
     assert_eq!(errno(dir.sync_all()), libc::EIO);
     dir.sync_all().unwrap();
-    assert_eq!(errno(File::open(mount.path("d/last")).unwrap().sync_all()), libc::EIO);
+    assert_eq!(errno(File::open(mount.path("d/closed")).unwrap().sync_all()), libc::EIO);
     assert_eq!(fs::read(mount.path("d/7")).unwrap(), b"early");
 }
 
@@ -231,7 +240,8 @@ fn crash_loop_ends_with_a_new_mount() {
     let cluster = Cluster::production(&[]);
     let mount = Installed::mount(&cluster, "a", "supervise");
     fs::write(mount.path("f"), b"kept").unwrap();
-    let file = File::open(mount.path("f")).unwrap();
+    // The kernel would serve cached pages of a dead mount.
+    let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(mount.path("f")).unwrap();
     for crash in 1..=5 {
         let victim = mount.client();
         // The client has no handler for this signal, and it leaves no core dump.

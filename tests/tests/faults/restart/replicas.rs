@@ -6,8 +6,6 @@ use dfs_tests::rot::{flip, packs::packed_on};
 
 use super::*;
 
-const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
-
 /// Starts an ordinary user's shell in a new directory `home`.
 fn user(mount: &Installed) -> Shell {
     sh(&mount.at, "mkdir home; chown 1000:1000 home");

@@ -86,29 +86,31 @@ fn watchdog_replaces_a_hung_client_and_keeps_the_mount() {
     let (mut mount, mut unit) = Installed::prepare(&cluster, "a");
     let manager = UnixDatagram::bind(mount.dir.join("notify")).unwrap();
     manager.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let await_message = |wanted: &str| {
-        let mut message = [0; 512];
-        while !manager.recv(&mut message).map(|len| message[..len].starts_with(wanted.as_bytes())).unwrap() {}
+    // The client and the supervisor send independently, so the order is open.
+    let await_messages = |wanted: &[&str]| {
+        let (mut missing, mut message) = (wanted.to_vec(), [0; 512]);
+        while !missing.is_empty() {
+            let len = manager.recv(&mut message).unwrap();
+            missing.retain(|text| !message[..len].starts_with(text.as_bytes()));
+        }
     };
     unit.args(["--foreground", "--supervise"]).env("NOTIFY_SOCKET", mount.dir.join("notify"));
 
     // A restart replaces the supervisor too, which must not wait a whole interval for its next ping.
     let mut supervisor = Running(unit.env("WATCHDOG_USEC", "3600000000").spawn().unwrap());
-    await_message("READY=1");
+    await_messages(&["READY=1", "WATCHDOG=1"]);
     mount.restart().unwrap();
-    await_message("READY=1");
-    await_message("WATCHDOG=1");
+    await_messages(&["READY=1", "WATCHDOG=1"]);
     assert!(supervisor.stop(Signal::TERM).success());
 
     supervisor = Running(unit.env("WATCHDOG_USEC", "3000000").spawn().unwrap());
-    await_message("READY=1");
-    await_message("WATCHDOG=1");
+    await_messages(&["READY=1", "WATCHDOG=1"]);
 
     let file = open(&mount.path("f"));
     file.write_all_at(b"kept", 0).and_then(|()| file.sync_all()).unwrap();
     let hung = mount.client();
     signal(hung, Signal::STOP);
-    await_message("READY=1");
+    await_messages(&["READY=1"]);
     assert_ne!(mount.client(), hung);
     assert_eq!(content(&file).unwrap(), b"kept");
     drop((file, manager));

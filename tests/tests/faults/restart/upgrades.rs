@@ -151,11 +151,10 @@ fn failed_restart_leaves_the_client_running() {
         mount.shell.run(&format!("{} --restart {}", program.display(), mount.dir.display())).unwrap_err();
     assert!(said.contains("not a dfs mount"), "{said}");
 
-    let servers = ["cs1", "cs2", "cs3"];
-    servers.iter().for_each(|server| cluster.send_signal(server, Signal::STOP));
+    SERVERS.iter().for_each(|server| cluster.send_signal(server, Signal::STOP));
     file.write_all(b"buffered").unwrap();
     refuses(&mut mount, "buffered writes");
-    servers.iter().for_each(|server| cluster.resume(server));
+    SERVERS.iter().for_each(|server| cluster.resume(server));
 
     file.sync_all().unwrap();
     mount.restart().unwrap();
