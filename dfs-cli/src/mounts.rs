@@ -119,7 +119,7 @@ pub(crate) fn all() -> anyhow::Result<Vec<Mount>> {
 
 /// Returns the dfs mounts.
 pub(crate) fn of_dfs() -> anyhow::Result<Vec<Mount>> {
-    Ok(all()?.into_iter().filter(|mount| mount.fs_type == "fuse.dfs").collect())
+    Ok(all()?.into_iter().filter(|mount| mount.fs_type == mountinfo::FS_TYPE).collect())
 }
 
 /// Returns the last mounted of the deepest mounts above an absolute path, without resolving the path.

@@ -1,13 +1,11 @@
 //! Validates a volume capability, and translates it into the flags of a bind mount.
 
+use dfs_daemon::mountinfo::FS_TYPE;
 use tonic::Status;
 
 use crate::proto::csi::VolumeCapability;
 use crate::proto::csi::volume_capability::AccessType;
 use crate::proto::csi::volume_capability::access_mode::Mode;
-
-/// The type of a dfs mount in the mount table.
-pub(crate) const FS_TYPE: &str = "fuse.dfs";
 
 /// The flags in which a bind mount can differ from its source. Each one only adds a restriction.
 const FLAGS: [(&str, u64); 6] = [

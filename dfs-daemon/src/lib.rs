@@ -8,6 +8,7 @@ pub mod fd_store;
 pub mod fstab;
 pub mod logging;
 pub mod memory;
+pub mod mount_status;
 pub mod mountinfo;
 pub mod notify;
 pub mod pages;

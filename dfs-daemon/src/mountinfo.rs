@@ -4,6 +4,8 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
 pub const PATH: &str = "/proc/self/mountinfo";
+/// The type of a dfs mount.
+pub const FS_TYPE: &str = "fuse.dfs";
 
 /// One mount.
 #[derive(Debug)]

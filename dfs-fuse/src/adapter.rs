@@ -67,7 +67,6 @@ use crate::saved::Saved;
 use crate::stats::{Kind, Stats};
 
 pub(crate) use appends::READER_NAME;
-pub(crate) use control::{RESTART_XATTR, STATUS_XATTR, Status};
 pub(crate) use gate::Closed;
 pub(crate) use handshake::Handshake;
 pub(crate) use recall::Recalls;

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Parser;
-use dfs_daemon::mountinfo::{self, Entry};
+use dfs_daemon::mount_status::{RESTART_XATTR, STATUS_XATTR, Status, read};
+use dfs_daemon::mountinfo::{self, Entry, FS_TYPE};
 use dfs_proto::words::{in_words, printable};
 use rustix::io::Errno;
 
-use crate::adapter::{RESTART_XATTR, STATUS_XATTR, Status};
 use crate::mount::Device;
 use crate::{clock, print_error};
 
@@ -23,8 +23,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// The extra time after which `--restart-all` leaves a command behind. A call that its mount never answers cannot be killed.
 const GRACE: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(10);
-const STATUS_MAX: usize = 16 << 10;
-const FS_TYPE: &str = "fuse.dfs";
+const OUTPUT_MAX: usize = 16 << 10;
 
 /// Switch mounts to the installed dfs-fuse without unmounting. Applications see only a pause.
 #[derive(Debug, Parser)]
@@ -85,12 +84,6 @@ fn restart(path: &Path) -> anyhow::Result<Status> {
     }
 }
 
-fn read(path: &Path, name: &str) -> Result<Status, Errno> {
-    let mut value = vec![0; STATUS_MAX];
-    let len = rustix::fs::getxattr(path, name, &mut value[..])?;
-    serde_json::from_slice(&value[..len]).map_err(|_| Errno::NODATA)
-}
-
 fn explain(path: &Path, error: Errno) -> anyhow::Error {
     match error {
         Errno::NODATA | Errno::OPNOTSUPP if is_on_dfs(path) => {
@@ -149,7 +142,7 @@ impl Job {
     /// Prints the output of a command that has ended, and returns whether it succeeded.
     fn finish(&mut self) -> Option<bool> {
         let succeeded = self.child.try_wait().transpose()?.is_ok_and(|status| status.success());
-        let mut text = vec![0; STATUS_MAX];
+        let mut text = vec![0; OUTPUT_MAX];
         let len = self.output.read(&mut text).unwrap_or(0);
         let line = printable(String::from_utf8_lossy(&text[..len]).trim_end()).into_owned();
         _ = if succeeded { writeln!(io::stdout(), "{line}") } else { writeln!(io::stderr(), "{line}") };

@@ -5,6 +5,8 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
+use dfs_daemon::mount_status::{self, STATUS_XATTR, Status};
+
 use super::Findings;
 use crate::mounts::{Mount, of_dfs};
 use crate::output::shown;
@@ -75,7 +77,12 @@ fn mounts(findings: &mut Findings) {
     for Mount { at, .. } in of_dfs().unwrap_or_default() {
         let subject = format!("mount {}", shown(&at));
         match probe(at) {
-            Some(Ok(())) => findings.good(&subject, "is responding"),
+            Some(Ok(Some(Status { lost_supervisor: true, .. }))) => findings.advice(
+                &subject,
+                "has lost its supervisor, so it would not survive a crash of its client",
+                "unmount it and mount it again",
+            ),
+            Some(Ok(_)) => findings.good(&subject, "is responding"),
             Some(Err(error)) => findings.wrong(
                 &subject,
                 error.to_string(),
@@ -90,9 +97,12 @@ fn mounts(findings: &mut Findings) {
     }
 }
 
-/// Opens the mount's root on another thread, because the call blocks while the cluster is unreachable.
-fn probe(at: PathBuf) -> Option<std::io::Result<()>> {
+/// Opens the mount's root on another thread, because the call blocks while the cluster is unreachable. Returns its
+/// client's status, which releases before 0.4.0 lack.
+fn probe(at: PathBuf) -> Option<std::io::Result<Option<Status>>> {
     let (sender, receiver) = channel();
-    thread::spawn(move || sender.send(std::fs::read_dir(at).map(drop)));
+    thread::spawn(move || {
+        sender.send(std::fs::read_dir(&at).map(|_| mount_status::read(&at, STATUS_XATTR).ok()))
+    });
     receiver.recv_timeout(TIMEOUT).ok()
 }

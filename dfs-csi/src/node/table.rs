@@ -6,8 +6,6 @@ use dfs_daemon::mountinfo::{self, Entry};
 use rustix::fs::OFlags;
 use tonic::{Result, Status};
 
-use crate::capability::FS_TYPE;
-
 /// Opens a directory without a request to its filesystem.
 pub(super) const HANDLE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
@@ -28,7 +26,7 @@ impl Mount {
     }
 
     pub(super) fn is_dfs(&self) -> bool {
-        self.entry.fs_type == FS_TYPE
+        self.entry.fs_type == mountinfo::FS_TYPE
     }
 }
 

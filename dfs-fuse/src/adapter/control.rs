@@ -5,30 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use dfs_client::Caller;
+use dfs_daemon::mount_status::Status;
 use fuser::Errno;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::Shared;
 use crate::procfs::{self, Capability};
-
-/// Reading it starts a restart, and fails with EBUSY during another one. Setting an attribute would need a writable mount.
-pub(crate) const RESTART_XATTR: &str = "security.dfs-restart";
-/// The [`Status`] as JSON.
-pub(crate) const STATUS_XATTR: &str = "security.dfs-client";
-
-/// The client and its last restart. Other releases read this, so fields may only be added.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Status {
-    pub(crate) version: String,
-    pub(crate) pid: u32,
-    pub(crate) is_supervised: bool,
-    /// The number of the last restart.
-    pub(crate) attempt: u64,
-    pub(crate) is_restarting: bool,
-    /// Why it failed.
-    pub(crate) error: Option<String>,
-}
 
 /// The progress of the last restart.
 #[derive(Default)]
@@ -106,14 +88,20 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns the value of [`STATUS_XATTR`].
+    /// Returns the [`Status`] as JSON.
     pub(super) fn status(&self) -> Result<Vec<u8>, Errno> {
         let state = self.control.lock();
         let (version, attempt) = (env!("CARGO_PKG_VERSION").to_owned(), self.saved.restart_attempts());
-        let (pid, is_supervised) =
-            (std::process::id(), self.control.has_supervisor.get().is_some_and(|has| has()));
-        let status =
-            Status { version, pid, is_supervised, attempt, is_restarting: state.0, error: state.1.clone() };
+        let supervisor_lives = self.control.has_supervisor.get().map(|has| has());
+        let status = Status {
+            version,
+            pid: std::process::id(),
+            is_supervised: supervisor_lives == Some(true),
+            lost_supervisor: supervisor_lives == Some(false),
+            attempt,
+            is_restarting: state.0,
+            error: state.1.clone(),
+        };
         serde_json::to_vec(&status).map_err(|_| Errno::EIO)
     }
 }

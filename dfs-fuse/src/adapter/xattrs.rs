@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use dfs_client::fs::common::{READ, current_attr};
 use dfs_client::{Caller, Error};
+use dfs_daemon::mount_status::{RESTART_XATTR, STATUS_XATTR};
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, InodeFlags, SetxattrMode};
@@ -13,7 +14,7 @@ use dfs_proto::protect::USAGE_XATTR;
 use dfs_proto::relay::WRITABLE_XATTR;
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
-use super::{RESTART_XATTR, STATUS_XATTR, Shared, empty};
+use super::{Shared, empty};
 use crate::procfs::{self, Capability};
 
 /// The attribute that the mount's health check reads. For this namespace, the kernel sends no other request first.

@@ -189,8 +189,18 @@ fn binary_that_needs_the_mount_or_fails_late_costs_nothing() {
     assert!(is_locked(&cluster.path("f")));
 
     mount.install();
+    // The namespace hides the mounts of other tests, which may hang.
+    let doctor = format!(
+        "unshare --mount sh -c 'findmnt -rn -t fuse.dfs -o TARGET | grep -vx {at} | xargs -n 1 umount -icl; {} --master {} --credential {} doctor' | grep {at}",
+        binaries().join("dfs").display(),
+        cluster.dev("addr", &[]).trim(),
+        cluster.admin_credential().display(),
+        at = mount.at.display()
+    );
+    assert!(mount.shell.run(&doctor).unwrap().contains("is responding"));
     signal(mount.supervisor(), Signal::KILL);
     assert!(mount.restart().unwrap().contains("without a supervisor"));
+    assert!(mount.shell.run(&doctor).unwrap().contains("has lost its supervisor"));
 }
 
 #[test]
