@@ -2,8 +2,8 @@
 //!
 //! Only the top layer (`ops`, `client` and `dispatch`) sees all of them. No folder holds one above it.
 //!
-//! Lock order: the inode table, an inode's state, a handle's binding, then any other lock. The others are held only for
-//! a lookup. They are not held together, except where a field's comment says so.
+//! Lock order: `session_change`, the inode table, an inode's state, a handle's binding, then any other lock. The others are
+//! held only for a lookup. They are not held together, except where a field's comment says so.
 
 use std::sync::{Arc, Mutex};
 

@@ -71,7 +71,10 @@ impl FileHandle {
 
 impl<N: Net> Files<N> {
     /// Suspends or fails each handle of an inode whose session has ended. Must run before its dirty data is dropped.
-    pub(super) fn suspend_handles(&self, ino: Ino, state: &mut State) {
+    ///
+    /// Returns whether one of them has lost writes.
+    pub(super) fn suspend_handles(&self, ino: Ino, state: &mut State) -> bool {
+        let mut lost_writes = false;
         self.pass_errors_to_suspended(ino, state);
         state.locks.clear_charges();
         for file in state.handles.take_descriptors() {
@@ -80,6 +83,7 @@ impl<N: Net> Files<N> {
                 continue;
             }
             let lost = if binding.open.has_unflushed_writes(state) {
+                lost_writes = true;
                 "unflushed writes"
             } else if state.locks.holds_through(binding.open.id) && !planted!(ReopenWithoutLock) {
                 "a lock"
@@ -91,6 +95,7 @@ impl<N: Net> Files<N> {
             log::error!(ino:%; "a descriptor lost {lost} with the session; the application must open the file again");
             binding.phase = Phase::Failed;
         }
+        lost_writes
     }
 
     /// Passes the errors of an inode that leaves the table to handles that are still suspended from an earlier session. The

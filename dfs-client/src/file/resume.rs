@@ -84,8 +84,11 @@ impl<N: Net> Files<N> {
         for inode in inodes.values() {
             let mut state = inode.lock();
             state.drop_flushed_mtime();
-            self.suspend_handles(inode.ino, &mut state);
+            let has_failed_writer = self.suspend_handles(inode.ino, &mut state);
             let freed = state.end_session(self.session.capabilities_expire());
+            if has_failed_writer {
+                state.errors.leave_to_open_handles();
+            }
             self.io.keep_unsynced(inode.ino, &mut state, durable);
             drop(state);
             self.env.memory.free(freed);

@@ -117,6 +117,11 @@ impl ErrSeq {
         self.is_reported |= self.count == 1 && self.is_inherited;
     }
 
+    /// Spares later handles the last error. Its writer fails every call, and must be able to open the file again.
+    pub(crate) fn leave_to_open_handles(&mut self) {
+        self.is_reported = true;
+    }
+
     /// Records the loss that an evicted inode or a predecessor has left unreported.
     pub(crate) fn inherit_loss(&mut self) {
         self.is_inherited = self.count == 0;

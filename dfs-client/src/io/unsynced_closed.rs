@@ -27,6 +27,8 @@ use crate::net::Net;
 
 /// The number of changed inodes at which the durable ones are pruned.
 const PRUNE_AT: usize = 1 << 14;
+/// The number of unsynced chunks above which files are synced in the background, however few they are.
+const CHUNKS_MAX: usize = 1 << 18;
 /// Background syncs in flight at once. This allows a few thousand per second, the rate at which a client closes files.
 const SYNCS_MAX: usize = 32;
 /// The timeout of one background sync. If servers are offline, the entry stays and is retried in its turn.
@@ -83,6 +85,8 @@ struct Due {
 #[derive(Debug, Default)]
 pub(super) struct UnsyncedFiles {
     chunks: BTreeMap<Ino, Chunks>,
+    /// The sum of the lengths in `chunks`.
+    chunk_count: usize,
     changes: BTreeMap<Ino, Change>,
     /// `changes` is not pruned below this size.
     prune_at: usize,
@@ -101,16 +105,28 @@ impl UnsyncedFiles {
     /// Takes over the state of an evicted inode. `durable` is the last record known to be on the master's disk.
     pub(super) fn keep(&mut self, ino: Ino, state: &mut State, durable: LogIndex) {
         self.add_chunks(ino, state.sync.take_unsynced());
-        // Remaining handles see that the inode is dead, and report the error themselves.
-        let lost = state.handles.is_empty() && state.errors.is_unreported();
+        // Remaining handles have the error too, but may be released without reporting it.
+        let lost = state.errors.is_unreported();
         self.add(ino, &Change { last: state.sync.last_change(), lost }, durable);
     }
 
     fn add_chunks(&mut self, ino: Ino, new: impl ExactSizeIterator<Item = Unsynced>) {
         if new.len() > 0 {
+            self.chunk_count += new.len();
             let old = self.chunks.remove(&ino).unwrap_or_default();
             self.chunks.insert(ino, old.into_iter().chain(new).collect());
         }
+    }
+
+    fn take_chunks(&mut self, ino: Ino) -> Chunks {
+        let chunks = self.chunks.remove(&ino).unwrap_or_default();
+        self.chunk_count -= chunks.len();
+        chunks
+    }
+
+    /// Returns whether there are more than `most` files, or too many chunks.
+    fn exceeds(&self, most: usize) -> bool {
+        self.chunks.len() > most || self.chunk_count > CHUNKS_MAX
     }
 
     /// Records that this client changed an inode that is not in the table.
@@ -147,22 +163,22 @@ impl UnsyncedFiles {
     /// Removes and returns the state of an inode that is reopened.
     pub(super) fn take(&mut self, ino: Ino) -> UnsyncedFile {
         self.in_flight.remove(&ino);
-        let chunks = self.chunks.remove(&ino).unwrap_or_default();
+        let chunks = self.take_chunks(ino);
         let Change { last, lost } = self.changes.remove(&ino).unwrap_or_default();
         UnsyncedFile { chunks, lost, last_change: last }
     }
 
     /// Returns whether the caller must start the background sync task.
     fn begin_syncing(&mut self, most: usize) -> bool {
-        let begins = !self.is_syncing && self.chunks.len() > most;
+        let begins = !self.is_syncing && self.exceeds(most);
         self.is_syncing |= begins;
         begins
     }
 
-    /// Returns the next entry to sync while more than `most` inodes have unsynced chunks. It stays in the table until
+    /// Returns the next entry to sync while the table exceeds its limits. It stays in the table until
     /// [`UnsyncedFiles::end_sync`].
     fn due(&mut self, most: usize) -> Option<Due> {
-        if self.chunks.len() <= most + self.in_flight.len() {
+        if !self.exceeds(most + self.in_flight.len()) {
             return None;
         }
         let mut in_turn = self.chunks.range(self.next..).chain(self.chunks.range(..self.next));
@@ -180,11 +196,8 @@ impl UnsyncedFiles {
             return;
         }
         self.in_flight.remove(&ino);
-        if left.chunks.is_empty() {
-            self.chunks.remove(&ino);
-        } else {
-            self.chunks.insert(ino, left.chunks);
-        }
+        self.take_chunks(ino);
+        self.add_chunks(ino, left.chunks.into_iter());
         if left.lost {
             self.changes.entry(ino).or_default().lost = true;
         }
@@ -371,6 +384,19 @@ mod tests {
         assert!(table.due(7).is_none());
         assert!(table.take(Ino(0)).chunks.is_empty() && !table.take(Ino(1)).chunks.is_empty());
         assert!(table.take(Ino(2)).lost);
+    }
+
+    #[test]
+    fn few_files_with_too_many_chunks_are_synced() {
+        let mut table = UnsyncedFiles::default();
+        let chunk = Unsynced { chunk: ChunkId(1), index: ChunkIndex(0), since: ChunkVersion(1), last: 1 };
+        table.add_chunks(Ino(1), std::iter::repeat_n(chunk, CHUNKS_MAX));
+        assert!(!table.begin_syncing(10));
+        write(&mut table, Ino(2), 1);
+        assert!(table.begin_syncing(10));
+        let due = table.due(10).unwrap();
+        table.end_sync(due.ino, due.number, UnsyncedFile::default());
+        assert!(table.due(10).is_none() && table.chunk_count == 1);
     }
 
     #[test]

@@ -277,3 +277,26 @@ async fn unanswered_truncation_is_repeated_only_if_it_was_not_applied() {
         assert_eq!(get(&client, &file, 0, 10).await.len(), 4);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn loss_outlasts_a_session_in_which_only_a_reader_had_the_file_open() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let writer = make(&client, "a").await;
+    let ino = writer.ino();
+    net.world().master.not_durable = 100;
+    put(&client, &writer, 0, &pattern(10, 1)).await;
+    client.flush(&writer).await.unwrap();
+    client.release(writer);
+    net.world().master.tail_lost = true;
+    net.world().master.not_durable = 0;
+    expire(&net).await;
+    let reader = client.open(ino, Access { read: true, write: false }, false, CALLER).await.unwrap();
+    expire(&net).await;
+    client.release(reader);
+    let file = client.open(ino, RW, false, CALLER).await.unwrap();
+    assert_eq!(
+        (client.fsync(&file, false).await, client.fsync(&file, false).await),
+        (Err(Error::Io), Ok(()))
+    );
+}

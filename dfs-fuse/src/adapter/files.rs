@@ -385,7 +385,7 @@ pub(crate) fn write(
         fs.inodes.written(ino, end);
         fs.note_write(&file);
         // Without a grant, nothing stays buffered.
-        fs.review(&file);
+        fs.review_write(&file);
         if append && file.direct && file.known_size() > end {
             // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
             Box::pin(fs.pages.refresh(ino, file.known_size())).await;

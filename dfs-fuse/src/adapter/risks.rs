@@ -18,6 +18,8 @@ use crate::saved::{Saved, UnsyncedRecords};
 
 /// The interval at which the flags follow the background writeback.
 const SWEEP: Duration = Duration::from_millis(100);
+/// The most records of a file that each write compares. A sweep reviews larger files.
+const REVIEWED_PER_WRITE: usize = 64;
 
 /// The state of the sweep, and the records that outlive a handle.
 #[derive(Debug)]
@@ -54,6 +56,13 @@ impl Shared {
         let is_flushed = seen.any(BUFFERED) && !at_risk.writes && self.save_unsynced(file.ino());
         file.record.clear_unless_marked(those(&[(BUFFERED, is_flushed), (LOCKED, !at_risk.locks)]), seen);
         file.record.flags().any(BUFFERED)
+    }
+
+    /// Reviews a handle after a write that may not have been buffered.
+    pub(super) fn review_write(&self, file: &Opened) {
+        if self.risks.unsynced().count(file.ino()) <= REVIEWED_PER_WRITE {
+            self.review(file);
+        }
     }
 
     /// Records what a file's next fsync must check or report. Returns false if the table is full.
@@ -106,7 +115,7 @@ impl Shared {
         }
         self.note_sync(file);
         self.save_unsynced(file.ino());
-        if synced.is_ok() {
+        if synced.is_ok() && caller_waits() {
             file.record.clear_unless_marked(UNSYNCED, seen);
         }
         if caller_waits() && file.record.take(IN_DOUBT) {
@@ -119,7 +128,9 @@ impl Shared {
     /// Keeps the record of a released handle until its writes have left this process.
     pub(super) fn note_release(&self, file: &Opened) {
         file.record.mark(CLOSED);
-        if self.review(file) && !file.is_stale() {
+        if file.is_stale() {
+            self.save_unsynced(file.ino());
+        } else if self.review(file) {
             self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner).push(file.clone());
             self.review_soon();
         }

@@ -13,6 +13,8 @@ use super::{RECORDS_AT, Saved, Word};
 pub(super) const CAPACITY: usize = 1 << 22;
 /// Cached inodes may not take the last quarter, so that they cannot make opens fail.
 const FOR_ANY_ENTRY: usize = CAPACITY / 4 * 3;
+/// Sync risks leave half of that quarter to handles, because an fsync that would free them needs one.
+const FOR_SYNC_RISKS: usize = CAPACITY / 8 * 7;
 const WORDS: usize = 8;
 pub(super) const BYTES: usize = WORDS * 8;
 
@@ -172,12 +174,18 @@ impl Saved {
         usize::try_from(self.get(Word::RecordsUsed)).map_or(CAPACITY, |used| used.min(CAPACITY))
     }
 
+    /// Returns the number of records that are not free.
+    pub(super) fn record_count(&self) -> usize {
+        let free = self.free();
+        self.records_used() - free.len()
+    }
+
     /// Adds a record. Returns `None` if the table is full.
     pub(crate) fn add(&self, entry: Entry, flags: u64) -> Option<Record> {
-        let most = if matches!(entry, Entry::Inode { .. } | Entry::Snapshot { .. }) {
-            FOR_ANY_ENTRY
-        } else {
-            CAPACITY
+        let most = match entry {
+            Entry::Inode { .. } | Entry::Snapshot { .. } => FOR_ANY_ENTRY,
+            Entry::Unsynced { .. } => FOR_SYNC_RISKS,
+            Entry::File { .. } | Entry::Dir { .. } | Entry::Request { .. } => CAPACITY,
         };
         let index = {
             let (mut free, used) = (self.free(), self.records_used());
@@ -324,16 +332,20 @@ mod tests {
     #[test]
     fn cached_inodes_leave_space_for_handles() {
         let saved = Saved::create(true).unwrap();
-        let (file, inode) = (GOLDEN[0].0, GOLDEN[2].0);
-        for (used, fits) in
-            [(FOR_ANY_ENTRY - 1, [true, true]), (FOR_ANY_ENTRY, [false, true]), (CAPACITY, [false; 2])]
-        {
+        let (file, inode, risk) = (GOLDEN[0].0, GOLDEN[2].0, GOLDEN[5].0);
+        for (used, fits) in [
+            (FOR_ANY_ENTRY - 1, [true; 3]),
+            (FOR_ANY_ENTRY, [false, true, true]),
+            (FOR_SYNC_RISKS - 1, [false, true, true]),
+            (FOR_SYNC_RISKS, [false, false, true]),
+            (CAPACITY, [false; 3]),
+        ] {
             let add = |entry| {
                 saved.free().clear();
                 saved.set(Word::RecordsUsed, used as u64);
                 saved.add(entry, 0).is_some()
             };
-            assert_eq!([inode, file].map(add), fits, "{used}");
+            assert_eq!([inode, risk, file].map(add), fits, "{used}");
         }
     }
 }

@@ -10,7 +10,7 @@ use dfs_proto::ids::{Ino, Term};
 
 use super::{Entry, Record, Saved};
 
-/// The number of files above which the library syncs old ones in the background, which outdates their records.
+/// The number of records above which outdated ones are pruned. The library syncs no file in the background before that.
 const PRUNE_ABOVE: usize = 1 << 16;
 /// The files that are rechecked for each new one. With two, the table stays below three times the size of the library's.
 const RECHECKS: usize = 2;
@@ -39,6 +39,11 @@ impl UnsyncedRecords {
         self.files.entry(ino).or_insert_with(|| Vec::with_capacity(1)).push((risk, record));
     }
 
+    /// Returns the number of a file's records.
+    pub(crate) fn count(&self, ino: Ino) -> usize {
+        self.files.get(&ino).map_or(0, Vec::len)
+    }
+
     /// Returns whether a loss of the file's writes is on record.
     pub(crate) fn has_loss(&self, ino: Ino) -> bool {
         self.files.get(&ino).is_some_and(|records| records.iter().any(|(risk, _)| *risk == SyncRisk::Loss))
@@ -49,19 +54,22 @@ impl UnsyncedRecords {
         if std::mem::replace(&mut self.term, term) == term {
             return;
         }
-        self.files.retain(|ino, records| {
-            if records.iter().any(|(risk, _)| matches!(risk, SyncRisk::Change { .. })) {
-                replace(&self.saved, *ino, records, &risks(*ino));
-            }
-            !records.is_empty()
-        });
+        let is_change = |risk: &SyncRisk| matches!(risk, SyncRisk::Change { .. });
+        let changed =
+            self.files.iter().filter(|(_, records)| records.iter().any(|(risk, _)| is_change(risk)));
+        let mut updates: Vec<_> = changed.map(|(ino, _)| (*ino, risks(*ino))).collect();
+        // Beside a change of the new term, a successor would count the durable ones of the old term as lost.
+        updates.sort_by_key(|(_, risks)| risks.iter().any(is_change));
+        for (ino, risks) in updates {
+            self.store(ino, &risks);
+        }
     }
 
     /// Updates a file's records. Returns false if the table is too full for them.
     pub(crate) fn update(&mut self, ino: Ino, risks: impl Fn(Ino) -> Vec<SyncRisk>) -> bool {
         let before = self.files.len();
         let is_complete = self.store(ino, &risks(ino));
-        if !is_complete || self.files.len() > before.max(PRUNE_ABOVE) {
+        if !is_complete || (self.files.len() > before && self.saved.record_count() > PRUNE_ABOVE) {
             for _ in 0..RECHECKS {
                 let later = self.files.range((Bound::Excluded(self.cursor), Bound::Unbounded));
                 let Some((next, _)) = later.chain(&self.files).next() else { break };

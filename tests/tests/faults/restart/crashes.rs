@@ -89,6 +89,8 @@ fn only_descriptors_that_lost_writes_or_locks_fail() {
         }
         mount.crash();
     }
+    // The last crash has renewed the loss, and a release would consume it only after the close has returned.
+    buffered.sync_all().unwrap_err();
     drop((locked, buffered, sibling));
     let again = open(&mount.path("buffered"));
     again.write_all_at(b"again!", 0).and_then(|()| again.sync_all()).unwrap();

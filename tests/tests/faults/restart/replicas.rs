@@ -42,16 +42,19 @@ fn fsync_reports_what_the_servers_lost_of_a_crashed_clients_writes() {
     let mut mount = Installed::mount(&cluster, "a", "supervise,allow_other");
     let mut user = user(&mount);
     user.run("all='closed open interrupted synced intact'; echo old | tee $all; sync $all").unwrap();
-    user.run("exec 7>>open; echo new >&7; echo new | tee -a closed interrupted synced intact; sync synced")
-        .unwrap();
+    user.run("echo new | tee -a closed interrupted synced intact; sync synced").unwrap();
     mount.restart().unwrap();
     mount.crash();
-    user.run("exec 7>&-; sync intact").expect("a crash alone loses nothing of a closed file");
+    user.run("sync intact").expect("a crash alone loses nothing of a closed file");
 
+    // With running servers, the reopen after the crash would finalize this chunk, which syncs it.
+    user.run("exec 7>>open; echo new >&7").unwrap();
     SERVERS.iter().for_each(|server| _ = cluster.dev("kill", &[server]));
     mount.crash();
-    user.run("ls && timeout -s KILL 2 sync interrupted").unwrap_err();
+    user.run("ls").unwrap();
+    user.run("timeout --foreground -s KILL 2 sync interrupted").unwrap_err();
     boot_servers(&cluster);
+    user.run("exec 7>&-").unwrap();
     ["closed", "open"].iter().for_each(|name| assert_sync_fails_once(&mut user, name));
     user.run("sync synced intact").unwrap();
     // A restart waits for the call whose caller was killed.
