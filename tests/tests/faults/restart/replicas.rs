@@ -20,7 +20,7 @@ fn boot_servers(cluster: &Cluster) {
     let script = format!(
         "cat /proc/sys/kernel/random/uuid > boot_id
         unshare --mount --propagation slave bash -ec '
-            findmnt -rn -t fuse.dfs -o TARGET | xargs -r -n 1 umount -icl || true
+            {DETACH_MOUNTS}
             mount --bind boot_id /proc/sys/kernel/random/boot_id
             for server in {}; do {} dev start --dir cluster $server; done'",
         SERVERS.join(" "),

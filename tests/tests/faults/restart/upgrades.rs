@@ -210,7 +210,7 @@ fn restart_all_reaches_the_mounts_of_other_users() {
     let credential = cluster.join("user", &["--role", "client"]);
     // The namespace hides the machine's other mounts from the command.
     let script = format!(
-        "findmnt -rn -t fuse.dfs -o TARGET | xargs -r -n 1 umount -icl
+        "{DETACH_MOUNTS}
         mknod -m 666 fuse c 10 229; mount --bind fuse /dev/fuse
         mkdir user user/mnt; cp {credential} user/credential; chown -R 65534:65534 user
         user() {{ setpriv --reuid 65534 --regid 65534 --clear-groups \"$@\"; }}
