@@ -31,6 +31,9 @@ pub struct Account {
     pub root: String,
     /// An Argon2 hash. Without one, the account cannot log in to the file browser.
     pub password: Option<String>,
+    /// The account may let anyone read its buckets and objects through S3.
+    #[serde(default)]
+    pub allow_public: bool,
     pub created: u64,
 }
 
@@ -57,6 +60,17 @@ pub struct Key {
     pub owner: Owner,
     pub secret: String,
     pub created: u64,
+    #[serde(default)]
+    pub scope: KeyScope,
+}
+
+/// The part of its account's rights that an access key has. The default is all of them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct KeyScope {
+    /// The key changes nothing.
+    pub read_only: bool,
+    /// The key works only for S3, and only in this bucket.
+    pub bucket: Option<String>,
 }
 
 impl std::fmt::Debug for Key {
@@ -97,7 +111,7 @@ impl Accounts {
     pub fn new(state: &State, files: Filesystem) -> Accounts {
         Accounts {
             users: state.collection("users"),
-            keys: state.collection("keys"),
+            keys: state.collection("keys").with_restrictions(|key: &Key| key.scope != KeyScope::default()),
             files,
             cached_users: Cache(Mutex::default()),
             cached_keys: Cache(Mutex::default()),

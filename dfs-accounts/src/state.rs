@@ -2,7 +2,6 @@
 //!
 //! A record is the file `COLLECTION/ID`. It is replaced atomically and durably, so a reader never needs a lock.
 
-use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
@@ -16,6 +15,8 @@ use crate::tools::{self, Tools};
 
 /// The format of the records. Fields may be added without changing it.
 const VERSION: u32 = 1;
+/// The format of a record with restrictions. Gateways of 0.3.0 would ignore those, and refuse this version instead.
+const RESTRICTED_VERSION: u32 = 2;
 const ID_MAX: usize = 128;
 
 /// Why a record cannot be read or written. Requests report it as a temporary failure of the server.
@@ -74,7 +75,7 @@ impl State {
 
     /// Returns the records in the subdirectory `dir`, which is created on the first write.
     pub fn collection<T>(&self, dir: impl Into<PathBuf>) -> Collection<T> {
-        Collection { fs: self.fs.clone(), dir: dir.into(), of: PhantomData }
+        Collection { fs: self.fs.clone(), dir: dir.into(), is_restricted: |_| false }
     }
 }
 
@@ -107,10 +108,16 @@ pub fn if_exists<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
 pub struct Collection<T> {
     fs: Filesystem,
     dir: PathBuf,
-    of: PhantomData<fn() -> T>,
+    is_restricted: fn(&T) -> bool,
 }
 
 impl<T: Serialize + DeserializeOwned> Collection<T> {
+    /// Names the records that an older gateway must not accept.
+    #[must_use]
+    pub fn with_restrictions(self, is_restricted: fn(&T) -> bool) -> Collection<T> {
+        Collection { is_restricted, ..self }
+    }
+
     pub async fn get(&self, id: &str) -> Result<Option<T>, Error> {
         if !is_id(id) {
             return Ok(None);
@@ -119,7 +126,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         let Some(bytes) = if_exists(self.fs.read(&path).await)? else { return Ok(None) };
         let unreadable = |reason| Error::Unreadable { path: path.display().to_string(), reason };
         match serde_json::from_slice::<Versioned<T>>(&bytes) {
-            Ok(Versioned { version: VERSION, record }) => Ok(Some(record)),
+            Ok(Versioned { version: VERSION | RESTRICTED_VERSION, record }) => Ok(Some(record)),
             Ok(Versioned { version, .. }) => {
                 Err(unreadable(format!("version {version} needs a newer gateway")))
             }
@@ -143,8 +150,9 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
 
     async fn write(&self, id: &str, record: &T, condition: Condition) -> fs::Result<()> {
         assert!(is_id(id), "a record's ID is validated or generated before it is written");
-        let bytes = serde_json::to_vec(&Versioned { version: VERSION, record })
-            .expect("records have only string keys");
+        let version = if (self.is_restricted)(record) { RESTRICTED_VERSION } else { VERSION };
+        let bytes =
+            serde_json::to_vec(&Versioned { version, record }).expect("records have only string keys");
         self.fs.create_dir_all(&self.dir).await?;
         let file = self.fs.create_atomic(self.dir.join(id), 0o600).await?;
         file.write_all_at(&bytes, 0).await?;

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::output::{date, note, pairs, print_json, say, table};
 use super::user;
 use crate::Cluster;
-use crate::accounts::{Account, Key};
+use crate::accounts::{Account, Key, KeyScope};
 use crate::{clock, hadoop_token, secret, state};
 
 const DEFAULT_SERVICE: &str = "localhost:9870";
@@ -37,9 +37,10 @@ pub(super) fn service(text: &str) -> anyhow::Result<String> {
 
 pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
     match command {
-        Command::Create { name, hadoop, service } => {
+        Command::Create { name, read_only, bucket, hadoop, service } => {
             let services = if service.is_empty() { vec![DEFAULT_SERVICE.to_owned()] } else { service };
-            create(cluster, &name, hadoop.map(|path| TokenFile { path, services }), json).await
+            let hadoop = hadoop.map(|path| TokenFile { path, services });
+            create(cluster, &name, KeyScope { read_only, bucket }, hadoop, json).await
         }
         Command::List { name } => list(cluster, name.as_deref(), json).await,
         Command::Revoke { id } => {
@@ -73,12 +74,18 @@ pub(super) async fn remove_orphans(cluster: &Cluster, name: &str) -> anyhow::Res
     Ok(())
 }
 
-async fn create(cluster: &Cluster, name: &str, hadoop: Option<TokenFile>, json: bool) -> anyhow::Result<()> {
+async fn create(
+    cluster: &Cluster,
+    name: &str,
+    scope: KeyScope,
+    hadoop: Option<TokenFile>,
+    json: bool,
+) -> anyhow::Result<()> {
     let account = user::find(cluster, name).await?;
     // Some clients insist on AWS's lengths of 20 and 40 characters.
     let id = format!("DK{}", hex::encode_upper(secret::random::<9>()));
     let secret = hex::encode(secret::random::<20>());
-    let key = Key { owner: account.owner(), secret, created: clock::unix_now() };
+    let key = Key { owner: account.owner(), secret, created: clock::unix_now(), scope };
     ensure!(cluster.accounts.keys.insert(&id, &key).await?, "access key {id} already exists; try again");
     let delivered = deliver(&id, &key, hadoop, json);
     if delivered.is_err() && cluster.accounts.keys.remove(&id).await.is_err() {
@@ -98,16 +105,26 @@ fn deliver(id: &str, key: &Key, hadoop: Option<TokenFile>, json: bool) -> anyhow
             .with_context(failed)?;
     }
     if json {
-        let (account, created) = (&key.owner.name, date(key.created));
-        return print_json(
-            &json!({ "access_key_id": id, "secret_access_key": key.secret, "account": account, "created": created }),
-        );
+        let mut report = report(id, key);
+        report["secret_access_key"] = key.secret.as_str().into();
+        return print_json(&report);
     }
     let lines = [("access key ID", id.to_owned()), ("secret access key", key.secret.clone())];
     let file = hadoop.map(|file| format!("{} (for {})", file.path.display(), file.services.join(", ")));
     pairs(lines.into_iter().chain(file.map(|file| ("Hadoop token file", file))))?;
     note("store the secret now; it is not shown again");
     Ok(())
+}
+
+/// Describes a key without its secret.
+fn report(id: &str, key: &Key) -> serde_json::Value {
+    json!({
+        "access_key_id": id,
+        "account": key.owner.name,
+        "created": date(key.created),
+        "read_only": key.scope.read_only,
+        "bucket": key.scope.bucket,
+    })
 }
 
 async fn list(cluster: &Cluster, name: Option<&str>, json: bool) -> anyhow::Result<()> {
@@ -118,10 +135,13 @@ async fn list(cluster: &Cluster, name: Option<&str>, json: bool) -> anyhow::Resu
     let mut keys = cluster.accounts.keys.list().await?;
     keys.retain(|(_, key)| accounts.iter().any(|account| account.id == key.owner.id));
     keys.sort_by_key(|(_, key)| (key.owner.name.clone(), key.created));
-    let rows = keys.into_iter().map(|(id, key)| [id, key.owner.name, date(key.created)]);
     if json {
-        let entry = |[id, account, created]: [String; 3]| json!({ "access_key_id": id, "account": account, "created": created });
-        return print_json(&rows.map(entry).collect::<Vec<_>>());
+        return print_json(&keys.iter().map(|(id, key)| report(id, key)).collect::<Vec<_>>());
     }
-    table(&["ACCESS KEY ID", "ACCOUNT", "CREATED"], rows.map(Vec::from).collect())
+    let row = |(id, key): Entry| {
+        let access = if key.scope.read_only { "read-only" } else { "read-write" };
+        let bucket = key.scope.bucket.unwrap_or_else(|| "-".to_owned());
+        vec![id, key.owner.name, date(key.created), access.to_owned(), bucket]
+    };
+    table(&["ACCESS KEY ID", "ACCOUNT", "CREATED", "ACCESS", "BUCKET"], keys.into_iter().map(row).collect())
 }

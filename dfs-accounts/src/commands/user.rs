@@ -17,6 +17,7 @@ fn apply(changes: SetArgs, account: Account) -> Account {
         gid: changes.gid.unwrap_or(account.gid),
         groups: changes.groups.map_or(account.groups, |groups| groups.0),
         root: changes.root.unwrap_or(account.root),
+        allow_public: changes.allow_public || (account.allow_public && !changes.deny_public),
         ..account
     }
 }
@@ -30,6 +31,7 @@ struct Report {
     groups: Vec<u32>,
     root: String,
     has_password: bool,
+    allow_public: bool,
     /// Access key IDs.
     keys: Vec<String>,
     created: String,
@@ -38,7 +40,7 @@ struct Report {
 impl Report {
     fn new(account: Account, keys: &[key::Entry]) -> Report {
         let keys = key::ids_of(&account, keys);
-        let Account { name, uid, gid, groups, root, password, created, .. } = account;
+        let Account { name, uid, gid, groups, root, password, allow_public, created, .. } = account;
         Report {
             name,
             uid,
@@ -46,12 +48,13 @@ impl Report {
             groups,
             root,
             has_password: password.is_some(),
+            allow_public,
             keys,
             created: date(created),
         }
     }
 
-    fn fields(self, keys: String) -> [(&'static str, String); 8] {
+    fn fields(self, keys: String) -> [(&'static str, String); 9] {
         let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         [
             ("name", self.name),
@@ -62,13 +65,14 @@ impl Report {
             ("password", if self.has_password { "set" } else { "none" }.to_owned()),
             ("keys", or_dash(keys)),
             ("created", self.created),
+            ("public", if self.allow_public { "allowed" } else { "denied" }.to_owned()),
         ]
     }
 }
 
 pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
     let account = match command {
-        Command::Create { name, uid, gid, groups, root, password, password_stdin } => {
+        Command::Create { name, uid, gid, groups, root, password, password_stdin, allow_public } => {
             let account = Account {
                 id: secret::token(),
                 uid,
@@ -76,6 +80,7 @@ pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyh
                 groups: groups.map_or_else(Vec::new, |groups| groups.0),
                 root: root.unwrap_or_else(|| format!("/home/{name}")),
                 password: None,
+                allow_public,
                 created: clock::unix_now(),
                 name,
             };
@@ -87,8 +92,9 @@ pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyh
             let name = changes.name.clone();
             let account = apply(changes, find(cluster, &name).await?);
             home::prepare(cluster, &account).await?;
-            let Account { uid, gid, groups, root, .. } = account;
-            update(cluster, &name, |account| Account { uid, gid, groups, root, ..account }).await?
+            let Account { uid, gid, groups, root, allow_public, .. } = account;
+            update(cluster, &name, |account| Account { uid, gid, groups, root, allow_public, ..account })
+                .await?
         }
         Command::Passwd { name, password_stdin, delete } => {
             find(cluster, &name).await?;
@@ -148,7 +154,7 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         let keys = report.keys.len().to_string();
         report.fields(keys).map(|(_, value)| value).to_vec()
     };
-    let heads = ["NAME", "UID", "GID", "GROUPS", "ROOT", "PASSWORD", "KEYS", "CREATED"];
+    let heads = ["NAME", "UID", "GID", "GROUPS", "ROOT", "PASSWORD", "KEYS", "CREATED", "PUBLIC"];
     table(&heads, reports.into_iter().map(row).collect())
 }
 

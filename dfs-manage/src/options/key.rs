@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::ensure;
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
@@ -10,6 +11,12 @@ pub enum Command {
     Create {
         /// Account name
         name: String,
+        /// Let the key read and list, but change nothing
+        #[arg(long)]
+        read_only: bool,
+        /// Limit the key to the objects of this S3 bucket. It cannot change the bucket's settings, or use WebHDFS
+        #[arg(long, value_name = "NAME", value_parser = bucket, conflicts_with = "hadoop")]
+        bucket: Option<String>,
         /// Also write the key to this token file, with mode 0600, for HADOOP_TOKEN_FILE_LOCATION
         #[arg(long, value_name = "FILE")]
         hadoop: Option<PathBuf>,
@@ -28,4 +35,16 @@ pub enum Command {
         /// Access key ID
         id: String,
     },
+}
+
+fn bucket(text: &str) -> anyhow::Result<String> {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    ensure!(
+        (3..=63).contains(&text.len())
+            && text.starts_with(is_plain)
+            && text.ends_with(is_plain)
+            && text.chars().all(|c| is_plain(c) || matches!(c, '.' | '-')),
+        "use a bucket's name: 3 to 63 lower-case letters, digits, dots and hyphens"
+    );
+    Ok(text.to_owned())
 }

@@ -32,6 +32,9 @@ pub enum Command {
         /// Read the password from the first line of standard input
         #[arg(long, conflicts_with = "password")]
         password_stdin: bool,
+        /// Let the account make its S3 buckets and objects readable without a key
+        #[arg(long)]
+        allow_public: bool,
     },
     /// List the accounts
     List,
@@ -77,6 +80,12 @@ pub struct SetArgs {
     /// Root directory, as a path from the cluster's root. A missing one is created
     #[arg(long, group = "change", value_name = "PATH")]
     pub root: Option<String>,
+    /// Let the account make its S3 buckets and objects readable without a key
+    #[arg(long, group = "change")]
+    pub allow_public: bool,
+    /// End all public reading of the account's buckets and objects. This is the default
+    #[arg(long, group = "change", conflicts_with = "allow_public")]
+    pub deny_public: bool,
 }
 
 #[derive(Clone, Debug)]
