@@ -7,6 +7,7 @@
 
 mod admin;
 mod commands;
+mod conditions;
 mod config;
 mod gateway;
 mod metrics;

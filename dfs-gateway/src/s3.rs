@@ -11,7 +11,6 @@ mod body;
 mod buckets;
 mod checksum;
 mod complete;
-mod conditions;
 mod copy;
 mod delete;
 mod dirs;

@@ -7,7 +7,6 @@ use dfs_proto::units::IO_MAX;
 use s3s::dto::{self, CopySource};
 
 use super::checksum::{Algorithm, Checksum, Digests, Hasher, with_checksum};
-use super::conditions::{self, Outcome};
 use super::error::{Error, Result, ensure, error};
 use super::location::Location;
 use super::multipart::{NewPart, find_upload};
@@ -16,6 +15,7 @@ use super::record::Headers;
 use super::service::Call;
 use super::supported;
 use super::write::{self, Draft};
+use crate::conditions::{self, Outcome};
 use crate::{clock, transfer};
 
 pub(super) async fn object(call: &Call<'_>, input: dto::CopyObjectInput) -> Result<dto::CopyObjectOutput> {
@@ -114,7 +114,7 @@ fn source_name(source: &CopySource) -> Result<(&str, &str)> {
 async fn open_source(call: &Call<'_>, bucket: &str, key: &str) -> Result<Object> {
     let source = Object::open(&call.user, bucket, key).await?;
     let outcome =
-        conditions::evaluate(&call.headers, "x-amz-copy-source-", &source.etag(), source.modified());
+        conditions::evaluate(&call.headers, "x-amz-copy-source-", source.etag().value(), source.modified());
     ensure!(
         outcome == Outcome::Passed,
         PreconditionFailed,

@@ -13,13 +13,13 @@ use s3s::S3Response;
 use s3s::dto::{self, StorageClass, StreamingBlob};
 
 use super::checksum::{Checksum, with_checksum};
-use super::conditions::{self, Outcome};
 use super::error::{Error, Result, ensure, error};
 use super::guard::header;
 use super::multipart::part_number;
 use super::object::{Object, signed, timestamp};
 use super::record::CONTENT_HEADERS;
 use super::service::Call;
+use crate::conditions::{self, Outcome};
 use crate::transfer;
 
 pub(super) async fn get(
@@ -113,7 +113,7 @@ fn describe(
     set(&mut headers, LAST_MODIFIED, httpdate::fmt_http_date(object.modified()));
     check_conditions(call, object, &headers)?;
 
-    let range = range.filter(|_| conditions::range_applies(&call.headers, &etag, object.modified()));
+    let range = range.filter(|_| conditions::range_applies(&call.headers, etag.value(), object.modified()));
     let selected = match (range, part) {
         (Some(_), Some(_)) => return Err(error!(InvalidRequest, "Range and partNumber exclude each other")),
         (Some(range), None) => {
@@ -148,7 +148,7 @@ fn describe(
 }
 
 fn check_conditions(call: &Call<'_>, object: &Object, response: &HeaderMap) -> Result<()> {
-    match conditions::evaluate(&call.headers, "", &object.etag(), object.modified()) {
+    match conditions::evaluate(&call.headers, "", object.etag().value(), object.modified()) {
         Outcome::Passed => Ok(()),
         Outcome::Failed => {
             Err(error!(PreconditionFailed, "the object does not meet the request's conditions"))

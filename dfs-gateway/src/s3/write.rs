@@ -12,8 +12,8 @@ use super::object::Object;
 use super::payload::Payload;
 use super::record::{Content, Headers, Record, XATTR};
 use super::service::Call;
-use super::{buckets, conditions, dirs};
-use crate::{clock, transfer};
+use super::{buckets, dirs};
+use crate::{clock, conditions, transfer};
 
 /// The mode of a new file, before the umask or a default ACL applies.
 const MODE: u32 = 0o666;
@@ -75,7 +75,7 @@ async fn condition(call: &Call<'_>, location: &Location<'_>) -> Result<Condition
         (Some(tags), None) => {
             let object = Object::open(&call.user, location.bucket, location.key).await?;
             ensure!(
-                conditions::matches(tags, &object.etag()),
+                conditions::matches(tags, object.etag().value()),
                 PreconditionFailed,
                 "the object has another ETag"
             );

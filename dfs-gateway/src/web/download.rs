@@ -5,12 +5,13 @@
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::path::Path;
+use std::time::SystemTime;
 
 use axum::body::Body;
 use axum::extract::Query;
 use axum::http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_RANGE,
-    CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_NONE_MATCH, IF_RANGE, RANGE,
+    CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, LAST_MODIFIED, RANGE,
 };
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse, Response};
@@ -20,7 +21,8 @@ use serde::Deserialize;
 use super::error::{Error, Result};
 use super::names::WebPath;
 use super::scope::Scope;
-use crate::transfer;
+use crate::conditions::{self, Outcome};
+use crate::{clock, transfer};
 
 /// A file that is opened in a tab of its own may load only itself.
 const POLICY: &str = "sandbox; default-src 'none'; img-src 'self'; media-src 'self'; style-src 'unsafe-inline'; frame-ancestors 'none'";
@@ -55,6 +57,18 @@ fn parse_range(header: &str, len: u64) -> Option<Range<u64>> {
     (first <= last).then(|| first..last.saturating_add(1).min(len))
 }
 
+/// Evaluates a request's conditions. Returns whether the client's copy is current.
+pub(super) fn is_cached(request: &HeaderMap, tag: &str, modified: SystemTime) -> Result<bool> {
+    match conditions::evaluate(request, "", tag, modified) {
+        Outcome::Failed => Err(Error::new(
+            StatusCode::PRECONDITION_FAILED,
+            "changed",
+            "the file does not meet the request's conditions; it may have changed",
+        )),
+        outcome => Ok(outcome == Outcome::NotModified),
+    }
+}
+
 #[derive(Debug, Deserialize)]
 pub(super) struct Get {
     path: WebPath,
@@ -64,13 +78,17 @@ pub(super) struct Get {
 
 pub(super) async fn get(scope: Scope, Query(get): Query<Get>, request: HeaderMap) -> Result<Response> {
     let (file, found) = scope.open(&get.path).await?;
-    let (len, tag) = (found.len(), format!("\"{}\"", transfer::version_tag(&found)));
-    let mut headers = vec![(ETAG, tag.clone()), (CACHE_CONTROL, "private, no-cache".to_owned())];
+    let (len, tag, modified) = (found.len(), transfer::version_tag(&found), found.modified());
+    let mut headers = vec![(ETAG, format!("\"{tag}\"")), (CACHE_CONTROL, "private, no-cache".to_owned())];
     headers.push((CONTENT_SECURITY_POLICY, POLICY.to_owned()));
-    if request.get(IF_NONE_MATCH).is_some_and(|known| *known == tag) {
+    // HTTP has no dates before 1970, and forbids this header to be in the future.
+    if (SystemTime::UNIX_EPOCH..=clock::now()).contains(&modified) {
+        headers.push((LAST_MODIFIED, httpdate::fmt_http_date(modified)));
+    }
+    if is_cached(&request, &tag, modified)? {
         return Ok((StatusCode::NOT_MODIFIED, AppendHeaders(headers)).into_response());
     }
-    let range = request.get(RANGE).filter(|_| request.get(IF_RANGE).is_none_or(|known| *known == tag));
+    let range = request.get(RANGE).filter(|_| conditions::range_applies(&request, &tag, modified));
     let (status, range) = match range.and_then(|range| parse_range(range.to_str().ok()?, len)) {
         Some(range) if range.is_empty() => {
             let error =
