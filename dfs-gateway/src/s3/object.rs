@@ -1,4 +1,4 @@
-//! Opens the object that a key names.
+//! Opens the object that a key names, and changes its headers.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,6 +10,7 @@ use super::error::{Result, error, if_present, is_missing};
 use super::location::Location;
 use super::record::{Content, Headers, Record, XATTR};
 use crate::accounts::User;
+use crate::transfer;
 
 /// The last second of the year 9999, which is the latest time that HTTP and XML can express.
 const TIME_MAX: Duration = Duration::from_secs(253_402_300_799);
@@ -65,6 +66,37 @@ impl Object {
             Some(Record::File { .. }) | None => Headers::default(),
         };
         Ok(Some(Object { file: None, metadata, content: Content::empty(), headers }))
+    }
+
+    /// Replaces the headers of the opened inode durably, and keeps its digests and its ETag. It needs write permission.
+    pub(super) async fn set_headers(
+        &self,
+        user: &User,
+        location: &Location<'_>,
+        headers: Headers,
+    ) -> Result<()> {
+        if let Some(file) = &self.file {
+            let record = match Record::decode(file.xattr(XATTR).await?.as_deref()) {
+                Some(Record::File { size, modified, content, .. }) => {
+                    Record::File { size, modified, content, headers }
+                }
+                _ => {
+                    let modified = transfer::nanos(self.metadata.modified());
+                    Record::File { size: self.len(), modified, content: Content::default(), headers }
+                }
+            };
+            file.set_xattr(XATTR, &record.encode()).await?;
+        } else {
+            let deleted = || error!(NoSuchKey, "the key {:?} was deleted during the request", location.key);
+            // The handle stays with the directory if another one takes its name.
+            let dir = if_present(user.fs.with_root(location.path()).await)?.ok_or_else(deleted)?;
+            let is_same = dir.metadata("/").await?.ino() == self.metadata.ino();
+            if !is_same || Record::decode(dir.xattr("/", XATTR).await?.as_deref()) == Some(Record::Implicit) {
+                return Err(deleted());
+            }
+            dir.set_xattr("/", XATTR, &Record::Marker(headers).encode()).await?;
+        }
+        Ok(user.fs.sync_dir("/").await?)
     }
 
     pub(super) fn len(&self) -> u64 {

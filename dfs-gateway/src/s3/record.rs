@@ -1,6 +1,7 @@
 //! The extended attribute that holds the S3-only metadata of a file or directory.
 //!
 //! Its value is a version byte and a [`Record`] in postcard's format, so fields and variants must keep their order.
+//! The tags and the public flag follow the record unless both are unset. Release 0.3.0 ignores them there.
 //! Users can set it on a mount. It is therefore untrusted, and an unreadable one counts as absent.
 
 use axum::http::header::{
@@ -29,29 +30,66 @@ pub(super) const CONTENT_HEADERS: [HeaderName; 6] =
 
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Record {
-    /// It applies only while the file has this size and this mtime, in nanoseconds.
-    File { size: u64, modified: i128, content: Content, headers: Headers },
+    /// `content` applies only while the file has this size and this mtime, in nanoseconds.
+    File {
+        size: u64,
+        modified: i128,
+        content: Content,
+        #[serde(with = "inline_headers")]
+        headers: Headers,
+    },
     /// A directory that was created for the keys below it.
     Implicit,
     /// A directory that is an object itself.
-    Marker(Headers),
+    Marker(#[serde(with = "inline_headers")] Headers),
+}
+
+/// Serializes the fields of [`Headers`] that are inside a record.
+mod inline_headers {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Headers;
+
+    pub(super) fn serialize<S: Serializer>(headers: &Headers, to: S) -> Result<S::Ok, S::Error> {
+        (&headers.content, &headers.metadata).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Headers, D::Error> {
+        let (content, metadata) = Deserialize::deserialize(from)?;
+        Ok(Headers { content, metadata, ..Headers::default() })
+    }
 }
 
 impl Record {
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).expect("a vector accepts any record")
+        let bytes = postcard::to_extend(self, vec![VERSION]).expect("a vector accepts any record");
+        match self {
+            Record::File { headers, .. } | Record::Marker(headers)
+                if headers.is_public || !headers.tags.is_empty() =>
+            {
+                postcard::to_extend(&(&headers.tags, headers.is_public), bytes)
+                    .expect("a vector accepts any tags")
+            }
+            _ => bytes,
+        }
     }
 
     pub(super) fn decode(bytes: Option<&[u8]>) -> Option<Record> {
-        postcard::from_bytes(bytes?.strip_prefix(&[VERSION])?).ok()
+        let (mut record, rest) =
+            postcard::take_from_bytes::<Record>(bytes?.strip_prefix(&[VERSION])?).ok()?;
+        if let Record::File { headers, .. } | Record::Marker(headers) = &mut record {
+            (headers.tags, headers.is_public) = postcard::from_bytes(rest).unwrap_or_default();
+        }
+        Some(record)
     }
 
-    /// Returns the attribute's description of a file, unless the file has changed since.
+    /// Returns the attribute's description of a file. It has no digests if the contents have changed since.
     pub(super) fn of_file(bytes: Option<&[u8]>, file: &Metadata) -> Option<(Content, Headers)> {
         match Record::decode(bytes)? {
-            Record::File { size, modified, content, headers } => (size == file.len()
-                && modified == transfer::nanos(file.modified()))
-            .then_some((content, headers)),
+            Record::File { size, modified, content, headers } => {
+                let is_current = size == file.len() && modified == transfer::nanos(file.modified());
+                Some((if is_current { content } else { Content::default() }, headers))
+            }
             Record::Implicit | Record::Marker(_) => None,
         }
     }
@@ -105,6 +143,11 @@ pub(super) struct Headers {
     content: [Option<String>; 6],
     /// Without the prefix.
     metadata: Vec<(String, String)>,
+    #[serde(default)]
+    pub(super) tags: Vec<(String, String)>,
+    /// The object has the canned ACL `public-read`.
+    #[serde(default)]
+    pub(super) is_public: bool,
 }
 
 impl Headers {
@@ -122,7 +165,7 @@ impl Headers {
             let name = name.as_str().strip_prefix(METADATA_PREFIX)?;
             Some((name.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
         });
-        let headers = Headers { content, metadata: metadata.collect() };
+        let headers = Headers { content, metadata: metadata.collect(), ..Headers::default() };
         ensure!(
             headers.metadata.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
                 <= METADATA_MAX,
@@ -140,7 +183,7 @@ impl Headers {
     /// Returns the headers of a file that has no record.
     pub(super) fn guessed(key: &str) -> Headers {
         let kind = mime_guess::from_path(key).first_raw().map(str::to_owned);
-        Headers { content: [kind, None, None, None, None, None], metadata: Vec::new() }
+        Headers { content: [kind, None, None, None, None, None], ..Headers::default() }
     }
 
     pub(super) fn add_to(&self, response: &mut HeaderMap) {
@@ -183,5 +226,14 @@ mod tests {
             assert_eq!(Record::decode(Some(&bytes)), Some(record));
             assert!((0..bytes.len()).all(|len| Record::decode(Some(&bytes[..len])).is_none()));
         }
+    }
+
+    #[test]
+    fn tags_and_public_flag_follow_the_released_format() {
+        let headers = Headers { tags: vec![("k".into(), "v".into())], is_public: true, ..Headers::default() };
+        let bytes = hex::decode("01 02 000000000000 00 01 016b 0176 01".replace(' ', "")).unwrap();
+        assert_eq!(Record::Marker(headers.clone()).encode(), bytes);
+        assert_eq!(Record::decode(Some(&bytes)), Some(Record::Marker(headers)));
+        assert_eq!(postcard::from_bytes(&bytes[1..]), Ok(Record::Marker(Headers::default())));
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::meta::Name;
-use dfs_proto::units::{FILE_SIZE_MAX, IO_MAX};
+use dfs_proto::meta::{Name, SetxattrMode};
+use dfs_proto::units::{FILE_SIZE_MAX, IO_MAX, XATTR_VALUE_MAX};
 use tokio::sync::oneshot;
 
 use super::File;
@@ -37,6 +37,20 @@ impl File {
             view.session.run(fetch).await
         };
         read.await.map_err(self.error("get an attribute of"))
+    }
+
+    /// Creates or replaces an extended attribute of this file, also if it was renamed or removed. The rules are those of
+    /// [`Filesystem::set_xattr`](crate::fs::Filesystem::set_xattr), however the file was opened.
+    pub async fn set_xattr(&self, name: &str, value: &[u8]) -> Result<()> {
+        // One excess byte is enough to be refused.
+        let (name, value) = (Name::from(name), Name::from(&value[..value.len().min(XATTR_VALUE_MAX + 1)]));
+        let open = Arc::clone(&self.open);
+        let set = async move {
+            check_xattr_name(&name)?;
+            let (view, ino) = (&open.view, open.handle.ino());
+            view.client().setxattr(ino, &name, &value, SetxattrMode::Any, view.caller()).await
+        };
+        self.run(self.turn().await, set).await.map_err(self.error("set an attribute of"))
     }
 
     /// Writes all of `data` at `offset`, like [`File::write_all_at`]. It saves a copy whenever the write has to wait.
