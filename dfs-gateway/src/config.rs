@@ -47,6 +47,12 @@ pub(crate) struct Config {
     /// WebHDFS URL of a gateway on a chunk server's host. Reads of that server's replicas are redirected to it. Repeatable
     #[arg(long, value_name = "URL")]
     pub(crate) webhdfs_peer: Vec<String>,
+    /// Block size for WebHDFS file checksums; the default is the chunk size. DistCp needs that of the other filesystem
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    pub(crate) webhdfs_checksum_block_size: Option<u64>,
+    /// Show groups and other users as numbers in WebHDFS, instead of their names
+    #[arg(long)]
+    pub(crate) webhdfs_numeric_ids: bool,
     /// Largest file that can be uploaded
     #[arg(long, value_name = "SIZE", default_value = "5TiB", value_parser = size)]
     pub(crate) max_file_size: u64,
@@ -123,6 +129,10 @@ impl Config {
         }
         self.admin.check()?;
         ensure!(!self.upload_expiry.is_zero(), "--upload-expiry must be above zero");
+        ensure!(
+            self.webhdfs_checksum_block_size.is_none_or(|size| size > 0 && size.is_multiple_of(512)),
+            "--webhdfs-checksum-block-size must be a positive multiple of 512 bytes, such as 128MiB"
+        );
         self.public_url.iter().try_for_each(|url| check_url("public-url", url))?;
         self.webhdfs_peer.iter().try_for_each(|url| check_url("webhdfs-peer", url))
     }

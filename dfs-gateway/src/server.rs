@@ -15,13 +15,14 @@ use dfs_proto::conn::{Activity, ConnLimit, Endpoint};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::config::{Interface, check_exposure};
 use crate::gateway::Gateway;
+use body::{DISCARD_MAX, DISCARD_TIME_MAX};
 use exchange::Connection;
 pub(crate) use exchange::Peer;
 use stream::{Guarded, MayPause};
@@ -30,8 +31,10 @@ pub(crate) use tls::Tls;
 /// How long a client may make no progress: on an idle connection, or within a request or a response.
 const STALL_MAX: Duration = Duration::from_secs(60);
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// The size of a connection's buffers, which also bounds a request's headers.
+/// The size of a connection's buffers.
 const BUFFER_MAX: usize = 256 << 10;
+/// The most bytes of a request's first line and headers.
+const HEAD_MAX: usize = BUFFER_MAX;
 /// How long a connection is safe from eviction after a request.
 const KEEP_USED: Duration = Duration::from_secs(1);
 
@@ -136,22 +139,37 @@ impl Server {
 
     async fn converse(
         &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin + Send,
         connection: Arc<Connection>,
     ) -> anyhow::Result<()> {
+        let result = self.serve_requests(&mut stream, connection).await;
+        if result.as_ref().is_err_and(hyper::Error::is_parse_too_large) {
+            // Closing a socket with unread data resets it, and the client could miss the status 431.
+            let (mut rest, mut nowhere) = (stream.take(DISCARD_MAX as u64), tokio::io::sink());
+            drop(timeout(DISCARD_TIME_MAX, tokio::io::copy(&mut rest, &mut nowhere)).await);
+        }
+        Ok(result?)
+    }
+
+    async fn serve_requests(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send,
+        connection: Arc<Connection>,
+    ) -> hyper::Result<()> {
         let mut stopping = self.stopping.subscribe();
         let service = service_fn(move |request| Arc::clone(&connection).handle(request));
         let http = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(STALL_MAX)
             .max_buf_size(BUFFER_MAX)
+            .max_header_size(HEAD_MAX)
             .serve_connection(TokioIo::new(stream), service);
         let mut http = std::pin::pin!(http);
         tokio::select! {
-            result = &mut http => return Ok(result?),
+            result = &mut http => return result,
             () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => {}
         }
         http.as_mut().graceful_shutdown();
-        Ok(http.await?)
+        http.await
     }
 }

@@ -12,9 +12,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pyarrow.parquet
 import pytest
 from harness import Cluster, run, until
+from proxies import certificate, proxied
 from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 from webhdfs_client import Client, example
+
+BLOCK = 1 << 16
 
 
 @pytest.fixture(scope="module")
@@ -41,11 +44,9 @@ def url(gateway):
 @pytest.fixture(scope="module")
 def tls_address(cluster):
     """Starts a gateway with TLS, and writes a trust store for Java."""
-    files = {name: cluster.dir / name for name in ("cert", "key", "trust")}
-    request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost"
-    run(*request.split(), "-addext", "subjectAltName=DNS:localhost", "-out", files["cert"], "-keyout", files["key"])
-    run("keytool", "-importcert", "-noprompt", "-file", files["cert"], "-keystore", files["trust"], "-storepass", "public")
-    gateway = cluster.gateway("--tls-cert", files["cert"], "--tls-key", files["key"])
+    cert, key = certificate(cluster.dir)
+    run("keytool", "-importcert", "-noprompt", "-file", cert, "-keystore", cluster.dir / "trust", "-storepass", "public")
+    gateway = cluster.gateway("--tls-cert", cert, "--tls-key", key, "--webhdfs-checksum-block-size", BLOCK)
     return "localhost:" + gateway.webhdfs_url.split(":")[-1]
 
 
@@ -53,7 +54,7 @@ def tls_address(cluster):
 def spark(cluster, gateway, account, url, tls_address):
     token, scratch = cluster.dir / "hadoop.token", cluster.dir / "spark"
     # The first is a name, although the URL has the address.
-    services = "localhost:" + url.split(":")[-1], tls_address, "ha-swebhdfs:files"
+    services = "localhost:" + url.split(":")[-1], tls_address, "ha-swebhdfs:files", "ha-webhdfs:files"
     cluster.dfs("key", "create", account.name, "--hadoop", token, *(f"--service={it}" for it in services))
     Client(gateway, account).ok("PUT", "/events", "MKDIRS")
     scratch.mkdir()
@@ -113,6 +114,15 @@ def holder_of(cluster, fs, hadoop, path):
     cluster.dev("start", server["name"])
 
 
+def high_availability(hadoop, scheme, first, second):
+    """Returns the guide's settings for the logical name `files`."""
+    conf = hadoop.conf.Configuration()
+    settings = example("dfs.nameservices").replace("gateway1:9870", first).replace("gateway2:9870", second)
+    for line in settings.replace("https-address", f"{scheme}-address").splitlines():
+        conf.set(*line.split("="))
+    return conf
+
+
 def test_the_guides_examples(spark, account, capsys):
     exec(example("/tables/numbers"), {})
     exec(example("file:///mnt/dfs").replace("/mnt/dfs", str(account.home)), {})
@@ -139,12 +149,7 @@ def test_unusual_names_survive_redirects_and_renames(fs, hadoop, account):
 
 
 def test_tls_and_a_logical_name(hadoop, tls_address, account):
-    conf = hadoop.conf.Configuration()
-    conf.set("dfs.nameservices", "files")
-    conf.set("dfs.ha.namenodes.files", "one")
-    conf.set("dfs.namenode.https-address.files.one", tls_address)
-    provider = "org.apache.hadoop.hdfs.server.namenode.ha.ConfiguredFailoverProxyProvider"
-    conf.set("dfs.client.failover.proxy.provider.files", provider)
+    conf = high_availability(hadoop, "https", tls_address, tls_address)
     for number, authority in enumerate([tls_address, "files"]):
         path = hadoop.fs.Path(f"swebhdfs://{authority}/tls{number}")
         stream = path.getFileSystem(conf).create(path)
@@ -153,6 +158,62 @@ def test_tls_and_a_logical_name(hadoop, tls_address, account):
         stream = path.getFileSystem(conf).open(path)
         assert stream.readUTF() == "secret" and (account.home / f"tls{number}").read_bytes() == b"\0\6secret"
         stream.close()
+
+
+def test_checksums_equal_those_of_hadoops_classes(spark, hadoop, tls_address, account):
+    """Follows the steps of HDFS's data node and client."""
+    crc32c, buffers = hadoop.util.DataChecksum.Type.CRC32C, spark._jvm.java.nio.ByteBuffer
+    for size in 1, 511, 512, 513, BLOCK - 1, BLOCK, BLOCK + 1, 2 * BLOCK + 1, 4 * BLOCK, 17 * BLOCK:
+        data, digests = random.randbytes(size), hadoop.io.DataOutputBuffer()
+        for block in (data[at : at + BLOCK] for at in range(0, size, BLOCK)):
+            sums = buffers.allocate(-(-len(block) // 512) * 4)
+            hadoop.util.DataChecksum.newDataChecksum(crc32c, 512).calculateChunkedSums(buffers.wrap(block), sums)
+            hadoop.io.MD5Hash.digest(sums.array()).write(digests)
+        per_block, digest = BLOCK // 512 if size > BLOCK else 0, hadoop.io.MD5Hash.digest(digests.getData())
+        (account.home / "summed").write_bytes(data)
+        path = hadoop.fs.Path(f"swebhdfs://{tls_address}/summed")
+        checksum = path.getFileSystem(hadoop.conf.Configuration()).getFileChecksum(path)
+        assert checksum.equals(hadoop.fs.MD5MD5CRC32CastagnoliFileChecksum(512, per_block, digest)), size
+
+
+@pytest.mark.parametrize("program", ["nginx", "caddy"])
+def test_behind_a_proxy(hadoop, cluster, account, program):
+    with proxied(cluster, program) as proxy:
+        address = proxy.webhdfs_url.removeprefix("https://")
+        path = hadoop.fs.Path(f"swebhdfs://files/{program}/é +%41")
+        fs = hadoop.fs.FileSystem.newInstance(path.toUri(), high_availability(hadoop, "https", address, address))
+        stream = fs.create(path)
+        stream.writeUTF("text")
+        stream.close()
+        stream = fs.open(path)
+        assert stream.readUTF() == "text" and [it.getLen() for it in fs.listStatus(path.getParent())] == [6]
+        stream.close()
+        assert fs.getFileChecksum(path).getLength() == 28 and not fs.exists(path.suffix("-missing"))
+    assert os.listdir(account.home / program) == ["é +%41"]
+
+
+def test_failover_to_a_second_gateway(hadoop, gateway, account):
+    def write_and_list(first, name):
+        conf = high_availability(hadoop, "http", first.addresses["webhdfs"], gateway.addresses["webhdfs"])
+        # Only the gateway may end the wait.
+        conf.set("dfs.webhdfs.socket.read-timeout", "1h")
+        path = hadoop.fs.Path(f"webhdfs://files/{name}")
+        reader, writer = (hadoop.fs.FileSystem.newInstance(path.toUri(), conf) for _ in range(2))
+        with ThreadPoolExecutor(1) as pool:
+            listing = pool.submit(reader.listStatus, hadoop.fs.Path("/events"))
+            stream = writer.create(path)
+            stream.writeBytes("data")
+            stream.close()
+            assert len(listing.result()) == 1 and (account.home / name).read_bytes() == b"data"
+
+    # The first gateway has a master of its own, so that it alone can lose it.
+    with Cluster("--servers", "1") as lost:
+        first = lost.gateway()
+        lost.dev("kill", "master")
+        write_and_list(first, "without-master")
+        assert first.log.read_text().count("this gateway cannot use the cluster: the master is unreachable") == 2
+        first.kill()
+        write_and_list(first, "killed")
 
 
 def test_partitioned_parquet_while_a_chunk_server_is_killed(spark, cluster, account, url, fs, hadoop):
@@ -219,8 +280,10 @@ def test_streaming_continues_from_its_checkpoint(spark, gateway, account, url):
     assert sorted(row.value for row in spark.read.parquet(url + "/stream/out").collect()) == ["first", "second"]
 
 
-def test_fs_shell(spark, hadoop, account, url, tmp_path):
-    jvm, home = spark._jvm, account.home / "shell"
+@pytest.fixture
+def shell(spark, hadoop, url):
+    """Runs `hadoop fs`, and returns its output."""
+    jvm = spark._jvm
     conf = hadoop.conf.Configuration()
     conf.set("fs.defaultFS", url)
     conf.set("fs.trash.interval", "60")
@@ -242,6 +305,11 @@ def test_fs_shell(spark, hadoop, account, url, tmp_path):
         assert result == code, f"{line}: {output.toString()}"
         return output.toString()
 
+    return shell
+
+
+def test_fs_shell(shell, account, url, tmp_path):
+    home = account.home / "shell"
     (tmp_path / "in").write_text("hello\n")
     shell("-mkdir -p /shell/a/b")
     shell(f"-put {tmp_path}/in /shell/a/f")
@@ -251,7 +319,7 @@ def test_fs_shell(spark, hadoop, account, url, tmp_path):
     shell("-chmod 640 /shell/a/f")
     shell(f"-chown {account.name}:{account.uid} /shell/a/f")
     shell("-setrep 2 /shell/a/f")
-    assert shell("-ls /shell/a/f").split()[:5] == ["-rw-r-----", "2", account.name, str(account.uid), "8"]
+    assert shell("-ls /shell/a/f").split()[:5] == ["-rw-r-----", "2", account.name, account.name, "8"]
     shell("-cp -p /shell/a /shell/copy")
     shell("-mv /shell/copy /shell/a/b")
     shell("-touchz /shell/empty")
@@ -261,7 +329,6 @@ def test_fs_shell(spark, hadoop, account, url, tmp_path):
     assert shell("-count -u /shell").split()[:2] == ["none", "inf"]
     assert shell("-du -s /shell").split()[0] == "16" and url in shell("-df /")
     assert "user::rw-" in shell("-getfacl /shell/a/f")
-    assert "does not support" in shell("-checksum /shell/a/f", -1)
     shell("-createSnapshot /shell s")
     shell("-rm -r /shell/a")
     assert (account.home / "user" / account.name / ".Trash/Current/shell/a/f").exists()
@@ -272,6 +339,34 @@ def test_fs_shell(spark, hadoop, account, url, tmp_path):
     shell("-rmdir /shell")
     shell("-expunge -immediate")
     assert not home.exists() and os.listdir(account.home / "user" / account.name / ".Trash") == []
+
+
+def test_fs_shell_with_checksums_acls_and_attributes(shell, cluster, gateway, account):
+    other, web = cluster.account(), Client(gateway, account)
+    data = random.randbytes(513)
+    for size, algorithm in (0, "MD5-of-0MD5-of-0CRC32"), (513, "MD5-of-0MD5-of-512CRC32C"):
+        web.create(f"/meta/{size}", data[:size])
+        assert shell(f"-checksum /meta/{size}").split()[1] == algorithm
+    shell(f"-chown {account.name}:{account.name} /meta/513")
+    shell(f"-setfacl -R -m user:{other.name}:rw-,group:users:r--,user:54321:r-- /meta")
+    shell("-setfacl -m default:group:users:r-x /meta")
+    shell("-setfacl -x user:54321 /meta/513")
+    shell("-setfattr -n user.colour -v blue /meta/513")
+    shell("-setfattr -n user.empty /meta/513")
+    shell("-cp -ptopax /meta /meta-copy")
+    assert shell("-ls /meta-copy/513").split()[0] == "-rw-rw-r--+"
+    entries = ["user::rw-", f"user:{other.name}:rw-", "group::r--", "group:users:r--", "mask::rw-", "other::r--"]
+    assert shell("-getfacl /meta-copy/513").split()[9:] == entries
+    assert "default:group:users:r-x" in shell("-getfacl /meta-copy")
+    assert sorted(shell("-getfattr -d /meta-copy/513").split()[3:]) == ['user.colour="blue"', "user.empty"]
+    shell("-setfattr -x user.colour /meta/513")
+    assert "has no attribute user.colour" in shell("-getfattr -n user.colour /meta/513", 1)
+    shell("-setfacl -k /meta")
+    shell("-setfacl --set user::rwx,group::r-x,other::---,user:root:r-- /meta")
+    shell("-setfacl -R -b /meta")
+    assert "+" not in shell("-ls -d /meta /meta/513")
+    shell("-concat /meta/513 /meta/0 /meta-copy/513")
+    assert web.read("/meta/513") == 2 * data and web.names("/meta") == ["513"]
 
 
 def test_the_calls_of_a_job_submission(hadoop, fs, account):

@@ -179,8 +179,8 @@ def test_attributes(web, cluster, account):
     assert not any(web.boolean("PUT", path, "SETREPLICATION", replication=3) for path in ("/", "/missing"))
     assert web.error("PUT", "/f", "SETOWNER", owner="root") == "AccessControlException"
     root = Client(cluster.gateways[0], cluster.account(uid=0, root=f"/home/{account.name}"))
-    root.ok("PUT", "/f", "SETOWNER", owner="123", group=account.name)
-    assert [web.status("/f")[key] for key in ("owner", "group")] == ["123", str(account.uid)]
+    root.ok("PUT", "/f", "SETOWNER", owner="54321", group=account.name)
+    assert [web.status("/f")[key] for key in ("owner", "group")] == ["54321", account.name]
     assert web.error("PUT", "/f", "SETREPLICATION", replication=1) == "AccessControlException"
 
 

@@ -1,5 +1,6 @@
 """WebHDFS: authentication, confinement, bad input, limits, peers, and failures of the gateway and of a master."""
 
+import dataclasses
 import http.client
 import json
 import os
@@ -34,6 +35,27 @@ def test_only_a_valid_key_is_accepted(web, account, cluster):
     cluster.dfs("key", "revoke", account.key)
     until("the key stops working", lambda: status(delegation=web.token) == 403)
     assert stream.close() == 403 and list(account.home.iterdir()) == []
+
+
+def test_keys_with_a_scope(web, account, cluster, gateway):
+    def client(*options):
+        key = json.loads(cluster.dfs("--json", "key", "create", account.name, *options).stdout)
+        return Client(gateway, dataclasses.replace(account, key=key["access_key_id"], secret=key["secret_access_key"]))
+
+    web.create("/bucket/f", b"data")
+    reader, before = client("--read-only"), web.status("/bucket/f")
+    assert reader.read("/bucket/f") == b"data" and reader.names("/") == ["bucket"]
+    for op in "GETFILECHECKSUM", "GETACLSTATUS", "GETXATTRS":
+        assert reader.get("/bucket/f", op) == web.get("/bucket/f", op)
+    changes = "CREATE MKDIRS RENAME SETPERMISSION SETOWNER SETTIMES SETACL REMOVEACL SETXATTR CREATESNAPSHOT".split()
+    for method, op in [*(("PUT", op) for op in changes), ("POST", "APPEND"), ("POST", "CONCAT"), ("DELETE", "DELETE")]:
+        for step in "", "&data=true":
+            url = f"{reader.url}/bucket/f?op={op}&overwrite=true&delegation={reader.token}{step}"
+            response = requests.request(method, url, timeout=60)
+            assert exception(response) == (403, DENIED) and "read-only" in response.text, op
+    assert web.status("/bucket/f") == before
+    response = client("--bucket", "bucket").request("GET", "/bucket/f", "OPEN")
+    assert exception(response) == (403, DENIED) and "limited to the S3 bucket bucket" in response.text
 
 
 def test_no_path_leads_out_of_the_root(web, account, cluster, gateway):
@@ -99,9 +121,23 @@ def test_a_secure_group_of_masters_with_a_failover():
         cluster.dfs("token", "create", "--role", "client", "--name", "gateway", "--output", token)
         cluster.dfs("join", "--token-file", token, "--credential", credential)
         web = check_rights(cluster, cluster.gateway("--credential", credential))
+        web.create("/d/a", b"a")
+        web.create("/d/b", b"b")
+        web.ok("PUT", "/d/a", "MODIFYACLENTRIES", aclspec="user:root:r--")
+        web.ok("PUT", "/d/a", "SETXATTR", **{"xattr.name": "user.a"})
         cluster.dev("kill", "leader")
         web.ok("PUT", "/d", "CREATESNAPSHOT", snapshotname="t")
         assert [it["dirStatus"]["pathSuffix"] for it in web.get("/d", "GETSNAPSHOTLIST")] == ["s", "t"]
+        web.ok("POST", "/d/a", "CONCAT", sources="/d/b")
+        assert web.read("/d/a") == b"ab" and web.get("/d/a", "LISTXATTRS") == '["user.a"]'
+        assert web.get("/d/a", "GETACLSTATUS") == web.get("/d/.snapshot/t/a", "GETACLSTATUS")
+        assert web.get("/d/a", "GETFILECHECKSUM") != web.get("/d/.snapshot/t/a", "GETFILECHECKSUM")
+        assert web.status("/d/.snapshot/t/a")["aclBit"]
+        assert web.error("POST", "/d/a", "CONCAT", sources="/d/.snapshots/t/b") == "IOException"
+
+        cluster.dfs("credential", "revoke", "gateway")
+        until("the gateway has lost the cluster", lambda: "Standby" in web.request("GET", "/", "LISTSTATUS").text)
+        assert exception(web.request("PUT", "/new", "MKDIRS")) == (503, "StandbyException")
 
 
 def test_bad_requests_are_explained(web):
@@ -120,7 +156,7 @@ def test_bad_requests_are_explained(web):
         ("POST", "TRUNCATE", {}),
     ]:
         assert exception(web.request(method, "/f", op, **params)) == (400, "IllegalArgumentException"), (op, params)
-    for method, op in ("GET", "GETFILECHECKSUM"), ("PUT", "SETACL"), ("POST", "CONCAT"), ("GET", "DELETE"):
+    for method, op in ("PUT", "SETQUOTA"), ("GET", "CONCAT"), ("GET", "DELETE"):
         assert exception(web.request(method, "/f", op)) == (400, "UnsupportedOperationException")
     web.create("/" + "n" * 255)
     assert web.error("PUT", "/" + "n" * 256, "CREATE") == "IllegalArgumentException"

@@ -16,8 +16,8 @@ use super::stream::Stall;
 
 /// How much of an unwanted request body is read and discarded. Closing the connection instead could make the client
 /// see a reset, and miss the response that says why its upload was refused.
-const DISCARD_MAX: usize = 64 << 20;
-const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
+pub(super) const DISCARD_MAX: usize = 64 << 20;
+pub(super) const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
 
 type Polled<E> = Poll<Option<Result<Frame<Bytes>, E>>>;
 

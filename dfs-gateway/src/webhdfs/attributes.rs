@@ -12,6 +12,7 @@ use dfs_proto::ids::Ino;
 use super::error::{Kind, Result, found};
 use super::names::sync;
 use super::pending::Changes;
+use super::principals::Class;
 use super::query::invalid;
 use super::{Call, boolean, done};
 use crate::accounts::Account;
@@ -36,8 +37,8 @@ pub(super) async fn set_permission(call: &Call) -> Result<Response> {
 }
 
 pub(super) async fn set_owner(call: &Call) -> Result<Response> {
-    let uid = id(call, "owner", |account| account.uid).await?;
-    let gid = id(call, "group", |account| account.gid).await?;
+    let uid = id(call, "owner", Class::User).await?;
+    let gid = id(call, "group", Class::Group).await?;
     if uid.or(gid).is_none() {
         return Err(invalid("owner", "an owner, a group or both"));
     }
@@ -46,13 +47,9 @@ pub(super) async fn set_owner(call: &Call) -> Result<Response> {
     Ok(done())
 }
 
-/// Converts the name of an account, `root` or a number.
-async fn id(call: &Call, parameter: &str, of: fn(&Account) -> u32) -> Result<Option<u32>> {
+async fn id(call: &Call, parameter: &str, class: Class) -> Result<Option<u32>> {
     let Some(name) = call.query.text(parameter)? else { return Ok(None) };
-    let account = call.service.gateway.cluster.accounts.users.get(name).await?;
-    let id = account.as_ref().map(of).or((name == "root").then_some(0)).or(name.parse().ok());
-    let id = id.filter(|id| *id != u32::MAX);
-    id.map(Some).ok_or_else(|| invalid(parameter, "a number or the name of an account"))
+    call.id_of(class, name, parameter).await.map(Some)
 }
 
 pub(super) async fn set_times(call: &Call) -> Result<Response> {

@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 
 use super::error::{Kind, Result};
 use super::query::Query;
-use crate::accounts::User;
+use crate::accounts::{KeyScope, User};
 use crate::gateway::Gateway;
 use crate::secret;
 use dfs_accounts::hadoop_token;
@@ -48,11 +48,26 @@ pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Que
     };
     let (id, given) =
         key.ok_or_else(|| Kind::Denied.because(format_args!("malformed credentials; {HOW}")))?;
-    let user = match accounts.key(&id).await? {
-        Some(key) if secret::equal(key.secret.as_bytes(), &given) => accounts.owner(&key.owner).await?,
-        _ => None,
-    };
-    user.ok_or_else(|| Kind::Denied.because("the access key is unknown or revoked, or its secret is wrong"))
+    let unknown = || Kind::Denied.because("the access key is unknown or revoked, or its secret is wrong");
+    let key = accounts.key(&id).await?.filter(|key| secret::equal(key.secret.as_bytes(), &given));
+    let key = key.ok_or_else(unknown)?;
+    let user = accounts.owner(&key.owner).await?.ok_or_else(unknown)?;
+    check_scope(&key.scope, &request.method).map(|()| user)
+}
+
+/// Applies a key's limits. No operation with the method GET changes anything, and all others do.
+fn check_scope(scope: &KeyScope, method: &Method) -> Result<()> {
+    if let Some(bucket) = &scope.bucket {
+        return Err(Kind::Denied.because(format_args!(
+            "the access key is limited to the S3 bucket {bucket}; WebHDFS needs a key that was created without --bucket"
+        )));
+    }
+    if scope.read_only && method != Method::GET {
+        return Err(
+            Kind::Denied.because("the access key is read-only; use one that was created without --read-only")
+        );
+    }
+    Ok(())
 }
 
 fn basic(header: &str) -> Option<(String, Vec<u8>)> {

@@ -27,6 +27,7 @@ pub(super) enum Kind {
     NotEmpty,
     Quota,
     Snapshot,
+    Acl,
     EndOfFile,
     /// Any other refusal.
     Refused,
@@ -34,6 +35,8 @@ pub(super) enum Kind {
     Failed,
     /// Nothing was changed, so the client may repeat the request.
     Busy,
+    /// This gateway has lost the cluster. Hadoop repeats the request on the next one.
+    Standby,
 }
 
 impl Kind {
@@ -50,10 +53,12 @@ impl Kind {
             Kind::NotEmpty => (403, "org.apache.hadoop.fs.PathIsNotEmptyDirectoryException"),
             Kind::Quota => (403, "org.apache.hadoop.hdfs.protocol.QuotaExceededException"),
             Kind::Snapshot => (403, "org.apache.hadoop.hdfs.protocol.SnapshotException"),
+            Kind::Acl => (403, "org.apache.hadoop.hdfs.protocol.AclException"),
             Kind::EndOfFile => (403, "java.io.EOFException"),
             Kind::Refused => (403, "java.io.IOException"),
             Kind::Failed => (500, "java.io.IOException"),
             Kind::Busy => (503, "org.apache.hadoop.ipc.RetriableException"),
+            Kind::Standby => (503, "org.apache.hadoop.ipc.StandbyException"),
         }
     }
 
@@ -87,7 +92,7 @@ pub(super) struct Error {
 impl Error {
     pub(super) fn into_response(self) -> Response {
         let (status, class) = self.kind.wire();
-        if self.kind == Kind::Failed {
+        if matches!(self.kind, Kind::Failed | Kind::Standby) {
             log::warn!("webhdfs: {self}");
         }
         let name = class.rsplit('.').next();
@@ -98,7 +103,7 @@ impl Error {
             Kind::Unauthenticated => {
                 Some((WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"dfs\"")))
             }
-            Kind::Busy => Some((RETRY_AFTER, HeaderValue::from_static("1"))),
+            Kind::Busy | Kind::Standby => Some((RETRY_AFTER, HeaderValue::from_static("1"))),
             _ => None,
         };
         response.headers_mut().extend(header);

@@ -48,11 +48,15 @@ pub(super) fn parameter(pair: &str) -> (String, Vec<u8>) {
 }
 
 /// The parameters. As in HDFS, unknown ones are ignored, and the first of a name counts. Not `Debug`: it holds secrets.
-pub(super) struct Query(HashMap<String, Vec<u8>>);
+pub(super) struct Query(HashMap<String, Vec<Vec<u8>>>);
 
 impl Query {
     pub(super) fn parse(text: &str) -> Query {
-        Query(text.rsplit('&').map(parameter).collect())
+        let mut all: HashMap<_, Vec<_>> = HashMap::new();
+        for (name, value) in text.split('&').map(parameter) {
+            all.entry(name).or_default().push(value);
+        }
+        Query(all)
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -61,7 +65,12 @@ impl Query {
 
     /// Returns a value. An empty one counts as absent.
     pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
-        self.0.get(name).map(Vec::as_slice).filter(|value| !value.is_empty())
+        self.all(name).first().map(Vec::as_slice).filter(|value| !value.is_empty())
+    }
+
+    /// Returns every value of a parameter that may be repeated.
+    pub(super) fn all(&self, name: &str) -> &[Vec<u8>] {
+        self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
     /// Converts a value, or fails with a message that names the `expected` form.
@@ -109,9 +118,17 @@ impl Query {
     }
 
     pub(super) fn destination(&self) -> Result<PathBuf> {
-        let text = self.bytes("destination").filter(|text| text.starts_with(b"/"));
-        normalized(text.ok_or_else(|| invalid("destination", "an absolute path"))?)
+        absolute("destination", self.bytes("destination").unwrap_or_default())
     }
+
+    pub(super) fn sources(&self) -> Result<Vec<PathBuf>> {
+        let paths = self.bytes("sources").unwrap_or_default().split(|byte| *byte == b',');
+        paths.map(|path| absolute("sources", path)).collect()
+    }
+}
+
+fn absolute(name: &str, text: &[u8]) -> Result<PathBuf> {
+    if text.starts_with(b"/") { normalized(text) } else { Err(invalid(name, "an absolute path")) }
 }
 
 pub(super) fn invalid(name: &str, expected: &str) -> Error {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use axum::body::Body;
-use axum::http::header::{HOST, LOCATION};
+use axum::http::header::{FORWARDED, HOST, LOCATION};
 use axum::http::uri::Authority;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
@@ -30,6 +30,7 @@ const PROBE_LIFETIME: Duration = Duration::from_secs(1);
 pub(super) struct PeerGateway {
     /// Without a trailing slash.
     url: String,
+    is_tls: bool,
     /// Without the brackets of an IPv6 address.
     host: String,
     port: u16,
@@ -63,6 +64,7 @@ impl PeerGateway {
         let addresses = addresses.into_iter().flatten().map(|addr| addr.ip().to_canonical()).collect();
         Ok(PeerGateway {
             url: url.trim_end_matches('/').to_owned(),
+            is_tls,
             host,
             port,
             addresses,
@@ -126,7 +128,8 @@ impl Call {
             excluded.split(',').any(|it| peer.is_on(host_of(it)) && it.ends_with(&format!(":{}", peer.port)))
         };
         let peers = self.service.peers.iter().filter(|peer| hosts.iter().any(|host| peer.is_on(host)));
-        let mut peers: Vec<_> = peers.filter(|peer| !is_excluded(peer)).collect();
+        let mut peers: Vec<_> =
+            peers.filter(|peer| !is_excluded(peer) && (peer.is_tls || !self.is_https())).collect();
         peers.sort_by_cached_key(|peer| (!peer.is_on(&client), secret::random::<2>()));
         for peer in peers {
             if peer.is_up().await {
@@ -152,9 +155,29 @@ impl Call {
     }
 
     fn own_url(&self) -> String {
-        let is_tls =
-            self.peer.is_tls || self.request.headers.get("x-forwarded-proto").is_some_and(|it| it == "https");
-        format!("http{}://{}", if is_tls { "s" } else { "" }, self.authority())
+        format!("http{}://{}", if self.is_https() { "s" } else { "" }, self.authority())
+    }
+
+    /// Returns whether the client uses HTTPS. A redirect holds the client's key, so any sign of it counts.
+    pub(super) fn is_https(&self) -> bool {
+        let has_item = |header: &str, wanted: &str| {
+            let lines = self.request.headers.get_all(header).iter().filter_map(|line| line.to_str().ok());
+            let mut items = lines.flat_map(|line| line.split([',', ';']));
+            items.any(|item| item.trim().replace('"', "").eq_ignore_ascii_case(wanted))
+        };
+        let public_url = self.service.gateway.config.public_url.as_deref().unwrap_or_default();
+        self.peer.is_tls
+            || has_item("x-forwarded-proto", "https")
+            || has_item(FORWARDED.as_str(), "proto=https")
+            || (public_url.to_ascii_lowercase().starts_with("https:") && !self.is_direct())
+    }
+
+    /// Returns whether the client named the gateway's own loopback port, and so bypasses a proxy.
+    fn is_direct(&self) -> bool {
+        let authority = self.authority();
+        authority.strip_suffix(&format!(":{}", self.peer.local.port())).is_some_and(|host| {
+            host.eq_ignore_ascii_case("localhost") || unbracketed(host).parse() == Ok(self.peer.local.ip())
+        })
     }
 
     /// Returns the `HOST:PORT` that the client used.

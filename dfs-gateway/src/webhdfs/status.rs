@@ -10,24 +10,28 @@ use dfs_proto::ids::Ino;
 use serde_json::{Value, json};
 
 use super::error::{Result, found};
+use super::principals::Class;
 use super::query::invalid;
-use super::{Call, done, reply, snapshots};
+use super::{Call, acl, done, reply, snapshots};
 use crate::transfer::nanos;
 
 impl Call {
     /// Returns the `FileStatus` of the file at `path`. `suffix` is its name in a listing, and otherwise empty.
     pub(super) async fn describe(&self, path: &Path, file: &Metadata, suffix: &str) -> Result<Value> {
-        let (replication, block_size) = if file.is_file() {
-            (self.goal(file.ino()).await?.goal, self.user.fs.chunk_size())
-        } else {
-            (0, 0)
+        let layout = async {
+            if !file.is_file() {
+                return Ok((0, 0));
+            }
+            self.goal(file.ino()).await.map(|report| (report.goal, self.user.fs.chunk_size()))
         };
+        let (layout, has_acl) = tokio::join!(layout, self.user.fs.has_acl(file));
+        let (replication, block_size) = layout?;
         let mut status = json!({
             "pathSuffix": suffix,
             "type": if file.is_dir() { "DIRECTORY" } else { "FILE" },
             "length": if file.is_file() { file.len() } else { 0 },
-            "owner": self.owner_name(file.uid()),
-            "group": file.gid().to_string(),
+            "owner": self.name_of(Class::User, file.uid()).await,
+            "group": self.name_of(Class::Group, file.gid()).await,
             "permission": format!("{:o}", file.mode() & 0o1777),
             "accessTime": millis(file.accessed()),
             "modificationTime": millis(file.modified()),
@@ -35,20 +39,14 @@ impl Call {
             "replication": replication,
             "fileId": snapshots::file_id(Ino(file.ino())),
         });
+        if has_acl? {
+            status["aclBit"] = true.into();
+        }
         if file.is_symlink() {
             status["type"] = "SYMLINK".into();
             status["symlink"] = self.user.fs.read_link(path).await?.to_string_lossy().into();
         }
         Ok(status)
-    }
-
-    /// Hadoop compares the owner of a job's staging directory with its own user name, so that must not be a number.
-    fn owner_name(&self, uid: u32) -> String {
-        match uid {
-            _ if uid == self.user.account.uid => self.user.account.name.clone(),
-            0 => "root".to_owned(),
-            _ => uid.to_string(),
-        }
     }
 
     /// Returns the goal of an inode that the user has reached. Reading a goal needs no further right.
@@ -78,12 +76,7 @@ pub(super) async fn link_target(call: &Call) -> Result<Response> {
 
 pub(super) async fn check_access(call: &Call) -> Result<Response> {
     const EXPECTED: &str = "a form such as rwx or r--";
-    let rights = call.query.get("fsaction", EXPECTED, |text| match text.as_bytes() {
-        actions @ [b'r' | b'-', b'w' | b'-', b'x' | b'-'] => {
-            Some(actions.iter().fold(0, |rights, action| rights << 1 | u16::from(*action != b'-')))
-        }
-        _ => None,
-    });
+    let rights = call.query.get("fsaction", EXPECTED, acl::parse_rights);
     call.user.fs.access(&call.path, rights?.ok_or_else(|| invalid("fsaction", EXPECTED))?).await?;
     Ok(done())
 }
@@ -109,8 +102,8 @@ pub(super) async fn trash_roots(call: &Call) -> Result<Response> {
             "modification_time": millis(dir.modified()),
             "access_time": millis(dir.accessed()),
             "permission": format!("{:o}", dir.mode() & 0o1777),
-            "owner": call.owner_name(dir.uid()),
-            "group": dir.gid().to_string(),
+            "owner": call.name_of(Class::User, dir.uid()).await,
+            "group": call.name_of(Class::Group, dir.gid()).await,
         }));
     }
     Ok(reply(&json!({ "Paths": roots })))

@@ -53,7 +53,7 @@ pub(super) async fn create(call: &Call, body: Body) -> Result<Response> {
     let mut response = done();
     *response.status_mut() = StatusCode::CREATED;
     let path = call.request.uri.path().strip_prefix(PREFIX).unwrap_or_default();
-    let url = format!("{}webhdfs://{}{path}", if call.peer.is_tls { "s" } else { "" }, call.authority());
+    let url = format!("{}webhdfs://{}{path}", if call.is_https() { "s" } else { "" }, call.authority());
     response.headers_mut().extend(HeaderValue::try_from(ascii(&url)).ok().map(|url| (LOCATION, url)));
     Ok(response)
 }

@@ -53,6 +53,18 @@ impl File {
         self.run(self.turn().await, set).await.map_err(self.error("set an attribute of"))
     }
 
+    /// Copies the `user.*` attributes of `source` to this file, and for root also its `trusted.*` attributes. `source` must
+    /// be open for reading, and both files must belong to one connection (`EXDEV`).
+    pub async fn copy_xattrs_from(&self, source: &File) -> Result<()> {
+        let copied = async {
+            self.check_copy(source, 0, 0, 0)?;
+            let (from, to) = (Arc::clone(&source.open), Arc::clone(&self.open));
+            let copy = async move { to.view.copy_xattrs(from.handle.ino(), to.handle.ino()).await };
+            self.run(self.turn().await, copy).await
+        };
+        copied.await.map_err(self.error("copy attributes to"))
+    }
+
     /// Writes all of `data` at `offset`, like [`File::write_all_at`]. It saves a copy whenever the write has to wait.
     pub async fn write_bytes_at(&self, mut data: Bytes, mut offset: u64) -> Result<()> {
         while !data.is_empty() {

@@ -1,0 +1,69 @@
+"""Runs nginx and Caddy with the configurations of the guide, on free loopback ports."""
+
+import contextlib
+import os
+import re
+import socket
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+
+from harness import run, until
+
+GUIDE = Path(__file__).parents[2] / "docs/guide/proxy.md"
+# The guide's host name and the gateway's default port, by interface.
+SITES = {"s3": ("s3.example.com", 9000), "webhdfs": ("hdfs.example.com", 9870), "http": ("files.example.com", 8080)}
+NGINX_MAIN = """daemon off; master_process off; pid {dir}/pid; events {{}}
+http {{ client_body_temp_path {dir}/t; proxy_temp_path {dir}/t; fastcgi_temp_path {dir}/t; uwsgi_temp_path {dir}/t;
+scgi_temp_path {dir}/t; access_log {dir}/access.log; {sites} }}"""
+# Java does not send the name `localhost` in its TLS handshake.
+CADDY_MAIN = "{{\n admin off\n auto_https off\n default_sni localhost\n default_bind 127.0.0.1\n}}\n{sites}"
+
+
+def certificate(directory):
+    """Returns a certificate for localhost and its key, which it creates on the first call."""
+    cert, key = directory / "fullchain.pem", directory / "key.pem"
+    if not cert.exists():
+        request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost"
+        run(*request.split(), "-addext", "subjectAltName=DNS:localhost", "-out", cert, "-keyout", key)
+    return cert, key
+
+
+def free_ports(count):
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+def accepts(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@contextlib.contextmanager
+def proxied(cluster, program):
+    """Starts a gateway behind `nginx` or `caddy`, and yields the proxy's URLs and certificate."""
+    ports = dict(zip(SITES, free_ports(len(SITES)), strict=True))
+    urls = {name: f"https://localhost:{port}" for name, port in ports.items()}
+    gateway, (cert, _) = cluster.gateway("--public-url", urls["http"]), certificate(cluster.dir)
+    directory = gateway.files.with_suffix("." + program)
+    directory.mkdir()
+    sites = re.search(rf"^## {program}\n.*?^```text\n(.*?)^```", GUIDE.read_text(), re.S | re.M | re.I)[1]
+    sites = sites.replace("/etc/ssl/dfs", str(cluster.dir))
+    for name, (host, default) in SITES.items():
+        sites = sites.replace(f"127.0.0.1:{default}", gateway.addresses[name])
+        sites = re.sub(rf"listen 443( ssl;\s+server_name) {host}", rf"listen 127.0.0.1:{ports[name]}\1 localhost", sites)
+        sites = sites.replace(host, urls[name])
+    assert "example.com" not in sites and "listen 443" not in sites
+    config, log = directory / "config", cluster.dir / f"{gateway.files.name}-{program}.log"
+    config.write_text((NGINX_MAIN if program == "nginx" else CADDY_MAIN).format(dir=directory, sites=sites))
+    arguments = ["-e", log, "-c", config] if program == "nginx" else ["run", "--adapter", "caddyfile", "--config", config]
+    env = {**os.environ, **dict.fromkeys(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"], str(directory))}
+    env["PATH"] += ":/usr/sbin"
+    with log.open("ab") as output, subprocess.Popen([program, *arguments], stderr=output, env=env) as process:
+        try:
+            until(f"{program} serves", lambda: process.poll() is not None or all(map(accepts, ports.values())))
+            assert process.poll() is None, log.read_text()
+            yield SimpleNamespace(s3_url=urls["s3"], webhdfs_url=urls["webhdfs"], web_url=urls["http"], cert=str(cert))
+        finally:
+            process.kill()
+            gateway.stop()
