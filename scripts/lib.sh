@@ -21,6 +21,17 @@ need_packages() {
   DEBIAN_FRONTEND=noninteractive "${in_turn[@]}" apt-get install -yq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
+# need_servers PACKAGE...: like need_packages, but the packages neither start their services nor enable them.
+need_servers() {
+  local stubs helper
+  stubs=$(mktemp -d)
+  # Debian's maintainer scripts find these helpers through PATH, which apt sets from DPkg::Path.
+  for helper in invoke-rc.d update-rc.d deb-systemd-invoke deb-systemd-helper; do ln -s /bin/true "$stubs/$helper"; done
+  echo "DPkg::Path \"$stubs:/usr/sbin:/usr/bin:/sbin:/bin\";" >"$stubs/apt.conf"
+  APT_CONFIG=$stubs/apt.conf need_packages "$@"
+  rm -r "$stubs"
+}
+
 # need_tool CRATE: a program from the Rust registry, kept under target/. Unoptimised and without debug information: it runs for seconds.
 need_tool() {
   [ -x "$tools/$1" ] && return

@@ -7,6 +7,7 @@
 . "$(dirname "$0")/lib.sh"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems and act as other users"
 need_packages fuse3 acl attr curl openssl restic chromium fonts-dejavu-core python3-venv
+need_servers nginx-light caddy
 command -v java >/dev/null || need_packages default-jre-headless
 need_fuse
 

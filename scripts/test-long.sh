@@ -34,6 +34,8 @@ say "databases on a group of masters"
 MASTERS=3 scripts/databases.sh 6
 say "200 restarts and 200 crashes of a client under load"
 DFS_RESTARTS=200 test_cargo test --profile dev --workspace --locked --quiet --test faults -- --test-threads 1 restart::load
+say "a gateway that is killed during a concat"
+scripts/test-gateway.sh long_webhdfs.py
 say "Kubernetes and Podman"
 scripts/test-kubernetes.sh
 say "Samba and NFS"

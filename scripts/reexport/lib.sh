@@ -4,17 +4,6 @@
 . "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 set -o pipefail
 
-# need_servers PACKAGE...: like need_packages, but the packages neither start their services nor enable them.
-need_servers() {
-  local stubs helper
-  stubs=$(mktemp -d)
-  # Debian's maintainer scripts find these helpers through PATH, which apt sets from DPkg::Path.
-  for helper in invoke-rc.d update-rc.d deb-systemd-invoke deb-systemd-helper; do ln -s /bin/true "$stubs/$helper"; done
-  echo "DPkg::Path \"$stubs:/usr/sbin:/usr/bin:/sbin:/bin\";" >"$stubs/apt.conf"
-  APT_CONFIG=$stubs/apt.conf need_packages "$@"
-  rm -r "$stubs"
-}
-
 # recipe FILE: prints the code block that follows the page's first mention of `FILE`.
 recipe() {
   awk -v name="\`$1\`" 'named && /^```/ { if (inside++) exit; next } inside { print } index($0, name) { named = 1 }' \
