@@ -57,7 +57,7 @@ impl Cluster {
     /// Deletes expired login sessions and share links, and those of removed accounts.
     pub async fn expire(&self) -> anyhow::Result<()> {
         logins::expire(self).await?;
-        Ok(Shares::new(&self.state).expire(&self.accounts).await?)
+        Ok(Shares::new(&self.state).expire(&self.accounts, &self.tools).await?)
     }
 
     async fn open(root: &Filesystem, args: &ClusterArgs) -> anyhow::Result<Cluster> {

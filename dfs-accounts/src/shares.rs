@@ -2,17 +2,23 @@
 //!
 //! A link is the record `links/DIGEST`, where `DIGEST` is the SHA-256 of its token. The marker
 //! `links-by-account/ACCOUNT_ID/DIGEST` lists it for its owner. The marker is written first and removed last, so no
-//! working link is missing from that list.
+//! working link is missing from that list. It also holds the place of a shared file, which changes. The link itself is
+//! never rewritten, so an update cannot undo a concurrent revocation.
 
-use std::path::{Path, PathBuf};
+mod target;
+
+use std::path::Path;
 use std::time::Duration;
 
 use dfs_client::fs;
 use dfs_proto::ids::Ino;
 use serde::{Deserialize, Serialize};
 
-use crate::accounts::{Accounts, Owner, User};
+use self::target::Place;
+pub use self::target::Target;
+use crate::accounts::{self, Accounts, Owner, User};
 use crate::state::{self, Collection, State, if_exists, names};
+use crate::tools::{self, Tools};
 use crate::{clock, secret};
 
 /// The most links of one account.
@@ -27,7 +33,10 @@ const MARKER_GRACE: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Link {
     pub owner: Owner,
-    /// Inode numbers are never reused, so the link cannot come to mean another file.
+    /// For showing the link again. Release 0.3.0 did not store it.
+    #[serde(default)]
+    pub token: Option<String>,
+    /// The item at the time of creation. [`Shares::locate`] returns the current one.
     pub ino: u64,
     pub is_dir: bool,
     /// The name at the time of creation, for listing a link whose target is gone.
@@ -38,16 +47,6 @@ pub struct Link {
     pub password: Option<String>,
     pub created: u64,
     pub expires: u64,
-}
-
-impl Link {
-    /// Returns the target's current path in the owner's root, or `None` if the owner cannot reach it now.
-    pub async fn locate(&self, owner: &User) -> fs::Result<Option<PathBuf>> {
-        match owner.fs.path_of(self.ino).await {
-            Err(error) if matches!(error.errno(), libc::ENOENT | libc::EACCES | libc::ESTALE) => Ok(None),
-            result => result.map(Some),
-        }
-    }
 }
 
 /// A link with the name of its record.
@@ -79,6 +78,8 @@ pub enum Error {
     State(#[from] state::Error),
     #[error(transparent)]
     Target(#[from] fs::Error),
+    #[error(transparent)]
+    Trash(#[from] tools::Error),
     #[error("cannot create the link: {0}")]
     Invalid(&'static str),
     #[error("cannot create the link: the account has {LINKS_MAX} links; revoke some")]
@@ -86,7 +87,15 @@ pub enum Error {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Marker {}
+struct Marker {
+    /// Absent for a folder, and until a link of release 0.3.0 is first located.
+    #[serde(default)]
+    place: Option<Place>,
+}
+
+/// The links to one file.
+#[derive(Debug, Default)]
+pub struct Affected(Vec<(Stored, Place)>);
 
 /// The record `settings/site`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -105,7 +114,7 @@ impl Shares {
         Shares { state: state.clone(), links: state.collection("links") }
     }
 
-    /// Creates a link to `path`, and returns it with its token. The token cannot be recovered later.
+    /// Creates a link to `path`, and returns it with its token.
     pub async fn create(&self, user: &User, path: &Path, terms: Terms) -> Result<(String, Stored), Error> {
         let Terms { lifetime, upload, password } = terms;
         let target = user.fs.metadata(path).await?;
@@ -120,7 +129,12 @@ impl Shares {
         }
         let (search, write) = (u16::from(target.is_dir()), if upload { 2 } else { 0 });
         user.fs.access(path, 4 | write | search).await?;
-        let path = user.fs.path_of(target.ino()).await?;
+        // Of several hard links, the link follows the given one.
+        let mut place = Place::at(&user.fs, path).await?;
+        let path = if place.is_some() { path.to_owned() } else { user.fs.path_of(target.ino()).await? };
+        if place.is_none() {
+            place = Place::at(&user.fs, &path).await?;
+        }
         let owner = user.account.owner();
         // Listing removes the expired links.
         if self.digests(&owner).await?.len() >= LINKS_MAX && self.list(&owner).await?.len() >= LINKS_MAX {
@@ -129,9 +143,10 @@ impl Shares {
         let (token, created) = (secret::token(), clock::unix_now());
         let (digest, expires) = (secret::digest(&token), created + lifetime.as_secs());
         let name = path.file_name().map_or(owner.name.clone(), |name| name.to_string_lossy().into_owned());
-        self.markers(&owner).put(&digest, &Marker {}).await?;
+        self.markers(&owner).put(&digest, &Marker { place }).await?;
         let (ino, is_dir) = (target.ino(), target.is_dir());
-        let link = Link { owner, ino, is_dir, name, upload, password, created, expires };
+        let link =
+            Link { owner, token: Some(token.clone()), ino, is_dir, name, upload, password, created, expires };
         self.links.put(&digest, &link).await?;
         Ok((token, Stored { digest, link }))
     }
@@ -141,6 +156,72 @@ impl Shares {
         let digest = secret::digest(token);
         let link = self.links.get(&digest).await?.filter(|link| clock::unix_now() < link.expires);
         Ok(link.map(|link| Stored { digest, link }))
+    }
+
+    /// Returns a link's current item, or `None` if the owner cannot reach it now. Records where a shared file is.
+    pub async fn locate(
+        &self,
+        tools: &Tools,
+        owner: &User,
+        stored: &Stored,
+    ) -> Result<Option<Target>, Error> {
+        if stored.link.is_dir {
+            return Ok(target::find_folder(&owner.fs, stored.link.ino).await?);
+        }
+        let Some(known) = self.place(stored).await? else {
+            let Some((place, path)) = target::find_file(&owner.fs, stored.link.ino).await? else {
+                return Ok(None);
+            };
+            let target = place.target(path);
+            self.set_place(stored, place).await;
+            return Ok(Some(target));
+        };
+        let (place, target) = known.follow(&owner.fs, tools).await?;
+        if place != known {
+            self.set_place(stored, place).await;
+        }
+        Ok(target)
+    }
+
+    /// Locates the user's links to the file at `path`, and returns them. Pass them to [`Shares::left`] after moving or deleting it.
+    pub async fn links_to(&self, tools: &Tools, user: &User, path: &Path) -> Result<Affected, Error> {
+        let (owner, mut affected) = (user.account.owner(), Vec::new());
+        let Some(file) = Place::at(&user.fs, path).await? else { return Ok(Affected::default()) };
+        for digest in self.digests(&owner).await? {
+            let place = self.markers(&owner).get(&digest).await?.and_then(|marker| marker.place);
+            if place.is_some_and(|place| place.overlaps(&file))
+                && let Some(link) = self.links.get(&digest).await?
+            {
+                let stored = Stored { digest, link };
+                if self.locate(tools, user, &stored).await?.is_some_and(|target| file.is_of(&target)) {
+                    affected.push((stored, file.clone()));
+                }
+            }
+        }
+        Ok(Affected(affected))
+    }
+
+    /// Records that a file was moved `to` another path, or deleted. Its links do not pass to the next file of its name.
+    pub async fn left(&self, user: &User, Affected(links): Affected, to: Option<&Path>) {
+        for (stored, place) in links {
+            let moved = match to {
+                Some(to) => Place::at(&user.fs, to).await.ok().flatten(),
+                None => None,
+            };
+            self.set_place(&stored, moved.unwrap_or_else(|| place.abandoned())).await;
+        }
+    }
+
+    async fn place(&self, stored: &Stored) -> Result<Option<Place>, state::Error> {
+        Ok(self.markers(&stored.link.owner).get(&stored.digest).await?.and_then(|marker| marker.place))
+    }
+
+    /// Only logs a failure, so that links work in a full cluster. The next request tries again.
+    async fn set_place(&self, stored: &Stored, place: Place) {
+        let marker = Marker { place: Some(place) };
+        if let Err(error) = self.markers(&stored.link.owner).put(&stored.digest, &marker).await {
+            log::warn!("cannot record where the file of link {} is: {error}", stored.id());
+        }
     }
 
     /// Returns an account's links, newest first, and removes its expired ones.
@@ -167,13 +248,25 @@ impl Shares {
         }
     }
 
-    /// Deletes expired links, those of removed accounts, and the markers that a crash has left.
-    pub async fn expire(&self, accounts: &Accounts) -> Result<(), state::Error> {
+    /// Deletes expired links, those of removed accounts, and the markers that a crash has left. Locates the other
+    /// links' files, to notice renames and deletions while nobody visits.
+    pub async fn expire(&self, accounts: &Accounts, tools: &Tools) -> Result<(), state::Error> {
         for (digest, link) in self.links.list().await? {
             let account = accounts.users.get(&link.owner.name).await?;
             if link.expires <= clock::unix_now() || account.is_none_or(|account| account.id != link.owner.id)
             {
                 self.remove(&link.owner, &digest).await?;
+            } else if !link.is_dir {
+                let stored = Stored { digest, link };
+                match accounts.owner(&stored.link.owner).await {
+                    Err(accounts::Error::State(error)) => return Err(error),
+                    Err(_) | Ok(None) => {}
+                    Ok(Some(owner)) => {
+                        if let Err(error) = self.locate(tools, &owner, &stored).await {
+                            log::warn!("cannot find the file of link {}: {error}", stored.id());
+                        }
+                    }
+                }
             }
         }
         let fs = &self.state.fs;

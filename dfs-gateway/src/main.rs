@@ -34,7 +34,7 @@ use crate::config::Config;
 const NO_RESTART: u8 = 2;
 
 fn main() -> ExitCode {
-    if let Some(code) = commands::run_if_named() {
+    if let Some(code) = web::thumbnail::worker::run_if_named().or_else(commands::run_if_named) {
         return code;
     }
     match pages::generate_if_requested(|| vec![Config::command()]) {

@@ -5,6 +5,8 @@
 
 mod archive;
 mod assets;
+mod copy;
+mod delete;
 mod download;
 mod edit;
 mod error;
@@ -12,11 +14,14 @@ mod guard;
 mod links;
 mod listing;
 mod names;
+mod progress;
 mod resumable;
 mod scope;
 mod session;
 mod snapshots;
+pub(crate) mod thumbnail;
 mod trash;
+mod tree;
 mod upload;
 mod versions;
 
@@ -42,6 +47,7 @@ struct Web {
     shares: Shares,
     archives: archive::Memory,
     completions: resumable::Completions,
+    thumbnails: thumbnail::Thumbnails,
     /// Turns for the requests that hold trash entries in memory.
     trash_turns: Semaphore,
 }
@@ -51,6 +57,7 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
         shares: Shares::new(&gateway.cluster.state),
         archives: archive::Memory::new(),
         completions: resumable::Completions::default(),
+        thumbnails: thumbnail::Thumbnails::new(),
         trash_turns: Semaphore::new(trash::REQUESTS_MAX),
         gateway,
     });
@@ -62,7 +69,9 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
         .route("/api/password", post(session::change_password))
         .route("/api/space", get(listing::space))
         .route("/api/move", post(edit::rename))
-        .route("/api/delete", post(edit::delete))
+        .route("/api/copy", post(copy::copy))
+        .route("/api/delete", post(delete::delete))
+        .route("/api/delete/undo", post(delete::undo))
         .route("/api/trash", get(trash::list).delete(trash::empty))
         .route("/api/trash/restore", post(trash::restore))
         .route("/api/trash/purge", post(trash::purge))
@@ -91,6 +100,7 @@ fn shared_routes(prefix: &str) -> Router<Arc<Web>> {
         .route(&at("list"), get(listing::list))
         .route(&at("search"), get(listing::search))
         .route(&at("file"), get(download::get).put(upload::put))
+        .route(&at("thumbnail"), get(thumbnail::get))
         .route(&at("zip"), archive.layer(DefaultBodyLimit::max(archive::SELECTION_MAX)))
         .route(&at("folder"), post(edit::create_folder))
         .route(&at("upload"), upload)

@@ -242,6 +242,12 @@ def test_sharing_and_revocation(gateway, account, open_tab, tmp_path):
     assert (name, unzip(archive)) == ("album.zip", {"gift": b"gift", "note.txt": b"hello"})
     tab.confirm("Close")
     tab.link("Shared links")
+    tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    tab.act("album", "Copy link")
+    tab.confirm("Copy")
+    tab.says("Copied the link.")
+    assert visitor.page.url.startswith(tab.page.evaluate("navigator.clipboard.readText()") or "nothing")
+    tab.confirm("Close")
     tab.act("album", "Revoke")
     tab.confirm("Revoke")
     tab.says("No shared links")
@@ -251,6 +257,62 @@ def test_sharing_and_revocation(gateway, account, open_tab, tmp_path):
     visitor.page.goto(Web.login(gateway, account).share("album/note.txt")[0]["url"])
     expect(visitor.page.locator("pre")).to_have_text("hello")
     assert visitor.download(lambda: visitor.button("Download")) == ("note.txt", b"hello")
+
+
+def test_grid_of_pictures(gateway, account, open_tab):
+    create(account, {f"album/{number}.png": png(800, 400) for number in range(1, 9)} | {"album/0.jpg": b"corrupt"})
+    tab = open_tab().login(account)
+    expect(tab.row("album")).to_contain_text("KiB")
+    tab.link("album")
+    expect(tab.page.locator(".tiles img")).to_have_count(8)
+    expect(tab.row("1.png").locator("img")).to_have_js_property("naturalWidth", 384)
+    expect(tab.row("0.jpg").locator(".icon-image")).to_be_visible()
+    tab.keys("ArrowRight", "ArrowDown")
+    assert tab.page.locator(".cursor").bounding_box()["x"] == tab.row("1.png").bounding_box()["x"] > tab.row("0.jpg").bounding_box()["x"]
+    tab.keys("Enter")
+    expect(tab.dialog.locator("img")).to_have_js_property("naturalWidth", 800)
+    tab.keys("Escape")
+    expect(tab.page.get_by_role("grid")).to_be_focused()
+    tab.tab_to("Show as list", "Shift+Tab")
+    tab.keys("Enter")
+    tab.page.reload()
+    expect(tab.page.locator("#grid:not(.tiles) img")).to_have_count(8)
+    visitor = open_tab(Web.login(gateway, account).share("album")[0]["url"], **PHONE)
+    expect(visitor.row("1.png").locator("img")).to_be_in_viewport(ratio=1)
+
+
+def test_copy_undo_and_stop(cluster, account, open_tab):
+    create(account, {"d/a": b"a", "d/secret": b"", "off/a": b"", "many/0": b""})
+    (account.home / "d/secret").chmod(0)
+    cluster.dfs("trash", "set", account.home / "off", "--keep", "off")
+    tab = open_tab().login(account)
+    tab.act("d", "Copy")
+    tab.confirm("Copy here")
+    tab.says("Cannot copy /d/secret: permission denied.")
+    tab.confirm("Close")
+    tab.shows("d", "d (copy)", "many", "off")
+    for undo in (lambda: tab.button("Undo"), lambda: tab.keys("Control+z")):
+        tab.act("d", "Delete")
+        tab.confirm("Delete")
+        tab.shows("d (copy)", "many", "off")
+        undo()
+        tab.shows("d", "d (copy)", "many", "off")
+    assert sorted(os.listdir(account.home / "d")) == ["a", "secret"]
+    tab.link("off")
+    tab.act("a", "Delete")
+    tab.confirm("Delete")
+    tab.says("This cannot be undone here")
+    expect(tab.page.get_by_role("button", name="Undo")).to_have_count(0)
+
+    # A huge hole makes a copy long, and costs no space.
+    os.truncate(account.home / "many/0", 1 << 40)
+    tab.link("Files")
+    tab.act("many", "Copy")
+    tab.confirm("Copy here")
+    expect(tab.dialog).to_contain_text(re.compile(r"Copying “many”.* of 1.TiB"))
+    tab.confirm("Stop")
+    tab.says("Stopped. The files that were already copied stay.")
+    assert os.listdir(account.home / "many (copy)") == []
 
 
 def test_keyboard_alone(account, open_tab, tmp_path):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import time
 
 import pytest
 from harness import until
@@ -23,7 +24,7 @@ def test_link_follows_its_target_until_it_is_revoked(cluster, gateway, second_ga
     link, visitor = web.share("top/shared")
     visitor, token = visitor.through(second_gateway), link["url"].split("/")[-1]
     assert len(token) == 32
-    assert not [path for path in (cluster.mount / ".dfs-gateway/links").iterdir() if token in path.name + path.read_text()]
+    assert [it["url"] for it in web.get("links")["links"]] == [link["url"]]
     (account.home / "top/shared").rename(account.home / "moved")
     create(account, {"top/shared/impostor": b""})
     assert visitor.names() == ["a.txt", "sub"] and visitor.get("session")["link"]["name"] == "moved"
@@ -65,7 +66,7 @@ def test_visitor_is_confined(account, web):
     visitor.put("new", b"", 403)
     visitor.post("folder", 403, path="new")
     visitor.post("upload", 403, path="new", size=1)
-    for route in ("move", "delete", "trash", "versions", "snapshots", "links", "space", "uploads", "password"):
+    for route in ("move", "copy", "delete", "delete/undo", "trash", "versions", "snapshots", "links", "space", "uploads", "password"):
         visitor.get(route, 404, path="/")
         visitor.post(route, 404, path="a.txt")
 
@@ -78,8 +79,87 @@ def test_link_to_a_file_gives_only_that_file(account, web):
         for route in ("file", "stat", "list", "zip", "search"):
             visitor.get(route, 404, path=path, q="secret")
     visitor.get("zip", 404, path="/", names="secret")
-    (account.home / "top/secret").replace(account.home / "top/file")
+    (account.home / "top/file").unlink()
+    (account.home / "top/file").symlink_to("secret")
     assert is_gone(visitor)
+
+
+@pytest.mark.parametrize("keep", ["1h", "off"])
+def test_link_follows_a_replaced_file(cluster, gateway, second_gateway, account, web, keep):
+    cluster.dfs("trash", "set", account.home, "--keep", keep)
+    visitor, file = web.share("top/shared/a.txt")[1].through(second_gateway), account.home / "top/shared/a.txt"
+    web.put("top/shared/a.txt", b"upload", conflict="replace")
+    assert visitor.read("a.txt") == b"upload"
+    for body in (b"unseen", b"s3"):
+        gateway.s3(account).put_object(Bucket="top", Key="shared/a.txt", Body=body)
+    assert visitor.read("a.txt") == b"s3"
+    create(account, {"top/new": b"rename"})
+    (account.home / "top/new").replace(file)
+    assert visitor.read("a.txt") == b"rename"
+    for text in (b"backup", b"another backup"):
+        file.replace(file.with_name("a.txt~"))
+        create(account, {"top/shared/a.txt": text})
+        assert visitor.read("a.txt") == text
+    file.unlink()
+    create(account, {"top/shared/a.txt": b"checkout"})
+    (account.home / "top").rename(account.home / "moved")
+    assert visitor.read("a.txt") == b"checkout"
+
+    web.put("moved/shared/a.txt", b"last", conflict="replace")
+    web.post("move", **{"from": "moved/shared/a.txt", "to": "b.txt"})
+    web.put("moved/shared/a.txt", b"unrelated")
+    web.put("b.txt", b"moved", conflict="replace")
+    assert visitor.read("b.txt") == b"moved" and web.get("links")["links"][0]["path"] == "/b.txt"
+    undo = web.post("delete", path="b.txt")["undo"]
+    if undo:
+        web.post("delete/undo", **undo)
+        web.put("b.txt", b"restored", conflict="replace")
+        assert visitor.read("b.txt") == b"restored"
+        web.post("delete", path="b.txt")
+    web.put("b.txt", b"unrelated")
+    assert is_gone(visitor)
+
+
+def test_link_does_not_pass_to_a_later_file_of_its_name(cluster, account, web):
+    names = ["deleted", "chain", "renamed", "elsewhere", "off/visited", "off/swept"]
+    create(account, dict.fromkeys(names, b"shared"))
+    cluster.dfs("trash", "set", account.home / "off", "--keep", "off")
+    links = {name: web.share(name)[0] for name in names}
+    visitors = {name: Web(link["url"]) for name, link in links.items()}
+    web.put("chain", b"second", conflict="replace")
+    for name in ("deleted", "chain", "off/visited", "off/swept"):
+        (account.home / name).unlink()
+    for name in ("renamed", "elsewhere"):
+        (account.home / name).rename(account.home / f"top/{name}")
+    web.put("top/elsewhere", b"replaced", conflict="replace")
+    # The name may be vacant for 3 s.
+    time.sleep(3.1)
+    assert is_gone(visitors["off/visited"])
+    # A gateway checks all links when it starts, and then every hour.
+    markers = cluster.mount / ".dfs-gateway/links-by-account"
+    (marker,) = markers.glob(f"*/{links['off/swept']['id']}*")
+    before = marker.read_text()
+    create(account, dict.fromkeys(["deleted", "chain", "renamed"], b"unrelated"))
+    web.put("chain", b"unrelated again", conflict="replace")
+    checker = cluster.gateway()
+    until("the gateway has checked the link", lambda: marker.read_text() != before)
+    checker.stop()
+    create(account, dict.fromkeys(["off/visited", "off/swept"], b"unrelated"))
+    assert visitors.pop("renamed").read("renamed") == b"shared"
+    assert visitors.pop("elsewhere").read("elsewhere") == b"replaced"
+    assert [name for name, visitor in visitors.items() if not is_gone(visitor)] == []
+
+
+def test_link_of_release_0_3_0(cluster, account, web):
+    link, visitor = web.share("top/secret")
+    (marker,) = (cluster.mount / ".dfs-gateway/links-by-account").glob(f"*/{link['id']}*")
+    record = cluster.mount / ".dfs-gateway/links" / marker.name
+    record.write_text(json.dumps({name: value for name, value in json.loads(record.read_text()).items() if name != "token"}))
+    marker.write_text('{"version":1}')
+    assert visitor.read("secret") == b"secret" and web.get("links")["links"][0]["url"] is None
+    assert "only its hash" in cluster.dfs("share", "show", link["id"], check=False).stderr
+    web.put("top/secret", b"new", conflict="replace")
+    assert visitor.read("secret") == b"new"
 
 
 def test_link_has_only_the_present_rights_of_its_owner(cluster, account, web):
@@ -165,7 +245,9 @@ def test_commands(cluster, gateway, account, web):
     (link,) = json.loads(cluster.dfs("--json", "share", "list", "--user", account.name).stdout)
     assert (link["path"], link["upload"], link["password"]) == (path, True, True)
     assert link["id"] in cluster.dfs("share", "list").stdout and web.get("links")["links"][0]["id"] == link["id"]
+    assert cluster.dfs("share", "show", link["id"], "--url", gateway.web_url).stdout.strip() == url
     cluster.dfs("share", "revoke", link["id"])
+    assert "there is no link" in cluster.dfs("share", "show", link["id"], check=False).stderr
     assert is_gone(visitor)
     assert "there is no link" in cluster.dfs("share", "revoke", link["id"], check=False).stderr
 

@@ -84,7 +84,7 @@ def test_public_url_sets_origin_cookie_and_links_and_guesses_are_limited(cluster
 
 def test_every_change_checks_the_origin(web):
     web.put("/a", b"a")
-    posts = "session password move delete trash/restore trash/purge versions snapshots snapshots/restore links folder"
+    posts = "session password move copy delete delete/undo trash/restore trash/purge versions snapshots snapshots/restore links folder"
     changes = [("POST", route) for route in [*posts.split(), "upload", "upload/complete"]]
     changes += [("DELETE", route) for route in ("session", "trash", "snapshots", "links", "upload")]
     for method, route in [*changes, ("PUT", "file"), ("PUT", "upload")]:
@@ -132,6 +132,15 @@ def test_ranges_and_validators(account, web):
     tag = web.file("f").headers["ETag"]
     web.file("f", 304, If_None_Match=tag)
     web.file("f", 206, Range="bytes=1-", If_Range=tag)
+    for known, status in {tag: 206, f'"other", {tag}': 206, "*": 206, '"other"': 412, f"W/{tag}": 412}.items():
+        web.file("f", status, Range="bytes=1-", If_Match=known)
+    web.file("f", 304, If_None_Match=f'"other", W/{tag}')
+    modified, past = web.file("f").headers["Last-Modified"], "Sat, 01 Jan 2000 00:00:00 GMT"
+    web.file("f", 304, If_Modified_Since=modified)
+    web.file("f", 412, If_Unmodified_Since=past)
+    web.file("f", If_Modified_Since=past, If_Unmodified_Since=modified)
+    os.utime(account.home / "empty", (0, -1))
+    assert "Last-Modified" not in web.file("empty").headers
     (account.home / "f").write_bytes(b"new")
     assert web.file("f", Range="bytes=1-", If_Range=tag, If_None_Match=tag).content == b"new"
 

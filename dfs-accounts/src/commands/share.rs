@@ -1,4 +1,4 @@
-//! `dfs share`: creates, lists and revokes share links.
+//! `dfs share`: creates, lists, shows and revokes share links.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use serde_json::json;
 use super::output::{date, print_json, say, table};
 use super::{prompt, user};
 use crate::Cluster;
-use crate::accounts::Account;
+use crate::accounts::{self, Account};
 use crate::password;
-use crate::shares::{self, Shares, Terms};
+use crate::shares::{self, Shares, Stored, Terms};
 
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 
@@ -21,6 +21,7 @@ pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyh
     match command {
         Command::Create(args) => create(cluster, &shares, args, json).await,
         Command::List { user } => list(cluster, &shares, user.as_deref(), json).await,
+        Command::Show { id, url } => show(cluster, &shares, &id, url, json).await,
         Command::Revoke { id } => revoke(cluster, &shares, &id, json).await,
     }
 }
@@ -57,8 +58,7 @@ async fn create(cluster: &Cluster, shares: &Shares, args: Create, json: bool) ->
     let account = owner_of(cluster, &args.path, args.user.as_deref()).await?;
     let user = cluster.accounts.owner(&account.owner()).await?;
     let user = user.with_context(|| format!("account {} was removed", account.name))?;
-    let site = if args.url.is_some() { args.url } else { shares.site().await? };
-    let site = site.context("no gateway has served the file browser yet; start one, or pass --url")?;
+    let site = site(shares, args.url).await?;
     let lifetime = args.expires.unwrap_or(DEFAULT_LIFETIME);
     let mut terms = Terms { lifetime, upload: args.upload, password: None };
     if args.password || args.password_stdin {
@@ -69,13 +69,51 @@ async fn create(cluster: &Cluster, shares: &Shares, args: Create, json: bool) ->
     let created = shares.create(&user, &path, terms).await;
     let (token, stored) =
         created.with_context(|| format!("cannot share {} as {}", args.path.display(), account.name))?;
-    let (url, expires) = (shares::url(&site, &token), date(stored.link.expires));
+    print_link(&stored, &shares::url(&site, &token), json)
+}
+
+async fn site(shares: &Shares, given: Option<String>) -> anyhow::Result<String> {
+    let site = if given.is_some() { given } else { shares.site().await? };
+    site.context("no gateway has served the file browser yet; start one, or pass --url")
+}
+
+fn print_link(stored: &Stored, url: &str, json: bool) -> anyhow::Result<()> {
+    let (user, expires) = (&stored.link.owner.name, date(stored.link.expires));
     if json {
-        return print_json(
-            &json!({ "id": stored.id(), "url": url, "user": account.name, "expires": expires }),
-        );
+        return print_json(&json!({ "id": stored.id(), "url": url, "user": user, "expires": expires }));
     }
-    say(&url)
+    say(url)
+}
+
+async fn show(
+    cluster: &Cluster,
+    shares: &Shares,
+    id: &str,
+    url: Option<String>,
+    json: bool,
+) -> anyhow::Result<()> {
+    for account in accounts(cluster, None).await? {
+        if let Some(stored) = shares.list(&account.owner()).await?.iter().find(|stored| stored.id() == id) {
+            let token = stored.link.token.as_deref().with_context(|| {
+                format!("cannot show link {id}: release 0.3.0 stored only its hash; it still works, or create a new one")
+            })?;
+            return print_link(stored, &shares::url(&site(shares, url).await?, token), json);
+        }
+    }
+    bail!("there is no link {id}; see `dfs share list`")
+}
+
+/// Returns the path of a link's item in the cluster, or `None` if it was deleted.
+async fn path_of(cluster: &Cluster, shares: &Shares, stored: &Stored) -> anyhow::Result<Option<String>> {
+    let target = match cluster.accounts.owner(&stored.link.owner).await {
+        Ok(Some(owner)) => shares.locate(&cluster.tools, &owner, stored).await?,
+        Ok(None) | Err(accounts::Error::Root { .. }) => None,
+        Err(error) => return Err(error.into()),
+    };
+    // An item that its owner cannot reach still has a path.
+    let ino = target.map_or(stored.link.ino, |target| target.ino);
+    let path = crate::state::if_exists(cluster.files.path_of(ino).await)?;
+    Ok(path.map(|path| path.to_string_lossy().into_owned()))
 }
 
 async fn list(cluster: &Cluster, shares: &Shares, name: Option<&str>, json: bool) -> anyhow::Result<()> {
@@ -83,8 +121,7 @@ async fn list(cluster: &Cluster, shares: &Shares, name: Option<&str>, json: bool
     for account in accounts(cluster, name).await? {
         for stored in shares.list(&account.owner()).await? {
             let link = &stored.link;
-            let path = crate::state::if_exists(cluster.files.path_of(link.ino).await)?;
-            let path = path.map(|path| path.to_string_lossy().into_owned());
+            let path = path_of(cluster, shares, &stored).await?;
             objects.push(json!({
                 "id": stored.id(), "user": account.name, "path": path, "upload": link.upload,
                 "password": link.password.is_some(), "created": date(link.created), "expires": date(link.expires),

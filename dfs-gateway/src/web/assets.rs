@@ -20,6 +20,7 @@ macro_rules! assets {
 const ASSETS: &[(&str, &str)] = assets! {
     "account.js" "actions.js" "api.js" "app.js" "dialogs.js" "dom.js" "files.js" "format.js" "grid.js" "icons.js"
     "links.js" "preview.js" "route.js" "snapshots.js" "transfer.js" "trash.js" "uploads.js" "picker.js"
+    "progress.js" "thumbnails.js"
     "base.css" "layout.css" "overlays.css" "icon.svg"
 };
 

@@ -1,14 +1,12 @@
-//! Creates folders, and moves and deletes entries. Each change is durable when it is acknowledged.
+//! Creates folders and moves entries. Each change is durable when it is acknowledged.
 
 use axum::Json;
-use dfs_proto::ids::Ino;
-use dfs_proto::protect::ListSnapshots;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::error::{Error, Result};
-use super::listing::unless_refused;
-use super::names::{self, At, WebPath, encode};
+use super::links;
+use super::names::{self, WebPath, encode};
 use super::scope::Scope;
 use crate::state::if_exists;
 
@@ -52,32 +50,12 @@ pub(super) async fn rename(
     if keep_both && if_exists(fs.symlink_metadata(&target).await)?.is_some() {
         target = names::free_variant(fs, &to, None).await?;
     }
+    let affected = links::to_file(&scope, &from).await;
     fs.rename_noreplace(&*from, &target).await?;
+    scope.web.shares.left(&scope.user, affected, Some(&target)).await;
     fs.sync_dir(to_dir).await?;
     if from_dir != to_dir {
         fs.sync_dir(from_dir).await?;
     }
     Ok(Json(json!({ "path": encode(target) })))
-}
-
-/// Deletes a file, a symlink, or a folder with its contents.
-pub(super) async fn delete(scope: Scope, Json(At { path }): Json<At>) -> Result<Json<Value>> {
-    let (fs, dir) = (scope.fs(), names::split(&path)?.0);
-    let found = fs.symlink_metadata(&*path).await?;
-    if found.is_dir() {
-        // Both would otherwise be refused only after the folder has been emptied.
-        fs.access(dir, 2 | 1).await?;
-        let snapshots = scope.call(&ListSnapshots { dir: Ino(found.ino()), recursive: true, from: 0 }).await;
-        if unless_refused(snapshots)?.is_some_and(|list| !list.snapshots.is_empty()) {
-            return Err(Error::conflict(format!(
-                "cannot delete {}: it has snapshots; delete those first",
-                path.display()
-            )));
-        }
-        fs.remove_dir_all(&*path).await?;
-    } else {
-        fs.remove_file(&*path).await?;
-    }
-    fs.sync_dir(dir).await?;
-    Ok(Json(json!({})))
 }

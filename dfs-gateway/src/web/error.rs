@@ -1,6 +1,7 @@
 //! The API's errors: a status, a stable code for programs, and a message for people.
 
 use std::fmt::Display;
+use std::path::Path;
 use std::time::Duration;
 
 use axum::Json;
@@ -8,7 +9,7 @@ use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use dfs_client::fs;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::gateway::Busy;
 use crate::password::Throttled;
@@ -74,6 +75,26 @@ impl Error {
         }
     }
 
+    /// Returns a filesystem's error for another path, because its own is relative to a folder deep in a tree.
+    pub(super) fn at(verb: &str, path: &Path, error: &fs::Error) -> Error {
+        let reason = std::io::Error::from_raw_os_error(error.errno()).to_string().to_lowercase();
+        let reason = reason.split(" (os error").next().unwrap_or_default();
+        Error::of_errno(error.errno(), format!("cannot {verb} {}: {reason}", path.display()))
+    }
+
+    /// Appends a consequence to the message.
+    pub(super) fn and(self, consequence: impl Display) -> Error {
+        Error { message: format!("{}; {consequence}", self.message), ..self }
+    }
+
+    pub(super) fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    pub(super) fn body(&self) -> Value {
+        json!({ "code": self.code, "message": self.message })
+    }
+
     /// Returns whether the cluster has failed, as opposed to refusing this request.
     pub(super) fn is_outage(&self) -> bool {
         self.status.is_server_error()
@@ -82,8 +103,7 @@ impl Error {
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        let body = Json(json!({ "code": self.code, "message": self.message }));
-        let mut response = (self.status, body).into_response();
+        let mut response = (self.status, Json(self.body())).into_response();
         if let Some(wait) = self.retry_after {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(wait.as_secs().max(1)));
         }
@@ -145,6 +165,7 @@ impl From<shares::Error> for Error {
         match error {
             shares::Error::State(error) => error.into(),
             shares::Error::Target(error) => error.into(),
+            shares::Error::Trash(error) => error.into(),
             shares::Error::Invalid(_) => Error::invalid(error),
             shares::Error::TooMany => Error::conflict(error),
         }

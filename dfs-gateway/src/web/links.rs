@@ -2,7 +2,6 @@
 //!
 //! Entering the password stores nothing. The cookie holds an expiry and its MAC, keyed by the link's salted hash.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use super::scope::Scope;
 use super::{Web, session};
 use crate::accounts::User;
 use crate::server::Peer;
-use crate::shares::{self, Stored, Terms};
+use crate::shares::{self, Affected, Stored, Target, Terms};
 use crate::{clock, secret};
 
 const COOKIE: &str = "dfs_link";
@@ -47,13 +46,20 @@ pub(super) fn hide(error: Error) -> Error {
     }
 }
 
-/// Returns a token's link, its owner, and its target's current path.
-pub(super) async fn open(web: &Web, token: &str) -> Result<(Stored, Arc<User>, PathBuf)> {
+/// Returns a token's link, its owner, and its current item.
+pub(super) async fn open(web: &Web, token: &str) -> Result<(Stored, Arc<User>, Target)> {
     let stored = web.shares.find(token).await?.ok_or_else(gone)?;
     let owner = web.gateway.cluster.accounts.owner(&stored.link.owner).await;
     let owner = owner.map_err(|error| hide(error.into()))?.ok_or_else(gone)?;
-    let path = stored.link.locate(&owner).await.map_err(|error| hide(error.into()))?.ok_or_else(gone)?;
-    Ok((stored, owner, path))
+    let target = web.shares.locate(&web.gateway.cluster.tools, &owner, &stored).await;
+    let target = target.map_err(|error| hide(error.into()))?.ok_or_else(gone)?;
+    Ok((stored, owner, target))
+}
+
+/// Brings the links to a file up to date, and returns them. A failure must not prevent the user's own action.
+pub(super) async fn to_file(scope: &Scope, path: &std::path::Path) -> Affected {
+    let found = scope.web.shares.links_to(&scope.gateway().cluster.tools, &scope.user, path).await;
+    found.inspect_err(|error| log::warn!("cannot update the links to a file: {error}")).unwrap_or_default()
 }
 
 fn pass(stored: &Stored, hash: &str, expires: u64) -> String {
@@ -78,12 +84,12 @@ pub(super) async fn show(
     Path(token): Path<String>,
     headers: HeaderMap,
 ) -> Result<Json<Value>> {
-    let (stored, _, path) = open(&web, &token).await?;
+    let (stored, _, target) = open(&web, &token).await?;
     if require_unlocked(&stored, &headers).is_err() {
         return Ok(Json(json!({ "link": null })));
     }
     let link = stored.link;
-    let name = path.file_name().map_or(link.name, encode);
+    let name = target.path.file_name().map_or(link.name, encode);
     Ok(Json(json!({ "link": {
         "name": name, "folder": link.is_dir, "owner": link.owner.name, "upload": link.upload, "expires": link.expires,
     }})))
@@ -111,19 +117,21 @@ pub(super) async fn unlock(
     Ok(([(SET_COOKIE, site.set_cookie(COOKIE, &pass, &format!("/s/{token}"), UNLOCKED_S))], Json(json!({}))))
 }
 
-async fn describe(scope: &Scope, stored: &Stored) -> Result<Value> {
+async fn describe(scope: &Scope, site: &Site, stored: &Stored) -> Result<Value> {
     let link = &stored.link;
+    let target = scope.web.shares.locate(&scope.gateway().cluster.tools, &scope.user, stored).await?;
     Ok(json!({
-        "id": stored.id(), "path": link.locate(&scope.user).await?.map(encode), "name": link.name,
+        "id": stored.id(), "path": target.map(|target| encode(target.path)), "name": link.name,
+        "url": link.token.as_ref().map(|token| shares::url(&site.origin, token)),
         "folder": link.is_dir, "upload": link.upload, "password": link.password.is_some(),
         "created": link.created, "expires": link.expires,
     }))
 }
 
-pub(super) async fn list(scope: Scope) -> Result<Json<Value>> {
+pub(super) async fn list(scope: Scope, Extension(site): Extension<Site>) -> Result<Json<Value>> {
     let mut links = Vec::new();
     for stored in scope.web.shares.list(&scope.user.account.owner()).await? {
-        links.push(describe(&scope, &stored).await?);
+        links.push(describe(&scope, &site, &stored).await?);
     }
     Ok(Json(json!({ "links": links })))
 }
@@ -150,10 +158,8 @@ pub(super) async fn create(
     if let Some(password) = &create.password {
         terms.password = Some(session::hash_new(&scope.web, password).await?);
     }
-    let (token, stored) = scope.web.shares.create(&scope.user, &create.path, terms).await?;
-    let mut link = describe(&scope, &stored).await?;
-    link["url"] = shares::url(&site.origin, &token).into();
-    Ok(Json(link))
+    let (_, stored) = scope.web.shares.create(&scope.user, &create.path, terms).await?;
+    Ok(Json(describe(&scope, &site, &stored).await?))
 }
 
 #[derive(Debug, Deserialize)]

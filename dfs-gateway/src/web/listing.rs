@@ -14,7 +14,7 @@ use axum::response::IntoResponse;
 use dfs_client::fs::{DirEntry, Metadata, ReadDir};
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::ListTrash;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -22,12 +22,17 @@ use tokio::time::Instant;
 use super::error::{Error, Result};
 use super::names::{At, WebPath, encode};
 use super::scope::Scope;
+use super::tree;
 use crate::transfer;
 
 /// The most entries in a listing. Browsers cannot scroll through many more rows.
 const LIST_MAX: usize = 250_000;
 /// Entries in one piece of a listing.
 const BATCH: usize = 512;
+/// The most folders of a listing that get a size. Each costs a request to the master.
+const SIZED_MAX: usize = 2000;
+/// The most entries that are described at a time.
+const CONCURRENT_MAX: usize = 16;
 const MATCHES_MAX: usize = 500;
 const SEARCHED_MAX: usize = 500_000;
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
@@ -39,7 +44,11 @@ pub(super) struct Entry {
     name: String,
     /// `file`, `folder` or `other`. A symlink has the kind of its target.
     kind: &'static str,
+    /// For a folder, the total length of the files below it, or 0 if `items` is absent.
     size: u64,
+    /// The number of entries below a folder that the user may read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    items: Option<u64>,
     /// Milliseconds since 1970.
     modified: i64,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -58,17 +67,24 @@ impl Entry {
             _ => ("other", 0),
         };
         let modified = found.and_then(|it| i64::try_from(transfer::nanos(it.modified()) / 1_000_000).ok());
-        Entry { name, kind, size, modified: modified.unwrap_or(0), symlink: false, path: None }
+        Entry { name, kind, size, items: None, modified: modified.unwrap_or(0), symlink: false, path: None }
     }
 
-    async fn of(scope: &Scope, dir: &Path, entry: &DirEntry) -> Result<Entry> {
+    async fn of(scope: &Scope, dir: &Path, entry: &DirEntry, with_size: bool) -> Result<Entry> {
         let (name, symlink) = (entry.file_name(), entry.file_type().is_symlink());
         let found = if symlink {
             scope.stat(&dir.join(&name)).await
         } else {
             entry.metadata().await.map_err(Error::from)
         };
-        Ok(Entry { symlink, ..Entry::new(encode(name), unless_refused(found)?.as_ref()) })
+        let mut described = Entry { symlink, ..Entry::new(encode(&name), unless_refused(found)?.as_ref()) };
+        if with_size
+            && entry.file_type().is_dir()
+            && let Some(usage) = tree::usage(scope.fs(), &dir.join(name)).await
+        {
+            (described.size, described.items) = (usage.length, Some(usage.inodes.saturating_sub(1)));
+        }
+        Ok(described)
     }
 }
 
@@ -91,29 +107,38 @@ struct Listing {
     path: WebPath,
     entries: ReadDir,
     sent: usize,
+    folders: usize,
 }
 
 impl Listing {
     /// Returns the next piece of the JSON text, and the listing unless that piece is the last.
     async fn next(mut self) -> Result<(Vec<u8>, Option<Listing>)> {
-        let mut text = Vec::new();
-        for _ in 0..BATCH {
-            let entry = self.entries.next_entry().await?;
-            let Some(entry) = entry.as_ref().filter(|_| self.sent < LIST_MAX) else {
-                text.extend(format!("],\"truncated\":{}}}", entry.is_some()).bytes());
-                return Ok((text, None));
-            };
-            if self.scope.hides(&entry.file_name()) {
-                continue;
+        let (mut batch, mut truncated) = (Vec::new(), None);
+        while batch.len() < BATCH && truncated.is_none() {
+            match self.entries.next_entry().await? {
+                Some(entry) if self.scope.hides(&entry.file_name()) => {}
+                Some(entry) if self.sent + batch.len() < LIST_MAX => {
+                    self.folders += usize::from(entry.file_type().is_dir());
+                    batch.push((entry, self.folders <= SIZED_MAX));
+                }
+                further => truncated = Some(further.is_some()),
             }
+        }
+        let (scope, dir) = (&self.scope, &*self.path);
+        let described: Vec<_> =
+            batch.iter().map(|(entry, sized)| Entry::of(scope, dir, entry, *sized)).collect();
+        let described: Vec<Entry> = stream::iter(described).buffered(CONCURRENT_MAX).try_collect().await?;
+        let mut text = Vec::new();
+        for entry in described {
             if self.sent > 0 {
                 text.push(b',');
             }
-            let entry = Entry::of(&self.scope, &self.path, entry).await?;
             serde_json::to_writer(&mut text, &entry).expect("an entry has only strings and numbers");
             self.sent += 1;
         }
-        Ok((text, Some(self)))
+        let Some(truncated) = truncated else { return Ok((text, Some(self))) };
+        text.extend(format!("],\"truncated\":{truncated}}}").bytes());
+        Ok((text, None))
     }
 }
 
@@ -124,12 +149,13 @@ pub(super) async fn list(scope: Scope, Query(At { path }): Query<At>) -> Result<
         && scope.may_upload()
         && unless_refused(scope.fs().access(&*path, 2 | 1).await.map_err(Error::from))?.is_some();
     let head = format!("{{\"writable\":{writable},\"snapshot\":{snapshot},\"entries\":[").into_bytes();
-    let rest = stream::try_unfold(Some(Listing { scope, path, entries, sent: 0 }), |listing| async {
-        match listing {
-            Some(listing) => listing.next().await.map(Some),
-            None => Ok(None),
-        }
-    });
+    let rest =
+        stream::try_unfold(Some(Listing { scope, path, entries, sent: 0, folders: 0 }), |listing| async {
+            match listing {
+                Some(listing) => listing.next().await.map(Some),
+                None => Ok(None),
+            }
+        });
     Ok(([(CONTENT_TYPE, "application/json")], Body::from_stream(stream::iter([Ok(head)]).chain(rest))))
 }
 
@@ -171,7 +197,7 @@ pub(super) async fn search(scope: Scope, Query(Search { path, q }): Query<Search
             }
             if is_match {
                 let path = Some(encode(dir.join(&name)));
-                matches.push(Entry { path, ..Entry::of(&scope, &dir, &entry).await? });
+                matches.push(Entry { path, ..Entry::of(&scope, &dir, &entry, true).await? });
             }
             if is_dir && queued < SEARCH_QUEUE_MAX {
                 let below = dir.join(&name);
@@ -193,9 +219,7 @@ pub(super) async fn retention(scope: &Scope, dir: &Path) -> Result<u64> {
 
 pub(super) async fn space(scope: Scope, Query(At { path }): Query<At>) -> Result<Json<Value>> {
     let available = scope.fs().space(&*path).await?.available_bytes();
-    let usage = unless_refused(scope.fs().xattr(&*path, "dfs.usage").await.map_err(Error::from))?.flatten();
-    let usage = String::from_utf8(usage.unwrap_or_default()).unwrap_or_default();
-    let used = usage.split_whitespace().find_map(|field| field.strip_prefix("bytes=")?.parse::<u64>().ok());
+    let used = tree::usage(scope.fs(), &path).await.map(|usage| usage.bytes);
     let trash_keep = unless_refused(retention(&scope, &path).await)?;
     Ok(Json(json!({ "used": used, "available": available, "trash_keep": trash_keep })))
 }

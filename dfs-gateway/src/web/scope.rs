@@ -18,7 +18,7 @@ use super::{Web, links, names, session};
 use crate::accounts::{Account, User};
 use crate::gateway::Gateway;
 use crate::server::Peer;
-use crate::shares::Stored;
+use crate::shares::{Stored, Target};
 
 /// An authenticated request: that of a session, or that of a link's visitor.
 #[derive(Clone, Debug)]
@@ -33,6 +33,8 @@ pub(super) struct Visit {
     pub(super) stored: Stored,
     /// For a link to a file, the only path that exists. The root is then the file's directory.
     only: Option<PathBuf>,
+    /// The shared item at the start of the request.
+    ino: u64,
 }
 
 impl FromRequestParts<Arc<Web>> for Scope {
@@ -42,9 +44,9 @@ impl FromRequestParts<Arc<Web>> for Scope {
         let site = parts.extensions.get::<Site>().expect("the guard adds the site");
         let scope = match parts.uri.path().strip_prefix("/s/").and_then(|rest| rest.split('/').next()) {
             Some(token) => {
-                let (stored, owner, path) = links::open(web, token).await?;
+                let (stored, owner, target) = links::open(web, token).await?;
                 links::require_unlocked(&stored, &parts.headers)?;
-                Scope::of_visitor(web, stored, &owner, &path).await?
+                Scope::of_visitor(web, stored, &owner, &target).await?
             }
             None => {
                 let user = session::require(web, site, &parts.headers).await?;
@@ -57,7 +59,8 @@ impl FromRequestParts<Arc<Web>> for Scope {
 }
 
 impl Scope {
-    async fn of_visitor(web: &Arc<Web>, stored: Stored, owner: &User, path: &Path) -> Result<Scope> {
+    async fn of_visitor(web: &Arc<Web>, stored: Stored, owner: &User, target: &Target) -> Result<Scope> {
+        let path = target.path.as_path();
         let (root, only) = if stored.link.is_dir {
             (path, None)
         } else {
@@ -66,13 +69,13 @@ impl Scope {
         };
         let fs = owner.fs.with_root(root).await.map_err(|error| links::hide(error.into()))?;
         // The path may have come to mean something else since it was found.
-        let target = fs.symlink_metadata(only.as_deref().unwrap_or(Path::new("/"))).await;
-        if target.map_err(|error| links::hide(error.into()))?.ino() != stored.link.ino {
+        if fs.metadata("/").await.map_err(|error| links::hide(error.into()))?.ino() != target.dir {
             return Err(links::gone());
         }
         // With an ID of their own, visitors use up neither the owner's request slots nor its unfinished uploads.
         let account = Account { id: format!("{}.visitors", owner.account.id), ..owner.account.clone() };
-        let (user, visit) = (Arc::new(User { account, fs }), Some(Arc::new(Visit { stored, only })));
+        let (user, visit) =
+            (Arc::new(User { account, fs }), Some(Arc::new(Visit { stored, only, ino: target.ino })));
         Ok(Scope { web: Arc::clone(web), user, visit })
     }
 
@@ -126,16 +129,19 @@ impl Scope {
         Ok(())
     }
 
-    fn check_inode(&self, path: &Path, found: Metadata) -> Result<Metadata> {
+    async fn check_inode(&self, path: &Path, found: Metadata) -> Result<Metadata> {
         let Some(visit) = &self.visit else { return Ok(found) };
-        let is_other_file = visit.only.is_some() && found.ino() != visit.stored.link.ino;
+        // The shared file may have been replaced during the request, but a symlink in its place must not be followed.
+        let is_other_file = visit.only.is_some()
+            && found.ino() != visit.ino
+            && !(found.is_file() && found.ino() == self.fs().symlink_metadata(path).await?.ino());
         if is_other_file || Ino(found.ino()).is_in_snapshot() { Err(not_shared(path)) } else { Ok(found) }
     }
 
     /// Returns the attributes of a path. Follows symlinks.
     pub(super) async fn stat(&self, path: &Path) -> Result<Metadata> {
         self.check_path(path)?;
-        self.check_inode(path, self.fs().metadata(path).await?)
+        self.check_inode(path, self.fs().metadata(path).await?).await
     }
 
     /// Opens a regular file for reading.
@@ -145,7 +151,7 @@ impl Scope {
             self.stat(path).await?;
         }
         let file = self.fs().open(path).await?;
-        let found = self.check_inode(path, file.metadata().await?)?;
+        let found = self.check_inode(path, file.metadata().await?).await?;
         if !found.is_file() {
             return Err(Error::conflict(format!("{} is not a regular file", path.display())));
         }
@@ -160,7 +166,7 @@ impl Scope {
         self.check_path(path)?;
         // The handle pins the directory, so the check and the listing concern the same one.
         let dir = self.fs().with_root(path).await?;
-        self.check_inode(path, dir.metadata("/").await?)?;
+        self.check_inode(path, dir.metadata("/").await?).await?;
         Ok(dir.read_dir("/").await?)
     }
 }

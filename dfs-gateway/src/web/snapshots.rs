@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use axum::Json;
 use axum::extract::Query;
+use axum::response::Response;
 use dfs_client::fs::Filesystem;
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::error::{Error, Result};
 use super::names::{WebPath, decode, encode};
+use super::progress::{Progress, Reporter};
 use super::scope::Scope;
 use super::trash::name_of;
 use crate::secret;
@@ -98,10 +100,13 @@ pub(super) struct Restore {
 }
 
 /// Makes a live path equal to its state in a snapshot. Replaced entries go to the trash, even where that is off.
-pub(super) async fn restore(
-    scope: Scope,
-    Json(Restore { which, path }): Json<Restore>,
-) -> Result<Json<Value>> {
+///
+/// It cannot be stopped, because the master may remove the old files before it creates any.
+pub(super) async fn restore(scope: Scope, reporter: Reporter, Json(restore): Json<Restore>) -> Response {
+    reporter.run(|progress| restore_path(scope, restore, progress)).await
+}
+
+async fn restore_path(scope: Scope, Restore { which, path }: Restore, progress: Progress) -> Result<Value> {
     let snapshot = which.find(&scope).await?;
     let live = scope.fs().with_root(&*which.folder).await?;
     let saved = Path::new(OsStr::from_bytes(SNAPSHOTS_DIR)).join(decode(&which.name));
@@ -125,8 +130,9 @@ pub(super) async fn restore(
         let batch = scope.call(&request).await?;
         (created, removed, skipped) =
             (created + batch.created, removed + batch.removed, skipped + batch.skipped);
+        progress.advance(batch.created + batch.removed, 0);
         if batch.done {
-            return Ok(Json(json!({ "created": created, "removed": removed, "skipped": skipped })));
+            return Ok(json!({ "created": created, "removed": removed, "skipped": skipped }));
         }
     }
 }

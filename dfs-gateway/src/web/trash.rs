@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use axum::Json;
 use axum::extract::Query;
+use axum::response::Response;
 use dfs_client::fs::common::errno;
 use dfs_manage::restore::{Action, Restore};
 use dfs_manage::retry;
@@ -24,11 +25,12 @@ use serde_json::{Value, json};
 
 use super::error::{Error, Result};
 use super::names::{self, WebPath, encode};
+use super::progress::{Progress, Reporter};
 use super::scope::Scope;
 use crate::state::if_exists;
 
 /// The most entries that a request holds in memory.
-const ITEMS_MAX: usize = 200_000;
+pub(super) const ITEMS_MAX: usize = 200_000;
 /// An entry counts once more for each so many bytes of its path.
 const PATH_BYTES_PER_ITEM: usize = 256;
 /// The most such requests at a time. Further ones wait.
@@ -154,7 +156,11 @@ pub(super) fn restore_error(path: &Path, status: Status) -> Error {
 }
 
 /// Restores an entry with the contents that were deleted with it, and its missing parents. If its name is taken, it gets another.
-pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>) -> Result<Json<Value>> {
+pub(super) async fn restore(scope: Scope, reporter: Reporter, Json(which): Json<Which>) -> Response {
+    reporter.run(|progress| restore_entry(scope, which, progress)).await
+}
+
+async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progress) -> Result<Value> {
     let fs = scope.fs();
     // The nearest existing directory, and the path below it at which the restore begins.
     let (mut existing, mut top) = (names::split(&path)?.0, &*path);
@@ -192,14 +198,20 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
     let plan = plan(&items, &request, |_| Found::Nothing);
     let mut dirs = HashMap::from([(existing.to_owned(), Ino(fs.metadata(existing).await?.ino()))]);
     let (mut restore, mut entries) = (Restore::new(&plan.steps), plan.steps.len() + plan.skipped.len());
+    progress.expect(plan.steps.len() as u64, 0);
     while let Some(action) = restore.next_action(|dir| dirs.get(dir).copied()) {
+        progress.check()?;
         match action {
             Action::MakeDir { at, .. } => {
                 fs.create_dir_all(at).await?;
                 dirs.insert(at.to_owned(), Ino(fs.metadata(at).await?.ino()));
                 entries -= 1;
             }
-            Action::Send(batch) => restore.record(undelete(&scope, batch).await?),
+            Action::Send(batch) => {
+                let results = undelete(&scope, batch).await?;
+                progress.advance(results.len() as u64, 0);
+                restore.record(results);
+            }
         }
     }
     let failed = entries as u64 - restore.restored;
@@ -209,19 +221,26 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
             restore.skipped.first().map_or(Status::NotFound, |(_, status)| *status),
         ));
     }
-    Ok(Json(json!({ "path": encode(to), "skipped": failed, "left_out": plan.left_out.len() })))
+    super::links::to_file(&scope, &to).await;
+    Ok(json!({ "path": encode(to), "skipped": failed, "left_out": plan.left_out.len() }))
 }
 
-async fn purge_items(scope: &Scope, items: impl Iterator<Item = &Item>) -> Result<()> {
+async fn purge_items(scope: &Scope, items: impl Iterator<Item = &Item>, progress: &Progress) -> Result<()> {
     let ids: Vec<u64> = items.map(|item| item.entry.id).collect();
     for ids in ids.chunks(TRASH_BATCH) {
+        progress.check()?;
         scope.call(&PurgeTrash { ids: ids.to_vec() }).await?;
+        progress.advance(ids.len() as u64, 0);
     }
     Ok(())
 }
 
 /// Deletes an entry permanently, with its contents and with the earlier versions of the deleted file.
-pub(super) async fn purge(scope: Scope, Json(Which { id, path }): Json<Which>) -> Result<Json<Value>> {
+pub(super) async fn purge(scope: Scope, reporter: Reporter, Json(which): Json<Which>) -> Response {
+    reporter.run(|progress| purge_entry(scope, which, progress)).await
+}
+
+async fn purge_entry(scope: Scope, Which { id, path }: Which, progress: Progress) -> Result<Value> {
     let _turn = scope.web.trash_turns.acquire().await;
     let (items, truncated) = fetch(&scope, &path).await?;
     if truncated {
@@ -243,15 +262,20 @@ pub(super) async fn purge(scope: Scope, Json(Which { id, path }): Json<Which>) -
         }
     }
     doomed.reverse();
-    purge_items(&scope, doomed.into_iter()).await?;
-    Ok(Json(json!({})))
+    progress.expect(doomed.len() as u64, 0);
+    purge_items(&scope, doomed.into_iter(), &progress).await?;
+    Ok(json!({}))
 }
 
 /// Deletes all entries permanently, including earlier versions.
-pub(super) async fn empty(scope: Scope) -> Result<Json<Value>> {
+pub(super) async fn empty(scope: Scope, reporter: Reporter) -> Response {
+    reporter.run(|progress| purge_all(scope, progress)).await
+}
+
+async fn purge_all(scope: Scope, progress: Progress) -> Result<Value> {
     let mut pages = Pages::new(&scope, Path::new("/")).await?;
     while let Some(page) = pages.next().await? {
-        purge_items(&scope, page.iter()).await?;
+        purge_items(&scope, page.iter(), &progress).await?;
     }
-    Ok(Json(json!({})))
+    Ok(json!({}))
 }

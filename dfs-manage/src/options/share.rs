@@ -8,13 +8,21 @@ use dfs_proto::values;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create a link to a file or directory, and print its URL once
+    /// Create a link to a file or directory, and print its URL
     Create(Create),
     /// List the links that have not expired
     List {
         /// Only this account's links
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
+    },
+    /// Print a link's URL again
+    Show {
+        /// The link's ID from `dfs share list`
+        id: String,
+        /// The file browser's URL (default: that of the gateway that started last)
+        #[arg(long)]
+        url: Option<String>,
     },
     /// Revoke a link
     Revoke {

@@ -16,8 +16,9 @@ const KEYS = [
   ["Shift+F10", "Show all actions"],
   ["F2", "Rename"],
   ["Delete", "Delete"],
+  ["Ctrl+Z", "Undo the deletion that was just reported"],
   ["/", "Search"],
-  ["← →", "Preview the previous or next file"],
+  ["← →", "Go to the previous or next file, in the grid or a preview"],
   ["Escape", "Close, or clear the selection"],
 ];
 

@@ -1,57 +1,18 @@
-// What users do with files: download, rename, move, delete, and restore earlier versions.
+// What users do with files: download, rename, move, copy, delete, and restore earlier versions.
 
-import { ApiError, get, hasCode, post, request, url } from "./api.js";
-import { ask, askConflict, askName, inform, present, titled } from "./dialogs.js";
-import { button, explain, h, toast } from "./dom.js";
+import { get, hasCode, post, request, url } from "./api.js";
+import { ask, askConflict, askName, inform } from "./dialogs.js";
+import { button, h, toast } from "./dom.js";
 import { count, date, folderLabel, join, nameOf, parentOf, shown, size, span, subject } from "./format.js";
 import { pointAt } from "./grid.js";
 import { pickFolder } from "./picker.js";
+import { forEach, showFailures } from "./progress.js";
 import { href, refresh } from "./route.js";
 
 /** @typedef {import("./format.js").Entry} Entry */
 
-/** Work that takes longer than this shows its progress. */
-const PATIENCE_MS = 600;
-const FAILURES_SHOWN_MAX = 20;
 /** The most folders whose retention is read before a deletion. */
 const RETENTIONS_MAX = 20;
-
-/**
- * Applies `work` to each item, with progress and a way to stop. Then reports the result and reloads the page.
- * @template {{name: string}} T
- * @param {T[]} items
- * @param {string} doing Such as "Deleting".
- * @param {(item: T) => Promise<unknown>} work Resolves to `false` if it has skipped the item.
- * @param {(done: T[]) => string} summary
- */
-export async function forEach(items, doing, work, summary) {
-  let isStopped = false;
-  const bar = h("progress", { max: items.length, "aria-label": doing });
-  const stop = h("div", { class: "buttons" }, button({ label: items.length > 1 ? "Stop" : "Hide", run: () => dialog.close() }));
-  const dialog = titled(`${doing} ${subject(items)}`, bar, stop);
-  const timer = setTimeout(() => present(dialog).then(() => (isStopped = true)), PATIENCE_MS);
-  const [done, failures] = [/** @type {T[]} */ ([]), /** @type {string[]} */ ([])];
-  for (const [index, item] of items.entries()) {
-    try {
-      if ((await work(item)) !== false) done.push(item);
-    } catch (error) {
-      failures.push(explain(error));
-      // The others would fail in the same way.
-      isStopped ||= error instanceof ApiError && [0, 401, 503].includes(error.status);
-    }
-    bar.value = index + 1;
-    if (isStopped) break;
-  }
-  clearTimeout(timer);
-  dialog.close();
-  refresh();
-  if (done.length) toast(summary(done));
-  if (failures.length === 1) toast(failures[0], true);
-  if (failures.length > 1) {
-    const list = failures.slice(0, FAILURES_SHOWN_MAX).map((text) => h("li", {}, text));
-    inform(`${doing} failed for ${count(failures.length, "item")}`, h("ul", {}, ...list));
-  }
-}
 
 /** @param {string} path */
 export function downloadFile(path) {
@@ -116,30 +77,60 @@ export async function rename({ name: value, path: from }) {
 }
 
 /**
- * Moves entries into a folder. Nothing is overwritten.
- * @param {Entry[]} entries
+ * Returns a function that sends an entry's request, and asks what to do if its name exists in `folder`.
+ * That function resolves to `false` for a skipped entry.
  * @param {string} folder
+ * @param {boolean} hasMore
  */
-export function moveInto(entries, folder) {
+function withoutOverwriting(folder, hasMore) {
   /** @type {string | undefined} */
   let policy;
-  /** @param {Entry} entry */
-  async function move(entry) {
+  /** @type {(entry: Entry, send: (body: object) => Promise<any>) => Promise<any>} */
+  return async (entry, send) => {
     const paths = { from: entry.path, to: join(folder, entry.name) };
-    if (paths.from === paths.to) return false;
     try {
-      return await post("move", { ...paths, keep_both: policy === "keep-both" });
+      return await send({ ...paths, keep_both: policy === "keep-both" || paths.from === paths.to });
     } catch (error) {
       if (!hasCode(error, "exists")) throw error;
     }
     if (policy === "skip") return false;
     const text = `${folderLabel(folder)} already has an item with this name.`;
-    const title = `${subject([entry])} already exists`;
-    const { choice, forAll } = await askConflict({ title, text, mayReplace: false, hasMore: entries.length > 1 });
+    const { choice, forAll } = await askConflict({ title: `${subject([entry])} already exists`, text, mayReplace: false, hasMore });
     if (forAll) policy = choice;
-    return choice === "keep-both" && post("move", { ...paths, keep_both: true });
-  }
+    return choice === "keep-both" && send({ ...paths, keep_both: true });
+  };
+}
+
+/**
+ * @param {Entry[]} entries
+ * @param {string} folder
+ */
+export function moveInto(entries, folder) {
+  const place = withoutOverwriting(folder, entries.length > 1);
+  const move = async (/** @type {Entry} */ entry) => parentOf(entry.path) !== folder && place(entry, (body) => post("move", body));
   return forEach(entries, "Moving", move, (done) => `Moved ${subject(done)} to ${folderLabel(folder)}.`);
+}
+
+/** @param {Entry[]} entries */
+export async function copy(entries) {
+  // Nothing can be copied into a snapshot.
+  const start = parentOf(entries[0].path).replace(/\/\.snapshots(\/.*)?$/s, "") || "/";
+  const excluded = new Set(entries.map((entry) => entry.path));
+  const folder = await pickFolder({ title: `Copy ${subject(entries)}`, confirm: "Copy here", start, excluded });
+  if (folder === null) return;
+  const [place, reasons] = [withoutOverwriting(folder, entries.length > 1), /** @type {string[]} */ ([])];
+  let skipped = 0;
+  /** @type {(entry: Entry, send: import("./progress.js").Send) => Promise<unknown>} */
+  const work = async (entry, send) => {
+    const result = await place(entry, (body) => send("copy", body));
+    if (!result) return false;
+    pointAt(href("files", folder), result.path);
+    skipped += result.skipped;
+    return reasons.push(...result.reasons);
+  };
+  const summary = (/** @type {Entry[]} */ done) => `Copied ${subject(done)} to ${folderLabel(folder)}${skipped ? `, except for ${count(skipped, "item")}` : ""}.`;
+  await forEach(entries, "Copying", work, summary, { stopped: "The files that were already copied stay." });
+  if (skipped) showFailures(`${count(skipped, "item")} could not be copied`, reasons, skipped);
 }
 
 /** @param {Entry[]} entries */
@@ -166,8 +157,48 @@ export async function remove(entries) {
     ? `You can restore your own files from the trash for ${span(keep)}.`
     : "The trash is off here, so this cannot be undone.";
   if (await ask({ title: `Delete ${subject(entries)}?`, fields: [h("p", {}, text)], confirm: "Delete", danger: !keep })) {
-    await forEach(entries, "Deleting", ({ path }) => post("delete", { path }), (done) => `Deleted ${subject(done)}.`);
+    await removeNow(entries);
   }
+}
+
+/** @typedef {{name: string, request: object, kept: number}} Deletion `kept` is 0 if the deletion did not finish. */
+
+/** @param {Entry[]} entries */
+function removeNow(entries) {
+  /** @type {Map<Entry, Deletion>} */
+  const deletions = new Map();
+  let lost = 0;
+  /** @type {(entry: Entry, send: import("./progress.js").Send) => Promise<void>} */
+  const work = async (entry, send) => {
+    /** @type {(request: object | undefined, kept?: number) => unknown} */
+    const note = (request, kept = 0) => request && deletions.set(entry, { name: entry.name, request, kept });
+    const { deleted, kept, undo } = await send("delete", { path: entry.path }, { observe: (progress) => note(progress.undo) });
+    note(undo, kept);
+    lost += deleted - kept;
+  };
+  /** @param {Entry[]} done */
+  function summary(done) {
+    if (!lost) return `Deleted ${subject(done)}.`;
+    if (!deletions.size) return `Deleted ${subject(done)}. This cannot be undone here: the trash is off, or another user is the owner.`;
+    return `Deleted ${subject(done)}. Undo will not bring back ${count(lost, "item")}, which other users own or the trash does not keep.`;
+  }
+  const offer = () => (deletions.size ? { label: "Undo", key: "Control+Z", run: () => undo([...deletions.values()].reverse()) } : undefined);
+  return forEach(entries, "Deleting", work, summary, { stopped: "A part may already be deleted.", offer });
+}
+
+/** @param {Deletion[]} deletions Newest first, so that a folder returns before an item that was deleted from it. */
+async function undo(deletions) {
+  let [path, missing] = ["", 0];
+  /** @type {(deletion: Deletion, send: import("./progress.js").Send) => Promise<void>} */
+  const work = async ({ request, kept }, send) => {
+    const result = await send("delete/undo", request);
+    path = result.path;
+    missing += Math.max(result.skipped, kept - result.restored);
+    pointAt(href("files", parentOf(path)), path);
+  };
+  const summary = (/** @type {Deletion[]} */ done) => `Restored ${subject(done.length > 1 ? done : [{ name: nameOf(path) }])}.`;
+  await forEach(deletions, "Restoring", work, summary, { stopped: "The rest stays in the trash." });
+  if (missing) toast(`${count(missing, "item")} could not be restored.`, true);
 }
 
 /** @param {Entry} entry */

@@ -1,6 +1,7 @@
 // Sends requests to the gateway. On a link's page they go to that link's API.
 
 /** @typedef {Record<string, string | number | boolean>} Params */
+/** @typedef {{items: number, bytes: number, total_items: number, total_bytes: number, undo?: object}} Progress */
 
 export const isVisitor = location.pathname.startsWith("/s/");
 export const base = isVisitor ? `${location.pathname}/api` : "/api";
@@ -83,6 +84,32 @@ export const get = (name, params, signal) => request(url(name, params), { signal
 export function post(name, body, signal) {
   const headers = { "Content-Type": "application/json" };
   return request(url(name), { method: "POST", headers, body: JSON.stringify(body), signal });
+}
+
+/**
+ * Sends a long request, and passes on its reports of progress. Aborting it stops the work in the gateway.
+ * @param {string} name
+ * @param {{method: string, body: object, signal: AbortSignal}} options
+ * @param {(progress: Progress, isLast: boolean) => void} report
+ */
+export async function watch(name, { method, body, signal }, report) {
+  const headers = { "Content-Type": "application/json", Accept: "application/x-ndjson" };
+  try {
+    const response = await fetch(url(name), { method, headers, body: JSON.stringify(body), signal });
+    if (response.headers.get("Content-Type") !== headers.Accept || !response.body) return interpret(response.status, await response.text());
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    for (let rest = "", piece; !(piece = await reader.read()).done; ) {
+      const lines = (rest + piece.value).split("\n");
+      rest = lines.pop() ?? "";
+      const messages = lines.map((line) => JSON.parse(line));
+      const result = messages.find((message) => message.status);
+      for (const { progress } of messages) if (progress) report(progress, Boolean(result));
+      if (result) return interpret(result.status, JSON.stringify(result.body));
+    }
+  } catch (error) {
+    if (error instanceof ApiError || signal.aborted) throw error;
+  }
+  throw new ApiError(0, "offline", "the connection to the server was lost, so the action may be incomplete");
 }
 
 /**

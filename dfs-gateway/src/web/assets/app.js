@@ -8,6 +8,7 @@ import { date, parentOf, size } from "./format.js";
 import { icon } from "./icons.js";
 import { linksPage } from "./links.js";
 import { closePreview } from "./preview.js";
+import { isWorking } from "./progress.js";
 import { current, href, withPreview } from "./route.js";
 import { snapshotsPage } from "./snapshots.js";
 import { trashPage } from "./trash.js";
@@ -148,7 +149,7 @@ async function start() {
 addEventListener("hashchange", () => (withPreview(null) === shownPlace && !main.hasAttribute("aria-busy") ? view?.update?.(current()) : render()));
 addEventListener("refresh", reload);
 addEventListener("logged-out", showLogin);
-addEventListener("beforeunload", (event) => isUploading() && event.preventDefault());
+addEventListener("beforeunload", (event) => (isUploading() || isWorking()) && event.preventDefault());
 // Other clients may have changed the folder meanwhile.
 document.addEventListener("visibilitychange", () => !document.hidden && session.link?.folder !== false && reload());
 addEventListener("pointerdown", () => document.body.classList.remove("keyboard"));
@@ -156,7 +157,12 @@ addEventListener("keydown", (event) => {
   const isTyping = event.target instanceof HTMLInputElement && event.target.type !== "checkbox";
   // A phone's keyboard types too, but does not move the list's cursor.
   if (!isTyping || event.key === "Tab") document.body.classList.add("keyboard");
-  if (isTyping || event.ctrlKey || event.metaKey || event.altKey || !main.isConnected || document.querySelector("dialog[open]")) return;
+  if (isTyping || event.altKey || !main.isConnected || document.querySelector("dialog[open]")) return;
+  if (event.ctrlKey || event.metaKey) {
+    const undo = [...document.querySelectorAll("#toasts [aria-keyshortcuts='Control+Z']")].pop();
+    if (event.key === "z" && !event.repeat && undo instanceof HTMLElement) undo.click();
+    return;
+  }
   const { page, path } = current();
   if (event.key === "/") search.focus();
   else if (event.key === "?") showKeys();

@@ -14,6 +14,7 @@ import { icon } from "./icons.js";
 
 const TOAST_MS = 5000;
 const ERROR_TOAST_MS = 15000;
+const ACTION_TOAST_MS = 20000;
 const TOASTS_MAX = 3;
 
 /**
@@ -54,10 +55,15 @@ export function explain(error) {
  * Shows a passing message.
  * @param {string} text
  * @param {boolean} isError
+ * @param {Action} [action] Its button works once.
  */
-export function toast(text, isError = false) {
+export function toast(text, isError = false, action = undefined) {
   const area = /** @type {HTMLElement} */ (document.getElementById("toasts"));
-  const item = h("p", { class: isError ? "toast failed" : "toast" }, icon(isError ? "warning" : "check"), text);
+  const item = h("p", { class: isError ? "toast failed" : "toast" }, icon(isError ? "warning" : "check"), h("span", {}, text));
+  if (action) {
+    const run = () => (item.remove(), focusContent(), action.run());
+    item.appendChild(button({ ...action, style: "quiet", run })).ariaKeyShortcuts = action.key ?? null;
+  }
   area.append(item);
   if (area.children.length > TOASTS_MAX) area.firstElementChild?.remove();
   // As a popover, the area is drawn above the dialogs that are open now.
@@ -66,7 +72,9 @@ export function toast(text, isError = false) {
     area.togglePopover(false);
     area.togglePopover(true);
   }
-  setTimeout(() => item.remove(), isError ? ERROR_TOAST_MS : TOAST_MS);
+  /** @type {() => unknown} */
+  const expire = () => (item.matches(":hover, :focus-within") ? setTimeout(expire, TOAST_MS) : item.remove());
+  setTimeout(expire, action ? ACTION_TOAST_MS : isError ? ERROR_TOAST_MS : TOAST_MS);
 }
 
 /**

@@ -1,6 +1,6 @@
 // The pages for a folder, for the matches of a search, and for a link to a single file.
 
-import { download, downloadArchive, downloadFile, move, moveInto, newFolder, remove, rename, showVersions } from "./actions.js";
+import { copy, download, downloadArchive, downloadFile, move, moveInto, newFolder, remove, rename, showVersions } from "./actions.js";
 import { get, hasCode, isVisitor } from "./api.js";
 import { menuButton } from "./dialogs.js";
 import { attempt, button, h, pageHead, placeholder, toast } from "./dom.js";
@@ -11,6 +11,7 @@ import { share } from "./links.js";
 import { closePreview, showPreview, viewer } from "./preview.js";
 import { href, withPreview } from "./route.js";
 import { locateSnapshot, restoreFromSnapshot, takeSnapshot } from "./snapshots.js";
+import { hasThumbnail, showThumbnail } from "./thumbnails.js";
 import { chooseUploads, uploadDropped } from "./uploads.js";
 
 /** @typedef {import("./format.js").Entry} Entry */
@@ -20,11 +21,13 @@ import { chooseUploads, uploadDropped } from "./uploads.js";
 
 /** @type {import("./grid.js").Column<Entry>[]} */
 const COLUMNS = [
-  { label: "Size", style: "number", text: (it) => (it.kind === "file" ? size(it.size) : ""), order: (it) => it.size },
+  { label: "Size", style: "number", text: (it) => (it.kind === "file" || it.items !== undefined ? size(it.size) : ""), order: (it) => it.size },
   { label: "Modified", text: (it) => date(it.modified), order: (it) => it.modified },
 ];
 /** @type {import("./grid.js").Column<Entry>} */
 const FOLDER_COLUMN = { label: "Folder", text: (it) => folderLabel(parentOf(it.path)), order: (it) => it.path };
+/** A folder that has this many pictures, and few other entries, opens as a grid unless the user has chosen a view. */
+const PICTURES_MIN = 4;
 /** Marks a drag that began in the list. */
 const DRAG_TYPE = "application/x-dfs-entries";
 
@@ -69,6 +72,7 @@ function actionsFor(folder, entries, { writable, snapshot, total }) {
     isOwn && isOne && { label: "Share", icon: "link", run: () => share(entry) },
     isOwn && writable && entries.length === 1 && { label: "Rename", icon: "rename", key: "F2", run: () => rename(entry) },
     isOwn && writable && { label: "Move", icon: "move", run: () => move(entries) },
+    !isVisitor && { label: "Copy", icon: "copy", run: () => copy(entries) },
     isOwn && isOne && entry.kind === "file" && { label: "Versions", icon: "history", run: () => showVersions(entry) },
     isOwn && isOne && entry.kind === "folder" && { label: "Snapshot", icon: "snapshot", run: () => takeSnapshot(entry.path) },
     isOwn && writable && { label: "Delete", icon: "trash", key: "Delete", style: "danger", run: () => remove(entries) },
@@ -84,6 +88,7 @@ function actionsFor(folder, entries, { writable, snapshot, total }) {
  */
 function entryList({ page, path }, listing, empty) {
   const idOf = (/** @type {Entry} */ entry) => entry.path.slice(join(path, "").length);
+  const pictures = listing.entries.filter(hasThumbnail).length;
   /** @type {Grid<Entry>} */
   const grid = new Grid({
     label: page === "files" ? "Files" : "Matches",
@@ -92,6 +97,8 @@ function entryList({ page, path }, listing, empty) {
     columns: page === "files" ? COLUMNS : [FOLDER_COLUMN, ...COLUMNS],
     key: (entry) => entry.path,
     icon: typeOf,
+    picture: showThumbnail,
+    tiles: pictures >= PICTURES_MIN && pictures * 2 > listing.entries.length,
     href: (entry) => ({ folder: href("files", entry.path), file: withPreview(idOf(entry)), other: undefined })[entry.kind],
     actions: (entries) => actionsFor(path, entries, listing),
     decorate(element, entry) {

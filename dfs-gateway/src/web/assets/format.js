@@ -1,6 +1,6 @@
 // Formats sizes, times and names, and takes paths apart.
 
-/** @typedef {{name: string, path: string, kind: "file" | "folder" | "other", size: number, modified: number, symlink?: boolean}} Entry */
+/** @typedef {{name: string, path: string, kind: "file" | "folder" | "other", size: number, items?: number, modified: number, symlink?: boolean}} Entry */
 
 const DATE = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];

@@ -1,4 +1,5 @@
-// A sortable list with multiple selection. Only the visible rows are in the document, so its length costs little.
+// A sortable list with multiple selection, shown as rows or as tiles. Only the visible rows are in the document, so its
+// length costs little.
 //
 // The list is one tab stop. The arrow keys move a cursor, which `aria-activedescendant` announces.
 
@@ -23,14 +24,19 @@ import { icon } from "./icons.js";
  * @property {string} [sort] The column that sorts at first, in descending order.
  * @property {(row: T) => string} key
  * @property {(row: T) => import("./icons.js").IconName} icon
+ * @property {(holder: Element, row: T) => void} [picture] May replace the icon in `holder`.
+ * @property {boolean} [tiles] Offers tiles, and says whether they are the default.
  * @property {(row: T) => string | undefined} href
  * @property {(rows: T[]) => Action[]} actions
  * @property {(element: HTMLElement, row: T) => void} [decorate]
  * @property {Node} empty
  */
 
-/** Rows that are rendered beyond each edge of the window. */
-const OVERSCAN = 8;
+/** The pixels that are rendered beyond each edge of the window. */
+const OVERSCAN = 400;
+/** A tile's least width, and the height of its caption, in rem. */
+const [TILE_WIDTH, CAPTION_HEIGHT] = [10, 3];
+const VIEW_KEY = "dfs-view";
 const PLACES_MAX = 50;
 /** Typed letters within this time form one prefix. */
 const TYPING_MS = 800;
@@ -40,6 +46,19 @@ const COLLATOR = new Intl.Collator(undefined, { numeric: true });
 const places = new Map();
 /** @type {Map<string, {column: string, descending: boolean}>} */
 const orders = new Map();
+
+/**
+ * Returns the view that the user has chosen, after storing a new choice. A browser may forbid the storage.
+ * @param {"grid" | "list"} [choice]
+ */
+function chosenView(choice) {
+  try {
+    if (choice) localStorage.setItem(VIEW_KEY, choice);
+    return localStorage.getItem(VIEW_KEY);
+  } catch {
+    return null;
+  }
+}
 
 /** @param {string} place */
 function stateOf(place) {
@@ -73,6 +92,10 @@ export class Grid {
     /** @type {Map<number, HTMLElement>} */
     this.rendered = new Map();
     this.anchor = 0;
+    this.isTiled = options.tiles !== undefined && (chosenView() ?? (options.tiles ? "grid" : "list")) === "grid";
+    /** The rows side by side, and the height of such a line in pixels. */
+    this.across = 1;
+    this.height = 0;
     this.typed = { text: "", at: 0 };
     this.bar = h("div", { class: "selection" });
     this.all = h("input", { type: "checkbox", "aria-label": "Select all" });
@@ -80,7 +103,6 @@ export class Grid {
     this.body = h("div", { class: "rows", role: "rowgroup" });
     const role = { role: "grid", "aria-multiselectable": "true", "aria-rowcount": this.rows.length + 1 };
     this.element = h("div", { id: "grid", tabindex: 0, "aria-label": options.label, ...role }, this.head, this.body);
-    this.element.style.setProperty("--rows", String(this.rows.length));
     this.all.addEventListener("change", () => this.select(this.all.checked ? this.rows : []));
     this.element.addEventListener("keydown", (event) => event.target === this.element && this.onKey(event));
     this.element.addEventListener("scroll", () => this.draw());
@@ -89,6 +111,7 @@ export class Grid {
     let isPlaced = false;
     const observer = new ResizeObserver(() => {
       if (!this.element.isConnected) return observer.disconnect();
+      this.measure();
       if (!isPlaced) this.element.scrollTop = this.state.scroll;
       if (this.state.reveal) {
         this.moveTo(this.state.index);
@@ -100,6 +123,31 @@ export class Grid {
     });
     observer.observe(this.element);
     this.content = this.rows.length ? [this.bar, this.element] : [options.empty];
+  }
+
+  /** Fits the lines to the view and the width. */
+  measure() {
+    const rem = parseFloat(getComputedStyle(document.documentElement).fontSize);
+    this.element.classList.toggle("tiles", this.isTiled);
+    const width = this.body.clientWidth;
+    this.across = this.isTiled ? Math.max(2, Math.floor(width / (TILE_WIDTH * rem))) : 1;
+    this.height = this.isTiled ? Math.round((0.8 * width) / this.across + CAPTION_HEIGHT * rem) : this.head.offsetHeight;
+    const properties = { across: this.across, lines: Math.ceil(this.rows.length / this.across), height: `${this.height}px` };
+    for (const [name, value] of Object.entries(properties)) this.element.style.setProperty(`--${name}`, String(value));
+  }
+
+  /** Returns the button that switches between rows and tiles. */
+  viewButton() {
+    const other = this.isTiled ? "list" : "grid";
+    const run = () => {
+      chosenView(other);
+      this.isTiled = !this.isTiled;
+      this.measure();
+      this.moveTo(this.state.index);
+      this.select([]);
+      this.bar.querySelector("button")?.focus();
+    };
+    return button({ label: `Show as ${other}`, icon: other, style: "quiet compact", run });
   }
 
   selection() {
@@ -126,6 +174,7 @@ export class Grid {
     const clear = () => (this.select([]), this.element.focus());
     const actions = rows.length ? this.options.actions(rows) : [];
     const buttons = actions.map((action) => button({ ...action, style: `quiet ${action.style ?? ""}` }));
+    if (!rows.length && this.options.tiles !== undefined) buttons.push(this.viewButton());
     const cancel = button({ label: "Clear selection", icon: "close", style: "quiet compact", run: clear });
     fill(this.bar, rows.length > 0 && cancel, summary, h("div", { class: "buttons" }, ...buttons));
     this.bar.classList.toggle("active", rows.length > 0);
@@ -177,11 +226,11 @@ export class Grid {
   /** Renders the visible rows and the cursor's row, and updates their states. */
   draw() {
     const { scrollTop, clientHeight, isConnected } = this.element;
-    const height = this.head.offsetHeight;
+    const { across, height } = this;
     if (!isConnected || !height || this.state.reveal) return;
     this.state.scroll = scrollTop;
-    const first = Math.max(0, Math.floor(scrollTop / height) - OVERSCAN);
-    const end = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight) / height) + OVERSCAN);
+    const first = Math.max(0, Math.floor((scrollTop - OVERSCAN) / height)) * across;
+    const end = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight + OVERSCAN) / height) * across);
     const wanted = new Set([this.state.index, ...Array.from({ length: end - first }, (_, offset) => first + offset)]);
     for (const [index, element] of this.rendered) {
       if (!wanted.has(index) && this.rendered.delete(index)) element.remove();
@@ -189,6 +238,8 @@ export class Grid {
     for (const index of wanted) {
       const element = this.rendered.get(index) ?? this.addRow(index);
       const isSelected = this.state.selected.has(this.options.key(this.rows[index]));
+      element.style.setProperty("--line-index", String(Math.floor(index / across)));
+      element.style.setProperty("--column", String(index % across));
       element.setAttribute("aria-selected", String(isSelected));
       element.classList.toggle("cursor", index === this.state.index);
       /** @type {HTMLInputElement} */ (element.querySelector("input")).checked = isSelected;
@@ -206,15 +257,16 @@ export class Grid {
     const label = h("div", {}, link, h("small", { "aria-hidden": "true" }, texts.filter(Boolean).join(" · ")));
     const tick = h("input", { type: "checkbox", tabindex: -1, "aria-label": `Select ${name}` });
     const more = h("button", { class: "quiet compact", tabindex: -1, "aria-label": `Actions for ${name}` }, icon("more"));
+    const picture = h("span", { class: "picture" }, icon(options.icon(row)));
     const element = h(
       "div",
       { id: `row-${index}`, class: "row", role: "row", "aria-rowindex": index + 2, "aria-label": [name, row.kind, ...texts].filter(Boolean).join(", ") },
       h("div", { class: "tick", role: "gridcell" }, tick),
-      h("div", { class: "name", role: "gridcell" }, icon(options.icon(row)), label, row.symlink && h("span", { class: "badge" }, "symlink")),
+      h("div", { class: "name", role: "gridcell" }, picture, label, row.symlink && h("span", { class: "badge" }, "symlink")),
       ...texts.map((text, at) => h("div", { class: `cell ${options.columns[at].style ?? ""}`, role: "gridcell", title: text }, text)),
       h("div", { class: "more", role: "gridcell" }, more),
     );
-    element.style.setProperty("--index", String(index));
+    options.picture?.(picture, row);
     element.addEventListener("click", (event) => this.onClick(event, index));
     element.addEventListener("dblclick", (event) => {
       if (!(/** @type {Element} */ (event.target).closest(".tick, .more, a"))) this.open(row);
@@ -252,13 +304,13 @@ export class Grid {
    * @param {number} wanted
    */
   moveTo(wanted) {
-    const { element, state } = this;
-    const height = this.head.offsetHeight;
+    const { element, state, height } = this;
     element.classList.remove("revealed");
     state.index = Math.max(0, Math.min(wanted, this.rows.length - 1));
     state.cursor = this.options.key(this.rows[state.index]);
-    const least = (state.index + 2) * height - element.clientHeight;
-    element.scrollTop = Math.min(Math.max(element.scrollTop, least), state.index * height);
+    const top = Math.floor(state.index / this.across) * height;
+    const least = top + height + this.head.offsetHeight - element.clientHeight;
+    element.scrollTop = Math.min(Math.max(element.scrollTop, least), top);
     this.draw();
   }
 
@@ -288,8 +340,10 @@ export class Grid {
     const { index } = this.state;
     const { key } = event;
     const row = this.rows[index];
-    const page = Math.max(1, Math.floor(this.element.clientHeight / this.head.offsetHeight) - 2);
-    const step = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity }[key];
+    const { across } = this;
+    const page = Math.max(1, Math.floor(this.element.clientHeight / this.height) - 2) * across;
+    const sideways = this.isTiled ? { ArrowRight: 1, ArrowLeft: -1 }[key] : undefined;
+    const step = { ArrowDown: across, ArrowUp: -across, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity }[key] ?? sideways;
     const isCommand = event.ctrlKey || event.metaKey;
     const actions = () => this.options.actions(this.state.selected.size ? this.selection() : [row]);
     if (event.altKey) return;

@@ -1,31 +1,40 @@
-// Creates, lists and revokes share links.
+// Creates, lists, shows and revokes share links.
 
-import { forEach } from "./actions.js";
 import { get, post, remove } from "./api.js";
 import { ask, inform } from "./dialogs.js";
 import { button, field, h, pageHead, placeholder, toast } from "./dom.js";
 import { count, date, folderLabel, nameOf, parentOf, subject, typeOf } from "./format.js";
 import { Grid } from "./grid.js";
+import { forEach } from "./progress.js";
 import { href } from "./route.js";
 
-/** @typedef {{id: string, path: string | null, name: string, folder: boolean, upload: boolean, password: boolean, expires: number}} Link */
+/** @typedef {{id: string, url: string | null, path: string | null, name: string, folder: boolean, upload: boolean, password: boolean, expires: number}} Link */
 
 const LIFETIMES = { "1 hour": 1, "1 day": 24, "7 days": 7 * 24, "30 days": 30 * 24, "1 year": 365 * 24 };
 
 /** @param {Link} link */
 const rights = ({ upload, password }) => (upload ? "View and upload" : "View") + (password ? ", with password" : "");
 
-/** @param {Link & {url: string}} link */
-function showAddress(link) {
-  const address = h("input", { readonly: true, value: link.url, "aria-label": "Link" });
+/**
+ * @param {string} title
+ * @param {Link} link
+ */
+function showAddress(title, { url, expires }) {
+  if (url === null) {
+    inform(title, h("p", {}, "An earlier release created this link and kept only its hash. It still works, but cannot be shown. Create a new link instead."));
+    return;
+  }
+  const address = h("input", { readonly: true, value: url, "aria-label": "Link" });
   async function copy() {
     address.select();
-    await navigator.clipboard.writeText(link.url);
+    // Browsers have the clipboard API only for HTTPS and loopback addresses.
+    if (navigator.clipboard) await navigator.clipboard.writeText(address.value);
+    else if (!document.execCommand("copy")) throw new Error("the browser refused to copy; copy the selected link yourself");
     toast("Copied the link.");
   }
-  const note = `It works until ${date(link.expires * 1000)}. Copy it now: the server keeps only a hash, and cannot show it again.`;
+  const note = `It works until ${date(expires * 1000)}. You can copy it again under Shared links.`;
   const line = h("div", { class: "line" }, address, button({ label: "Copy", icon: "copy", style: "primary labelled", run: copy }));
-  inform("Your link is ready", h("p", {}, note), line);
+  inform(title, h("p", {}, note), line);
   address.select();
 }
 
@@ -39,8 +48,8 @@ export async function share(entry) {
   const note =
     kind === "folder"
       ? "Anyone with the link can view and download everything in this folder."
-      : "Anyone with the link can view and download this file, until it is deleted or replaced.";
-  /** @type {(Link & {url: string}) | undefined} */
+      : "Anyone with the link can view and download this file, and any newer file that replaces it.";
+  /** @type {Link | undefined} */
   let link;
   await ask({
     title: `Share ${subject([entry])}`,
@@ -56,7 +65,7 @@ export async function share(entry) {
       link = await post("links", { path, ...terms });
     },
   });
-  if (link) showAddress(link);
+  if (link) showAddress("Your link is ready", link);
 }
 
 /** @param {Link[]} links */
@@ -75,7 +84,7 @@ async function revoke(links) {
 export async function linksPage(_route, signal) {
   /** @type {{links: Link[]}} */
   const { links } = await get("links", {}, signal);
-  const place = (/** @type {Link} */ { path }) => (path === null ? "Deleted or replaced" : folderLabel(parentOf(path)));
+  const place = (/** @type {Link} */ { path }) => (path === null ? "Deleted" : folderLabel(parentOf(path)));
   const grid = new Grid({
     label: "Shared links",
     place: href("links"),
@@ -91,7 +100,13 @@ export async function linksPage(_route, signal) {
       if (path === null) return undefined;
       return folder ? href("files", path) : href("files", parentOf(path), { preview: nameOf(path) });
     },
-    actions: (some) => [{ label: "Revoke", icon: "close", key: "Delete", style: "danger labelled", run: () => revoke(some) }],
+    actions(some) {
+      /** @type {import("./dom.js").Action[]} */
+      const actions = [{ label: "Revoke", icon: "close", key: "Delete", style: "danger labelled", run: () => revoke(some) }];
+      const show = () => showAddress(`Link to ${subject(some)}`, some[0]);
+      if (some.length === 1) actions.unshift({ label: "Copy link", icon: "copy", style: "labelled", run: show });
+      return actions;
+    },
     empty: placeholder("link", "No shared links", "Select a file or folder, and choose Share."),
   });
   return { title: "Shared links", content: [pageHead("Shared links"), ...grid.content] };

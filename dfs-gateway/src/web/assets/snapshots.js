@@ -1,12 +1,12 @@
 // Takes, lists, restores and deletes snapshots. The folder page browses them.
 
-import { forEach } from "./actions.js";
 import { get, post, remove } from "./api.js";
 import { ask, askName } from "./dialogs.js";
 import { button, h, pageHead, placeholder, toast } from "./dom.js";
 import { count, date, folderLabel, join, shown, size, subject } from "./format.js";
 import { Grid } from "./grid.js";
 import { pickFolder } from "./picker.js";
+import { forEach } from "./progress.js";
 import { href, refresh } from "./route.js";
 
 /** @typedef {{folder: string, name: string, created: number, bytes: number, path: string}} Snapshot */
@@ -43,12 +43,15 @@ export async function restoreFromSnapshot(items) {
   const what = from.path === "/" ? folderLabel(from.folder) : subject(items);
   const text = `This brings back the state of the snapshot “${shown(from.name)}”. Newer and changed files go to the trash.`;
   if (!(await ask({ title: `Restore ${what}?`, fields: [h("p", {}, text)], confirm: "Restore", danger: true }))) return;
-  /** @param {{name: string, path: string}} item */
-  async function restore(item) {
-    const { skipped } = await post("snapshots/restore", locateSnapshot(item.path) ?? {});
+  /**
+   * @param {{name: string, path: string}} item
+   * @param {import("./progress.js").Send} send
+   */
+  async function restore(item, send) {
+    const { skipped } = await send("snapshots/restore", locateSnapshot(item.path) ?? {});
     if (skipped) toast(`${count(skipped, "item")} could not be restored, because you may not read or replace them.`, true);
   }
-  await forEach(items, "Restoring", restore, (done) => `Restored ${from.path === "/" ? what : subject(done)}.`);
+  await forEach(items, "Restoring", restore, (done) => `Restored ${from.path === "/" ? what : subject(done)}.`, { mustFinish: true });
 }
 
 /** @param {Snapshot[]} snapshots */

@@ -1,44 +1,49 @@
 // The page of deleted files.
 
-import { forEach } from "./actions.js";
-import { get, post, remove } from "./api.js";
+import { get } from "./api.js";
 import { ask } from "./dialogs.js";
 import { button, h, pageHead, placeholder, toast } from "./dom.js";
 import { count, date, folderLabel, nameOf, parentOf, shown, size, span, subject, typeOf } from "./format.js";
 import { Grid } from "./grid.js";
 import { icon } from "./icons.js";
-import { href, refresh, withPreview } from "./route.js";
+import { forEach } from "./progress.js";
+import { href, withPreview } from "./route.js";
 
 /** @typedef {import("./format.js").Entry & {id: number, deleted: number, expires_in: number}} Deleted */
 
 /** @param {Deleted[]} items */
 function restore(items) {
   let path = "";
-  /** @param {Deleted} item */
-  async function restoreOne(item) {
-    const result = await post("trash/restore", { id: item.id, path: item.path });
+  /**
+   * @param {Deleted} item
+   * @param {import("./progress.js").Send} send
+   */
+  async function restoreOne(item, send) {
+    const result = await send("trash/restore", { id: item.id, path: item.path });
     path = result.path;
     if (result.skipped) toast(`${count(result.skipped, "item")} in ${subject([item])} could not be restored.`, true);
     if (result.left_out) toast(`${count(result.left_out, "item")} deleted earlier from ${subject([item])} stayed in the trash.`);
   }
-  return forEach(items, "Restoring", restoreOne, (done) =>
-    done.length > 1 ? `Restored ${subject(done)}.` : `Restored “${shown(nameOf(path))}” to ${folderLabel(parentOf(path))}.`,
-  );
+  const summary = (/** @type {Deleted[]} */ done) =>
+    done.length > 1 ? `Restored ${subject(done)}.` : `Restored “${shown(nameOf(path))}” to ${folderLabel(parentOf(path))}.`;
+  return forEach(items, "Restoring", restoreOne, summary, { stopped: "The rest stays in the trash." });
 }
 
 /** @param {Deleted[]} items */
 async function purge(items) {
   const fields = [h("p", {}, "This cannot be undone.")];
   if (await ask({ title: `Delete ${subject(items)} forever?`, fields, confirm: "Delete forever", danger: true })) {
-    await forEach(items, "Deleting", ({ id, path }) => post("trash/purge", { id, path }), (done) => `Deleted ${subject(done)} forever.`);
+    await forEach(items, "Deleting", ({ id, path }, send) => send("trash/purge", { id, path }), (done) => `Deleted ${subject(done)} forever.`);
   }
 }
 
 /** @param {number} versions */
 async function empty(versions) {
   const text = `This deletes everything in the trash${versions ? `, and ${count(versions, "earlier version")} of your files` : ""}. It cannot be undone.`;
-  const submit = () => remove("trash");
-  if (await ask({ title: "Empty the trash?", fields: [h("p", {}, text)], confirm: "Empty trash", danger: true, submit })) refresh();
+  if (await ask({ title: "Empty the trash?", fields: [h("p", {}, text)], confirm: "Empty trash", danger: true })) {
+    const title = "Emptying the trash";
+    await forEach([{ name: "Trash" }], "Emptying", (_, send) => send("trash", {}, { method: "DELETE" }), () => "Emptied the trash.", { title });
+  }
 }
 
 /**

@@ -1,0 +1,131 @@
+//! Reports the progress of a long action in its own response, so that no gateway has to remember a job.
+//!
+//! A client that accepts `application/x-ndjson` gets lines of `{"progress"}`, and at last one of `{"status", "body"}`. It
+//! stops the action by closing the connection. Other clients get a plain response, and their action runs to its end.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
+use axum::http::header::ACCEPT;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use futures_util::stream;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::task::JoinHandle;
+
+use super::error::{Error, Result};
+
+const LINES: &str = "application/x-ndjson";
+const REPORT_EVERY: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Default, Serialize)]
+struct State {
+    items: u64,
+    bytes: u64,
+    /// The totals are estimates, and 0 if they are unknown.
+    total_items: u64,
+    total_bytes: u64,
+    /// The request that undoes the work so far.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    undo: Option<Value>,
+    #[serde(skip)]
+    is_stopped: bool,
+}
+
+/// The progress of one action. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Progress(Arc<Mutex<State>>);
+
+impl Progress {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn expect(&self, items: u64, bytes: u64) {
+        let mut state = self.state();
+        (state.total_items, state.total_bytes) = (items, bytes);
+    }
+
+    pub(super) fn advance(&self, items: u64, bytes: u64) {
+        let mut state = self.state();
+        (state.items, state.bytes) = (state.items + items, state.bytes.saturating_add(bytes));
+    }
+
+    pub(super) fn set_undo(&self, request: Value) {
+        self.state().undo = Some(request);
+    }
+
+    /// Fails if the client has stopped the action.
+    pub(super) fn check(&self) -> Result<()> {
+        if self.state().is_stopped { Err(Error::unavailable("the action was stopped")) } else { Ok(()) }
+    }
+}
+
+/// The form in which a request wants its result.
+#[derive(Debug)]
+pub(super) struct Reporter {
+    wants_lines: bool,
+}
+
+impl<S: Sync> FromRequestParts<S> for Reporter {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Reporter, Infallible> {
+        Ok(Reporter { wants_lines: parts.headers.get(ACCEPT).is_some_and(|kind| kind == LINES) })
+    }
+}
+
+impl Reporter {
+    pub(super) async fn run<F>(self, action: impl FnOnce(Progress) -> F) -> Response
+    where
+        F: Future<Output = Result<Value>> + Send + 'static,
+    {
+        let progress = Progress::default();
+        let action = action(progress.clone());
+        if !self.wants_lines {
+            return action.await.map(Json).into_response();
+        }
+        let running = Running { progress, task: tokio::spawn(action) };
+        let lines = stream::unfold(Some(running), |running| async {
+            let (text, running) = running?.next().await;
+            Some((Ok::<_, Infallible>(text), running))
+        });
+        // nginx would otherwise hold the lines back.
+        ([("content-type", LINES), ("x-accel-buffering", "no")], Body::from_stream(lines)).into_response()
+    }
+}
+
+/// An action whose response is being sent. Dropping it stops the action at its next check.
+struct Running {
+    progress: Progress,
+    task: JoinHandle<Result<Value>>,
+}
+
+impl Running {
+    /// Returns the next lines, and the action unless it has ended.
+    async fn next(mut self) -> (String, Option<Running>) {
+        let ended = tokio::time::timeout(REPORT_EVERY, &mut self.task).await;
+        let line = json!({ "progress": *self.progress.state() });
+        let Ok(ended) = ended else { return (format!("{line}\n"), Some(self)) };
+        let failed = |_| {
+            Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", "the request failed unexpectedly"))
+        };
+        let (status, body) = match ended.unwrap_or_else(failed) {
+            Ok(body) => (StatusCode::OK, body),
+            Err(error) => (error.status(), error.body()),
+        };
+        (format!("{line}\n{}\n", json!({ "status": status.as_u16(), "body": body })), None)
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.progress.state().is_stopped = true;
+    }
+}
