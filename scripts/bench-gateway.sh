@@ -2,6 +2,7 @@
 # Measures S3 through the gateway, beside SeaweedFS and a mount, each with two replicas. The method is in docs/bench/gateway.md.
 # Needs root, /dev/fuse, 30 GB of disk, and SeaweedFS's `weed` on the PATH or micromamba to install it.
 # Usage: scripts/bench-gateway.sh [ROUNDS]     Default: 3
+# KEYS is the size of the large directory whose listing it times, above 1,000. Default: 1000000
 # DFS_BIN names the directory of the programs to measure; without it the packages' optimised build is made.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"

@@ -5,9 +5,15 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
 use dfs_client::fs::{self, File, Metadata};
 use dfs_proto::units::IO_MAX;
 use futures_util::{Stream, StreamExt, stream};
+
+/// While a download reads its range again, it sends one withheld byte for this many, so that the client does not time out.
+const CHECK_STEP: u64 = 64 << 20;
+/// The least length of a download's last piece, which provides those bytes for 1 TiB.
+const TAIL_MIN: u64 = 16 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReceiveError<E> {
@@ -41,41 +47,102 @@ pub(crate) async fn receive<E>(
 
 /// Streams a range of a file. The stream fails, which aborts the response, if the file ends early.
 ///
-/// With `unchanged`, it also fails before its last piece if the file's size or mtime no longer match those. A client
-/// therefore never completes a download that mixes two versions. A replaced or deleted file is streamed to its end.
+/// With `opened`, it also fails before its end if the contents have changed since those attributes, so a client never completes a
+/// download that mixes two versions. A file that has grown passes if it still has the bytes that were sent. A replaced or deleted
+/// file is streamed to its end.
 pub(crate) fn send(
     file: File,
     range: Range<u64>,
-    unchanged: Option<Metadata>,
+    opened: Option<Metadata>,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     file.limit_read_ahead(range.end);
-    stream::try_unfold((file, range, unchanged), |(file, mut range, unchanged)| async move {
-        if range.is_empty() {
-            return Ok(None);
-        }
-        // Aligned reads match the pieces of the read-ahead, and need no copy.
-        let len = (range.end - range.start).min(u64::from(IO_MAX) - range.start % u64::from(IO_MAX));
-        let piece = file.read_bytes_at(usize::try_from(len).unwrap_or(usize::MAX), range.start).await?;
-        range.start += piece.len() as u64;
-        let changed = match &unchanged {
-            Some(before) if range.is_empty() => version(&file.metadata().await?) != version(before),
-            _ => piece.is_empty(),
-        };
-        if changed {
-            return Err(io::Error::other("the file changed during the download"));
-        }
-        Ok(Some((piece, (file, range, unchanged))))
+    let download = Download { sent: Pass::new(range.clone()), file, range, opened, check: None };
+    stream::try_unfold(download, |mut download| async move {
+        Ok(download.next_piece().await?.map(|piece| (piece, download)))
     })
 }
 
-/// Returns the identity of a file's contents: its inode, size and mtime.
-pub(crate) fn version(file: &Metadata) -> (u64, u64, SystemTime) {
-    (file.ino(), file.len(), file.modified())
+fn changed() -> io::Error {
+    io::Error::other("the file changed during the download")
 }
 
-/// Returns [`version`] as 32 hexadecimal digits, for entity tags.
+/// One reading of a range.
+struct Pass {
+    rest: Range<u64>,
+    sum: Digest,
+}
+
+impl Pass {
+    fn new(range: Range<u64>) -> Pass {
+        Pass { rest: range, sum: Digest::new(CrcAlgorithm::Crc64Nvme) }
+    }
+
+    async fn read(&mut self, file: &File) -> io::Result<Bytes> {
+        // Aligned reads match the pieces of the read-ahead, and need no copy.
+        let (left, aligned) =
+            (self.rest.end - self.rest.start, u64::from(IO_MAX) - self.rest.start % u64::from(IO_MAX));
+        let len = if left <= aligned.max(TAIL_MIN) { left } else { aligned.min(left - TAIL_MIN) };
+        let piece = file.read_bytes_at(usize::try_from(len).unwrap_or(usize::MAX), self.rest.start).await?;
+        self.rest.start += piece.len() as u64;
+        self.sum.update(&piece);
+        if piece.is_empty() { Err(changed()) } else { Ok(piece) }
+    }
+}
+
+struct Download {
+    file: File,
+    range: Range<u64>,
+    opened: Option<Metadata>,
+    sent: Pass,
+    /// The second reading of a file that has grown, and the bytes that are withheld until it ends.
+    check: Option<(Pass, Bytes)>,
+}
+
+impl Download {
+    async fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
+        if !self.sent.rest.is_empty() {
+            let piece = self.sent.read(&self.file).await?;
+            let Some(before) = self.opened.as_ref().filter(|_| self.sent.rest.is_empty()) else {
+                return Ok(Some(piece));
+            };
+            let now = self.file.metadata().await?;
+            if version(&now) == version(before) {
+                return Ok(Some(piece));
+            }
+            if now.len() <= before.len() || now.truncations() != before.truncations() {
+                return Err(changed());
+            }
+            // The master cannot tell an append from an overwrite that also extends the file.
+            self.check = Some((Pass::new(self.range.clone()), piece));
+        }
+        let Some((again, tail)) = &mut self.check else { return Ok(None) };
+        let pause = again.rest.start.saturating_add(CHECK_STEP);
+        while !again.rest.is_empty() {
+            if again.rest.start >= pause && tail.len() > 1 {
+                return Ok(Some(tail.split_to(1)));
+            }
+            again.read(&self.file).await?;
+        }
+        if again.sum.finalize() != self.sent.sum.finalize() {
+            return Err(changed());
+        }
+        Ok(self.check.take().map(|(_, tail)| tail))
+    }
+}
+
+/// Returns the identity of a file's contents: its inode, size and data version.
+pub(crate) fn version(file: &Metadata) -> (u64, u64, u32) {
+    (file.ino(), file.len(), file.data_version())
+}
+
+/// Returns 32 hexadecimal digits that change with [`version`] and with the mtime, for entity tags.
 pub(crate) fn version_tag(file: &Metadata) -> String {
-    let mut tag = crate::secret::digest(&format!("{} {} {}", file.ino(), file.len(), nanos(file.modified())));
+    let mut text = format!("{} {} {}", file.ino(), file.len(), nanos(file.modified()));
+    // Every other file keeps the tag that release 0.3.0 gave it.
+    if !file.has_contents_of(file.modified()) {
+        text = format!("{text} {}", file.data_version());
+    }
+    let mut tag = crate::secret::digest(&text);
     tag.truncate(32);
     tag
 }

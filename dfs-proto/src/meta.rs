@@ -26,12 +26,15 @@ mod dir_lease;
 mod dir_grant;
 mod subjects;
 mod publish;
+mod keys;
+mod version;
 
 pub use attr::*;
 pub use dir_grant::*;
 pub use dir_lease::*;
 pub use files::*;
 pub use flags::InodeFlags;
+pub use keys::*;
 pub use lease::*;
 pub use lock::*;
 pub use name::Name;
@@ -39,6 +42,7 @@ pub use names::*;
 pub use publish::*;
 pub use session::*;
 pub use subjects::{Reach, Subjects};
+pub use version::*;
 
 // Release 0.2.0 had the operator's messages here.
 #[doc(hidden)]

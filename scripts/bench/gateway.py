@@ -17,19 +17,20 @@ MIB = 1 << 20
 LARGE, LARGE_COUNT, STREAMS = 64 * MIB, 16, 4
 SMALL, SMALL_COUNT, CONNECTIONS, SECONDS = 4096, 2000, 16, 5
 MEMORY_STREAMS = 32
+PAGE, PAGES = 1000, 21
 
 
 def run(*command: object) -> str:
     return subprocess.run([str(word) for word in command], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def presign(endpoint: str, method: str, path: str) -> str:
+def presign(endpoint: str, method: str, path: str, parameters: str = "") -> str:
     """Returns the path with a Signature Version 4 in its query, so that the client costs no processor time."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     scope = f"{stamp[:8]}/us-east-1/s3/aws4_request"
     credential = quote(f"{os.environ['AWS_ACCESS_KEY_ID']}/{scope}", safe="")
     query = f"X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={credential}&X-Amz-Date={stamp}"
-    query += "&X-Amz-Expires=3600&X-Amz-SignedHeaders=host"
+    query += f"&X-Amz-Expires=3600&X-Amz-SignedHeaders=host{parameters}"
     request = f"{method}\n{path}\n{query}\nhost:{urlsplit(endpoint).netloc}\n\nhost\nUNSIGNED-PAYLOAD"
     text = f"AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}"
     signature = f"AWS4{os.environ['AWS_SECRET_ACCESS_KEY']}".encode()
@@ -110,6 +111,29 @@ def peak_memory(server: Server, pid: str) -> int:
     return int(status.split("VmHWM:")[1].split()[0]) // 1024
 
 
+def page_ms(server: Server, bucket: str, after: int) -> float:
+    """Returns the milliseconds of a full page that starts at the key with this number."""
+    start_after = f"&start-after=k{after - 1:08}" if after else ""
+    url = server.endpoint + presign(server.endpoint, "GET", f"/{bucket}", f"&list-type=2{start_after}")
+    page, _, seconds = run("curl", "-fsS", "-w", "\n%{time_total}", url).rpartition("\n")
+    if page.count("<Key>") != PAGE or f"<Key>k{after:08}</Key>" not in page:
+        sys.exit(f"{bucket}: the page at key {after} is wrong")
+    return float(seconds) * 1000
+
+
+def measure_listings(server: Server, large: int) -> None:
+    """Prints the time of a page from a directory of one page, and from one of `large` keys."""
+    print("\n| Keys in the directory | First request, ms | Median page, ms | Slowest page, ms |\n|--:|--:|--:|--:|")
+    for count in (PAGE, large):
+        bucket = f"list{count}"
+        server.curl("PUT", f"/{bucket}")
+        for number in range(count):
+            os.mknod(server.work / f"mnt/{bucket}/k{number:08}")
+        os.sync()
+        times = [page_ms(server, bucket, (count - PAGE) * n // (PAGES - 1)) for n in range(PAGES)]
+        print(f"| {count:,} | {times[0]:.1f} | {statistics.median(times):.1f} | {max(times):.1f} |", flush=True)
+
+
 def main() -> None:
     work, rounds, dfs_url, seaweed_url, pid = Path(sys.argv[1]), int(sys.argv[2]), *sys.argv[3:6]
     (work / "large").write_bytes(os.urandom(LARGE))
@@ -135,6 +159,7 @@ def main() -> None:
         cells = {n: f"{statistics.median(r):.0f} ({min(r):.0f} to {max(r):.0f})" for n, r in by_system.items()}
         print(f"| {workload} | {' | '.join(cells.get(name, '') for name in names)} |")
     print(f"\nPeak memory of the gateway with {MEMORY_STREAMS} streams: {peak_memory(dfs, pid)} MiB")
+    measure_listings(dfs, int(os.environ.get("KEYS", "1000000")))
 
 
 if __name__ == "__main__":

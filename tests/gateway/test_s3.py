@@ -83,7 +83,7 @@ def test_objects_and_files_agree_in_both_directions(bucket):
         assert bucket.get("moved.txt") == b"two"
     head = bucket.head_object(Key="moved.txt", ChecksumMode="ENABLED")
     assert head["ETag"].endswith('-1"')
-    assert (head["Metadata"], head["ContentType"], head.get("ChecksumCRC32")) == ({}, "text/plain", None)
+    assert (head["Metadata"], head["ContentType"], head.get("ChecksumCRC32")) == ({"mtime": "1"}, "a/b", None)
     assert bucket.list_objects_v2(Prefix="moved")["Contents"][0]["ETag"] == head["ETag"]
     bucket.delete_object(Key="moved.txt")
     assert not (bucket.dir / "moved.txt").exists()

@@ -1,5 +1,6 @@
 """Listings against a sorted model, and over trees that only a mount can create."""
 
+import base64
 import os
 import random
 
@@ -116,6 +117,26 @@ def test_a_large_directory_pages_and_shows_changes_between_pages(bucket):
         bucket.put(names[-1])
         bucket.delete_object(Key=names.pop(700))
         assert [name for name, _ in found + [name for page in listing for name in page]] == names
+
+
+def test_symlinks_sort_as_their_targets_and_unlisted_names_make_no_prefix(bucket):
+    keys = ["a-1", "a.b/key", "a0", "x-2"]
+    for key in keys:
+        bucket.put(key)
+    (bucket.dir / "a").symlink_to("a.b")
+    (bucket.dir / "x").symlink_to("x-2")
+    for name in ["w-1", "x-1"]:
+        os.mkfifo(bucket.dir / name)
+    for delimiter in ["", "/", "-", "a"]:
+        for size in [1, 1000]:
+            found = [name for page in pages([bucket], 2, size, Delimiter=delimiter) for name in page]
+            assert found == expected([*keys, "a/key", "x"], "", delimiter, "")
+
+
+def test_a_token_of_release_0_3_0_continues(bucket):
+    for key in "abc":
+        bucket.put(key)
+    assert bucket.keys(ContinuationToken=base64.urlsafe_b64encode(b"12345678a").decode()) == ["b", "c"]
 
 
 def test_a_page_ends_early_in_a_tree_without_keys(bucket):

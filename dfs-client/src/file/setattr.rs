@@ -61,6 +61,10 @@ impl<N: Net> Files<N> {
             return Ok(shown);
         }
         self.io.commit_deferred(inode.ino, until).await?;
+        if set.mtime.is_some() && set.size.is_none() {
+            // Otherwise the master would not learn that the contents have changed, and would keep the data version.
+            self.io.commit_writes(inode, until).await?;
+        }
         if (set.uid.is_some() || set.gid.is_some()) && inode.lock().budget.has_owner_quotas() {
             // The new owner's quota is checked against the committed size.
             Box::pin(self.io.flush_detached(inode, until)).await?;

@@ -1,4 +1,5 @@
-//! Replaces files atomically by path: resolves the target when the file is created, and again when it is published.
+//! Replaces and removes files atomically by path. A replacement resolves its target when the file is created, and again when it is
+//! published.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -8,14 +9,18 @@ use dfs_proto::meta::{Attr, FileKind, Name, Precondition};
 use dfs_proto::units::XATTR_VALUE_MAX;
 
 use super::common::to_timespec;
-use super::error::Result;
+use super::error::{Cause, Result};
 use super::file::File;
 use super::filesystem::Filesystem;
+use super::listing::unless_gone;
 use super::metadata::Metadata;
 use super::resolve::{Entry, Last, Walk};
 use super::view::{Kind, View};
 use super::xattr::check_xattr_name;
 use crate::{Error, FileHandle, Publication};
+
+/// The failure of [`Condition::Unchanged`].
+pub(super) const CHANGED: Cause = Cause::Other(libc::ESTALE, "the file was changed or removed meanwhile");
 
 /// The condition on the path at the moment of [`File::publish`]. The master checks it atomically, across all clients.
 #[derive(Clone, Debug, Default)]
@@ -25,8 +30,8 @@ pub enum Condition {
     Any,
     /// Nothing. Otherwise the call fails with `EEXIST`.
     Absent,
-    /// The file with this inode number, size and modification time. Otherwise the call fails with `ESTALE`. Writes that a
-    /// client still buffers count as a change.
+    /// The file with this inode number, size, modification time and [data version](Metadata::data_version). Otherwise the call
+    /// fails with `ESTALE`. Writes that a client still buffers count as a change.
     Unchanged(Metadata),
 }
 
@@ -41,6 +46,11 @@ pub struct PublishOptions {
 }
 
 impl PublishOptions {
+    /// Returns the data version that the condition requires.
+    pub(super) fn data_version(&self) -> Option<u32> {
+        if let Condition::Unchanged(old) = &self.condition { Some(old.data_version()) } else { None }
+    }
+
     pub(super) fn to_publication(&self) -> crate::Result<Publication> {
         let condition = match &self.condition {
             Condition::Any => Precondition::Any,
@@ -86,6 +96,25 @@ impl Filesystem {
         let created = self.view.run(Kind::Query, path, create).await;
         created.map_err(|cause| cause.needing_new_master().at("create", path))
     }
+
+    /// Removes a name like [`Filesystem::remove_file`], but only if it still leads to `file` and that meets
+    /// [`Condition::Unchanged`]. The master checks that atomically, across all clients.
+    ///
+    /// If the path ends in a symlink, `file` can describe the link or its target. Only the link is removed.
+    ///
+    /// # Errors
+    /// Those of `remove_file`, and the following.
+    /// - `ESTALE`: the file was changed, replaced or removed.
+    /// - `EOPNOTSUPP`: a master is of release 0.3.0 or older.
+    pub async fn remove_file_if_unchanged(&self, path: impl AsRef<Path>, file: &Metadata) -> Result<()> {
+        let (path, file) = (path.as_ref(), file.0);
+        let remove =
+            move |view: View, path: PathBuf| async move { view.remove_unchanged(&path, &file).await };
+        self.view.run(Kind::Change, path, remove).await.map_err(|cause| {
+            let cause = if matches!(cause, Cause::Client(Error::Busy)) { CHANGED } else { cause };
+            cause.needing_new_master().at("remove", path)
+        })
+    }
 }
 
 /// Returns the directory and the name that a file would get.
@@ -120,16 +149,34 @@ impl View {
         file: &FileHandle,
         path: &Path,
         how: &Publication,
+        data_version: Option<u32>,
     ) -> crate::Result<Attr> {
         let (mut walk, mut entry) = Walk::start(self, path).await?;
         loop {
             let (dir, name) = file_name(entry)?;
-            match self.client().publish(file, (dir, &name), how, self.caller()).await {
+            match self.client().publish_over(file, (dir, &name), how, data_version, self.caller()).await {
                 Err(Error::Loop) => entry = walk.follow(self.symlink_at(dir, &name).await?).await?,
                 result @ Err(Error::IsDir) => return self.conceal(dir, &name, result).await,
                 result => return result,
             }
         }
+    }
+
+    async fn remove_unchanged(&self, path: &Path, file: &Attr) -> crate::Result<()> {
+        let (dir, name) = file_name(self.entry(path).await?)?;
+        if file.kind == FileKind::Dir {
+            return Err(Error::IsDir);
+        }
+        let named = unless_gone(self.lookup(dir, &name).await)?.ok_or(Error::Busy)?;
+        let link = (named.ino != file.ino).then_some(named.ino);
+        if link.is_some() && unless_gone(self.stat(path).await)?.is_none_or(|target| target.ino != file.ino) {
+            return Err(Error::Busy);
+        }
+        if link.is_some() && named.kind != FileKind::Symlink {
+            // The name was replaced between the two lookups.
+            return Err(Error::Stale);
+        }
+        self.client().unlink_if_unchanged((dir, &name), link, file, self.caller()).await.map(drop)
     }
 
     /// Returns the symlink that the master has just reported. `Stale` starts the operation over if it is gone.

@@ -51,11 +51,11 @@ impl ReadDir {
 /// An entry of a [`ReadDir`].
 #[derive(Debug)]
 pub struct DirEntry {
-    view: View,
-    dir: Ino,
-    dir_path: Arc<Path>,
-    entry: meta::DirEntry,
-    xattr: Option<Name>,
+    pub(super) view: View,
+    pub(super) dir: Ino,
+    pub(super) dir_path: Arc<Path>,
+    pub(super) entry: meta::DirEntry,
+    pub(super) xattr: Option<Name>,
 }
 
 impl DirEntry {

@@ -4,9 +4,9 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::time::SystemTime;
 
-use dfs_proto::meta::{Attr, FileKind};
+use dfs_proto::meta::{Attr, FileKind, data_version_at};
 
-use super::common::to_system_time;
+use super::common::{to_system_time, to_timespec};
 
 /// The attributes of a file, directory or symlink at one point in time.
 #[derive(Clone, Debug)]
@@ -99,6 +99,26 @@ impl Metadata {
     #[must_use]
     pub fn modified(&self) -> SystemTime {
         to_system_time(self.0.mtime)
+    }
+
+    /// Returns a number that, together with [`Metadata::len`], changes with each change of a file's contents. Unlike the
+    /// modification time, no user can set it. Two versions are equal by chance with a probability of 2^-32.
+    #[must_use]
+    pub fn data_version(&self) -> u32 {
+        self.0.data_version()
+    }
+
+    /// Returns whether the contents are from the write or the [`File::publish`](super::File::publish) that gave the file this
+    /// modification time, whatever time was set since.
+    #[must_use]
+    pub fn has_contents_of(&self, modified: SystemTime) -> bool {
+        self.data_version() == data_version_at(to_timespec(modified))
+    }
+
+    /// Returns a counter that rises whenever the file is shortened, or gets shared chunks from a copy.
+    #[must_use]
+    pub fn truncations(&self) -> u32 {
+        self.0.size_epoch.0
     }
 
     /// Returns the time of the last change of the data or the attributes (`ctime`).

@@ -109,9 +109,17 @@ impl<N: Net> Io<N> {
     /// Queues a change of attributes, and returns the new ones.
     pub(crate) fn queue_setattr(&self, ino: Ino, set: &SetAttrs, caller: Caller) -> Option<Attr> {
         let Some(inode) = self.inodes.get(ino) else { return self.dirs.setattr(ino, set, caller) };
+        // The master changes the data version only for a commit. No other client has seen that of a newly created file.
+        let hides_writes = |state: &State| {
+            set.mtime.is_some() && state.attrs.need_commit() && !state.attrs.is_newly_created()
+        };
+        if hides_writes(&inode.lock()) {
+            self.queue_times(&inode);
+        }
         // A commit in flight could overwrite the mtime.
         let _turn = inode.turn.try_lock().ok()?;
-        let mut state = Some(inode.lock()).filter(|state| state.attrs.pending().is_none())?;
+        let mut state =
+            Some(inode.lock()).filter(|state| state.attrs.pending().is_none() && !hides_writes(state))?;
         let attr = self.dirs.setattr(ino, set, caller)?;
         state.attrs.invalidate();
         if set.mtime.is_some() {

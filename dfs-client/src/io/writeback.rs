@@ -234,6 +234,12 @@ impl<N: Net> Io<N> {
         if is_paused { Box::pin(self.commit(inode, Extra::default(), until)).await } else { Ok(()) }
     }
 
+    /// Commits the mtime of earlier writes, if the master lacks it.
+    pub(crate) async fn commit_writes(&self, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        let is_due = inode.lock().attrs.need_commit();
+        if is_due { Box::pin(self.commit(inode, Extra::default(), until)).await } else { Ok(()) }
+    }
+
     /// Commits the acknowledged size, the mtime and any deferred attribute change.
     pub(super) async fn commit(&self, inode: &Arc<Inode>, extra: Extra, until: Until) -> Result<()> {
         self.commit_for_attr(inode, extra, until).await.map(drop)
@@ -338,6 +344,8 @@ impl<N: Net> Io<N> {
         self.env.spawn(async move {
             let AskSize { ino, number } = query;
             let inode = io.inodes.get(ino);
+            // Another client now knows a data version, so an mtime must no longer replace the commit of later writes.
+            inode.iter().for_each(|inode| inode.lock().attrs.set_newly_created(false));
             if let Some(inode) = &inode
                 && let Err(error) = io.commit_times(inode).await
             {

@@ -1,14 +1,16 @@
 //! Atomic replacement of files: stage, sync, and then publish or discard. A small file costs two requests to the master,
-//! one sync of its chunk and one of the master's log.
+//! one sync of its chunk and one of the master's log. The conditional unlink is here too.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
-    Access, Attr, CreateStaged, Name, NewMode, Precondition, Publish, Published, SetTime, StagedData,
+    Access, Attr, CreateStaged, Name, NewMode, Precondition, Publish, Published, Removed, SetTime,
+    StagedData, UnlinkIf,
 };
 use dfs_proto::units::Timespec;
 
 use crate::client::Client;
 use crate::config::Caller;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::FileHandle;
 use crate::net::Net;
@@ -64,8 +66,20 @@ impl<N: Net> Client<N> {
     pub async fn publish(
         &self,
         handle: &FileHandle,
+        target: (Ino, &[u8]),
+        publication: &Publication,
+        caller: Caller,
+    ) -> Result<Attr> {
+        self.publish_over(handle, target, publication, None, caller).await
+    }
+
+    /// Works like [`Client::publish`]. [`Precondition::Unchanged`] also requires this [`Attr::data_version`].
+    pub async fn publish_over(
+        &self,
+        handle: &FileHandle,
         (parent, name): (Ino, &[u8]),
         publication: &Publication,
+        data_version: Option<u32>,
         caller: Caller,
     ) -> Result<Attr> {
         let (shared, until, open) = (&self.shared, self.shared.env.default_deadline(), handle.open());
@@ -73,11 +87,8 @@ impl<N: Net> Client<N> {
         shared.namespace.require_format_7().await?;
         self.sync_staged(handle).await?;
         shared.files.register_named((parent, name), true, until).await?;
-        if let Precondition::Unchanged { ino, .. } = condition
-            && let Some(old) = shared.inodes.get(*ino)
-        {
-            // The master recalls only the buffers of other sessions.
-            shared.io.flush(&old, until).await?;
+        if let Precondition::Unchanged { ino, .. } = condition {
+            self.flush_compared(*ino, until).await?;
         }
         // Not held during the request: a snapshot can delay that until this client has committed its files.
         let turn = inode.turn.lock().await;
@@ -99,6 +110,7 @@ impl<N: Net> Client<N> {
             parent,
             name: Name::from(name),
             condition: *condition,
+            data_version,
             written: written.clone(),
             mtime: mtime.map(SetTime::At).or(touched.then_some(SetTime::Now)),
             xattr: xattr.clone(),
@@ -127,6 +139,37 @@ impl<N: Net> Client<N> {
         state.handles.note_published();
         state.end_commit(scope, synced, &Reply { body: attr, index, link, sent, dirs: None, told });
         Ok(attr)
+    }
+
+    /// Flushes the file that a condition compares. The master recalls only the buffers of other sessions.
+    async fn flush_compared(&self, ino: Ino, until: Until) -> Result<()> {
+        let Some(inode) = self.shared.inodes.get(ino) else { return Ok(()) };
+        self.shared.io.flush(&inode, until).await
+    }
+
+    /// Removes a name if it still refers to `file`, or to the symlink `link` that led to it, and `file` is unchanged.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if the condition is not met. [`Error::NotSupported`] if a master is too old.
+    pub async fn unlink_if_unchanged(
+        &self,
+        (parent, name): (Ino, &[u8]),
+        link: Option<Ino>,
+        file: &Attr,
+        caller: Caller,
+    ) -> Result<Removed> {
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
+        shared.namespace.require_format_11().await?;
+        shared.files.register_named((parent, name), true, until).await?;
+        self.flush_compared(file.ino, until).await?;
+        let (ino, version) = (file.ino, file.version());
+        let make = |creds| UnlinkIf { parent, name: Name::from(name), link, ino, version, creds };
+        let removed = shared.namespace.change_names(caller, &[parent], make).await?.body;
+        shared.cache.changed_attrs(removed.ino);
+        if removed.nlink == 0 {
+            shared.prefetch.was_removed(removed.ino);
+        }
+        Ok(removed)
     }
 
     /// Releases a staged file that was not published, and drops its buffered writes. The master frees the file.

@@ -90,8 +90,6 @@ pub(super) async fn v1(call: &Call<'_>, input: dto::ListObjectsInput) -> Result<
         delimiter: input.delimiter.as_deref().unwrap_or_default(),
         after: marker.clone(),
         max: max.into(),
-        listing: None,
-        continues: !marker.is_empty(),
     };
     let page = walk::page(call, selection).await?;
     Ok(dto::ListObjectsOutput {
@@ -125,8 +123,6 @@ pub(super) async fn v2(call: &Call<'_>, input: dto::ListObjectsV2Input) -> Resul
         delimiter: input.delimiter.as_deref().unwrap_or_default(),
         after,
         max: max.into(),
-        listing: Some(listing),
-        continues: token.is_some(),
     };
     let page = walk::page(call, selection).await?;
     let owner = (input.fetch_owner == Some(true)).then(|| buckets::owner(&call.user));
@@ -149,7 +145,7 @@ pub(super) async fn v2(call: &Call<'_>, input: dto::ListObjectsV2Input) -> Resul
     })
 }
 
-/// A token holds the listing's random ID and its position, so any gateway can continue it.
+/// A token holds the listing's random ID and its position, so any gateway can continue it. Only release 0.3.0 uses the ID.
 fn parse_token(token: &str) -> Option<([u8; 8], String)> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).ok()?;
     let (listing, after) = bytes.split_first_chunk()?;

@@ -4,6 +4,8 @@
 //! The tags and the public flag follow the record unless both are unset. Release 0.3.0 ignores them there.
 //! Users can set it on a mount. It is therefore untrusted, and an unreadable one counts as absent.
 
+use std::time::{Duration, SystemTime};
+
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_TYPE, EXPIRES,
 };
@@ -30,7 +32,7 @@ pub(super) const CONTENT_HEADERS: [HeaderName; 6] =
 
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Record {
-    /// `content` applies only while the file has this size and this mtime, in nanoseconds.
+    /// `content` applies only while the file has this size, and the contents that were published with this mtime, in nanoseconds.
     File {
         size: u64,
         modified: i128,
@@ -87,12 +89,18 @@ impl Record {
     pub(super) fn of_file(bytes: Option<&[u8]>, file: &Metadata) -> Option<(Content, Headers)> {
         match Record::decode(bytes)? {
             Record::File { size, modified, content, headers } => {
-                let is_current = size == file.len() && modified == transfer::nanos(file.modified());
+                let is_current =
+                    size == file.len() && time(modified).is_some_and(|at| file.has_contents_of(at));
                 Some((if is_current { content } else { Content::default() }, headers))
             }
             Record::Implicit | Record::Marker(_) => None,
         }
     }
+}
+
+/// Converts the nanoseconds since 1970 of an upload.
+fn time(nanos: i128) -> Option<SystemTime> {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_nanos(u64::try_from(nanos).ok()?))
 }
 
 /// The properties of an object's data.

@@ -7,7 +7,7 @@ use s3s::{S3, S3Request, S3Response, S3Result, TrailingHeaders, dto};
 
 use super::error::{Result, ensure};
 use super::guard::Query;
-use super::{buckets, complete, copy, delete, dirs, list, multipart, read, sorted, write};
+use super::{buckets, complete, copy, delete, dirs, list, multipart, read, write};
 use crate::accounts::User;
 use crate::gateway::Gateway;
 use crate::server::Peer;
@@ -16,7 +16,6 @@ use crate::server::Peer;
 pub(super) struct Service {
     pub(super) gateway: Arc<Gateway>,
     pub(super) locks: dirs::Locks,
-    pub(super) windows: sorted::Windows,
 }
 
 /// An authenticated request, without the input that `s3s` has parsed.
@@ -48,7 +47,7 @@ impl Call<'_> {
 
 impl Service {
     pub(super) fn new(gateway: Arc<Gateway>) -> Service {
-        Service { gateway, locks: dirs::Locks::default(), windows: sorted::Windows::default() }
+        Service { gateway, locks: dirs::Locks::default() }
     }
 
     fn split<T>(&self, mut request: S3Request<T>) -> (Call<'_>, T) {

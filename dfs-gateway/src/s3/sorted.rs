@@ -1,28 +1,14 @@
-//! Reads a directory in the order of its keys, and caches large ones for the next page of a listing.
-//!
-//! The master lists in hash order, so a page needs the whole directory. A subdirectory sorts as its name plus a slash.
+//! Reads a directory in the order of its keys, and follows its symlinks. A subdirectory sorts as its name plus a slash.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::collections::VecDeque;
 
-use dfs_client::fs::{self, DirEntry, Filesystem, Metadata};
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use dfs_client::fs::{self, DirEntry, Filesystem, KeyRange, Metadata};
 
 use super::error::is_missing;
 use super::record::{Content, Record, XATTR};
 
-/// The most entries in a window. A larger directory is read once for each window.
-const WINDOW_MAX: usize = 100_000;
-/// A directory with at most this many entries is read again for each page.
-const SMALL_MAX: usize = 1000;
-/// With more entries than this, reading a directory again after each change would make a recursive deletion quadratic.
-const REFRESH_MAX: usize = 20_000;
-/// The most large directories that are read at one time.
-const READERS_MAX: usize = 4;
-const CACHE_BYTES_MAX: usize = 64 << 20;
-const CACHE_LIFETIME: Duration = Duration::from_secs(30);
+/// The entries in the first request after a seek, which another seek may discard.
+const AFTER_SEEK: usize = 16;
 
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
@@ -56,11 +42,7 @@ impl Entry {
             };
             (format!("{name}/"), kind)
         } else if metadata.is_file() {
-            let mut content =
-                Record::of_file(record, &metadata).map(|(content, _)| content).unwrap_or_default();
-            // Listings need neither of these, and they can be long.
-            content.multipart.iter_mut().for_each(|multipart| multipart.runs = Vec::new());
-            content.checksum.iter_mut().for_each(|checksum| checksum.value = Vec::new());
+            let content = Record::of_file(record, &metadata).map(|(content, _)| content).unwrap_or_default();
             (name.to_owned(), Kind::File(content))
         } else {
             return None;
@@ -93,125 +75,60 @@ pub(super) fn if_visible<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
     }
 }
 
-/// Identifies the entries of a directory that one listing needs.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Scope {
-    pub(super) account: String,
-    /// From the continuation token. Version 1 of `ListObjects` has none.
-    pub(super) listing: Option<[u8; 8]>,
-    pub(super) dir: String,
-    pub(super) name_prefix: String,
-}
-
-/// Consecutive entries of a directory, sorted by name.
+/// A position in a directory, with the entries that were fetched and not yet returned.
 #[derive(Debug)]
-pub(super) struct Window {
-    /// No entry at or after this name is missing, up to the last one.
-    from: String,
-    pub(super) entries: Vec<Entry>,
-    /// No entries follow.
-    pub(super) is_last: bool,
-    /// The directory's inode and ctime before it was read.
-    version: (u64, SystemTime),
-    expiry: Instant,
+pub(super) struct Reader {
+    dir: String,
+    range: KeyRange,
+    fetched: VecDeque<(Vec<u8>, DirEntry)>,
+    /// The `from` of the next request, or `None` at the end.
+    next: Option<Vec<u8>>,
+    has_sought: bool,
 }
 
-impl Window {
-    fn covers(&self, from: &str) -> bool {
-        self.from.as_str() <= from
-            && (self.is_last || self.entries.last().is_some_and(|last| from <= last.name.as_str()))
+impl Reader {
+    /// Selects the names from `from` on that start with `prefix`. Only the first of those with one common prefix is read.
+    pub(super) fn new(dir: String, from: &str, prefix: &str, delimiter: &str) -> Reader {
+        let (prefix, delimiter, xattr) = (prefix.into(), delimiter.into(), Some(XATTR.to_owned()));
+        let range = KeyRange { prefix, delimiter, xattr, ..KeyRange::default() };
+        Reader { dir, range, fetched: VecDeque::new(), next: Some(from.into()), has_sought: false }
     }
 
-    fn bytes(&self) -> usize {
-        self.entries.iter().map(|entry| size_of::<Entry>() + entry.name.len()).sum()
-    }
-}
-
-#[derive(Debug)]
-pub(super) struct Windows {
-    /// With their sizes in bytes.
-    cache: Mutex<HashMap<Scope, (Arc<Window>, usize)>>,
-    readers: Semaphore,
-}
-
-impl Default for Windows {
-    fn default() -> Windows {
-        Windows { cache: Mutex::default(), readers: Semaphore::new(READERS_MAX) }
-    }
-}
-
-impl Windows {
-    fn cache(&self) -> MutexGuard<'_, HashMap<Scope, (Arc<Window>, usize)>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Reads the entries whose names are at least `from`. `dir` holds the directory's attributes from before the call.
-    pub(super) async fn read(
-        &self,
-        fs: &Filesystem,
-        scope: &Scope,
-        dir: &Metadata,
-        from: &str,
-    ) -> fs::Result<Window> {
-        let mut listing = fs.read_dir_with_xattr(&scope.dir, XATTR).await?;
-        let (mut entries, mut is_last, mut permit) = (Vec::new(), true, None);
-        let mut keep_first = |entries: &mut Vec<Entry>| {
-            entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-            is_last &= entries.len() <= WINDOW_MAX;
-            entries.truncate(WINDOW_MAX);
-        };
-        while let Some(found) = listing.next_entry().await? {
-            let Ok(name) = found.file_name().into_string() else { continue };
-            if !name.starts_with(&scope.name_prefix) || (name.as_str() < from && !from.starts_with(&name)) {
-                continue;
+    /// Returns the next entry that can be a key. The caller expects to need `wanted` more.
+    pub(super) async fn next(&mut self, fs: &Filesystem, wanted: usize) -> fs::Result<Option<Entry>> {
+        loop {
+            while let Some((key, found)) = self.fetched.pop_front() {
+                let entry = match found.file_name().to_str() {
+                    Some(name) => if_visible(Entry::listed(fs, &found, name).await)?.flatten(),
+                    None => None,
+                };
+                // A symlink comes under two keys, of which one fits its target.
+                match entry.filter(|entry| entry.name.as_bytes() == key) {
+                    Some(entry) => return Ok(Some(entry)),
+                    None => self.reject(&key),
+                }
             }
-            let entry = if_visible(Entry::listed(fs, &found, &name).await)?.flatten();
-            entries.extend(entry.filter(|entry| entry.name.as_str() >= from));
-            if entries.len() > REFRESH_MAX && permit.is_none() {
-                permit = self.readers.acquire().await.ok();
-            }
-            if entries.len() >= WINDOW_MAX + WINDOW_MAX / 4 {
-                keep_first(&mut entries);
-            }
+            let Some(from) = self.next.take() else { return Ok(None) };
+            let limit =
+                if std::mem::take(&mut self.has_sought) { AFTER_SEEK } else { wanted.max(AFTER_SEEK) };
+            (self.range.from, self.range.limit) = (from, limit);
+            let page = fs.read_dir_sorted(&self.dir, &self.range).await?;
+            (self.fetched, self.next) = (page.entries.into(), page.next);
         }
-        keep_first(&mut entries);
-        entries.shrink_to_fit();
-        let (version, expiry) = ((dir.ino(), dir.changed()), Instant::now() + CACHE_LIFETIME);
-        Ok(Window { from: from.to_owned(), entries, is_last, version, expiry })
     }
 
-    /// Returns the window that an earlier page left, if it can still be used.
-    pub(super) async fn resume(
-        &self,
-        fs: &Filesystem,
-        scope: &Scope,
-        from: &str,
-    ) -> fs::Result<Option<Arc<Window>>> {
-        let cached = self.cache().remove(scope).map(|(window, _)| window);
-        let Some(window) = cached.filter(|window| Instant::now() < window.expiry && window.covers(from))
-        else {
-            return Ok(None);
-        };
-        let dir = fs.metadata(&scope.dir).await?;
-        // A token proves that the window was read after the listing began.
-        let may_lag =
-            scope.listing.is_some() && window.entries.len() > REFRESH_MAX && dir.ino() == window.version.0;
-        Ok((may_lag || (dir.ino(), dir.changed()) == window.version).then_some(window))
-    }
-
-    /// Keeps a window for the next page.
-    pub(super) fn keep(&self, scope: Scope, window: Arc<Window>) {
-        if window.entries.len() <= SMALL_MAX {
-            return;
+    /// Notes that the last entry is not listed. The next name with its common prefix must then stand for that prefix.
+    pub(super) fn reject(&mut self, name: &[u8]) {
+        if let Some(from) = self.range.omitted_after(name) {
+            (self.fetched, self.next, self.has_sought) = (VecDeque::new(), Some(from), true);
         }
-        let (bytes, now) = (window.bytes(), Instant::now());
-        let mut cache = self.cache();
-        cache.insert(scope, (window, bytes));
-        cache.retain(|_, (window, _)| now < window.expiry);
-        while cache.values().map(|(_, bytes)| bytes).sum::<usize>() > CACHE_BYTES_MAX {
-            let oldest =
-                cache.iter().min_by_key(|(_, (window, _))| window.expiry).map(|(scope, _)| scope.clone());
-            oldest.and_then(|scope| cache.remove(&scope));
+    }
+
+    /// Skips the names that start with `prefix`.
+    pub(super) fn skip(&mut self, prefix: &[u8]) {
+        self.fetched.drain(..self.fetched.iter().take_while(|(key, _)| key.starts_with(prefix)).count());
+        if self.next.as_ref().is_some_and(|next| next.starts_with(prefix)) {
+            (self.next, self.has_sought) = (KeyRange::after(prefix), true);
         }
     }
 }

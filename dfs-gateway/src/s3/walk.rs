@@ -1,7 +1,6 @@
 //! Walks a bucket in the byte order of its keys, only as far as one page needs.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::fs::{self, Metadata};
@@ -11,7 +10,7 @@ use super::buckets;
 use super::error::{Result, if_present};
 use super::location::{KEY_MAX, Location};
 use super::service::Call;
-use super::sorted::{Entry, Kind, Scope, Window, if_visible};
+use super::sorted::{Entry, Kind, Reader, if_visible};
 
 /// After this time a page ends at the next directory, so that a tree with few keys does not make the client time out.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -26,9 +25,6 @@ pub(super) struct Selection<'a> {
     /// Only keys and common prefixes above this one are listed.
     pub(super) after: String,
     pub(super) max: usize,
-    pub(super) listing: Option<[u8; 8]>,
-    /// The request follows an earlier page.
-    pub(super) continues: bool,
 }
 
 /// Returns the common prefix that stands for a key, which must start with `prefix`.
@@ -49,10 +45,9 @@ pub(super) struct Page {
 struct Frame {
     /// Empty for the bucket. Otherwise it ends with a slash.
     key: String,
-    scope: Scope,
-    dir: Metadata,
-    window: Arc<Window>,
-    next: usize,
+    reader: Reader,
+    /// The first entry, until the walk takes it.
+    first: Option<Entry>,
 }
 
 struct Walk<'a> {
@@ -85,9 +80,6 @@ pub(super) async fn page(call: &Call<'_>, selection: Selection<'_>) -> Result<Pa
         Some(()) => walk.run().await?,
         None => _ = buckets::check(&call.user, bucket).await?,
     }
-    if walk.page.next.is_some() {
-        walk.stack.into_iter().for_each(|frame| call.service.windows.keep(frame.scope, frame.window));
-    }
     Ok(walk.page)
 }
 
@@ -97,13 +89,17 @@ impl Walk<'_> {
             && let Some((key, entry)) = self.next_entry().await?
         {
             let Selection { prefix, delimiter, .. } = self.selection;
-            if key.len() > KEY_MAX || !self.reaches(&key) {
+            if !self.reaches(&key) {
                 continue;
             }
-            if entry.is_symlink && entry.metadata.is_dir() && self.is_loop(&key, &entry.metadata).await? {
-                continue;
-            }
-            if let Some(common) = common_prefix(&key, prefix, delimiter) {
+            let is_linked_dir = entry.is_symlink && entry.metadata.is_dir();
+            let is_excluded =
+                key.len() > KEY_MAX || (is_linked_dir && self.is_loop(&key, &entry.metadata).await?);
+            let frame = self.stack.last_mut().expect("the entry came from a directory");
+            if is_excluded {
+                frame.reader.reject(entry.name.as_bytes());
+            } else if let Some(common) = common_prefix(&key, prefix, delimiter) {
+                frame.reader.skip(common.as_bytes().get(frame.key.len()..).unwrap_or_default());
                 if self.advance(common) {
                     self.page.prefixes.push(common.to_owned());
                 }
@@ -145,47 +141,35 @@ impl Walk<'_> {
 
     /// Lists a directory's own key if it has one, and continues the walk inside it.
     async fn enter(&mut self, key: String, entry: Entry, name_prefix: &str) -> fs::Result<()> {
-        let (user, windows) = (&self.call.user, &self.call.service.windows);
-        let scope = Scope {
-            account: user.account.id.clone(),
-            listing: self.selection.listing,
-            dir: format!("/{}/{key}", self.selection.bucket),
-            name_prefix: name_prefix.to_owned(),
-        };
         let rest = self.selection.after.strip_prefix(&key).unwrap_or_default();
-        let from = rest.split_inclusive('/').next().unwrap_or_default().to_owned();
+        let from = rest.split_inclusive('/').next().unwrap_or_default();
+        let dir = format!("/{}/{key}", self.selection.bucket);
+        let mut reader = Reader::new(dir, from, name_prefix, self.selection.delimiter);
         if matches!(entry.kind, Kind::Marker) && name_prefix.is_empty() {
             self.add(key.clone(), entry.clone());
         }
-        let resumed =
-            if self.selection.continues { windows.resume(&user.fs, &scope, &from).await? } else { None };
-        let window = match resumed {
-            Some(window) => window,
-            None => Arc::new(windows.read(&user.fs, &scope, &entry.metadata, &from).await?),
-        };
-        if matches!(entry.kind, Kind::Plain) && name_prefix.is_empty() && window.entries.is_empty() {
-            self.add(key.clone(), entry.clone());
+        let first = reader.next(&self.call.user.fs, self.wanted()).await?;
+        if matches!(entry.kind, Kind::Plain) && name_prefix.is_empty() && first.is_none() {
+            self.add(key.clone(), entry);
         }
-        let next = window.entries.partition_point(|entry| entry.name < from);
-        self.stack.push(Frame { key, scope, dir: entry.metadata, window, next });
+        self.stack.push(Frame { key, reader, first });
         Ok(())
     }
 
+    /// Returns the entries that the page still needs, with the one at its start position and the one that shows its truncation.
+    fn wanted(&self) -> usize {
+        self.selection.max - self.page.objects.len() - self.page.prefixes.len() + 2
+    }
+
     async fn next_entry(&mut self) -> fs::Result<Option<(String, Entry)>> {
+        let wanted = self.wanted();
         while let Some(frame) = self.stack.last_mut() {
-            if let Some(entry) = frame.window.entries.get(frame.next) {
-                frame.next += 1;
-                return Ok(Some((format!("{}{}", frame.key, entry.name), entry.clone())));
-            }
-            let following = match frame.window.entries.last().filter(|_| !frame.window.is_last) {
-                Some(last) => {
-                    let (windows, from) = (&self.call.service.windows, format!("{}\0", last.name));
-                    if_visible(windows.read(&self.call.user.fs, &frame.scope, &frame.dir, &from).await)?
-                }
-                None => None,
+            let entry = match frame.first.take() {
+                None => if_visible(frame.reader.next(&self.call.user.fs, wanted).await)?.flatten(),
+                first => first,
             };
-            match following {
-                Some(window) => (frame.window, frame.next) = (Arc::new(window), 0),
+            match entry {
+                Some(entry) => return Ok(Some((format!("{}{}", frame.key, entry.name), entry))),
                 None => drop(self.stack.pop()),
             }
         }

@@ -33,7 +33,9 @@ use self::schedules::Scheduler;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
-use crate::core::state::command::{Command, CommandResult, PROTECTION_VERSION, SAFETY_VERSION};
+use crate::core::state::command::{
+    Command, CommandResult, GATEWAY_VERSION, PROTECTION_VERSION, SAFETY_VERSION,
+};
 use crate::core::state::namespace::{Caller as User, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
@@ -257,6 +259,9 @@ impl Core {
         if self.engine.hold().is_active() || !self.state.ns.uses_protection() || self.protection.in_flight > 0
         {
             return;
+        }
+        if !self.state.ns.keeps_data_versions && self.supports_version(GATEWAY_VERSION) {
+            self.propose_background(ProtectCommand::KeepDataVersions);
         }
         self.trash_tick();
         if self.state.ns.needs_sweep() {

@@ -1,9 +1,9 @@
 //! Adjusts random commands so that most of them find their target. Numbers become existing inodes of the required kind,
 //! and names become entries of their directory.
 
-use dfs_master::core::state::ops::{Bind, NsCommand, Publish, Rmdir, Stage, Unlink};
+use dfs_master::core::state::ops::{Bind, Condition, NsCommand, Publish, Rmdir, Stage, Unlink};
 use dfs_proto::ids::{Ino, SizeEpoch};
-use dfs_proto::meta::{FileKind, Name, Precondition};
+use dfs_proto::meta::{FileKind, Name};
 
 use crate::model::Model;
 
@@ -83,7 +83,7 @@ fn aim_publish(model: &Model, op: &mut Publish) {
     }
     if let Some(((dir, name), old)) = model.names.iter().find(|(_, ino)| is_file(ino)).filter(|_| pick < 32) {
         (op.parent, op.name) = (Ino(*dir), name.clone().into());
-        if let Precondition::Unchanged { ino, size, mtime } = &mut op.condition {
+        if let Condition::Unchanged { ino, size, mtime } = &mut op.condition {
             let (attr, wrong) = (model.attr(*old), ino.0 % 8);
             *ino = Ino(*old + u64::from(wrong == 0));
             *size = attr.size + u64::from(wrong == 1);
@@ -121,7 +121,9 @@ pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
             dir(&mut op.parent);
             file(&mut op.ino);
         }
-        NsCommand::Unlink(Unlink { parent, name, .. }) | NsCommand::Rmdir(Rmdir { parent, name, .. }) => {
+        NsCommand::Unlink(Unlink { parent, name, .. })
+        | NsCommand::UnlinkIf(Unlink { parent, name, .. }, _)
+        | NsCommand::Rmdir(Rmdir { parent, name, .. }) => {
             dir(parent);
             aim_name(model, *parent, name);
         }

@@ -4,7 +4,9 @@
 
 mod acl;
 mod aim;
+mod keys;
 mod listing;
+mod versions;
 mod model;
 mod protection;
 mod rules;

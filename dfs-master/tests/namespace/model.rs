@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_master::core::state::namespace::Caller;
 use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
-use dfs_proto::meta::{Attr, FileKind, Precondition, Removed, RenameMode, Renamed, SetTime, SetxattrMode};
+use dfs_proto::meta::{Attr, FileKind, Removed, RenameMode, Renamed, SetTime, SetxattrMode};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
@@ -396,7 +396,7 @@ impl Model {
         &self,
         parent: Ino,
         name: &[u8],
-        condition: Precondition,
+        condition: Condition,
         by: &Caller,
     ) -> Result<Option<u64>, Status> {
         check_name(name)?;
@@ -405,13 +405,16 @@ impl Model {
         ensure(old.is_none_or(|old| old.kind != FileKind::Dir), Status::IsDir)?;
         ensure(old.is_none_or(|old| old.kind != FileKind::Symlink), Status::Loop)?;
         match condition {
-            Precondition::Any => {}
-            Precondition::Absent => ensure(old.is_none(), Status::Exists)?,
-            Precondition::Unchanged { ino, size, mtime } => {
+            Condition::Any => {}
+            Condition::Absent => ensure(old.is_none(), Status::Exists)?,
+            Condition::Unchanged { ino, size, mtime } => {
                 ensure(
                     old.is_some_and(|old| (old.ino, old.size, old.mtime) == (ino, size, mtime)),
                     Status::Busy,
                 )?;
+            }
+            Condition::SameVersion { ino, version } => {
+                ensure(old.is_some_and(|old| (old.ino, old.version()) == (ino, version)), Status::Busy)?;
             }
         }
         let Some(old) = old else { return self.may_add(parent, by).map(|()| None) };
@@ -424,7 +427,7 @@ impl Model {
         valid(&[now])?;
         let dir = self.dir(parent)?.clone();
         if let Some(name) = name {
-            self.check_target(parent, &name, Precondition::Any, &by)?;
+            self.check_target(parent, &name, Condition::Any, &by)?;
             // The rights to the target replace those to the directory.
             let open = self.node_mut(parent);
             open.mode |= 0o777;
@@ -785,6 +788,7 @@ impl Model {
             NsCommand::Bind(op) => self.bind(op),
             NsCommand::RenameWhiteout(op) => self.rename_whiteout(op),
             NsCommand::Unlink(op) => self.unlink(op),
+            NsCommand::UnlinkIf(..) => unreachable!("`versions` tests it"),
             NsCommand::Rmdir(op) => self.rmdir(op),
             NsCommand::Rename(op) => self.rename(op),
             NsCommand::Setattr(op) => self.setattr(op),

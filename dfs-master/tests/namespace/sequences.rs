@@ -8,9 +8,7 @@ use std::collections::BTreeMap;
 use dfs_master::core::state::namespace::{Caller, Namespace};
 use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
-use dfs_proto::meta::{
-    FileKind, Name, NewMode, Precondition, QUEUED_TARGET_MAX, RenameMode, SetTime, SetxattrMode,
-};
+use dfs_proto::meta::{FileKind, Name, NewMode, QUEUED_TARGET_MAX, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX, Timespec};
 use proptest::prelude::*;
@@ -194,9 +192,8 @@ fn any_data_command() -> BoxedStrategy<NsCommand> {
 fn any_staging_command() -> BoxedStrategy<NsCommand> {
     let place = || (any_ino(), any_name(), any_time(), any_caller());
     let unchanged =
-        (any_ino(), any_time()).prop_map(|(ino, mtime)| Precondition::Unchanged { ino, size: 0, mtime });
-    let condition =
-        prop_oneof![2 => Just(Precondition::Any), 1 => Just(Precondition::Absent), 2 => unchanged];
+        (any_ino(), any_time()).prop_map(|(ino, mtime)| Condition::Unchanged { ino, size: 0, mtime });
+    let condition = prop_oneof![2 => Just(Condition::Any), 1 => Just(Condition::Absent), 2 => unchanged];
     let xattr =
         prop_oneof![5 => any_xattr_name(), 1 => any_acl_name()].prop_map(|name| (name, Name::from("v")));
     let details = (condition, any_set_time(), proptest::option::weighted(0.3, xattr));
@@ -271,7 +268,7 @@ fn caller_of(command: &mut NsCommand) -> Option<&mut Caller> {
         NsCommand::Mknod(op) => &mut op.by,
         NsCommand::Symlink(op) => &mut op.by,
         NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => &mut op.by,
-        NsCommand::Unlink(op) => &mut op.by,
+        NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => &mut op.by,
         NsCommand::Rmdir(op) => &mut op.by,
         NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => &mut op.by,
         NsCommand::Setattr(op) => &mut op.by,

@@ -1,8 +1,13 @@
 //! Shorthands for the namespace tests.
 
+use dfs_master::core::state::State;
+use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
+use dfs_master::core::state::command::{Command, CommandResult, Record};
 use dfs_master::core::state::namespace::{Caller, Namespace, RootSpec};
 use dfs_master::core::state::ops::{Create, Mkdir, NsCommand, NsOutcome, Setattr, TruncateBy};
+use dfs_master::wal::ConfState;
 use dfs_proto::ids::Ino;
+use dfs_proto::ids::{ClusterId, Generation, LogIndex};
 use dfs_proto::meta::Attr;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, Timespec};
@@ -62,4 +67,27 @@ pub(crate) fn attr(ns: &mut Namespace, command: &NsCommand) -> Result<Attr, Stat
         NsOutcome::Attr(attr) => Ok(attr),
         other => panic!("no attributes but {other:?}"),
     }
+}
+
+/// Returns a cluster's state after its first record.
+pub(crate) fn genesis() -> State {
+    let (mut state, chunk_size) = (State::empty(), fresh().chunk_size());
+    log(
+        &mut state,
+        Command::Genesis { cluster: ClusterId(1), generation: Generation(1), chunk_size, goal: 1 },
+    );
+    state
+}
+
+/// Applies the next record.
+pub(crate) fn log(state: &mut State, command: Command) -> CommandResult {
+    state.apply(LogIndex(state.applied.0 + 1), &Record { origin: None, wall: at(1), command }).result
+}
+
+/// Returns the state as a master loads it from a checkpoint.
+pub(crate) fn reloaded(state: &State) -> State {
+    let image = StateCheckpoint::new(state.clone(), ConfState::default());
+    let mut reader = CheckpointDecoder::new(&image.sections()).unwrap();
+    image.write(&mut |section, block| reader.block(section, block)).unwrap();
+    reader.finish().unwrap().into_state()
 }

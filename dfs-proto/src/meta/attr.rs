@@ -45,7 +45,8 @@ pub struct Attr {
     pub nlink: u32,
     pub uid: u32,
     pub gid: u32,
-    /// Device number of a device node, as the kernel encodes it in 32 bits.
+    /// Device number of a device node, as the kernel encodes it in 32 bits. A regular file uses the field for
+    /// [`Attr::data_version`], so it is not that file's `st_rdev`.
     pub rdev: u32,
     /// In bytes.
     pub size: u64,

@@ -47,6 +47,9 @@ pub struct Publish {
     pub parent: Ino,
     pub name: Name,
     pub condition: Precondition,
+    /// The [`Attr::data_version`] that [`Precondition::Unchanged`] also requires. Older masters ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_version: Option<u32>,
     pub written: StagedData,
     pub mtime: Option<SetTime>,
     /// The name and the value of an extended attribute to set. It cannot be an ACL or the inode flags.

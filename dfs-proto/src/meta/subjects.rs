@@ -75,12 +75,12 @@ impl Subjects {
             O::Lookup | O::Getattr | O::Readlink | O::Getxattr | O::Listxattr | O::PathOf => {
                 Some(Reach::Reads)
             }
-            O::Readdir | O::ReaddirXattr | O::LeaseDir | O::GrantDir => Some(Reach::Reads),
+            O::Readdir | O::ReaddirXattr | O::ListKeys | O::LeaseDir | O::GrantDir => Some(Reach::Reads),
             O::CreateUnnamed | O::CreateStaged => Some(Reach::Reads),
             O::DropHoles | O::ShareChunk => Some(Reach::Writes),
             O::Setattr | O::Setxattr | O::Removexattr | O::Create | O::Publish => Some(Reach::Changes),
             O::Mkdir | O::Mknod | O::Symlink | O::Link | O::LinkUnnamed => Some(Reach::Changes),
-            O::Unlink | O::Rmdir | O::Rename | O::RenameWhiteout => Some(Reach::Changes),
+            O::Unlink | O::UnlinkIf | O::Rmdir | O::Rename | O::RenameWhiteout => Some(Reach::Changes),
         };
         let fields: Fields = decode_message(body).ok()?;
         let reach = reach.unwrap_or_else(|| fields.reach(op));

@@ -36,6 +36,8 @@ ops! {
 
     // Client to master: names.
     //                      route  retry    audit   hold     freeze export  subject callers
+    ListKeys = 28:          Client Reads    No      Recovery No     Inodes  Inode   CLIENT | ADMIN | OPEN;
+    UnlinkIf = 29:          Client Mutation No      Refuse   No     Inodes  Inode   CLIENT | ADMIN | OPEN;
     Lookup = 32:            Client Reads    No      Recovery No     Inodes  Inode   CLIENT | ADMIN | OPEN;
     Getattr = 33:           Client Reads    No      Recovery No     Inodes  Inode   CLIENT | ADMIN | OPEN;
     Setattr = 34:           Client Mutation No      Refuse   No     Inodes  Inode   CLIENT | ADMIN | OPEN;

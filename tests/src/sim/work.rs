@@ -11,6 +11,7 @@ mod journal;
 pub(in crate::sim) mod locks;
 pub(super) mod names;
 mod publish;
+mod versions;
 mod restarts;
 mod shared;
 pub(super) mod trees;

@@ -13,6 +13,8 @@ mod lifetime;
 mod oracle;
 mod paths;
 mod serving;
+mod sorted;
+mod versions;
 
 use std::future::poll_fn;
 use std::pin::pin;

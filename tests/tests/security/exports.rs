@@ -99,7 +99,8 @@ fn assert_covers_all_operations(requests: &[Message]) {
     // These name no inode, or only use or end what the session holds.
     let exempt = [Statfs, Suspect, CalledBack, Paused, ReturnAllowances, Release, GrantBack, ApplyChanges];
     let covered: BTreeSet<Op> = requests.iter().map(|request| request.out.op).chain(exempt).collect();
-    let on_inodes = Op::ALL.iter().copied().filter(|op| (Lookup.code()..Recall.code()).contains(&op.code()));
+    let on_inodes =
+        Op::ALL.iter().copied().filter(|op| (ListKeys.code()..Recall.code()).contains(&op.code()));
     assert_eq!(covered, on_inodes.collect());
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::File;
 use crate::Error;
-use crate::fs::atomic::PublishOptions;
+use crate::fs::atomic::{CHANGED, PublishOptions};
 use crate::fs::error::{Cause, Result};
 use crate::fs::metadata::Metadata;
 use crate::fs::view::View;
@@ -29,6 +29,7 @@ impl File {
     /// A call that is cancelled while it syncs the data publishes nothing. Afterwards, it runs to its end.
     pub async fn publish(&self, options: &PublishOptions) -> Result<Metadata> {
         let publication = options.to_publication().map_err(|error| self.error("publish")(error.into()))?;
+        let data_version = options.data_version();
         let published = async {
             let (turn, open) = (self.turn().await, Arc::clone(&self.open));
             if !open.staged.load(Ordering::SeqCst) {
@@ -47,7 +48,7 @@ impl File {
                 let _turn = turn;
                 let attempt = |view: View| {
                     let (open, publication) = (&open, &publication);
-                    async move { view.publish(&open.handle, &open.path, publication).await }
+                    async move { view.publish(&open.handle, &open.path, publication, data_version).await }
                 };
                 let published = open.view.until_stable(attempt).await;
                 match published {
@@ -66,7 +67,7 @@ impl File {
 
 fn explain(cause: Cause, options: &PublishOptions) -> Cause {
     match cause {
-        Cause::Client(Error::Busy) => Cause::Other(libc::ESTALE, "the file was changed or removed meanwhile"),
+        Cause::Client(Error::Busy) => CHANGED,
         // ESTALE is reserved for the condition.
         Cause::Client(Error::Stale) => Cause::Client(Error::Io),
         Cause::Client(Error::CROSS_EXPORT) => {

@@ -230,7 +230,9 @@ impl Invalidation {
                 NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => {
                     (vec![op.ino], vec![name(op.parent, &op.name)])
                 }
-                NsCommand::Unlink(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
+                NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => {
+                    (inos_of(answer), vec![name(op.parent, &op.name)])
+                }
                 NsCommand::Publish(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
                 NsCommand::Rmdir(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
                 NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {

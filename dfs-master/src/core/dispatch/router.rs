@@ -212,10 +212,21 @@ impl Core {
             Op::ReaddirXattr => {
                 let request: meta::ReaddirXattr = decode(body)?;
                 let mut listing = self.list_with_xattr(client, &request)?;
-                self.confinement(limits, client.session).screen_values(&request.name, &mut listing);
+                let values = listing.entries.iter_mut().map(|(entry, value)| (entry.ino, value));
+                self.confinement(limits, client.session).screen_values(&request.name, values);
                 self.reply(client.caller, &listing);
                 Ok(())
             }
+            Op::ListKeys => {
+                let request: meta::ListKeys = decode(body)?;
+                let mut listing = self.list_keys(client, &request)?;
+                let values = listing.entries.iter_mut().map(|found| (found.entry.ino, &mut found.value));
+                self.confinement(limits, client.session)
+                    .screen_values(request.xattr.as_deref().unwrap_or_default(), values);
+                self.reply(client.caller, &listing);
+                Ok(())
+            }
+            Op::UnlinkIf => self.unlink_if(client, decode(body)?),
             Op::Release => self.release(client, &decode(body)?),
             Op::GrantBack => self.grant_back(client, &decode(body)?),
             Op::MapRead => self.map_read(client, &decode(body)?),

@@ -114,7 +114,7 @@ impl Core {
     }
 
     /// Returns whether the logged attributes may lack buffered or queued changes, apart from the session's own writes.
-    fn is_unsettled(&self, ino: Ino, session: SessionId) -> bool {
+    pub(super) fn is_unsettled(&self, ino: Ino, session: SessionId) -> bool {
         let dirs = &self.state.dir_grants;
         self.coherence.grants().is_open_by_other_writer(ino, session)
             || dirs.holder(ino).is_some()

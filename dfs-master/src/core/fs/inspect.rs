@@ -1,14 +1,14 @@
-//! Serves the reads that only path-based clients need: an inode's path, and listings with an extended attribute.
+//! Serves the reads that only path-based clients need: an inode's path, and listings with an extended attribute or in key order.
 
-use dfs_proto::meta::{InodePath, Name, PathOf, READDIR_MAX, ReaddirXattr, XattrListing};
+use dfs_proto::meta::{
+    InodePath, KeyListing, ListKeys, Name, PathOf, READDIR_MAX, ReaddirXattr, XattrListing,
+};
 use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::engine::request::Client;
-use crate::core::state::namespace::Space;
+use crate::core::state::namespace::{PAGE_VALUES_MAX, Space};
 
-/// A page ends once its values add up to this.
-const PAGE_VALUES_MAX: usize = 1 << 20;
 /// The most components of a path: Linux accepts no longer one.
 const DEPTH_MAX: usize = 2048;
 
@@ -21,6 +21,14 @@ impl Core {
         let names: Option<_> = chain.windows(2).map(|step| self.name_in(step[0], step[1])).collect();
         self.reply(client.caller, &InodePath { names: names.ok_or(Status::NotFound)? });
         Ok(())
+    }
+
+    pub(crate) fn list_keys(&self, client: &Client, request: &ListKeys) -> Result<KeyListing, Status> {
+        let mut listing = self.state.ns.list_keys(request)?;
+        for found in &mut listing.entries {
+            found.entry.attr.take_if(|attr| self.is_unsettled(attr.ino, client.session));
+        }
+        Ok(listing)
     }
 
     pub(crate) fn list_with_xattr(
@@ -38,10 +46,8 @@ impl Core {
             }
             let value = ns.xattrs_of(entry.ino).and_then(|all| all.get(request.name.as_slice()));
             bytes += value.map_or(0, |value| value.len());
-            // The client looks such a file up, which asks its writer for the size.
-            entry
-                .attr
-                .take_if(|_| self.coherence.grants().is_open_by_other_writer(entry.ino, client.session));
+            // The client looks such an entry up, which waits for its writer.
+            entry.attr.take_if(|_| self.is_unsettled(entry.ino, client.session));
             entries.push((entry, value.map(|value| Name::from(&value[..]))));
         }
         Ok(XattrListing { entries, end: page.end })

@@ -1,5 +1,5 @@
 //! Serves atomic replacements: stages a file with its first chunk, and later commits and names it. Each step is one
-//! record, and only the second waits for the disk.
+//! record, and only the second waits for the disk. Also serves conditional unlinks.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{self, Precondition, StagedData};
@@ -9,7 +9,7 @@ use super::open::OpenFlow;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::state::command::{Command, CommitFile};
+use crate::core::state::command::{Command, CommitFile, GATEWAY_VERSION};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand};
 
@@ -31,7 +31,8 @@ impl Core {
     }
 
     pub(crate) fn publish(&mut self, client: &Client, request: meta::Publish) -> Result<(), Status> {
-        let meta::Publish { ino, parent, name, condition, written, mtime, xattr, creds } = request;
+        let meta::Publish { ino, parent, name, condition, data_version, written, mtime, xattr, creds } =
+            request;
         let StagedData { size, size_epoch, size_at_least, synced } = written;
         if !self.coherence.grants().is_open(ino, client.session, true) {
             return Err(Status::BadHandle);
@@ -39,9 +40,19 @@ impl Core {
         let (ns, now, by) = (&self.state.ns, self.now.wall, By::from(&creds));
         let commit = ops::Commit::of_size(ino, size_epoch, size_at_least, now);
         ns.check(&NsCommand::Commit(commit.clone()))?;
+        let logged = ops::Condition::new(condition, data_version.filter(|_| ns.keeps_data_versions));
         // The final size is checked when the record is applied, after its commit.
-        let publish =
-            ops::Publish { ino, parent, name, condition, size: ns.file(ino)?.size, mtime, xattr, now, by };
+        let publish = ops::Publish {
+            ino,
+            parent,
+            name,
+            condition: logged,
+            size: ns.file(ino)?.size,
+            mtime,
+            xattr,
+            now,
+            by,
+        };
         let command = NsCommand::Publish(Box::new(publish.clone()));
         self.prepare_publish(client, &command, ino, size)?;
         let ns = &self.state.ns;
@@ -58,6 +69,20 @@ impl Core {
         let caller = Caller { dirs: [parent, Ino(0)], ..client.caller };
         self.propose(client.origin, command, Then::ReplyDurable(caller))?;
         Ok(())
+    }
+
+    pub(crate) fn unlink_if(&mut self, client: &Client, request: meta::UnlinkIf) -> Result<(), Status> {
+        let meta::UnlinkIf { parent, name, link, ino, version, creds } = request;
+        if !self.supports_version(GATEWAY_VERSION) {
+            return Err(Status::NotSupported);
+        }
+        let unlink = ops::Unlink { parent, name, now: self.now.wall, by: By::from(&creds) };
+        let condition = ops::UnlinkIf { link, ino, version };
+        condition.check_name(&unlink, &self.state.ns)?;
+        if self.state.ns.file(ino).is_ok() {
+            self.recall_buffered_writes(ino, client)?;
+        }
+        self.change(client, NsCommand::UnlinkIf(unlink, condition))
     }
 
     /// Fails with `Recalling` until no other client can have acknowledged writes to the file that are not committed.

@@ -113,6 +113,7 @@ impl Confinement<'_> {
                 self.writable()
             }),
             InodeOp::ReaddirXattr => inspect(body, |it: meta::ReaddirXattr| self.data(it.dir, READ)),
+            InodeOp::ListKeys => inspect(body, |it: meta::ListKeys| self.data(it.dir, READ)),
             InodeOp::PathOf => inspect(body, |it: meta::PathOf| self.path_of(it)),
 
             InodeOp::Setattr => {
@@ -145,6 +146,9 @@ impl Confinement<'_> {
             }
             InodeOp::Unlink | InodeOp::Rmdir => {
                 rewrite(body, |it: &mut RemoveName<false>| self.by(&mut it.creds).change(&[it.parent]))
+            }
+            InodeOp::UnlinkIf => {
+                rewrite(body, |it: &mut meta::UnlinkIf| self.by(&mut it.creds).change(&[it.parent, it.ino]))
             }
             InodeOp::Link | InodeOp::LinkUnnamed => {
                 rewrite(body, |it: &mut meta::Link| self.by(&mut it.creds).change(&[it.ino, it.parent]))
@@ -280,10 +284,14 @@ impl Confinement<'_> {
     }
 
     /// Removes the values of the attribute `name` that the client could not read one by one.
-    pub(crate) fn screen_values(self, name: &[u8], listing: &mut meta::XattrListing) {
+    pub(crate) fn screen_values<'v>(
+        self,
+        name: &[u8],
+        values: impl Iterator<Item = (Ino, &'v mut Option<meta::Name>)>,
+    ) {
         if self.limits.squash != Squash::None {
-            for (entry, value) in &mut listing.entries {
-                value.take_if(|_| self.xattr(entry.ino, name).is_err());
+            for (ino, value) in values {
+                value.take_if(|_| self.xattr(ino, name).is_err());
             }
         }
     }

@@ -104,7 +104,11 @@ impl State {
                 self.ns = namespace(*chunk_size, at.wall);
                 Outcome::of(CommandResult::Done)
             }
-            Command::Ns(command) => self.apply_ns(at, command),
+            Command::Ns(command) => {
+                // The flag keeps masters of earlier formats out of the group.
+                self.ns.uses_protection |= matches!(command, NsCommand::UnlinkIf(..));
+                self.apply_ns(at, command)
+            }
             Command::Remove { command, remover } => {
                 let id = self.ns.trash.clock.next_id;
                 let outcome = self.apply_ns(at, command);

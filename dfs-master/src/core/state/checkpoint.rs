@@ -62,6 +62,8 @@ const PROTECTION: u16 = 19;
 const DIR_GRANTS: u16 = 20;
 /// Settings, stripes and reserved fragments. Declared only while there are any.
 const STORAGE: u16 = 21;
+/// Says that inodes can have data versions. Declared only then.
+const DATA_VERSIONS: u16 = 22;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -195,6 +197,7 @@ impl StateCheckpoint {
             .chain(protection)
             .chain(self.state.dir_grants.is_used().then_some(DIR_GRANTS))
             .chain(self.state.uses_storage().then_some(STORAGE))
+            .chain(self.state.ns.keeps_data_versions.then_some(DATA_VERSIONS))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -317,7 +320,8 @@ impl State {
         dir_grants.end()?;
         let mut storage = Blocks::new(STORAGE, sink);
         self.storage_entries().try_for_each(|entry| storage.put(&entry))?;
-        storage.end()
+        storage.end()?;
+        if self.ns.keeps_data_versions { sink(DATA_VERSIONS, &[1]) } else { Ok(()) }
     }
 
     fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -478,7 +482,7 @@ impl CheckpointDecoder {
             if *version != VERSION
                 || !(ALL.contains(id)
                     || OF_GROUPS.contains(id)
-                    || matches!(*id, SECURITY | PROTECTION | DIR_GRANTS | STORAGE))
+                    || matches!(*id, SECURITY | PROTECTION | DIR_GRANTS | STORAGE | DATA_VERSIONS))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
             }
@@ -562,6 +566,7 @@ impl CheckpointDecoder {
                 each(section, bytes, |entry| is_valid &= self.storage.restore(state, entry).is_some())?;
                 is_valid.then_some(()).ok_or(CheckpointDecodeError::Invalid(STORAGE))
             }
+            DATA_VERSIONS => each(section, bytes, |keeps| state.ns.keeps_data_versions = keeps),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }
@@ -578,7 +583,9 @@ impl CheckpointDecoder {
         }
         let mut state = self.state;
         let subtrees = std::mem::take(&mut state.ns.subtrees);
+        let keeps_data_versions = state.ns.keeps_data_versions;
         state.ns = self.namespace.finish_uncounted()?;
+        state.ns.keeps_data_versions = keeps_data_versions;
         (state.ns.subtrees, state.ns.settings) = (subtrees, self.storage.settings);
         for block in self.protection {
             let mut is_valid = true;
@@ -587,6 +594,7 @@ impl CheckpointDecoder {
             })?;
             is_valid.then_some(()).ok_or(CheckpointDecodeError::Invalid(PROTECTION))?;
         }
+        state.ns.collect_saved_names();
         state.ns.recount();
         Ok(StateCheckpoint::new(state, ConfState::default()).with_terms(self.terms))
     }

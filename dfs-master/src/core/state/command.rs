@@ -26,7 +26,9 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 10;
+pub const VERSION: u8 = 11;
+/// The version that introduced data versions and the changes that depend on them.
+pub const GATEWAY_VERSION: u8 = 11;
 /// The version that introduced storage classes and erasure coding.
 pub const STORAGE_VERSION: u8 = 10;
 /// The version that introduced directory grants.
@@ -250,6 +252,14 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Protect(ProtectCommand::KeepDataVersions) | Command::Ns(NsCommand::UnlinkIf(..)) => {
+                GATEWAY_VERSION
+            }
+            Command::Publish { publish, .. } | Command::Ns(NsCommand::Publish(publish))
+                if matches!(publish.condition, ops::Condition::SameVersion { .. }) =>
+            {
+                GATEWAY_VERSION
+            }
             Command::Storage(_) => STORAGE_VERSION,
             Command::Dirs(_) | Command::Ns(NsCommand::Bind(_)) => DIRECTORY_VERSION,
             Command::Remove { .. }

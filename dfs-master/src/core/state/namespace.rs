@@ -20,11 +20,13 @@ mod settings;
 mod history;
 mod inode;
 mod inodes;
+mod keys;
 mod links;
 mod node;
 mod quotas;
 mod read;
 mod checkpoint;
+mod saved_names;
 mod snapshots;
 mod squash;
 mod subtrees;
@@ -62,9 +64,10 @@ pub(crate) use directory::{Directory, NameEntry};
 pub(crate) use footprint::ROW_BYTES;
 pub(crate) use goals::has_goal;
 pub(crate) use inode::{Inode, MODE_MASK, Payload, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP};
+pub(crate) use keys::PAGE_VALUES_MAX;
 pub(crate) use read::check_name;
 pub(crate) use snapshots::{live_number, snapshots_dir};
-pub(crate) use time::{advance, check_time, to_ns};
+pub(crate) use time::{check_time, to_ns};
 pub(crate) use trash::Removal;
 pub(crate) use usage::Totals;
 pub(crate) use xattr::{Space, Xattrs, fits};
@@ -109,6 +112,8 @@ pub struct Namespace {
     pub(crate) directory_count: u64,
     pub(crate) links: CowTable<Arc<Vec<Ino>>>,
     pub(crate) totals: Totals,
+    /// A file keeps its data version when its mtime is set. It has a checkpoint section of its own.
+    pub(crate) keeps_data_versions: bool,
     /// This field and those below are stored in the checkpoint's protection section.
     pub(crate) uses_protection: bool,
     pub(crate) quotas: Arc<BTreeMap<Subject, Limit>>,
@@ -176,6 +181,7 @@ impl Namespace {
             directory_count: 0,
             links: CowTable::new(),
             totals: Totals::default(),
+            keeps_data_versions: false,
             uses_protection: false,
             quotas: Arc::default(),
             trash: Trash::default(),

@@ -49,14 +49,14 @@ pub use goal::SetGoal;
 pub use link::Link;
 pub use mkdir::Mkdir;
 pub use mknod::Mknod;
-pub use publish::{Publish, Stage};
+pub use publish::{Condition, Publish, Stage};
 pub use rename::Rename;
 pub use rmdir::Rmdir;
 pub use setattr::Setattr;
 pub use share::Share;
 pub use symlink::Symlink;
 pub use truncate::{Boundary, Intent, Truncate, TruncateBy, TruncateFinal, TruncateIntent, TruncateStep};
-pub use unlink::Unlink;
+pub use unlink::{Unlink, UnlinkIf};
 pub use unnamed::CreateUnnamed;
 pub use xattr::{Removexattr, Setxattr};
 
@@ -90,6 +90,7 @@ pub enum NsCommand {
     Stage(Stage),
     Publish(Box<Publish>),
     Bind(Bind),
+    UnlinkIf(Unlink, UnlinkIf),
 }
 
 /// The result of a namespace command.
@@ -122,7 +123,7 @@ impl NsCommand {
             NsCommand::Mknod(op) => one(op.parent),
             NsCommand::Symlink(op) => one(op.parent),
             NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => one(op.parent),
-            NsCommand::Unlink(op) => one(op.parent),
+            NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => one(op.parent),
             NsCommand::Rmdir(op) => one(op.parent),
             NsCommand::Publish(op) => one(op.parent),
             NsCommand::Bind(op) => one(op.parent),
@@ -157,6 +158,7 @@ impl NsCommand {
             | NsCommand::Mknod(_)
             | NsCommand::Symlink(_)
             | NsCommand::Unlink(_)
+            | NsCommand::UnlinkIf(..)
             | NsCommand::Rmdir(_)
             | NsCommand::Rename(_)
             | NsCommand::RenameWhiteout(_)
@@ -191,6 +193,7 @@ impl Namespace {
             NsCommand::LinkUnnamed(op) => op.check(self, true),
             NsCommand::RenameWhiteout(op) => whiteout::check(op, self).map(drop),
             NsCommand::Unlink(op) => op.check(self).map(drop),
+            NsCommand::UnlinkIf(op, condition) => condition.check(op, self),
             NsCommand::Rmdir(op) => op.check(self).map(drop),
             NsCommand::Rename(op) => op.check(self).map(drop),
             NsCommand::Setattr(op) => op.check(self).map(drop),
@@ -243,7 +246,7 @@ impl Namespace {
     fn changed_by(&self, command: &NsCommand) -> [Ino; 2] {
         let child = |parent, name: &[u8]| self.child(parent, name).map_or(Ino(0), |(ino, _)| ino);
         match command {
-            NsCommand::Unlink(op) => [child(op.parent, &op.name), Ino(0)],
+            NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => [child(op.parent, &op.name), Ino(0)],
             NsCommand::Rmdir(op) => [child(op.parent, &op.name), Ino(0)],
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
                 [child(op.parent, &op.name), child(op.new_parent, &op.new_name)]
@@ -270,6 +273,7 @@ impl Namespace {
             NsCommand::LinkUnnamed(op) => op.apply(self, true).map(NsOutcome::Attr),
             NsCommand::RenameWhiteout(op) => whiteout::apply(op, self).map(NsOutcome::Renamed),
             NsCommand::Unlink(op) => op.apply(self).map(NsOutcome::Removed),
+            NsCommand::UnlinkIf(op, condition) => condition.apply(op, self).map(NsOutcome::Removed),
             NsCommand::Rmdir(op) => op.apply(self).map(NsOutcome::Removed),
             NsCommand::Rename(op) => op.apply(self).map(NsOutcome::Renamed),
             NsCommand::Setattr(op) => op.apply(self).map(NsOutcome::Attr),

@@ -65,6 +65,8 @@ pub enum ProtectCommand {
     LimitUserSnapshots {
         per_user: u32,
     },
+    /// From this record on, a file keeps its data version when its mtime is set.
+    KeepDataVersions,
 }
 
 impl ProtectCommand {
@@ -133,6 +135,7 @@ impl State {
                 self.set_schedule(dir, schedule, uid)?
             }
             ProtectCommand::LimitUserSnapshots { per_user } => self.ns.creators.limit = Some(per_user),
+            ProtectCommand::KeepDataVersions => self.ns.keeps_data_versions = true,
             ProtectCommand::Copy { ref steps, uid } => {
                 steps.iter().try_for_each(|step| self.copy(step, uid, now))?
             }

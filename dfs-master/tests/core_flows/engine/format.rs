@@ -26,7 +26,7 @@ use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, NodeId, OpenNum,
     OsBootId, PrincipalId, RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
 };
-use dfs_proto::meta::{FileKind, Name, Precondition, RenameMode, SetTime, SetxattrMode};
+use dfs_proto::meta::{FileKind, FileVersion, Name, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::protect::{Intent, Limit, Remover, Schedule, SnapshotKind, Subject, Undelete};
 use dfs_proto::security::{Bootstrap, DataPath, Fingerprint, Mode, PrincipalRole, Squash};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
@@ -349,9 +349,9 @@ fn staging_samples() -> Vec<Command> {
         Command::Publish { commit, publish: Box::new(publish) }
     };
     let conditions = [
-        Precondition::Any,
-        Precondition::Absent,
-        Precondition::Unchanged { ino: Ino(8), size: 4, mtime: now },
+        ops::Condition::Any,
+        ops::Condition::Absent,
+        ops::Condition::Unchanged { ino: Ino(8), size: 4, mtime: now },
     ];
     [Command::Stage { stage, first }].into_iter().chain(conditions.map(publish)).collect()
 }
@@ -609,6 +609,29 @@ fn version_10_records_and_checkpoints_match_their_fixtures() {
     assert!(!state.chunks.has_stripes());
     apply_all(&mut state, later);
     assert_eq!(state.chunks.chunk_of(ChunkId(92)), ChunkId(77));
+}
+
+/// Returns the commands for data versions. With [`directory_samples`], they leave a file with a stored version.
+fn data_version_samples() -> [Command; 3] {
+    let (now, by) = (Timespec { sec: 1, nsec: 6 }, Caller::default);
+    let (parent, ino, version) = (Ino(2), Ino(3), FileVersion { size: 4, mtime: now, data: 5 });
+    let unlink = ops::Unlink { parent, name: "f".into(), now, by: by() };
+    let Some(Command::Publish { commit, mut publish }) = staging_samples().pop() else { unreachable!() };
+    publish.condition = ops::Condition::SameVersion { ino, version };
+    [
+        Command::Protect(ProtectCommand::KeepDataVersions),
+        Command::Ns(ops::NsCommand::UnlinkIf(unlink, ops::UnlinkIf { link: Some(Ino(6)), ino, version })),
+        Command::Publish { commit, publish },
+    ]
+}
+
+#[test]
+fn data_version_records_and_checkpoints_match_their_fixtures() {
+    let mut state = directory_state();
+    apply_all(&mut state, data_version_samples().into_iter().chain(directory_samples()));
+    assert_ne!(state.ns.getattr(Ino(3)).unwrap().rdev, 0);
+    assert_eq!(include_str!("../../fixtures/record-versions.v11"), hex_lines(11, data_version_samples()));
+    assert_eq!(include_str!("../../fixtures/checkpoint-versions.v11"), checkpoint_lines(&state));
 }
 
 /// Returns the blocks of a checkpoint, after checking that they load.

@@ -4,7 +4,7 @@ use dfs_master::core::state::command::{BlockCount, Command, FinalizedChunk, NewC
 use dfs_master::core::state::ops::*;
 use dfs_master::core::state::protect::{NewSnapshot, ProtectCommand};
 use dfs_proto::ids::{ChunkId, Ino, OpenNum, ServerNum};
-use dfs_proto::meta::{FileKind, Name, Precondition, RenameMode, SetTime, SetxattrMode};
+use dfs_proto::meta::{FileKind, Name, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::protect::{Limit, SnapshotKind, Subject, Undelete};
 use dfs_proto::units::ChunkIndex;
 
@@ -148,7 +148,7 @@ impl Machine {
             .map(|ino| ns.getattr(ino).unwrap())
             .filter(|attr| attr.kind == FileKind::File)
             .collect();
-        let (file, condition, now) = (self.pick(files)?, Precondition::Any, self.now());
+        let (file, condition, now) = (self.pick(files)?, Condition::Any, self.now());
         let (ino, size, xattr) = (file.ino, file.size, Some(("user.tag".into(), name.clone())));
         self.ns(NsCommand::Publish(Box::new(Publish {
             ino,

@@ -63,6 +63,7 @@ fn empty_cluster() -> State {
     take(&mut state, &Command::RegisterServer(server));
     // The age of hard links is recorded only from the first record of version 7 on.
     take(&mut state, &Command::Protect(ProtectCommand::SetRetention { dir: Ino::ROOT, keep_s: None }));
+    take(&mut state, &Command::Protect(ProtectCommand::KeepDataVersions));
     state
 }
 

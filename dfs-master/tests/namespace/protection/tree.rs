@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use dfs_master::core::state::namespace::Namespace;
 use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::meta::{Attr, FileKind, Name};
+use dfs_proto::meta::{Attr, FileKind, ListKeys, Name};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::keys;
 use crate::support::{CHUNK, root};
 
 /// The only names that the sequences use.
@@ -29,7 +30,7 @@ fn live(ino: Ino) -> Ino {
     Ino(ino.0 % (1 << Ino::LIVE_BITS))
 }
 
-/// Lists a directory in pages of two, and checks that lookups agree.
+/// Lists a directory in pages of two, and checks that lookups and the listing in key order agree.
 fn entries(ns: &Namespace, dir: Ino) -> Vec<(Name, Ino)> {
     let (mut entries, mut cookie) = (Vec::new(), Some(0));
     while let Some(after) = cookie {
@@ -41,6 +42,17 @@ fn entries(ns: &Namespace, dir: Ino) -> Vec<(Name, Ino)> {
         let listed = entries.iter().find(|entry| entry.0.as_slice() == name).map(|entry| entry.1);
         assert_eq!(ns.lookup(dir, name, &root()).map(|attr| attr.ino), listed.ok_or(Status::NotFound));
     }
+    let mut expected = Vec::new();
+    for (name, ino) in &entries {
+        let slashes = ns.getattr(*ino).unwrap().kind.key_slashes().iter();
+        expected.extend(slashes.map(|has_slash| (name.to_vec(), *has_slash, *ino)));
+    }
+    expected.sort();
+    let listed = keys::list(ns, ListKeys { max: 2, ..keys::all(dir) }).concat().into_iter();
+    assert!(
+        listed.map(|it| (it.entry.name.to_vec(), it.has_slash, it.entry.ino)).eq(expected),
+        "keys of {dir}"
+    );
     entries
 }
 

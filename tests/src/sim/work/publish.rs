@@ -61,6 +61,9 @@ pub(super) async fn run(mut program: Program) {
                 format!("{target:?}: {done:?}")
             });
         });
+        if program.below(3) == 0 {
+            super::versions::run_round(&mut program).await;
+        }
         let us = program.below(500_000);
         program.shared.sleep_us(us).await;
     }

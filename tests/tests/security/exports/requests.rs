@@ -5,11 +5,11 @@ use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    CancelLock, Commit, Create, CreateStaged, CreateUnnamed, DropHoles, FileKind, Getattr, Getxattr,
-    GrantDir, LeaseDir, Link, LinkUnnamed, Listxattr, Lookup, MapRead, MapWrite, Mkdir, Mknod, Open,
-    OpenChunks, PathOf, Precondition, Publish, Readdir, ReaddirXattr, Readlink, Removexattr, Rename,
-    RenameMode, RenameWhiteout, Rmdir, SetLock, SetTime, Setattr, Setxattr, SetxattrMode, ShareChunk,
-    StagedData, Symlink, TellSize, TestLock, Unlink,
+    CancelLock, Commit, Create, CreateStaged, CreateUnnamed, DropHoles, FileKind, FileVersion, Getattr,
+    Getxattr, GrantDir, LeaseDir, Link, LinkUnnamed, ListKeys, Listxattr, Lookup, MapRead, MapWrite, Mkdir,
+    Mknod, Open, OpenChunks, PathOf, Precondition, Publish, Readdir, ReaddirXattr, Readlink, Removexattr,
+    Rename, RenameMode, RenameWhiteout, Rmdir, SetLock, SetTime, Setattr, Setxattr, SetxattrMode, ShareChunk,
+    StagedData, Symlink, TellSize, TestLock, Unlink, UnlinkIf,
 };
 use dfs_proto::protect::{ListQuotas, ListSnapshots, ListTrash, Reserve, ShowUsage, StatfsAt, Subject};
 use dfs_proto::units::ChunkIndex;
@@ -54,6 +54,7 @@ impl Tree {
             message(&Readlink { ino: symlink }),
             message(&readdir(dir)),
             message(&readdir_xattr(dir)),
+            message(&list_keys(dir)),
             message(&lease(None)),
             message(&lease(Some("file".into()))),
             message(&PathOf { ino, root: dir }),
@@ -116,6 +117,7 @@ impl Tree {
             message(&RenameWhiteout(rename((self.dir, "symlink"), (to.dir, "moved-with-whiteout")))),
             message(&share(self.file, to.file)),
             message(&publish(self.file, to.dir, "published")),
+            message(&unlink_if(self.file, to.dir)),
         ]
     }
 
@@ -158,6 +160,22 @@ pub(super) fn readdir_xattr(dir: Ino) -> ReaddirXattr {
     ReaddirXattr { dir, cookie: 0, name: "user.a".into() }
 }
 
+pub(super) fn list_keys(dir: Ino) -> ListKeys {
+    ListKeys {
+        dir,
+        from: "".into(),
+        prefix: "".into(),
+        delimiter: "".into(),
+        max: 100,
+        xattr: Some("user.a".into()),
+    }
+}
+
+fn unlink_if(ino: Ino, parent: Ino) -> UnlinkIf {
+    let version = FileVersion { size: 0, mtime: Default::default(), data: 1 };
+    UnlinkIf { parent, name: "symlink".into(), link: None, ino, version, creds: ROOT }
+}
+
 pub(super) fn stage(parent: Ino, name: &str) -> CreateStaged {
     CreateStaged {
         parent,
@@ -171,7 +189,17 @@ pub(super) fn stage(parent: Ino, name: &str) -> CreateStaged {
 pub(super) fn publish(ino: Ino, parent: Ino, name: &str) -> Publish {
     let written = StagedData { size: 0, size_epoch: SizeEpoch(0), size_at_least: None, synced: Vec::new() };
     let (name, condition) = (name.into(), Precondition::Any);
-    Publish { ino, parent, name, condition, written, mtime: None, xattr: None, creds: ROOT }
+    Publish {
+        ino,
+        parent,
+        name,
+        condition,
+        data_version: None,
+        written,
+        mtime: None,
+        xattr: None,
+        creds: ROOT,
+    }
 }
 
 pub(super) fn lock(ino: Ino, kind: LockKind) -> SetLock {

@@ -11,7 +11,7 @@ use dfs_proto::units::ChunkIndex;
 use dfs_tests::cluster::{Cluster, sh};
 
 use super::requests::{
-    Tree, create, grow, map_write, publish, readdir, readdir_xattr, setattr, share, stage,
+    Tree, create, grow, list_keys, map_write, publish, readdir, readdir_xattr, setattr, share, stage,
 };
 use super::{SMALL, assert_all, snapshot, tool};
 use crate::protocol::{Message, Peer, READ, READ_WRITE, ROOT, ino, message, unique};
@@ -60,6 +60,7 @@ fn escalations(parent: Ino, ino: Ino, creds: &Creds) -> Vec<Message> {
 fn anonymous_reads(tree: Tree) -> [Message; 5] {
     [
         message(&readdir_xattr(tree.dir)),
+        message(&list_keys(tree.dir)),
         message(&PathOf { ino: tree.file, root: tree.dir }),
         message(&MapRead { ino: tree.file, first: ChunkIndex(0), count: 1 }),
         message(&readdir(tree.dir)),

@@ -4,6 +4,8 @@
 //! cookie however the directory changes, and a listing that resumes from a cookie neither repeats nor skips an entry
 //! that existed throughout. Cookies are at least 128 and below 2^63; 0 to 2 are reserved for the start, `.` and `..`.
 
+mod order;
+
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -11,6 +13,9 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub(super) use self::order::{Key, Sorted};
+
+use self::order::KeyOrder;
 use super::varint::{Reader, put};
 use crate::core::state::table::packed::Packed;
 
@@ -25,12 +30,17 @@ const LEAF_MAX: usize = 128;
 const LEAF_LOADED: usize = 104;
 /// A leaf with fewer entries is merged with a neighbour if together they have at most [`LEAF_LOADED`].
 const LEAF_MIN: usize = 32;
+/// A directory with more entries has an index in key order. A smaller one is sorted for each listing.
+const INDEX_ABOVE: u64 = 1024;
+/// A shrinking directory keeps its index down to this many entries, so that changes near the limit do not rebuild it each time.
+const INDEX_KEPT: u64 = INDEX_ABOVE / 2;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Directory {
     len: u64,
     /// The leaves, each with the lowest cookie that it may hold. That is 0 for the first leaf.
     leaves: Vec<(u64, Arc<Leaf>)>,
+    order: Option<Arc<KeyOrder>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -103,6 +113,31 @@ impl Directory {
         self.locate(name).map(|(_, entry)| entry)
     }
 
+    /// Returns the entry with this cookie.
+    fn at(&self, cookie: u64) -> Option<NameEntry<'_>> {
+        let (_, leaf) = self.leaves.get(self.leaf_of(cookie))?;
+        NameEntry::of(cookie, leaf.records.get(leaf.keys.binary_search(&cookie).ok()?))
+    }
+
+    /// Returns whether [`Directory::build_index`] has work to do.
+    pub(crate) fn lacks_index(&self) -> bool {
+        self.order.is_none() && self.len > INDEX_ABOVE
+    }
+
+    /// Gives a large directory its index. Call it after the last [`Directory::load`].
+    pub(crate) fn build_index(&mut self) {
+        if self.lacks_index() {
+            self.order = Some(Arc::new(KeyOrder::of(self)));
+        }
+    }
+
+    /// Applies a change to the index, if there is one, for the entry with this cookie.
+    fn update_index(&mut self, cookie: u64, change: fn(&mut KeyOrder, &Directory, NameEntry<'_>)) {
+        let Some(mut order) = self.order.take() else { return };
+        change(Arc::make_mut(&mut order), self, self.at(cookie).expect("the entry exists"));
+        self.order = Some(order);
+    }
+
     fn leaf_of(&self, cookie: u64) -> usize {
         self.leaves.partition_point(|(low, _)| *low <= cookie).saturating_sub(1)
     }
@@ -140,6 +175,12 @@ impl Directory {
 
     /// Adds a name that must not exist yet. Does nothing if [`Directory::free_cookie`] finds no cookie for it.
     pub(crate) fn insert(&mut self, name: &[u8], ino: Ino, kind: FileKind) {
+        self.insert_unindexed(name, ino, kind);
+        self.build_index();
+    }
+
+    /// Like [`Directory::insert`], but updates only an index that exists already.
+    pub(super) fn insert_unindexed(&mut self, name: &[u8], ino: Ino, kind: FileKind) {
         let Some(cookie) = self.free_cookie(name) else { return };
         if self.leaves.is_empty() {
             self.leaves.push((0, Arc::default()));
@@ -152,17 +193,27 @@ impl Directory {
             let right = leaf.split_off(LEAF_MAX / 2);
             self.leaves.insert(at + 1, (right.keys[0], Arc::new(right)));
         }
+        self.update_index(cookie, KeyOrder::insert);
     }
 
     /// Points an existing name to another inode. The entry keeps its cookie.
     pub(crate) fn replace(&mut self, name: &[u8], ino: Ino, kind: FileKind) {
-        let Some((position, _)) = self.locate(name) else { return };
+        let Some((position, NameEntry { cookie, kind: old_kind, .. })) = self.locate(name) else { return };
+        let changes_keys = kind.key_slashes() != old_kind.key_slashes();
+        if changes_keys {
+            self.update_index(cookie, KeyOrder::remove);
+        }
         let leaf = Arc::make_mut(&mut self.leaves[position.leaf].1);
         leaf.records.replace(position.at, &record(ino, kind, name));
+        if changes_keys {
+            self.update_index(cookie, KeyOrder::insert);
+        }
     }
 
     pub(crate) fn remove(&mut self, name: &[u8]) {
-        let Some((position, _)) = self.locate(name) else { return };
+        let Some((position, NameEntry { cookie, .. })) = self.locate(name) else { return };
+        self.order.take_if(|_| self.len <= INDEX_KEPT);
+        self.update_index(cookie, KeyOrder::remove);
         let leaf = Arc::make_mut(&mut self.leaves[position.leaf].1);
         leaf.keys.remove(position.at);
         leaf.records.remove(position.at);
@@ -200,7 +251,9 @@ impl Directory {
         let entry = NameEntry::of(cookie, record)?;
         let last = self.leaves.last().and_then(|(_, leaf)| leaf.keys.last());
         let in_place = cookie >> SAME_HASH_BITS == first_cookie(entry.name) >> SAME_HASH_BITS;
-        if !in_place || last.is_some_and(|last| *last >= cookie) {
+        // Only a cookie above its name's first one can repeat a name.
+        let is_repeated = || cookie != first_cookie(entry.name) && self.find(entry.name).is_some();
+        if !in_place || last.is_some_and(|last| *last >= cookie) || is_repeated() {
             return None;
         }
         if self.leaves.last().is_none_or(|(_, leaf)| leaf.keys.len() >= LEAF_LOADED) {

@@ -57,6 +57,8 @@ pub(crate) struct Past {
     pub(crate) versions: Vec<Version>,
     /// By cookie and snapshot id: the entry that snapshots up to that id show, unless an earlier key applies.
     pub(super) entries: BTreeMap<(u64, u64), Option<OldEntry>>,
+    /// The names in `entries`, and possibly dropped ones, for listings in key order. It is derived state.
+    pub(super) names: Option<Box<Directory>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -187,9 +189,9 @@ impl Namespace {
         let Some((cookie, ..)) = changed.find(|(_, ino, _)| !self.snapshots.all_precede(*ino)) else {
             return;
         };
-        let entries = &mut self.past_mut(dir).entries;
-        if entries.range((cookie, newest)..=(cookie, u64::MAX)).next().is_none() {
-            entries.insert(
+        let past = self.past_mut(dir);
+        if past.entries.range((cookie, newest)..=(cookie, u64::MAX)).next().is_none() {
+            past.save_entry(
                 (cookie, newest),
                 before.map(|(_, ino, kind)| OldEntry { ino, kind, name: Name::from(name) }),
             );

@@ -4,7 +4,7 @@
 //! targets and extended attributes are in separate tables.
 
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
-use dfs_proto::meta::FileKind;
+use dfs_proto::meta::{FileKind, data_version_at};
 use dfs_proto::units::Timespec;
 
 use super::time;
@@ -48,10 +48,14 @@ pub(crate) struct Inode {
     /// A directory that names this inode, or the last one that did. [`super::links`] has the others.
     pub(crate) parent: Ino,
     pub(crate) payload: Payload,
+    /// A file's [data version](dfs_proto::meta::Attr::data_version), or 0 while its mtime determines that.
+    pub(crate) data_version: u32,
 }
 
 /// Bit 3 of the head's last byte; the payload is in bits 0 and 1.
 const HAS_XATTRS: u8 = 8;
+/// Bit 4 of that byte: the record ends with a data version.
+const HAS_DATA_VERSION: u8 = 16;
 
 impl Inode {
     /// Returns an inode with one link and zeros elsewhere.
@@ -71,6 +75,7 @@ impl Inode {
             xattrs: false,
             parent: Ino(0),
             payload: Payload::Nothing,
+            data_version: 0,
         }
     }
 
@@ -93,6 +98,24 @@ impl Inode {
         self.ctime = now;
     }
 
+    /// Updates a file's mtime and data version after a change of its contents. The mtime always increases.
+    pub(crate) fn modify(&mut self, at: Timespec) {
+        self.mtime = time::advance(self.mtime, at);
+        if self.data_version != 0 {
+            // A plain counter would repeat a version that was lost with the log's tail.
+            self.data_version = self.data_version.wrapping_add(data_version_at(self.mtime)).max(1);
+        }
+    }
+
+    /// Returns the data version to store before a user sets the mtime.
+    pub(crate) fn pinned_data_version(&self) -> u32 {
+        if self.kind == FileKind::File && self.data_version == 0 {
+            data_version_at(self.mtime)
+        } else {
+            self.data_version
+        }
+    }
+
     /// Appends the record.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let head = u16::from(self.kind as u8) << 12 | self.mode & MODE_MASK;
@@ -103,7 +126,8 @@ impl Inode {
             Payload::List => 2,
             Payload::Device(_) => 3,
         };
-        out.push(payload | if self.xattrs { HAS_XATTRS } else { 0 });
+        let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
+        out.push(payload | flag(self.xattrs, HAS_XATTRS) | flag(self.data_version != 0, HAS_DATA_VERSION));
         for word in [self.nlink, self.uid, self.gid, self.size_epoch.0] {
             put(out, u64::from(word));
         }
@@ -119,6 +143,9 @@ impl Inode {
             Payload::Nothing | Payload::List => {}
             Payload::First(chunk) => put(out, chunk.0.rotate_left(GENERATION_BITS)),
             Payload::Device(rdev) => put(out, u64::from(rdev)),
+        }
+        if self.data_version != 0 {
+            out.extend_from_slice(&self.data_version.to_le_bytes());
         }
     }
 
@@ -139,8 +166,12 @@ impl Inode {
             2 => Payload::List,
             _ => Payload::Device(from.u32()?),
         };
+        let data_version = match tail & HAS_DATA_VERSION {
+            0 => 0,
+            _ => Some(u32::from_le_bytes(from.take()?)).filter(|version| *version != 0)?,
+        };
         let kind = FileKind::from_code(u8::try_from(head >> 12).ok()?)?;
-        if !from.0.is_empty() || tail & !(HAS_XATTRS | 3) != 0 {
+        if !from.0.is_empty() || tail & !(HAS_DATA_VERSION | HAS_XATTRS | 3) != 0 {
             return None;
         }
         Some(Inode {
@@ -158,6 +189,7 @@ impl Inode {
             xattrs: tail & HAS_XATTRS != 0,
             parent,
             payload,
+            data_version,
         })
     }
 }
@@ -191,13 +223,13 @@ mod tests {
         fn records_round_trip(
             kind in 1_u8..8, mode in 0_u16..0o10000, words in any::<[u32; 4]>(), big in any::<[u64; 2]>(),
             times in [any_time(), any_time(), any_time(), any_time()], payload in any_payload(),
-            xattrs in any::<bool>(),
+            xattrs in any::<bool>(), data_version in prop_oneof![Just(0), any::<u32>()],
         ) {
             let inode = Inode {
                 kind: FileKind::from_code(kind).unwrap(), mode,
                 nlink: words[0], uid: words[1], gid: words[2], size_epoch: SizeEpoch(words[3]),
                 size: big[0], parent: Ino(big[1]),
-                atime: times[0], mtime: times[1], ctime: times[2], btime: times[3], xattrs, payload,
+                atime: times[0], mtime: times[1], ctime: times[2], btime: times[3], xattrs, payload, data_version,
             };
             let mut record = Vec::new();
             inode.encode(&mut record);

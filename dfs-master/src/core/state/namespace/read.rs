@@ -2,7 +2,8 @@
 
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{
-    Attr, DirEntry, FileKind, InodeFlags, LinkTarget, Listing, Name, READDIR_MAX, XattrNames, XattrValue,
+    Attr, DirEntry, FORMAT_XATTR, FileKind, InodeFlags, LinkTarget, Listing, Name, READDIR_MAX, XattrNames,
+    XattrValue,
 };
 use dfs_proto::protect::{SNAPSHOTS_DIR, USAGE_XATTR, Usage};
 use dfs_proto::status::Status;
@@ -10,6 +11,7 @@ use dfs_proto::units::{ChunkIndex, NAME_MAX};
 
 use super::xattr::Space;
 use super::{Caller, Directory, Inode, Namespace, SEARCH, snapshots_dir};
+use crate::core::state::command::VERSION;
 
 /// The size that a directory reports, as ext4 does for a small one. It is nominal, because entries occupy no blocks.
 const DIR_SIZE: u64 = 4096;
@@ -85,7 +87,7 @@ impl Namespace {
             nlink: inode.nlink,
             uid: inode.uid,
             gid: inode.gid,
-            rdev: inode.rdev(),
+            rdev: if inode.kind == FileKind::File { inode.data_version } else { inode.rdev() },
             size,
             blocks,
             atime: inode.atime,
@@ -165,6 +167,9 @@ impl Namespace {
             return Ok(XattrValue {
                 value: format!("{live} trash_bytes={trash_bytes} trash_inodes={trash_inodes}").into(),
             });
+        }
+        if name == FORMAT_XATTR {
+            return Ok(XattrValue { value: VERSION.to_string().into() });
         }
         Space::of(name)?;
         if !inode.xattrs {

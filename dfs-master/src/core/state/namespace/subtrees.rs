@@ -214,7 +214,7 @@ impl Namespace {
             NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => (op.ino, op.parent),
             NsCommand::Publish(op) => (op.ino, op.parent),
             NsCommand::Bind(op) => (op.ino, op.parent),
-            NsCommand::Unlink(op)
+            NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _)
                 if self.subtrees.marking.is_some() && self.has_links(op.parent, &op.name) =>
             {
                 (op.parent, op.parent)

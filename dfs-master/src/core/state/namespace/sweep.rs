@@ -90,9 +90,7 @@ impl Namespace {
             let (past, mut shown) = (self.past_mut(ino), shown.into_iter());
             past.versions.retain(|_| shown.next() == Some(true));
             past.versions.shrink_to_fit();
-            for key in unused {
-                past.entries.remove(&key);
-            }
+            past.drop_entries(&unused);
         }
         self.release_settings(ino);
     }

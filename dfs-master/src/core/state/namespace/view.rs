@@ -147,7 +147,7 @@ impl Namespace {
         self.old_entries(snapshot, live_number(dir), cookies_of(name)).find(|entry| entry.name == name)
     }
 
-    fn old_entries<'a>(
+    pub(super) fn old_entries<'a>(
         &'a self,
         snapshot: &'a Snapshot,
         dir: Ino,

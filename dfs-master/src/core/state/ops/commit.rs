@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{FILE_SIZE_MAX, Timespec};
 use serde::{Deserialize, Serialize};
 
-use crate::core::state::namespace::{Inode, Namespace, S_ISGID, S_ISUID, S_IXGRP, advance, check_time};
+use crate::core::state::namespace::{Inode, Namespace, S_ISGID, S_ISUID, S_IXGRP, check_time};
 
 /// A writer's update of a file's size and times.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ impl Commit {
             inode.size = inode.size.max(size);
         }
         if let Some(mtime) = self.mtime {
-            inode.mtime = advance(inode.mtime, self.resolve(mtime));
+            inode.modify(self.resolve(mtime));
         }
         if self.clear_privileges {
             inode.mode &= !S_ISUID;

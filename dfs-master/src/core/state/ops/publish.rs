@@ -5,7 +5,9 @@
 
 use dfs_proto::acl::ACCESS;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, FileKind, InodeFlags, Name, NewMode, Precondition, Renamed, SetTime};
+use dfs_proto::meta::{
+    Attr, FileKind, FileVersion, InodeFlags, Name, NewMode, Precondition, Renamed, SetTime,
+};
 use dfs_proto::protect::Cause;
 use dfs_proto::status::Status;
 use dfs_proto::units::{Timespec, XATTR_VALUE_MAX};
@@ -29,13 +31,56 @@ pub struct Stage {
     pub by: Caller,
 }
 
+/// The log's form of a [`Precondition`], whose variants come first. Variants are append-only.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Condition {
+    Any,
+    Absent,
+    Unchanged {
+        ino: Ino,
+        size: u64,
+        mtime: Timespec,
+    },
+    /// Like `Unchanged`, with the data version.
+    SameVersion {
+        ino: Ino,
+        version: FileVersion,
+    },
+}
+
+impl Condition {
+    pub(crate) fn new(condition: Precondition, data_version: Option<u32>) -> Condition {
+        match (condition, data_version) {
+            (Precondition::Any, _) => Condition::Any,
+            (Precondition::Absent, _) => Condition::Absent,
+            (Precondition::Unchanged { ino, size, mtime }, None) => Condition::Unchanged { ino, size, mtime },
+            (Precondition::Unchanged { ino, size, mtime }, Some(data)) => {
+                Condition::SameVersion { ino, version: FileVersion { size, mtime, data } }
+            }
+        }
+    }
+
+    /// Returns whether it requires another file than the one that has the name.
+    fn conflicts_with(self, found: Option<Attr>) -> bool {
+        match self {
+            Condition::Any | Condition::Absent => false,
+            Condition::Unchanged { ino, size, mtime } => {
+                found.is_none_or(|attr| (attr.ino, attr.size, attr.mtime) != (ino, size, mtime))
+            }
+            Condition::SameVersion { ino, version } => {
+                found.is_none_or(|attr| (attr.ino, attr.version()) != (ino, version))
+            }
+        }
+    }
+}
+
 /// Gives an orphan its first name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Publish {
     pub ino: Ino,
     pub parent: Ino,
     pub name: Name,
-    pub condition: Precondition,
+    pub condition: Condition,
     /// The size that the file must have.
     pub size: u64,
     pub mtime: Option<SetTime>,
@@ -48,26 +93,25 @@ pub struct Publish {
 fn check_target(
     ns: &Namespace,
     (parent, name): (Ino, &[u8]),
-    condition: Precondition,
+    condition: Condition,
     by: &Caller,
 ) -> Result<Option<Victim>, Status> {
     check_name(name)?;
     let dir = ns.dir(parent)?;
     ns.may(by, parent, &dir, SEARCH)?;
     let Some((ino, kind)) = ns.child(parent, name) else {
-        if matches!(condition, Precondition::Unchanged { .. }) {
+        if condition.conflicts_with(None) {
             return Err(Status::Busy);
         }
         ns.forbid(parent, InodeFlags::IMMUTABLE)?;
         return may_add(ns, parent, &dir, name, by).map(|()| None);
     };
     let inode = ns.inode(ino)?;
-    let current = Precondition::Unchanged { ino, size: ns.attr(ino, &inode).size, mtime: inode.mtime };
     match (kind, condition) {
         (FileKind::Dir, _) => return Err(Status::IsDir),
         (FileKind::Symlink, _) => return Err(Status::Loop),
-        (_, Precondition::Absent) => return Err(Status::Exists),
-        (_, Precondition::Unchanged { .. }) if condition != current => return Err(Status::Busy),
+        (_, Condition::Absent) => return Err(Status::Exists),
+        _ if condition.conflicts_with(Some(ns.attr(ino, &inode))) => return Err(Status::Busy),
         (FileKind::File, _) => {}
         _ => return Err(Status::Invalid),
     }
@@ -92,7 +136,7 @@ impl Stage {
         check_time(self.now)?;
         let dir = ns.dir(self.parent)?;
         match &self.name {
-            Some(name) => _ = check_target(ns, (self.parent, name), Precondition::Any, &self.by)?,
+            Some(name) => _ = check_target(ns, (self.parent, name), Condition::Any, &self.by)?,
             None if dir.nlink == 0 => return Err(Status::NotFound),
             None => {
                 ns.forbid(self.parent, InodeFlags::IMMUTABLE)?;
@@ -156,7 +200,10 @@ impl Publish {
         if let Some((name, value)) = &self.xattr {
             ns.put_xattr(self.ino, &mut inode, name, value);
         }
-        inode.mtime = self.mtime().unwrap_or(inode.mtime);
+        if let Some(mtime) = self.mtime() {
+            // The publisher knows the data version in advance, and can put it into the extended attribute.
+            (inode.mtime, inode.data_version) = (mtime, 0);
+        }
         if let Some(old) = &old {
             self.inherit(ns, &mut inode, old);
         }

@@ -38,8 +38,10 @@ impl Setattr {
         if *self == (Setattr { now: self.now, by: self.by.clone(), ..Setattr::nothing(self.ino) }) {
             return Ok(inode);
         }
+        let pins_version = self.mtime.is_some() && ns.keeps_data_versions;
         Ok(Inode {
             mode,
+            data_version: if pins_version { inode.pinned_data_version() } else { inode.data_version },
             uid: self.uid.unwrap_or(inode.uid),
             gid: self.gid.unwrap_or(inode.gid),
             atime: self.atime.map_or(inode.atime, |time| self.resolve(time)),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::NsOutcome;
 use super::commit::check_epoch;
 use super::truncate::next_epoch;
-use crate::core::state::namespace::{Inode, Namespace, advance, check_time};
+use crate::core::state::namespace::{Inode, Namespace, check_time};
 
 /// Replaces the chunk of `ino` at `index` with a chunk of `from`, and extends the file to `size_at_least`. Like a
 /// truncation, it raises the size epoch, which invalidates earlier writes. Fails with `Busy` if the source slot no
@@ -31,7 +31,7 @@ impl Share {
     /// Validates the command and returns the updated inode, apart from its chunk at the index.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
         check_time(self.now)?;
-        let inode = ns.file(self.ino)?;
+        let mut inode = ns.file(self.ino)?;
         ns.file(self.from)?;
         check_epoch(ns, self.ino, &inode, self.size_epoch)?;
         if ns.intent(self.from).is_some() {
@@ -46,10 +46,10 @@ impl Share {
         if ns.chunk_at(self.from, self.from_index)? != Some(self.chunk) {
             return Err(Status::Busy);
         }
+        inode.modify(self.now);
         Ok(Inode {
             size: inode.size.max(self.size_at_least),
             size_epoch: next_epoch(inode.size_epoch)?,
-            mtime: advance(inode.mtime, self.now),
             ctime: self.now,
             ..inode
         })

@@ -10,7 +10,7 @@ use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX, Timespec};
 use serde::{Deserialize, Serialize};
 
 use super::NsOutcome;
-use crate::core::state::namespace::{Caller, Inode, Namespace, WRITE, advance, check_time};
+use crate::core::state::namespace::{Caller, Inode, Namespace, WRITE, check_time};
 
 /// Sets the size in one record. The new size must be on a chunk boundary, or need no zeroing within a chunk. Otherwise
 /// the command fails with `Recovering`; see [`Namespace::truncate_step`].
@@ -110,7 +110,7 @@ impl Namespace {
             dropped = self.take_chunks(ino, &mut inode, first);
         }
         inode.size = size;
-        inode.mtime = advance(inode.mtime, now);
+        inode.modify(now);
         inode.ctime = now;
         self.take_capability(ino, &mut inode);
         self.inodes.set(ino, &inode);

@@ -1,7 +1,7 @@
 //! Removes a name of anything but a directory.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Name, Removed};
+use dfs_proto::meta::{FileVersion, Name, Removed};
 use dfs_proto::protect::Cause;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
@@ -30,5 +30,36 @@ impl Unlink {
         let victim = self.check(ns)?;
         let removal = Removal { parent: self.parent, cause: Cause::Deleted, now: self.now, uid: self.by.uid };
         Ok(remove_name(ns, victim, &self.name, removal))
+    }
+}
+
+/// The condition of an [`Unlink`], which fails with `Busy` unless the name still leads to an unchanged inode.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UnlinkIf {
+    /// The symlink that the name must refer to. Without one, it must refer to `ino`.
+    pub link: Option<Ino>,
+    pub ino: Ino,
+    pub version: FileVersion,
+}
+
+impl UnlinkIf {
+    /// Checks everything but the version.
+    pub(crate) fn check_name(&self, unlink: &Unlink, ns: &Namespace) -> Result<(), Status> {
+        match unlink.check(ns) {
+            Ok(victim) if victim.ino == self.link.unwrap_or(self.ino) => Ok(()),
+            Ok(_) | Err(Status::NotFound | Status::IsDir) => Err(Status::Busy),
+            Err(status) => Err(status),
+        }
+    }
+
+    pub(super) fn check(&self, unlink: &Unlink, ns: &Namespace) -> Result<(), Status> {
+        self.check_name(unlink, ns)?;
+        let is_same = ns.getattr(self.ino).is_ok_and(|attr| attr.nlink > 0 && attr.version() == self.version);
+        if is_same { Ok(()) } else { Err(Status::Busy) }
+    }
+
+    pub(super) fn apply(&self, unlink: &Unlink, ns: &mut Namespace) -> Result<Removed, Status> {
+        self.check(unlink, ns)?;
+        unlink.apply(ns)
     }
 }

@@ -78,6 +78,7 @@ impl NamespaceReader {
         match self.namespace {
             Some(mut namespace) if self.complete => {
                 namespace.index_links();
+                namespace.index_directories();
                 Ok(namespace)
             }
             Some(_) | None => Err(LoadError::Damaged { block: self.blocks, what: "blocks are missing" }),

@@ -16,7 +16,7 @@ use super::super::block_counts::FileBlocks;
 use super::super::history::{OldEntry, Past, Span, Version};
 use super::super::node::Node;
 use super::super::sweep::Sweep;
-use super::super::{INO_END, Inode, Namespace, Payload, Snapshot, TrashClock, Trashed, assign};
+use super::super::{INO_END, Inode, Namespace, Payload, Snapshot, TrashClock, Trashed, assign, check_name};
 use crate::core::state::table::CowTable;
 
 /// Snapshot and trash ids stay below this, so arithmetic on them cannot overflow.
@@ -174,7 +174,10 @@ impl Namespace {
             Kind::Version(ino, stored) => self.restore_version(ino, stored)?,
             Kind::Chunks(ino, changes) => self.restore_list(ino, changes)?,
             Kind::Blocks(ino, changes) => self.restore_blocks(ino, changes)?,
-            Kind::OldEntry(dir, key, old) => drop(self.loaded_past(dir)?.entries.insert(key, old)),
+            Kind::OldEntry(dir, key, old) => {
+                require(old.as_ref().is_none_or(|old| check_name(&old.name).is_ok()))?;
+                self.loaded_past(dir)?.entries.insert(key, old);
+            }
             Kind::Remover(id, remover) => self.trash.set_remover(id, remover)?,
             Kind::SnapshotCreator(id, uid) => {
                 assign(&mut self.creators.snapshots, (self.snapshots.get(id)?.root, id), uid)
