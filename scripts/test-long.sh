@@ -36,6 +36,8 @@ say "200 restarts and 200 crashes of a client under load"
 DFS_RESTARTS=200 test_cargo test --profile dev --workspace --locked --quiet --test faults -- --test-threads 1 restart::load
 say "a gateway that is killed during a concat"
 scripts/test-gateway.sh long_webhdfs.py
+say "completions of uploads after the loss of a chunk server or a gateway"
+scripts/test-gateway.sh long_uploads.py
 say "Kubernetes and Podman"
 scripts/test-kubernetes.sh
 say "Samba and NFS"

@@ -26,6 +26,7 @@ mod resolve;
 mod session;
 mod sorted;
 mod space;
+mod upload;
 mod view;
 mod xattr;
 

@@ -14,6 +14,7 @@ mod lock;
 mod namei;
 mod open;
 mod publish;
+mod upload;
 mod statfs;
 mod takeover;
 mod validity;

@@ -21,6 +21,7 @@ mod list;
 mod location;
 mod multipart;
 mod object;
+mod parts;
 mod payload;
 mod read;
 mod record;

@@ -2,11 +2,13 @@
 //!
 //! An upload is the directory `uploads/ACCOUNT_ID/KIND/UPLOAD_ID` of the state, with the record `info` and the parts.
 //! Any gateway can continue it. Keeping it out of the user's tree means that no listing, snapshot or `rmdir` sees it.
+//! The master counts its parts against the quotas of its target.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dfs_client::fs::{self, Filesystem};
+use dfs_client::fs::{self, File, Filesystem};
+use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -19,6 +21,12 @@ const DIR: &str = "uploads";
 pub(crate) const INFO: &str = "info";
 /// The most unfinished uploads of one kind per account.
 pub(crate) const UPLOADS_MAX: u64 = 10_000;
+/// The parts that a completion opens while it joins earlier ones.
+const OPEN_AHEAD: usize = 8;
+/// How often a removal starts over because a part has arrived meanwhile.
+const REMOVALS_MAX: usize = 8;
+/// The time after which a directory without a record counts as left behind by a killed gateway.
+const LEFTOVER_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -26,16 +34,45 @@ pub(crate) enum Error {
     State(#[from] state::Error),
     #[error("the account has {UPLOADS_MAX} unfinished uploads; complete or abort some")]
     TooMany,
-    #[error(
-        "not enough space or quota: unfinished uploads need {needed} bytes, and {available} are available"
-    )]
-    NoSpace { needed: u64, available: u64 },
+    #[error("the upload does not exist; it may have been completed or aborted, or have expired")]
+    Gone,
+    #[error("the part does not fit into the quota of the upload's target")]
+    Quota,
+    /// A failure that names the upload's target.
+    #[error(transparent)]
+    Target(fs::Error),
 }
 
 impl From<fs::Error> for Error {
     fn from(error: fs::Error) -> Error {
         Error::State(error.into())
     }
+}
+
+/// Converts an error in an upload's directory.
+pub(crate) fn in_upload(error: fs::Error) -> Error {
+    match error.errno() {
+        libc::ENOENT => Error::Gone,
+        libc::EDQUOT => Error::Quota,
+        _ => error.into(),
+    }
+}
+
+/// The file that an upload will become.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Destination<'a> {
+    /// In the user's tree.
+    pub(crate) path: &'a Path,
+    pub(crate) may_replace: bool,
+}
+
+/// A stored part, as a completion expects to find it.
+#[derive(Debug)]
+pub(crate) struct Source {
+    pub(crate) path: PathBuf,
+    pub(crate) len: u64,
+    /// `None` accepts any version.
+    pub(crate) ino: Option<u64>,
 }
 
 /// One unfinished upload.
@@ -68,6 +105,7 @@ impl Staging {
         user: &User,
         kind: &'static str,
         info: T,
+        to: Destination<'_>,
     ) -> Result<Staged<T>, Error> {
         let parent = account_dir(user).join(kind);
         if if_exists(self.fs().metadata(&parent).await)?.is_some_and(|dir| dir.nlink() >= UPLOADS_MAX + 2) {
@@ -76,7 +114,72 @@ impl Staging {
         let id = format!("{:016x}{}", crate::transfer::nanos(clock::now()), secret::token());
         let dir = parent.join(&id);
         self.state.collection(&dir).put(INFO, &info).await?;
+        // The record is older than the charge, so it counts against none of the user's quotas.
+        if let Err(error) = self.charge(user, &dir, to, 0).await {
+            self.remove_dir(&dir).await?;
+            return Err(error);
+        }
         Ok(Staged { id, info, dir })
+    }
+
+    /// Counts an upload against the quotas that its destination has now, and fails unless `more` further bytes fit.
+    async fn charge(&self, user: &User, dir: &Path, to: Destination<'_>, more: u64) -> Result<(), Error> {
+        match self.joining_fs(user, dir).await?.charge_upload(to.path, to.may_replace, more).await {
+            Err(error) if error.errno() == libc::ENOENT => Err(Error::Gone),
+            // Until all masters are upgraded, the quotas apply only at the completion.
+            Err(error) if error.errno() != libc::EOPNOTSUPP => Err(Error::Target(error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates the unnamed file of a part in the upload `dir`, unless `len` bytes exceed a quota. Its publication checks
+    /// the quotas again, which decides between concurrent writers.
+    pub(crate) async fn create_part(
+        &self,
+        user: &User,
+        (dir, number): (&Path, u64),
+        len: u64,
+        to: Destination<'_>,
+    ) -> Result<File, Error> {
+        let path = dir.join(number.to_string());
+        let replaced = if_exists(self.fs().metadata(&path).await)?.map_or(0, |part| part.len());
+        self.charge(user, dir, to, len.saturating_sub(replaced)).await?;
+        self.fs().create_atomic(path, 0o600).await.map_err(in_upload)
+    }
+
+    /// Returns the user's handle whose `create_atomic` gives a file for [`Staging::join`]. That file takes over the charge
+    /// of the upload `dir`.
+    pub(crate) async fn joining_fs(&self, user: &User, dir: &Path) -> Result<Filesystem, Error> {
+        user.fs.with_upload(self.fs(), dir).await.map_err(in_upload)
+    }
+
+    /// Fills an empty file with the parts. It shares the chunks that keep their place within a chunk, and has the chunk
+    /// servers copy the rest. Stops at a part that is not as expected, and returns its position.
+    pub(crate) async fn join(&self, file: &File, parts: Vec<Source>) -> Result<Option<usize>, Error> {
+        if parts.len() > 1 {
+            // Otherwise a part that ends within a chunk would be shared, and cloned again for the next part.
+            file.set_len(parts.iter().map(|part| part.len).sum()).await.map_err(Error::Target)?;
+        }
+        let open = |part: Source| {
+            let fs = self.fs().clone();
+            // A task proceeds while the copy is awaited.
+            tokio::spawn(async move {
+                let source = fs.open(&part.path).await?;
+                let found = source.metadata().await?;
+                let is_same = found.len() == part.len && part.ino.is_none_or(|ino| ino == found.ino());
+                Ok::<_, fs::Error>(is_same.then_some((source, part.len)))
+            })
+        };
+        let (mut sources, mut offset) = (stream::iter(parts).map(open).buffered(OPEN_AHEAD).enumerate(), 0);
+        while let Some((position, opened)) = sources.next().await {
+            let opened = opened.expect("opening a part does not panic").map_err(in_upload)?;
+            let Some((source, len)) = opened else { return Ok(Some(position)) };
+            if len > 0 && file.copy_from(&source, 0, offset, len).await.map_err(Error::Target)? != len {
+                return Ok(Some(position));
+            }
+            offset += len;
+        }
+        Ok(None)
     }
 
     /// Returns one of the user's uploads.
@@ -115,37 +218,18 @@ impl Staging {
     async fn remove_dir(&self, dir: &Path) -> fs::Result<()> {
         // The record goes first, so that no request finds an upload that has lost some of its parts.
         if_exists(self.fs().remove_file(dir.join(INFO)).await)?;
-        match if_exists(self.fs().remove_dir_all(dir).await) {
-            // A part arrived meanwhile. It expires.
-            Err(error) if error.errno() == libc::ENOTEMPTY => Ok(()),
-            result => result.map(drop),
-        }
-    }
-
-    /// Fails unless `more` bytes, with all of the user's staged parts, fit under the directory quotas at `target`.
-    /// Parts are stored outside the user's tree, so the master cannot check this.
-    pub(crate) async fn check_space(&self, user: &User, target: &Path, more: u64) -> Result<(), Error> {
-        let usage = if_exists(self.fs().xattr(account_dir(user), "dfs.usage").await)?.flatten();
-        let needed = usage.as_deref().and_then(used_bytes).unwrap_or(0).saturating_add(more);
-        for dir in target.ancestors().skip(1).chain([Path::new("/")]) {
-            if let Ok(space) = user.fs.space(dir).await {
-                let available = space.available_bytes();
-                // Sparse files that are being written can make the available space look smaller than it is.
-                // The directories between this one and the target may not exist yet.
-                let name = if target.parent() == Some(dir) {
-                    target.to_owned()
-                } else {
-                    dir.join(".dfs-space-check")
-                };
-                let recounted = async { user.fs.create_atomic(name, 0o600).await?.check_space(needed).await };
-                let fits = needed <= available || (needed <= space.total_bytes() && recounted.await.is_ok());
-                return if fits { Ok(()) } else { Err(Error::NoSpace { needed, available }) };
+        for _ in 0..REMOVALS_MAX {
+            match if_exists(self.fs().remove_dir_all(dir).await) {
+                Err(error) if error.errno() == libc::ENOTEMPTY => {}
+                result => return result.map(drop),
             }
         }
+        // `expire` removes the rest.
         Ok(())
     }
 
-    /// Deletes the uploads that have received no part for `expiry`, and returns their number.
+    /// Deletes the uploads that have received no part for `expiry`, and the remains of interrupted removals. Returns
+    /// their number.
     pub(crate) async fn expire(&self, expiry: Duration) -> fs::Result<u64> {
         let mut dirs = vec![PathBuf::from(DIR)];
         // Accounts, kinds, uploads.
@@ -159,7 +243,8 @@ impl Staging {
         let mut expired = 0;
         for dir in dirs {
             let Some(metadata) = if_exists(self.fs().metadata(&dir).await)? else { continue };
-            if clock::now().duration_since(metadata.modified()).is_ok_and(|idle| idle >= expiry) {
+            let idle = clock::now().duration_since(metadata.modified()).unwrap_or_default();
+            if idle >= expiry || (idle >= LEFTOVER_AFTER && !self.fs().try_exists(dir.join(INFO)).await?) {
                 self.remove_dir(&dir).await?;
                 expired += 1;
             }
@@ -170,14 +255,4 @@ impl Staging {
 
 fn account_dir(user: &User) -> PathBuf {
     Path::new(DIR).join(&user.account.id)
-}
-
-/// Reads the field `length` of the attribute `dfs.usage`.
-fn used_bytes(usage: &[u8]) -> Option<u64> {
-    str::from_utf8(usage)
-        .ok()?
-        .split_whitespace()
-        .find_map(|field| field.strip_prefix("length="))?
-        .parse()
-        .ok()
 }

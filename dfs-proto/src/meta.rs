@@ -28,6 +28,7 @@ mod subjects;
 mod publish;
 mod keys;
 mod version;
+mod upload;
 
 pub use attr::*;
 pub use dir_grant::*;
@@ -42,6 +43,7 @@ pub use names::*;
 pub use publish::*;
 pub use session::*;
 pub use subjects::{Reach, Subjects};
+pub use upload::*;
 pub use version::*;
 
 // Release 0.2.0 had the operator's messages here.

@@ -100,6 +100,47 @@ def test_composite_and_full_object_checksums(bucket):
             bucket.create_multipart_upload(Key="key", ChecksumAlgorithm=algorithm, ChecksumType=kind)
 
 
+@pytest.mark.parametrize("algorithm, kind", [("SHA256", "COMPOSITE"), ("CRC32", "FULL_OBJECT"), (None, None)])
+def test_parts_of_an_object_keep_their_sizes_and_checksums(bucket, algorithm, kind):
+    parts, chosen = [FIRST, SECOND, LAST], {"ChecksumAlgorithm": algorithm, "ChecksumType": kind} if algorithm else {}
+    bucket.complete_multipart_upload(**bucket.upload("key", parts, **chosen))
+    sums = [{f"Checksum{algorithm}": b64(digest(algorithm, part))} if algorithm else {} for part in parts]
+    described = [{"PartNumber": at + 1, "Size": len(part), **sums[at]} for at, part in enumerate(parts)]
+
+    def page(key="key", **arguments):
+        found = bucket.get_object_attributes(Key=key, ObjectAttributes=["ObjectParts"], **arguments)["ObjectParts"]
+        assert found["TotalPartsCount"] == 3
+        return found.get("Parts", []), found["IsTruncated"], found.get("NextPartNumberMarker")
+
+    assert page() == (described, False, 3)
+    assert page(MaxParts=2) == (described[:2], True, 2)
+    assert page(MaxParts=2, PartNumberMarker=2) == (described[2:], False, 3)
+    assert page(PartNumberMarker=3) == page(PartNumberMarker=2**31 - 1) == ([], False, None)
+    for number, part in enumerate(parts, 1):
+        reply = bucket.get_object(Key="key", PartNumber=number, ChecksumMode="ENABLED")
+        expected = {**sums[number - 1], "ChecksumType": kind} if algorithm else {}
+        assert {name: value for name, value in reply.items() if name.startswith("Checksum")} == expected
+        assert reply["Body"].read() == part
+    if algorithm:
+        os.setxattr(bucket.dir / "key", "user.dfs.s3.parts.0", b"\x01damaged")
+        assert page()[0] == [{"PartNumber": at + 1, "Size": len(part)} for at, part in enumerate(parts)]
+
+
+def test_parts_are_found_across_the_attributes_that_describe_them(bucket):
+    # 1,001 real parts would take 5 GB. This rewrites the description of an object to as many parts of one byte.
+    bucket.complete_multipart_upload(**bucket.upload("key", [FIRST], ChecksumAlgorithm="CRC32"))
+    path, thousand = bucket.dir / "key", b"\xe8\x07"
+    record, completion = os.getxattr(path, "user.dfs.s3"), os.getxattr(path, "user.dfs.s3.parts.0")[1:9]
+    one_part = b"\x01\x01\x01\x80\x80\xc0\x02"
+    os.setxattr(path, "user.dfs.s3", record.replace(one_part + completion, b"\xe9\x07\x00" + completion))
+    os.setxattr(path, "user.dfs.s3.parts.0", b"\x01" + completion + b"\x00" + thousand + b"\x01\x00" * 1000)
+    os.setxattr(path, "user.dfs.s3.parts.1", b"\x01" + completion + thousand + b"\x01\x01\x00")
+    assert [bucket.get("key", PartNumber=number) for number in (1000, 1001)] == [FIRST[999:1000], FIRST[1000:1001]]
+    for marker, numbers, is_truncated in [(0, range(1, 1001), True), (998, range(999, 1002), False)]:
+        found = bucket.get_object_attributes(Key="key", ObjectAttributes=["ObjectParts"], PartNumberMarker=marker)["ObjectParts"]
+        assert ([part["PartNumber"] for part in found["Parts"]], found["IsTruncated"]) == (list(numbers), is_truncated)
+
+
 def test_part_copy(bucket):
     (bucket.dir / "source").write_bytes(SECOND)
     upload = {"Key": "key", "UploadId": bucket.create_multipart_upload(Key="key", ChecksumAlgorithm="CRC32")["UploadId"]}
@@ -107,8 +148,9 @@ def test_part_copy(bucket):
     for number, more in enumerate([{}, {"CopySourceRange": "bytes=3-9"}], 1):
         result = bucket.upload_part_copy(**upload, PartNumber=number, CopySource="data/source", **more)["CopyPartResult"]
         listed.append({"PartNumber": number, "ETag": result["ETag"], "ChecksumCRC32": result["ChecksumCRC32"]})
-    for bad in [f"bytes=0-{len(SECOND)}", "bytes=5-", "nonsense"]:
-        with refused("InvalidArgument"):
+    malformed = dict.fromkeys(["bytes=5-", "bytes=-5", "bytes=5-4", "nonsense"], "InvalidArgument")
+    for bad, code in {f"bytes=0-{len(SECOND)}": "InvalidRange", **malformed}.items():
+        with refused(code):
             bucket.upload_part_copy(**upload, PartNumber=3, CopySource="data/source", CopySourceRange=bad)
     reply = bucket.complete_multipart_upload(**upload, MultipartUpload={"Parts": listed})
     assert reply["ETag"] == multipart_etag([SECOND, SECOND[3:10]])

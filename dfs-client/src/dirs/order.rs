@@ -121,7 +121,10 @@ impl<N: Net> Dirs<N> {
     /// Checks that the master of the current link may get this operation.
     pub(crate) fn check_sendable(&self, op: Op) -> Result<()> {
         let needs_leases = matches!(op, Op::LeaseDir | Op::RenewDirs | Op::GrantDir | Op::ApplyChanges);
-        if needs_leases && !self.session.facts().directory_leases {
+        let needs_uploads = matches!(op, Op::ChargeUpload | Op::JoinUpload);
+        if (needs_leases && !self.session.facts().directory_leases)
+            || (needs_uploads && !self.session.facts().uploads)
+        {
             // An older master can close the connection on an unknown operation.
             return Err(Error::NotSupported);
         }

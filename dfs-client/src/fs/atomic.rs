@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, FileKind, Name, Precondition};
+use dfs_proto::meta::{Attr, FileKind, Name, NewMode, Precondition};
 use dfs_proto::units::XATTR_VALUE_MAX;
 
 use super::common::to_timespec;
@@ -118,7 +118,7 @@ impl Filesystem {
 }
 
 /// Returns the directory and the name that a file would get.
-fn file_name(entry: Entry) -> crate::Result<(Ino, Vec<u8>)> {
+pub(super) fn file_name(entry: Entry) -> crate::Result<(Ino, Vec<u8>)> {
     match entry.last {
         Last::Name(name) if !entry.trailing_slash => Ok((entry.dir, name)),
         _ => Err(Error::IsDir),
@@ -128,19 +128,28 @@ fn file_name(entry: Entry) -> crate::Result<(Ino, Vec<u8>)> {
 // The last component is looked up only after the master has reported a symlink, which saves a round trip in each step.
 impl View {
     async fn stage(&self, path: &Path, mode: u32) -> crate::Result<FileHandle> {
-        let (client, mode, mut walk) = (self.client(), self.new_mode(mode), Walk::new(self));
+        let (mode, mut walk) = (self.new_mode(mode), Walk::new(self));
         let mut entry = walk.enter(path).await;
         loop {
             let (dir, name) = match entry {
                 Err(Error::NotFound) if !path.as_os_str().is_empty() => {
-                    return client.create_staged(walk.dir(), None, mode, self.caller()).await;
+                    return self.stage_in(walk.dir(), None, mode).await;
                 }
                 entry => file_name(entry?)?,
             };
-            match client.create_staged(dir, Some(&name), mode, self.caller()).await {
+            match self.stage_in(dir, Some(&name), mode).await {
                 Err(Error::Loop) => entry = walk.follow(self.symlink_at(dir, &name).await?).await,
                 result => return self.conceal(dir, &name, result).await,
             }
+        }
+    }
+
+    async fn stage_in(&self, dir: Ino, name: Option<&[u8]>, mode: NewMode) -> crate::Result<FileHandle> {
+        match self.upload {
+            Some(upload) => {
+                Box::pin(self.client().join_upload(upload, (dir, name), mode, self.caller())).await
+            }
+            None => self.client().create_staged(dir, name, mode, self.caller()).await,
         }
     }
 
@@ -180,7 +189,7 @@ impl View {
     }
 
     /// Returns the symlink that the master has just reported. `Stale` starts the operation over if it is gone.
-    async fn symlink_at(&self, dir: Ino, name: &[u8]) -> crate::Result<Ino> {
+    pub(super) async fn symlink_at(&self, dir: Ino, name: &[u8]) -> crate::Result<Ino> {
         match self.client().lookup(dir, name, self.caller()).await {
             Ok(attr) if attr.kind == FileKind::Symlink => Ok(attr.ino),
             Ok(_) | Err(Error::NotFound) => Err(Error::Stale),

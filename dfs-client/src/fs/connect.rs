@@ -131,7 +131,9 @@ impl ConnectOptions {
         let root = client.export().root;
         let session = Arc::new(Session::new(client, groups, self.timeout.unwrap_or(TIMEOUT_MAX)));
         let umask = process_umask().unwrap_or(DEFAULT_UMASK);
-        Ok(Filesystem { view: View { session, user, root, umask, hidden: Arc::default(), is_retry: false } })
+        Ok(Filesystem {
+            view: View { session, user, root, umask, hidden: Arc::default(), is_retry: false, upload: None },
+        })
     }
 
     fn keyring(&self) -> Result<Keyring> {

@@ -34,6 +34,8 @@ pub(super) struct View {
     /// Bypasses cached names. They stay valid until the change that removes them returns, which can be after their inode
     /// is gone.
     pub(super) is_retry: bool,
+    /// The directory and the keeper of the upload that this view's atomic files complete.
+    pub(super) upload: Option<(Ino, Caller)>,
 }
 
 impl View {

@@ -1,4 +1,4 @@
-//! `CompleteMultipartUpload`: joins the parts in an unnamed file, and publishes it.
+//! `CompleteMultipartUpload`: joins the parts in an unnamed file, and publishes it. The parts stay until that is done.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use super::error::{Result, ensure, error};
 use super::guard::header;
 use super::list::{Encoding, echoed};
 use super::location::Location;
-use super::multipart::{self, Part, Upload, part_number, part_path, staging_error};
+use super::multipart::{self, Part, Upload, part_number, part_path};
 use super::object::{Object, signed};
 use super::record::{Content, Multipart};
 use super::service::Call;
 use super::write::{self, Draft};
-use crate::transfer;
+use crate::staging::Source;
 
 /// The least size of every part but the last, as in S3.
 const PART_SIZE_MIN: u64 = 5 << 20;
@@ -95,18 +95,24 @@ async fn join(
     verify(call, input, content.checksum.as_ref(), &parts)?;
 
     write::check_early(call, location).await?;
-    let (draft, mut offset) = (Draft::new(call, location).await?, 0);
-    for (number, part) in parts {
-        let file =
-            call.service.gateway.staging.fs().open(part_path(upload, number)).await.map_err(staging_error)?;
-        let (found, len) = (file.metadata().await.map_err(staging_error)?, part.metadata.len());
-        let is_same = transfer::version(&found) == transfer::version(&part.metadata);
-        ensure!(
-            is_same && (len == 0 || draft.file.copy_from(&file, 0, offset, len).await? == len),
-            InvalidPart,
-            "part {number} was replaced during the completion"
-        );
-        offset += len;
+    let staging = &call.service.gateway.staging;
+    let draft = Draft::on(&staging.joining_fs(&call.user, &upload.dir).await?, call, location).await?;
+    let sources = parts.iter().map(|(number, part)| Source {
+        path: part_path(upload, *number),
+        len: part.metadata.len(),
+        ino: Some(part.metadata.ino()),
+    });
+    let sources: Vec<_> = sources.collect();
+    if let Some(position) = staging.join(&draft.file, sources).await? {
+        return Err(error!(InvalidPart, "part {} was replaced during the completion", parts[position].0));
+    }
+    if let Some(multipart) = &content.multipart {
+        // Without an algorithm of the upload, the parts' checksums only protected their transfer.
+        let described = parts.iter().map(|(_, part)| {
+            (part.metadata.len(), part.content.checksum.clone().filter(|_| content.checksum.is_some()))
+        });
+        let described: Vec<_> = described.collect();
+        super::parts::store(&draft.file, multipart, &described).await?;
     }
     let published = draft.publish(size, content.clone(), upload.info.headers.clone()).await?;
     Ok((content.etag(&published), content))

@@ -81,12 +81,15 @@ pub(super) async fn part(
     let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
         None => 0..source.len(),
         Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < source.len() => first..last + 1,
-        Some(_) => {
-            let len = source.len();
+        Some(Ok(dto::Range::Int { last: Some(_), .. })) => {
             return Err(error!(
-                InvalidArgument,
-                "the source range must be bytes=FIRST-LAST within {len} bytes"
+                InvalidRange,
+                "the range is outside the source, which has {} bytes",
+                source.len()
             ));
+        }
+        Some(_) => {
+            return Err(error!(InvalidArgument, "the source range must have the form bytes=FIRST-LAST"));
         }
     };
     let part = NewPart::new(call, &upload, input.part_number, range.end - range.start).await?;

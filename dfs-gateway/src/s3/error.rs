@@ -153,7 +153,9 @@ impl From<staging::Error> for Error {
         match error {
             staging::Error::State(error) => error.into(),
             staging::Error::TooMany => error!(InvalidRequest, "{error}"),
-            staging::Error::NoSpace { .. } => Error::from_errno(libc::EDQUOT, error.to_string()),
+            staging::Error::Quota => Error::from_errno(libc::EDQUOT, error.to_string()),
+            staging::Error::Gone => error!(NoSuchUpload, "{error}"),
+            staging::Error::Target(error) => error.into(),
         }
     }
 }

@@ -22,7 +22,7 @@ use super::service::Call;
 use super::walk::common_prefix;
 use super::write::{Draft, recorded};
 use crate::clock;
-use crate::staging::Staged;
+use crate::staging::{self, Destination, Staged};
 
 const KIND: &str = "s3";
 const PARTS_MAX: u16 = 10_000;
@@ -31,9 +31,9 @@ const PART_SIZE_MAX: u64 = 5 << 30;
 /// The record of an upload.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Info {
-    bucket: String,
-    key: String,
-    initiated: SystemTime,
+    pub(super) bucket: String,
+    pub(super) key: String,
+    pub(super) initiated: SystemTime,
     pub(super) headers: Headers,
     pub(super) algorithm: Option<Algorithm>,
     /// The object gets a checksum of its parts' checksums, not one of its data.
@@ -70,12 +70,12 @@ pub(super) fn part_path(upload: &Upload, number: u16) -> PathBuf {
 }
 
 fn no_upload() -> Error {
-    error!(NoSuchUpload, "the upload does not exist; it may have been completed or aborted, or have expired")
+    staging::Error::Gone.into()
 }
 
 /// Converts an error in an upload's directory.
-pub(super) fn staging_error(error: fs::Error) -> Error {
-    if error.errno() == libc::ENOENT { no_upload() } else { crate::state::Error::from(error).into() }
+fn staging_error(error: fs::Error) -> Error {
+    staging::in_upload(error).into()
 }
 
 pub(super) async fn find_upload(call: &Call<'_>, bucket: &str, key: &str, id: &str) -> Result<Upload> {
@@ -108,6 +108,10 @@ pub(super) async fn parts(call: &Call<'_>, upload: &Upload) -> Result<BTreeMap<u
     read.await.map_err(staging_error)
 }
 
+fn destination<'a>(location: &'a Location<'_>) -> Destination<'a> {
+    Destination { path: location.path(), may_replace: true }
+}
+
 /// A part that is being written. It replaces the part with its number atomically.
 pub(super) struct NewPart {
     pub(super) file: File,
@@ -116,13 +120,14 @@ pub(super) struct NewPart {
 
 impl NewPart {
     pub(super) async fn new(call: &Call<'_>, upload: &Upload, number: i32, len: u64) -> Result<NewPart> {
-        let (staging, path) = (&call.service.gateway.staging, part_path(upload, part_number(number)?));
+        let (staging, number) = (&call.service.gateway.staging, part_number(number)?);
         ensure!(len <= PART_SIZE_MAX, EntityTooLarge, "a part must not exceed {PART_SIZE_MAX} bytes");
         call.check_size(len)?;
-        staging
-            .check_space(&call.user, Location::new(&upload.info.bucket, &upload.info.key)?.path(), len)
+        let location = Location::new(&upload.info.bucket, &upload.info.key)?;
+        let file = staging
+            .create_part(&call.user, (&upload.dir, number.into()), len, destination(&location))
             .await?;
-        Ok(NewPart { file: staging.fs().create_atomic(path, 0o600).await.map_err(staging_error)?, len })
+        Ok(NewPart { file, len })
     }
 
     pub(super) async fn publish(self, digests: Digests) -> Result<Part> {
@@ -152,11 +157,12 @@ pub(super) async fn create(
         }
     };
     buckets::check(&call.user, &input.bucket).await?;
-    // Parts are written as root, so the user's right to the key is checked here, and again at completion.
+    // Parts are written as root, so the user's right to the key is checked here. Each part and the completion check it again.
     drop(Draft::new(call, &location).await?);
-    let (bucket, key) = (input.bucket, input.key);
+    let (bucket, key) = (input.bucket.clone(), input.key.clone());
     let info = Info { bucket, key, initiated: clock::now(), headers, algorithm, is_composite };
-    let Upload { id, info, .. } = call.service.gateway.staging.create(&call.user, KIND, info).await?;
+    let Upload { id, info, .. } =
+        call.service.gateway.staging.create(&call.user, KIND, info, destination(&location)).await?;
     Ok(dto::CreateMultipartUploadOutput {
         checksum_algorithm: algorithm.map(Algorithm::dto),
         checksum_type: info.checksum_type(),

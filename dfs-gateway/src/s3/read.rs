@@ -13,11 +13,13 @@ use s3s::S3Response;
 use s3s::dto::{self, StorageClass, StreamingBlob};
 
 use super::checksum::{Checksum, with_checksum};
-use super::error::{Error, Result, ensure, error};
+use super::error::{Error, Result, error};
 use super::guard::header;
+use super::list::page_size;
 use super::multipart::part_number;
 use super::object::{Object, signed, timestamp};
-use super::record::CONTENT_HEADERS;
+use super::parts::{self, PartInfo};
+use super::record::{CONTENT_HEADERS, Multipart};
 use super::service::Call;
 use crate::conditions::{self, Outcome};
 use crate::transfer;
@@ -27,7 +29,7 @@ pub(super) async fn get(
     input: dto::GetObjectInput,
 ) -> Result<S3Response<dto::GetObjectOutput>> {
     let object = Object::open(&call.user, &input.bucket, &input.key).await?;
-    let (range, headers) = describe(call, &object, input.range, input.part_number)?;
+    let (range, headers) = describe(call, &object, input.range, input.part_number).await?;
     let mut output = dto::GetObjectOutput::default();
     if let Some(file) = object.file {
         let len = range.end - range.start;
@@ -48,7 +50,7 @@ pub(super) async fn head(
     input: dto::HeadObjectInput,
 ) -> Result<S3Response<dto::HeadObjectOutput>> {
     let object = Object::open(&call.user, &input.bucket, &input.key).await?;
-    let (_, headers) = describe(call, &object, input.range, input.part_number)?;
+    let (_, headers) = describe(call, &object, input.range, input.part_number).await?;
     Ok(S3Response::with_headers(dto::HeadObjectOutput::default(), headers))
 }
 
@@ -65,12 +67,12 @@ pub(super) async fn attributes(
         let output = dto::Checksum { checksum_type: Some(checksum.kind()), ..Default::default() };
         with_checksum!(output, Some(&Checksum { parts: 0, ..checksum.clone() }))
     });
-    let parts = object.content.multipart.as_ref().filter(|_| wants("ObjectParts")).map(|multipart| {
-        dto::GetObjectAttributesParts {
-            total_parts_count: Some(multipart.parts.into()),
-            ..Default::default()
+    let parts = match object.content.multipart.as_ref().filter(|_| wants("ObjectParts")) {
+        Some(multipart) => {
+            Some(list_parts(&object, multipart, input.part_number_marker, input.max_parts).await?)
         }
-    });
+        None => None,
+    };
     Ok(dto::GetObjectAttributesOutput {
         checksum,
         e_tag: wants("ETag").then(|| object.etag()),
@@ -79,6 +81,36 @@ pub(super) async fn attributes(
         object_size: wants("ObjectSize").then(|| signed(object.len())),
         storage_class: wants("StorageClass").then(|| StorageClass::from_static(StorageClass::STANDARD)),
         ..Default::default()
+    })
+}
+
+/// Returns one page of an object's parts.
+async fn list_parts(
+    object: &Object,
+    multipart: &Multipart,
+    marker: Option<i32>,
+    max: Option<i32>,
+) -> Result<dto::GetObjectAttributesParts> {
+    let (marker, max) = (marker.unwrap_or(0), page_size(max)?);
+    let first =
+        usize::try_from(marker).map_err(|_| error!(InvalidArgument, "the part number marker is negative"))?;
+    let found = parts::read(object, multipart, first..first + usize::from(max), true).await?;
+    let describe = |(PartInfo { range, checksum }, number): (PartInfo, i32)| {
+        let size = Some(signed(range.end - range.start));
+        with_checksum!(
+            dto::ObjectPart { part_number: Some(number), size, ..Default::default() },
+            checksum.as_ref()
+        )
+    };
+    let page: Vec<_> = found.into_iter().zip(marker.saturating_add(1)..=i32::MAX).map(describe).collect();
+    let last = page.last().and_then(|part| part.part_number);
+    Ok(dto::GetObjectAttributesParts {
+        is_truncated: Some(last.is_some_and(|last| last < multipart.parts.into())),
+        max_parts: Some(max.into()),
+        next_part_number_marker: last,
+        part_number_marker: Some(marker),
+        parts: Some(page),
+        total_parts_count: Some(multipart.parts.into()),
     })
 }
 
@@ -98,7 +130,7 @@ fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: String) {
 }
 
 /// Returns the bytes to send and the headers of the response.
-fn describe(
+async fn describe(
     call: &Call<'_>,
     object: &Object,
     range: Option<dto::Range>,
@@ -114,6 +146,9 @@ fn describe(
     check_conditions(call, object, &headers)?;
 
     let range = range.filter(|_| conditions::range_applies(&call.headers, etag.value(), object.modified()));
+    let wants_checksum =
+        header(&call.headers, "x-amz-checksum-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("ENABLED"));
+    let mut part_checksum = None;
     let selected = match (range, part) {
         (Some(_), Some(_)) => return Err(error!(InvalidRequest, "Range and partNumber exclude each other")),
         (Some(range), None) => {
@@ -124,7 +159,11 @@ fn describe(
                     .with_headers(headers)
             })?)
         }
-        (None, Some(part)) => Some(part_range(object, part_number(part)?)?),
+        (None, Some(part)) => {
+            let found = find_part(object, part_number(part)?, wants_checksum).await?;
+            part_checksum = found.checksum;
+            Some(found.range)
+        }
         (None, None) => None,
     };
     if let Some(range) = selected.as_ref().filter(|range| !range.is_empty()) {
@@ -134,13 +173,11 @@ fn describe(
         headers.insert("x-amz-mp-parts-count", multipart.parts.into());
     }
     let range = selected.unwrap_or(0..len);
-    if let Some(checksum) = &object.content.checksum
-        && range == (0..len)
-        && header(&call.headers, "x-amz-checksum-mode")
-            .is_some_and(|mode| mode.eq_ignore_ascii_case("ENABLED"))
+    if let Some(whole) = object.content.checksum.as_ref().filter(|_| wants_checksum)
+        && let Some(checksum) = part_checksum.as_ref().or((range == (0..len)).then_some(whole))
     {
         set(&mut headers, checksum.algorithm.header(), checksum.text());
-        set(&mut headers, "x-amz-checksum-type", checksum.kind().as_str().to_owned());
+        set(&mut headers, "x-amz-checksum-type", whole.kind().as_str().to_owned());
     }
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     headers.insert(CONTENT_LENGTH, (range.end - range.start).into());
@@ -189,18 +226,14 @@ fn disarm(headers: &mut HeaderMap) {
     }
 }
 
-fn part_range(object: &Object, number: u16) -> Result<Range<u64>> {
-    let whole = [(1, object.len())];
-    let runs = object.content.multipart.as_ref().map_or(&whole[..], |multipart| &multipart.runs);
-    ensure!(!runs.is_empty(), NotImplemented, "the sizes of this object's parts are not stored; use Range");
-    let (mut before, mut start) = (u64::from(number) - 1, 0_u64);
-    for &(count, size) in runs {
-        start = start.saturating_add(size.saturating_mul(before.min(count.into())));
-        if before < count.into() {
-            return Ok(start.min(object.len())..start.saturating_add(size).min(object.len()));
-        }
-        before -= u64::from(count);
+async fn find_part(object: &Object, number: u16, with_checksum: bool) -> Result<PartInfo> {
+    let multipart = object.content.multipart.as_ref();
+    if number > multipart.map_or(1, |multipart| multipart.parts) {
+        let message = format!("the object has no part {number}");
+        return Err(Error::custom("InvalidPartNumber", StatusCode::RANGE_NOT_SATISFIABLE, message));
     }
-    let message = format!("the object has no part {number}");
-    Err(Error::custom("InvalidPartNumber", StatusCode::RANGE_NOT_SATISFIABLE, message))
+    let Some(multipart) = multipart else { return Ok(PartInfo { range: 0..object.len(), checksum: None }) };
+    let end = usize::from(number);
+    let found = parts::read(object, multipart, end - 1..end, with_checksum).await?.pop();
+    found.ok_or_else(|| error!(NotImplemented, "the sizes of this object's parts are not stored; use Range"))
 }

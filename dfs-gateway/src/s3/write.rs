@@ -1,7 +1,7 @@
 //! `PutObject`, and the atomic, conditional publication that it shares with copies and multipart uploads.
 
 use axum::http::StatusCode;
-use dfs_client::fs::{Condition, File, Metadata, PublishOptions};
+use dfs_client::fs::{Condition, File, Filesystem, Metadata, PublishOptions};
 use s3s::dto::{self, ETag};
 
 use super::checksum::{Checksum, with_checksum};
@@ -108,9 +108,18 @@ pub(super) struct Draft<'a> {
 impl<'a> Draft<'a> {
     /// Fails unless the user may write the key.
     pub(super) async fn new(call: &'a Call<'a>, location: &'a Location<'a>) -> Result<Draft<'a>> {
+        Draft::on(&call.user.fs, call, location).await
+    }
+
+    /// Like [`Draft::new`], with another handle of the user.
+    pub(super) async fn on(
+        fs: &Filesystem,
+        call: &'a Call<'a>,
+        location: &'a Location<'a>,
+    ) -> Result<Draft<'a>> {
         let condition = condition(call, location).await?;
         for _ in 0..dirs::ATTEMPTS_MAX {
-            match call.user.fs.create_atomic(location.path(), MODE).await {
+            match fs.create_atomic(location.path(), MODE).await {
                 Ok(file) => return Ok(Draft { call, location, condition, file }),
                 // The nearest directory was pruned just now.
                 Err(error) if error.errno() == libc::ENOENT => {}

@@ -149,12 +149,9 @@ impl From<staging::Error> for Error {
     fn from(error: staging::Error) -> Error {
         match error {
             staging::Error::State(error) => error.into(),
-            staging::Error::NoSpace { needed, available } => {
-                let (needed, available) = (needed.div_ceil(1 << 20), available >> 20);
-                let message =
-                    format!("not enough space: your uploads need {needed} MiB, and {available} MiB are free");
-                Error::of_errno(libc::EDQUOT, message)
-            }
+            staging::Error::Quota => Error::of_errno(libc::EDQUOT, error),
+            staging::Error::Gone => Error::not_found(error),
+            staging::Error::Target(error) => error.into(),
             staging::Error::TooMany => Error::conflict(error),
         }
     }

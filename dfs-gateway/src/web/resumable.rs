@@ -1,10 +1,10 @@
 //! Uploads in parts, which survive a lost connection, a closed page and a restart of the gateway.
 //!
 //! A part is a file in the staging area that is named by its number. It appears atomically, once it is durable.
-//! Completion copies the parts into an unnamed file and publishes that.
+//! Completion joins the parts in an unnamed file and publishes that.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::Json;
 use axum::body::Body;
@@ -16,8 +16,9 @@ use serde_json::{Value, json};
 use super::error::{Error, Result};
 use super::scope::Scope;
 use super::upload::{Conflict, Target};
-use crate::staging::Staged;
-use crate::state::{self, names};
+use crate::accounts::User;
+use crate::staging::{self, Destination, Source, Staged};
+use crate::state::names;
 use crate::transfer;
 
 const KIND: &str = "web";
@@ -76,12 +77,16 @@ fn link_of(scope: &Scope) -> Option<String> {
 }
 
 fn no_upload() -> Error {
-    Error::not_found("the upload has been completed or cancelled, or has expired")
+    staging::Error::Gone.into()
 }
 
 /// Converts an error about a part. Its message would name the state directory.
 fn staging_error(error: fs::Error) -> Error {
-    if error.errno() == libc::ENOENT { no_upload() } else { state::Error::from(error).into() }
+    staging::in_upload(error).into()
+}
+
+fn destination(target: &Target) -> Destination<'_> {
+    Destination { path: &target.path, may_replace: target.conflict == Conflict::Replace }
 }
 
 async fn find(scope: &Scope, id: &str) -> Result<Staged<Info>> {
@@ -115,12 +120,12 @@ pub(super) struct Start {
 pub(super) async fn start(scope: Scope, Json(Start { target, size }): Json<Start>) -> Result<Json<Value>> {
     let staging = &scope.gateway().staging;
     // Fails early if the completion would be refused.
-    let (file, path) = target.open(&scope, size).await?;
+    let (file, _) = target.open(&scope, size).await?;
+    file.check_space(size).await?;
     file.close().await?;
-    staging.check_space(&scope.user, &path, size).await?;
-    let info =
-        Info { target, size, part_size: part_size(size, scope.fs().chunk_size()), link: link_of(&scope) };
-    let upload = staging.create(&scope.user, KIND, info).await?;
+    let part_size = part_size(size, scope.fs().chunk_size());
+    let info = Info { target: target.clone(), size, part_size, link: link_of(&scope) };
+    let upload = staging.create(&scope.user, KIND, info, destination(&target)).await?;
     describe(&scope, &upload).await.map(Json)
 }
 
@@ -162,12 +167,9 @@ pub(super) async fn put_part(
     if part >= upload.info.parts() {
         return Err(Error::invalid(format!("the upload has {} parts, counted from 0", upload.info.parts())));
     }
-    let (len, path) = (upload.info.len_of(part), upload.dir.join(part.to_string()));
-    // A repeated part replaces itself, and needs no further space.
-    if !staging.fs().try_exists(&path).await.map_err(staging_error)? {
-        staging.check_space(&scope.user, &upload.info.target.path, len).await?;
-    }
-    let file = staging.fs().create_atomic(&path, 0o600).await.map_err(staging_error)?;
+    let len = upload.info.len_of(part);
+    let file =
+        staging.create_part(&scope.user, (&upload.dir, part), len, destination(&upload.info.target)).await?;
     let received = match transfer::receive(&file, 0, body.into_data_stream(), len).await {
         Err(transfer::ReceiveError::File(error)) => return Err(staging_error(error)),
         result => result?,
@@ -198,15 +200,17 @@ pub(super) async fn complete(
         return Err(Error::conflict(format!("part {missing} of the upload is missing; send it first")));
     }
     let target = Target { conflict: conflict.unwrap_or(info.target.conflict), ..info.target.clone() };
-    let (file, path) = target.open(&scope, info.size).await?;
-    for part in 0..info.parts() {
-        let source = staging.fs().open(upload.dir.join(part.to_string())).await.map_err(staging_error)?;
-        let len = info.len_of(part);
-        if file.copy_from(&source, 0, part * info.part_size, len).await? != len {
-            return Err(Error::conflict(format!("part {part} of the upload is incomplete; send it again")));
-        }
+    let user =
+        User { account: scope.user.account.clone(), fs: staging.joining_fs(&scope.user, &upload.dir).await? };
+    let joining = Scope { user: Arc::new(user), ..scope.clone() };
+    let (file, path) = target.open(&joining, info.size).await?;
+    let source =
+        |part: u64| Source { path: upload.dir.join(part.to_string()), len: info.len_of(part), ino: None };
+    let sources: Vec<_> = (0..info.parts()).map(source).collect();
+    if let Some(part) = staging.join(&file, sources).await? {
+        return Err(Error::conflict(format!("part {part} of the upload is incomplete; send it again")));
     }
-    let published = target.publish(&scope, file, path).await?;
+    let published = target.publish(&joining, file, path).await?;
     if let Err(error) = staging.remove(&upload).await {
         log::warn!("cannot delete the parts of a completed upload, which will expire: {error}");
     }

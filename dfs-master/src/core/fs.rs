@@ -23,6 +23,7 @@ mod allowances;
 pub(crate) mod recount;
 mod quota_changes;
 mod space;
+mod uploads;
 pub(crate) mod freeze;
 
 use std::collections::BTreeSet;
@@ -38,6 +39,7 @@ use self::recount::Recounts;
 use self::size_query::SizeQueries;
 use self::truncate::Truncations;
 use self::unshare::Unsharing;
+use self::uploads::ShareWaits;
 use crate::core::engine::request::Caller;
 use crate::core::state::command::Origin;
 
@@ -54,6 +56,7 @@ pub(crate) struct Fs {
     resolutions: Resolutions,
     allowances: Allowances,
     recounts: Recounts,
+    share_waits: ShareWaits,
     freeze: Option<Freeze>,
     /// Files whose flush cannot end, found during the freeze.
     stuck_files: BTreeSet<Ino>,

@@ -22,6 +22,7 @@ pub mod pending_sizes;
 pub mod security;
 pub mod protect;
 pub mod storage;
+pub mod uploads;
 mod sparse;
 pub mod check;
 pub(crate) mod events;

@@ -13,3 +13,4 @@ mod rules;
 mod sequences;
 mod checkpoint;
 mod support;
+mod uploads;

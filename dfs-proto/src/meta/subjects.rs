@@ -76,7 +76,7 @@ impl Subjects {
                 Some(Reach::Reads)
             }
             O::Readdir | O::ReaddirXattr | O::ListKeys | O::LeaseDir | O::GrantDir => Some(Reach::Reads),
-            O::CreateUnnamed | O::CreateStaged => Some(Reach::Reads),
+            O::CreateUnnamed | O::CreateStaged | O::ChargeUpload | O::JoinUpload => Some(Reach::Reads),
             O::DropHoles | O::ShareChunk => Some(Reach::Writes),
             O::Setattr | O::Setxattr | O::Removexattr | O::Create | O::Publish => Some(Reach::Changes),
             O::Mkdir | O::Mknod | O::Symlink | O::Link | O::LinkUnnamed => Some(Reach::Changes),

@@ -34,6 +34,11 @@ ops! {
     Servers = 20:           Client Reads    No      Serve    No     No      No      PRINCIPALS | OPEN;
     RenewDirs = 21:         Client Safe     No      Refuse   No     No      No      CLIENT | ADMIN | OPEN;
 
+    // Client to master: uploads in parts.
+    //                      route  retry    audit   hold     freeze export  subject callers
+    ChargeUpload = 30:      Client Safe     No      Refuse   No     Inodes  Inode   CLIENT | ADMIN | OPEN;
+    JoinUpload = 31:        Client Mutation No      Refuse   No     Inodes  Inode   CLIENT | ADMIN | OPEN;
+
     // Client to master: names.
     //                      route  retry    audit   hold     freeze export  subject callers
     ListKeys = 28:          Client Reads    No      Recovery No     Inodes  Inode   CLIENT | ADMIN | OPEN;

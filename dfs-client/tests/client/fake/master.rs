@@ -318,6 +318,7 @@ impl Master {
         self.sessions.insert(session, Some(link));
         SessionOpened {
             directory_leases: false,
+            uploads: false,
             session,
             cluster: ClusterId(1),
             generation: Generation(1),
@@ -342,6 +343,7 @@ impl Master {
         let grants = grants.filter_map(|(ino, file)| file.grant.map(|(_, grant)| (*ino, grant)));
         Ok(SessionResumed {
             directory_leases: false,
+            uploads: false,
             term: Term(self.term.into()),
             lease_ms: 30_000,
             tail_lost: std::mem::take(&mut self.tail_lost),

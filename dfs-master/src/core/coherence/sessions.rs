@@ -83,6 +83,7 @@ impl Core {
             cache_ms: 0,
             servers: self.state.servers.directory(),
             directory_leases: true,
+            uploads: true,
         }
     }
 
@@ -125,6 +126,7 @@ impl Core {
             server_lease_ms: self.config.server_lease_ms,
             servers: self.state.servers.directory(),
             directory_leases: true,
+            uploads: true,
         };
         self.reply(caller, &resumed);
         self.reader_resumed(session);

@@ -276,6 +276,7 @@ impl Core {
             | Command::Group(_)
             | Command::Security(_)
             | Command::Storage(_)
+            | Command::Upload(_)
             | Command::StateHash(_) => {}
         }
         if let Some(mark) = self.state.running_hash.mark_at(index) {

@@ -132,7 +132,7 @@ impl Core {
         let answer = match session.lookup(origin.rid) {
             // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
             CacheLookup::Cached(CommandResult::Attr(attr))
-                if matches!(client.caller.op, Op::CreateUnnamed | Op::CreateStaged)
+                if matches!(client.caller.op, Op::CreateUnnamed | Op::CreateStaged | Op::JoinUpload)
                     && self.may_be_freed(attr) =>
             {
                 return Err(Status::Stale);
@@ -180,7 +180,10 @@ impl Core {
             Op::Open => Then::Open(Box::new(OpenFlow::of_open(client, &decode(body)?))),
             Op::Create => Then::Open(Box::new(OpenFlow::of_create(client, &decode(body)?))),
             Op::CreateUnnamed => Then::Open(Box::new(OpenFlow::of_unnamed(client, &decode(body)?))),
-            Op::CreateStaged => Then::Open(Box::new(OpenFlow::of_staged(client, &decode(body)?))),
+            // `JoinUpload` has all fields of `CreateStaged`.
+            Op::CreateStaged | Op::JoinUpload => {
+                Then::Open(Box::new(OpenFlow::of_staged(client, &decode(body)?)))
+            }
             Op::Publish => Then::ReplyDurable(client.caller),
             Op::ApplyChanges => Then::Changes(client.caller),
             Op::MapWrite => {
@@ -207,6 +210,8 @@ impl Core {
             Op::Create => self.create(client, &decode(body)?),
             Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),
             Op::CreateStaged => self.create_staged(client, &decode(body)?),
+            Op::ChargeUpload => self.charge_upload(client, decode(body)?),
+            Op::JoinUpload => self.join_upload(client, decode(body)?),
             Op::Publish => self.publish(client, decode(body)?),
             Op::PathOf => self.path_of(client, decode(body)?),
             Op::ReaddirXattr => {

@@ -105,6 +105,7 @@ impl Core {
             | Command::Remove { .. }
             | Command::SetGoal(_)
             | Command::Storage(StorageCommand::Set { .. })
+            | Command::Upload(_)
             | Command::Publish { .. } => (FULL_BELOW, Status::NoSpace),
             Command::Dirs(DirCommand::Batch { steps, .. }) if only_returns(steps) => {
                 (RELEASES_ABOVE, Status::Overloaded)

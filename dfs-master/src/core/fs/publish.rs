@@ -54,9 +54,14 @@ impl Core {
             by,
         };
         let command = NsCommand::Publish(Box::new(publish.clone()));
-        self.prepare_publish(client, &command, ino, size)?;
+        // The inodes that an upload counts as depend on the final size of its parts.
+        let complete = NsCommand::Publish(Box::new(ops::Publish { size, ..publish.clone() }));
+        let valid = ns.check_without_quotas(&command);
+        if valid.is_ok() {
+            self.prepare_publish(client, &complete, ino, size)?;
+        }
         let ns = &self.state.ns;
-        let checked = ns.check(&command);
+        let checked = valid.and_then(|()| ns.check_quotas(&complete));
         // The committed size and mtime can differ from those that the caller saw, in either direction.
         if let (Precondition::Unchanged { ino: old, .. }, Ok(()) | Err(Status::Busy)) = (condition, checked)
             && ns.child(parent, &publish.name).is_some_and(|(found, _)| found == old)

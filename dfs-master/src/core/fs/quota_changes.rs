@@ -12,6 +12,7 @@ use super::recount::{Demand, Requester};
 use crate::core::Core;
 use crate::core::engine::request::Client;
 use crate::core::state::command::{Command, CommandResult};
+use crate::core::state::namespace::Growth;
 use crate::core::state::ops::{NsCommand, Rename};
 
 /// With this much room left, a change does not wait for its files to be flushed. Clients commit every second.
@@ -23,8 +24,13 @@ impl Core {
     /// # Errors
     /// `Quota` if it exceeds an inode limit. Those counts are always exact.
     fn added_bytes(&self, command: &NsCommand) -> Result<BTreeMap<Subject, u64>, Status> {
+        self.limited_bytes(self.state.ns.growth(command)?)
+    }
+
+    /// Like [`Core::added_bytes`], for any growth.
+    pub(super) fn limited_bytes(&self, growth: Growth) -> Result<BTreeMap<Subject, u64>, Status> {
         let (ns, mut bytes) = (&self.state.ns, BTreeMap::new());
-        for (subject, more) in ns.growth(command)? {
+        for (subject, more) in growth {
             ns.check_fits([subject], Usage { bytes: 0, ..more })?;
             bytes.extend(ns.limit(subject).bytes.map(|_| (subject, more.bytes)));
         }
@@ -89,7 +95,7 @@ impl Core {
         self.make_room(&demand, None).map(drop)
     }
 
-    /// Makes the usage exact for the publish of a file that its commit will extend to `size`.
+    /// Makes the usage exact for the valid publish of a file that its commit will extend to `size`.
     pub(super) fn prepare_publish(
         &mut self,
         client: &Client,
@@ -98,9 +104,9 @@ impl Core {
         size: u64,
     ) -> Result<(), Status> {
         let ns = &self.state.ns;
-        // The caller reports an invalid command.
+        // The caller reports a full inode quota.
         let Ok(mut bytes) = self.added_bytes(command) else { return Ok(()) };
-        if bytes.is_empty() || ns.check_without_quotas(command).is_err() {
+        if bytes.is_empty() {
             return Ok(());
         }
         let uncommitted = size.saturating_sub(ns.file(ino)?.size).div_ceil(BLOCK_SIZE.into());

@@ -16,12 +16,16 @@ impl Core {
         if !grants.is_open(ino, client.session, true) || !grants.is_open(from, client.session, false) {
             return Err(Status::BadHandle);
         }
-        // No other client may cache the slot's old chunk, and no client may still retry a write to the source chunk.
+        // No other client may cache the slot's old chunk.
         let alone = grants.held(ino, client.session).kind == GrantKind::Write;
-        if !alone || grants.is_written(from) || self.zeroing_obstacle(from).is_some() {
+        if !alone || self.zeroing_obstacle(from).is_some() {
             return Err(Status::Busy);
         }
         let chunk = self.state.ns.chunk_at(from, from_index)?.ok_or(Status::Busy)?;
+        // No client may still retry a write to the source chunk.
+        if grants.is_written(from) || self.state.chunks.get(chunk).is_some_and(|meta| meta.open) {
+            return Err(if self.awaits_sharing(ino, chunk) { Status::Recovering } else { Status::Busy });
+        }
         // Servers of another version may be unable to clone a chunk. The shared chunk could then never be written.
         let can_clone = |server| {
             self.state.servers.get(server).is_some_and(|server| server.info.version == self.config.version)

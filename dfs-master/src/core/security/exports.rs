@@ -132,6 +132,12 @@ impl Confinement<'_> {
             InodeOp::CreateStaged => {
                 rewrite(body, |it: &mut meta::CreateStaged| self.by(&mut it.creds).change(&[it.parent]))
             }
+            InodeOp::ChargeUpload => rewrite(body, |it: &mut meta::ChargeUpload| {
+                self.by(&mut it.creds).by(&mut it.keeper).upload(it.dir, it.parent)
+            }),
+            InodeOp::JoinUpload => rewrite(body, |it: &mut meta::JoinUpload| {
+                self.by(&mut it.creds).by(&mut it.keeper).upload(it.dir, it.parent)
+            }),
             InodeOp::Publish => {
                 rewrite(body, |it: &mut meta::Publish| self.by(&mut it.creds).change(&[it.ino, it.parent]))
             }
@@ -248,6 +254,12 @@ impl Confinement<'_> {
             || self.grants.held(ino, self.session).kind == GrantKind::Write
             || self.ns.allows_squashed(self.limits.squash, ino, right);
         if is_allowed { Ok(()) } else { Err(Status::Access) }
+    }
+
+    /// Checks a request for the upload `dir` to a file in `parent`. `Stale` would make the client look up only `parent` again.
+    fn upload(self, dir: Ino, parent: Ino) -> Result<(), Status> {
+        self.change(&[parent])?;
+        self.visible(dir).map_err(|status| if status == Status::Stale { Status::NotFound } else { status })
     }
 
     fn create(self, request: &meta::Create) -> Result<(), Status> {

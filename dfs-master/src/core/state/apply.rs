@@ -37,9 +37,10 @@ impl Outcome {
     pub fn created_by(&self, command: &Command) -> Option<Ino> {
         match (&self.result, command) {
             (CommandResult::Created(attr), _)
-            | (CommandResult::Attr(attr), Command::Ns(NsCommand::CreateUnnamed(_)) | Command::Stage { .. }) => {
-                Some(attr.ino)
-            }
+            | (
+                CommandResult::Attr(attr),
+                Command::Ns(NsCommand::CreateUnnamed(_)) | Command::Stage { .. } | Command::Upload(_),
+            ) => Some(attr.ino),
             _ => None,
         }
     }
@@ -118,6 +119,7 @@ impl State {
             }
             Command::Dirs(command) => self.apply_dirs(at, command),
             Command::Storage(command) => self.apply_storage(at, command),
+            Command::Upload(command) => Outcome::of(self.apply_upload(command)),
             Command::Create { create, first } => self.create(create, first.as_ref()),
             Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),
             Command::Publish { commit, publish } => self.publish(at, commit, publish),

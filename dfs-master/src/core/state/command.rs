@@ -22,12 +22,13 @@ use super::protect::ProtectCommand;
 use super::security::SecurityCommand;
 use super::servers::ServerInfo;
 use super::storage::StorageCommand;
+use super::uploads::UploadCommand;
 use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
 pub const VERSION: u8 = 11;
-/// The version that introduced data versions and the changes that depend on them.
+/// The version that introduced data versions, the changes that depend on them, and uploads in parts.
 pub const GATEWAY_VERSION: u8 = 11;
 /// The version that introduced storage classes and erasure coding.
 pub const STORAGE_VERSION: u8 = 10;
@@ -244,6 +245,8 @@ pub enum Command {
     Dirs(DirCommand),
     /// A change of storage classes or erasure coding.
     Storage(StorageCommand),
+    /// A change of an upload in parts.
+    Upload(UploadCommand),
 }
 
 impl Command {
@@ -252,6 +255,7 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Upload(_) => GATEWAY_VERSION,
             Command::Protect(ProtectCommand::KeepDataVersions) | Command::Ns(NsCommand::UnlinkIf(..)) => {
                 GATEWAY_VERSION
             }

@@ -34,6 +34,7 @@ mod sweep;
 mod time;
 mod tracking;
 mod trash;
+mod uploads;
 mod usage;
 mod varint;
 mod view;
@@ -56,6 +57,7 @@ pub use footprint::{Footprint, INODE_BYTES, QUOTA_MARGIN, TRASH_ENTRY_BYTES};
 pub use snapshots::{SNAPSHOTS_MAX, Snapshot, Snapshots};
 pub use subtrees::{Marking, Phase, Subtree, SubtreeId, Subtrees};
 pub use trash::{Label, Trash, TrashClock, Trashed};
+pub use uploads::BYTES_PER_PART;
 
 pub(crate) use acl::{AclKind, set_acl};
 pub(crate) use checkpoint::ProtectionEntry;
@@ -65,10 +67,12 @@ pub(crate) use footprint::ROW_BYTES;
 pub(crate) use goals::has_goal;
 pub(crate) use inode::{Inode, MODE_MASK, Payload, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP};
 pub(crate) use keys::PAGE_VALUES_MAX;
+pub(crate) use quotas::Growth;
 pub(crate) use read::check_name;
 pub(crate) use snapshots::{live_number, snapshots_dir};
 pub(crate) use time::{check_time, to_ns};
 pub(crate) use trash::Removal;
+pub(crate) use uploads::Payer;
 pub(crate) use usage::Totals;
 pub(crate) use xattr::{Space, Xattrs, fits};
 
@@ -79,6 +83,7 @@ use creators::Creators;
 use goals::Goals;
 use history::History;
 use inodes::InodeTable;
+use uploads::Uploads;
 use xattr::XattrCache;
 
 /// Inode numbers end here. The higher bits identify a snapshot.
@@ -121,6 +126,7 @@ pub struct Namespace {
     pub(crate) snapshots: Snapshots,
     pub(crate) history: History,
     pub(crate) creators: Creators,
+    pub(crate) uploads: Uploads,
 }
 
 /// The attributes of a new namespace's root directory.
@@ -188,6 +194,7 @@ impl Namespace {
             snapshots: Snapshots::default(),
             history: History::default(),
             creators: Creators::default(),
+            uploads: Uploads::default(),
         }
     }
 

@@ -177,7 +177,8 @@ impl State {
         {
             return Err(Status::Recovering);
         }
-        let usage = Usage { trash_inodes: 0, trash_bytes: 0, ..self.ns.usage(root)? };
+        let usage =
+            Usage { trash_inodes: 0, trash_bytes: 0, ..self.ns.without_uploads(root, self.ns.usage(root)?) };
         let (id, name, next_ino) = (self.ns.snapshots.take_id(), new.name.clone(), self.ns.next_ino);
         let unresponsive = new.unresponsive.clone();
         assign(&mut self.ns.creators.snapshots, (root, id), uid);

@@ -18,6 +18,7 @@ use dfs_master::core::state::protect::{NewSnapshot, ProtectCommand};
 use dfs_master::core::state::security::{Limits, SecurityCommand, Token};
 use dfs_master::core::state::servers::ServerInfo;
 use dfs_master::core::state::storage::{Basis, StorageCommand};
+use dfs_master::core::state::uploads::{Target, UploadCommand};
 use dfs_master::core::state::{Mark, State};
 use dfs_master::wal::ConfState;
 use dfs_proto::admin::{ClusterEvent, Cold, Goal, Setting, Severity};
@@ -632,6 +633,23 @@ fn data_version_records_and_checkpoints_match_their_fixtures() {
     assert_ne!(state.ns.getattr(Ino(3)).unwrap().rdev, 0);
     assert_eq!(include_str!("../../fixtures/record-versions.v11"), hex_lines(11, data_version_samples()));
     assert_eq!(include_str!("../../fixtures/checkpoint-versions.v11"), checkpoint_lines(&state));
+}
+
+fn upload_samples() -> [Command; 2] {
+    let (dir, parent, name) = (Ino(2), Ino::ROOT, Some(Name::from("f")));
+    let (mode, now, by) = (0o640.into(), Timespec { sec: 1, nsec: 5 }, Caller::default());
+    let stage = ops::Stage { parent, name: name.clone(), mode, now, by };
+    [UploadCommand::Charge(Target { dir, parent, name, uid: 5, gid: 6 }), UploadCommand::Join { dir, stage }]
+        .map(Command::Upload)
+}
+
+#[test]
+fn upload_records_and_checkpoints_match_their_fixtures() {
+    let mut state = directory_state();
+    apply_all(&mut state, upload_samples());
+    assert_eq!((state.ns.used_by(Subject::User(5)).inodes, state.ns.next_ino()), (1, Ino(9)));
+    assert_eq!(include_str!("../../fixtures/record-uploads.v11"), hex_lines(11, upload_samples()));
+    assert_eq!(include_str!("../../fixtures/checkpoint-uploads.v11"), checkpoint_lines(&state));
 }
 
 /// Returns the blocks of a checkpoint, after checking that they load.

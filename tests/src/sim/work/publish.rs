@@ -2,6 +2,8 @@
 //!
 //! A publish is durable, so no fault excuses an older version. Any version that the name shows must be complete, with its
 //! size, mtime and extended attribute. A publish without a reply may take effect at any later time.
+//!
+//! Some versions arrive as the part of an upload, and are copied or shared from there.
 
 use bytes::Bytes;
 use dfs_client::{Error, FileHandle, Publication, Result};
@@ -12,6 +14,7 @@ use dfs_proto::units::Timespec;
 use super::{Program, READ, ROOT};
 
 const TAG: &[u8] = b"user.version";
+const PART: &[u8] = b"part";
 
 #[derive(Clone, Debug)]
 struct Version {
@@ -71,11 +74,23 @@ pub(super) async fn run(mut program: Program) {
 
 async fn replace(program: &mut Program, target: &mut Target, number: u8) -> Result<()> {
     let client = program.client.clone();
-    let handle = client.create_staged(Ino::ROOT, Some(target.name.as_bytes()), 0o644.into(), ROOT).await?;
+    let place = (Ino::ROOT, Some(target.name.as_bytes()));
+    let upload = if program.below(3) == 0 { Some(charge_upload(program, target).await?) } else { None };
+    let handle = match upload {
+        Some(dir) => client.join_upload((dir, ROOT), place, 0o644.into(), ROOT).await?,
+        None => client.create_staged(place.0, place.1, 0o644.into(), ROOT).await?,
+    };
     let most =
         [0, 5_000, 2 * program.geometry.request_bytes()][usize::try_from(program.below(3)).unwrap_or(0)];
     let version = Version { ino: handle.ino(), number, len: program.below(most + 1) };
-    let published = write_and_publish(program, target, &handle, version).await;
+    let written = match upload {
+        Some(dir) => write_as_part(program, dir, &handle, &version).await,
+        None => client.write(&handle, 0, version.bytes(), false).await.map(drop),
+    };
+    let published = match written {
+        Ok(()) => publish(program, target, &handle, version).await,
+        Err(error) => Err(error),
+    };
     if published == Ok(true) {
         program.release(handle);
     } else {
@@ -84,15 +99,61 @@ async fn replace(program: &mut Program, target: &mut Target, number: u8) -> Resu
     published.map(drop)
 }
 
+/// Returns the directory of the target's upload.
+async fn charge_upload(program: &Program, target: &Target) -> Result<Ino> {
+    let (client, name) = (&program.client, format!("{}-upload", target.name));
+    let dir = match client.mkdir(Ino::ROOT, name.as_bytes(), 0o700, ROOT).await {
+        Err(Error::Exists) => client.lookup(Ino::ROOT, name.as_bytes(), ROOT).await?.ino,
+        made => made?.ino,
+    };
+    client.charge_upload((dir, ROOT), (Ino::ROOT, Some(target.name.as_bytes())), 0, ROOT).await?;
+    Ok(dir)
+}
+
+/// Replaces the upload's part, and copies it into the draft.
+async fn write_as_part(program: &Program, dir: Ino, draft: &FileHandle, version: &Version) -> Result<()> {
+    let client = &program.client;
+    let part = client.create_staged(dir, Some(PART), 0o600.into(), ROOT).await?;
+    let publication = Publication { condition: Precondition::Any, mtime: None, xattr: None };
+    let stored = async {
+        client.write(&part, 0, version.bytes(), false).await?;
+        client.publish(&part, (dir, PART), &publication, ROOT).await
+    };
+    let ino = match stored.await {
+        Ok(attr) => attr.ino,
+        Err(error) => {
+            client.discard(part);
+            return Err(error);
+        }
+    };
+    program.release(part);
+    let source = client.open(ino, READ, false, ROOT).await?;
+    let copy = async {
+        let mut at = 0;
+        while at < version.len {
+            match client
+                .copy((&source, at), (draft, at), version.len - at, &mut std::future::pending::<()>())
+                .await?
+            {
+                0 => return Err(Error::Io),
+                copied => at += copied,
+            }
+        }
+        Ok(())
+    };
+    let copied = copy.await;
+    program.release(source);
+    copied
+}
+
 /// Returns whether the file got the name.
-async fn write_and_publish(
+async fn publish(
     program: &mut Program,
     target: &mut Target,
     handle: &FileHandle,
     version: Version,
 ) -> Result<bool> {
     let client = program.client.clone();
-    client.write(handle, 0, version.bytes(), false).await?;
     program.pause().await;
     let unchanged = |old: &Version, more| Precondition::Unchanged {
         ino: old.ino,

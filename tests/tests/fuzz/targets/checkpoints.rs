@@ -103,7 +103,7 @@ fn save(image: &StateCheckpoint) -> Blocks {
     blocks
 }
 
-/// Returns a state from release 0.2.0, one with quotas, trash and snapshots, and the golden namespace with a minimal entry
+/// Returns a state from release 0.2.0, one with quotas, trash and snapshots, one with an upload, and the golden namespace with a minimal entry
 /// of each other section.
 pub(super) fn state_seeds() -> Vec<Vec<u8>> {
     let namespace = include_str!("../../../../dfs-master/tests/fixtures/namespace.v1").lines();
@@ -120,12 +120,17 @@ pub(super) fn state_seeds() -> Vec<Vec<u8>> {
         [&[section][..], &len.to_le_bytes(), payload].concat()
     };
     let released = blocks_of(&hex(include_str!("checkpoint-0.2.0.hex")));
-    let protected = include_str!("../../../../dfs-master/tests/fixtures/checkpoint.v7").lines().map(|line| {
+    let parse = |line: &str| {
         let (section, payload) = line.split_once(' ').unwrap();
         (section.parse().unwrap(), hex(payload))
-    });
+    };
+    let golden = [
+        include_str!("../../../../dfs-master/tests/fixtures/checkpoint.v7"),
+        include_str!("../../../../dfs-master/tests/fixtures/checkpoint-uploads.v11"),
+    ];
     small
-        .chain([released, protected.collect()])
+        .chain([released])
+        .chain(golden.map(|text| text.lines().map(parse).collect()))
         .map(|blocks| blocks.iter().flat_map(encode).collect())
         .collect()
 }

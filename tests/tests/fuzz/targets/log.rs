@@ -39,6 +39,7 @@ pub(super) fn command_seeds() -> Vec<Vec<u8>> {
         include_str!("../../../../dfs-master/tests/fixtures/record.v6"),
         include_str!("../../../../dfs-master/tests/fixtures/record.v7"),
         include_str!("../../../../dfs-master/tests/fixtures/record.v9"),
+        include_str!("../../../../dfs-master/tests/fixtures/record-uploads.v11"),
     ];
     let generated = samples::<command::Record>(400);
     golden

@@ -57,7 +57,7 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         MapRead MapWrite Mkdir Mknod Open OpenChunks OpenSession Readdir Readlink Recall Release Removexattr
         Rename RenameWhiteout ResumeSession Rmdir SetLock Setattr Setxattr ShareChunk Statfs Suspect Symlink
         TellSize TestLock Unlink CreateStaged PathOf Publish ReaddirXattr ApplyChanges GrantDir LeaseDir
-        ListKeys UnlinkIf RecallDirs RenewDirs;
+        ListKeys UnlinkIf RecallDirs RenewDirs ChargeUpload JoinUpload;
     protect: CopyTree CreateSnapshot DeleteSnapshot ListQuotas ListSnapshots ListTrash Pause Paused PurgeTrash
         QuotaNotice ReturnAllowances
         Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage SnapshotLimit StatfsAt Unpause;

@@ -5,11 +5,11 @@ use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    CancelLock, Commit, Create, CreateStaged, CreateUnnamed, DropHoles, FileKind, FileVersion, Getattr,
-    Getxattr, GrantDir, LeaseDir, Link, LinkUnnamed, ListKeys, Listxattr, Lookup, MapRead, MapWrite, Mkdir,
-    Mknod, Open, OpenChunks, PathOf, Precondition, Publish, Readdir, ReaddirXattr, Readlink, Removexattr,
-    Rename, RenameMode, RenameWhiteout, Rmdir, SetLock, SetTime, Setattr, Setxattr, SetxattrMode, ShareChunk,
-    StagedData, Symlink, TellSize, TestLock, Unlink, UnlinkIf,
+    CancelLock, ChargeUpload, Commit, Create, CreateStaged, CreateUnnamed, Creds, DropHoles, FileKind,
+    FileVersion, Getattr, Getxattr, GrantDir, JoinUpload, LeaseDir, Link, LinkUnnamed, ListKeys, Listxattr,
+    Lookup, MapRead, MapWrite, Mkdir, Mknod, Open, OpenChunks, PathOf, Precondition, Publish, Readdir,
+    ReaddirXattr, Readlink, Removexattr, Rename, RenameMode, RenameWhiteout, Rmdir, SetLock, SetTime,
+    Setattr, Setxattr, SetxattrMode, ShareChunk, StagedData, Symlink, TellSize, TestLock, Unlink, UnlinkIf,
 };
 use dfs_proto::protect::{ListQuotas, ListSnapshots, ListTrash, Reserve, ShowUsage, StatfsAt, Subject};
 use dfs_proto::units::ChunkIndex;
@@ -89,6 +89,8 @@ impl Tree {
             message(&create(parent, "created")),
             message(&CreateUnnamed { parent, mode: mode.into(), handle: handle(), access, creds: creds() }),
             message(&stage(parent, "staged")),
+            message(&charge_upload(parent, ROOT)),
+            message(&join_upload(parent, ROOT)),
             message(&Mkdir { parent, name: name("made"), mode, umasked, creds: creds() }),
             message(&Mknod {
                 parent,
@@ -184,6 +186,15 @@ pub(super) fn stage(parent: Ino, name: &str) -> CreateStaged {
         handle: Handle(unique()),
         creds: ROOT,
     }
+}
+
+pub(super) fn charge_upload(dir: Ino, keeper: Creds) -> ChargeUpload {
+    ChargeUpload { dir, parent: dir, name: None, more: 0, creds: ROOT, keeper }
+}
+
+pub(super) fn join_upload(dir: Ino, keeper: Creds) -> JoinUpload {
+    let CreateStaged { parent, name, mode, handle, creds } = stage(dir, "joined");
+    JoinUpload { dir, parent, name, mode, handle, creds, keeper }
 }
 
 pub(super) fn publish(ino: Ino, parent: Ino, name: &str) -> Publish {

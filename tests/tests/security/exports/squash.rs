@@ -11,7 +11,8 @@ use dfs_proto::units::ChunkIndex;
 use dfs_tests::cluster::{Cluster, sh};
 
 use super::requests::{
-    Tree, create, grow, list_keys, map_write, publish, readdir, readdir_xattr, setattr, share, stage,
+    Tree, charge_upload, create, grow, join_upload, list_keys, map_write, publish, readdir, readdir_xattr,
+    setattr, share, stage,
 };
 use super::{SMALL, assert_all, snapshot, tool};
 use crate::protocol::{Message, Peer, READ, READ_WRITE, ROOT, ino, message, unique};
@@ -53,6 +54,9 @@ fn escalations(parent: Ino, ino: Ino, creds: &Creds) -> Vec<Message> {
         message(&Mknod { parent, name, kind, mode: 0o666, umasked: 0, rdev: 0, creds: creds() }),
         xattr("security.capability"),
         xattr("trusted.a"),
+        // These would lift the caller's quotas.
+        message(&charge_upload(parent, creds())),
+        message(&join_upload(parent, creds())),
     ]
 }
 

@@ -68,6 +68,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         | Removexattr | Statfs | CreateUnnamed | LinkUnnamed | RenameWhiteout | Open | Release | MapRead | MapWrite
         | Commit | Suspect | GrantBack | OpenChunks | DropHoles | SetLock | TestLock | CancelLock | CalledBack
         | TellSize | ShareChunk | StatfsAt | Reserve | ReturnAllowances | Paused | CreateStaged | Publish | PathOf
+        | ChargeUpload | JoinUpload
         | ListKeys | UnlinkIf | ReaddirXattr | RenewDirs | LeaseDir | GrantDir | ApplyChanges => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         // A listing of the trash shows the names of users' files.
         SetGoal | SetStorage | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot

@@ -1,4 +1,4 @@
-//! Checks the usage totals, the link table, the trash, and the history that snapshots keep.
+//! Checks the usage totals, the link table, the trash, uploads, and the history that snapshots keep.
 
 use std::collections::BTreeSet;
 
@@ -80,7 +80,10 @@ pub(super) fn history(state: &State, book: &mut Book, at: &mut u64, left: &mut u
 
 /// Compares the totals with the recount, and checks the small tables.
 pub(super) fn finish(ns: &Namespace, book: &mut Book) {
-    let counted = std::mem::take(&mut book.totals);
+    let mut counted = std::mem::take(&mut book.totals);
+    ns.upload_charges(&counted.parts).iter().for_each(|charge| counted.add_directly(charge));
+    compare(book, "parts of upload", &ns.totals.parts, &counted.parts);
+    uploads(ns, book);
     compare(book, "directory", &ns.totals.dirs, &counted.dirs);
     compare(book, "user", &ns.totals.users, &counted.users);
     compare(book, "group", &ns.totals.groups, &counted.groups);
@@ -108,6 +111,20 @@ pub(super) fn finish(ns: &Namespace, book: &mut Book) {
     for dir in dirs.filter(|dir| ns.dir(*dir).is_err()) {
         let what = "has a quota, a retention or a schedule, but is not a directory".to_owned();
         book.find_ino(ns, FindingKind::Names, dir, what);
+    }
+}
+
+fn uploads(ns: &Namespace, book: &mut Book) {
+    let dirs = ns
+        .uploads
+        .iter()
+        .flat_map(|(dir, upload)| upload.payer.map(|payer| payer.dir).into_iter().chain([dir]));
+    for dir in dirs.filter(|dir| ns.live_dir(*dir).is_err()) {
+        let what = "holds an upload or is charged for one, but is not a directory with a name".to_owned();
+        book.find_ino(ns, FindingKind::Names, dir, what);
+    }
+    for (draft, dir) in ns.uploads.drafts.iter().filter(|(draft, _)| !ns.inodes.contains(Ino(*draft))) {
+        book.find(FindingKind::Names, format!("upload {dir}"), format!("its draft {draft} does not exist"));
     }
 }
 

@@ -55,9 +55,8 @@ impl Namespace {
     /// Returns the byte quotas that apply to a file, each with its limit.
     pub(crate) fn byte_quotas(&self, ino: Ino) -> impl Iterator<Item = (Subject, u64)> + '_ {
         let inode = (!self.quotas.is_empty()).then(|| self.inodes.get(ino)).flatten();
-        let subjects = inode
-            .into_iter()
-            .flat_map(move |inode| self.quotas_on(self.charged_dir(ino, &inode), inode.uid, inode.gid));
+        let payer = inode.and_then(|inode| self.payer_of(ino, &inode));
+        let subjects = payer.into_iter().flat_map(|(dir, uid, gid)| self.quotas_on(dir, uid, gid));
         subjects.filter_map(|subject| Some((subject, self.limit(subject).bytes?)))
     }
 
@@ -92,9 +91,10 @@ impl Namespace {
 
     /// Returns whether the inode's bytes are part of the subject's usage, whether or not that has a quota.
     pub(crate) fn counts_against(&self, ino: Ino, is_wanted: impl Fn(Subject) -> bool) -> bool {
-        self.inodes.get(ino).filter(|inode| inode.nlink > 0).is_some_and(|inode| {
-            let dirs = self.charged_dirs(self.charged_dir(ino, &inode)).map(Subject::Directory);
-            [Subject::User(inode.uid), Subject::Group(inode.gid)].into_iter().chain(dirs).any(is_wanted)
+        let inode = self.inodes.get(ino).filter(|inode| inode.nlink > 0);
+        inode.and_then(|inode| self.payer_of(ino, &inode)).is_some_and(|(dir, uid, gid)| {
+            let dirs = self.charged_dirs(dir).map(Subject::Directory);
+            [Subject::User(uid), Subject::Group(gid)].into_iter().chain(dirs).any(is_wanted)
         })
     }
 
@@ -135,7 +135,7 @@ impl Namespace {
         self.check_growth(self.growth(command)?)
     }
 
-    fn check_growth(&self, growth: Growth) -> Result<(), Status> {
+    pub(crate) fn check_growth(&self, growth: Growth) -> Result<(), Status> {
         growth.into_iter().try_for_each(|(subject, more)| self.check_fits([subject], more))
     }
 
@@ -150,8 +150,16 @@ impl Namespace {
             NsCommand::Bind(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Mknod(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Symlink(op) => self.new_inode_growth(op.parent, &op.by),
+            NsCommand::Stage(op) if self.uploads.get(op.parent).is_some() => Ok(Growth::new()),
             NsCommand::Stage(op) if op.replaces(self).is_none() => self.new_inode_growth(op.parent, &op.by),
-            NsCommand::Publish(op) => self.publish_growth(op),
+            NsCommand::Publish(op) if self.is_part_in(op.parent, op.ino) => {
+                let size = Usage { length: op.size, ..self.size_of(op.ino, &self.inode(op.ino)?) };
+                Ok(self.part_growth(op.parent, &op.name, size))
+            }
+            NsCommand::Publish(op) => Ok(match self.uploads.drafts.get(op.ino.0) {
+                Some(upload) => self.net_of_upload(*upload, self.publish_growth(op)?),
+                None => self.publish_growth(op)?,
+            }),
             NsCommand::LinkUnnamed(op) => self.first_name_growth(op.ino, op.parent),
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => Ok(self.move_growth(op)),
             NsCommand::Setattr(op) => self.new_owner_growth(op),
@@ -248,7 +256,10 @@ impl Namespace {
         let new = blocks(op.from, op.from_index, inode.size.max(op.size_at_least));
         let old = self.chunk_at(op.ino, op.index)?.map_or(0, |_| blocks(op.ino, op.index, inode.size));
         let bytes = u64::from(new.saturating_sub(old)) * u64::from(BLOCK_SIZE);
-        let subjects = self.quotas_on(self.charged_dir(op.ino, &inode), inode.uid, inode.gid);
+        let subjects = self
+            .payer_of(op.ino, &inode)
+            .into_iter()
+            .flat_map(|(dir, uid, gid)| self.quotas_on(dir, uid, gid));
         Ok(each(subjects, Usage { bytes, ..Usage::default() }))
     }
 }

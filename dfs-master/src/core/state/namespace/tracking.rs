@@ -33,6 +33,9 @@ impl Namespace {
                 self.exclude_from_snapshots(ino);
                 self.note_placed(ino);
             }
+            if old_links > 0 && links == 0 {
+                self.release_uploads(ino, old_parent);
+            }
         }
         for ino in (first_new..self.next_ino).map(Ino) {
             self.recharge(None, observe(self, ino).and_then(|(_, _, charge)| charge));

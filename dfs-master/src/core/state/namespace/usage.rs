@@ -1,7 +1,8 @@
 //! Usage totals per directory, user and group. They are derived data: checkpoints omit them, and loading recounts.
 //!
 //! Invariant (P1): a directory's total is the sum of the charges of the inodes charged to it. A directory's charge
-//! includes its own total, so a rename moves one number whatever the size of the tree.
+//! includes its own total, so a rename moves one number whatever the size of the tree. The parts of an
+//! [upload](super::uploads) are charged to it, and it is charged like an inode in its target's directory.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +21,8 @@ pub(crate) struct Totals {
     pub(crate) dirs: CowTable<Usage>,
     pub(crate) users: CowTable<Usage>,
     pub(crate) groups: CowTable<Usage>,
+    /// The sum of each upload's parts.
+    pub(crate) parts: CowTable<Usage>,
     /// Of all inodes in the trash, including those whose directory is gone.
     pub(crate) trash: Usage,
     pub(crate) footprints: Footprints,
@@ -32,6 +35,8 @@ pub(crate) struct Totals {
 pub(crate) struct Charge {
     /// `None` for the root.
     pub(crate) dir: Option<Ino>,
+    /// `dir` is an upload, and only its sum of parts gets the charge.
+    pub(crate) is_part: bool,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) own: Usage,
@@ -60,7 +65,7 @@ impl Charge {
 }
 
 /// Combines field by field. Sums wrap, so that huge sparse lengths stay reversible.
-fn combine(a: Usage, b: Usage, op: fn(u64, u64) -> u64) -> Usage {
+pub(super) fn combine(a: Usage, b: Usage, op: fn(u64, u64) -> u64) -> Usage {
     Usage {
         inodes: op(a.inodes, b.inodes),
         length: op(a.length, b.length),
@@ -105,6 +110,9 @@ impl Totals {
 
     /// Adds a charge to its owners and to its own directory, but not to the directories above.
     pub(crate) fn add_directly(&mut self, charge: &Charge) {
+        if let Some(upload) = charge.dir.filter(|_| charge.is_part) {
+            return add(&mut self.parts, upload.0, charge.own);
+        }
         self.add_owned(charge.uid, charge.gid, charge.own);
         self.add_owned_footprint(charge.uid, charge.gid, charge.own_footprint);
         if let Some(dir) = charge.dir {
@@ -168,6 +176,7 @@ impl Namespace {
         let dir = (ino != Ino::ROOT).then(|| self.charged_dir(ino, inode));
         Some(Charge {
             dir,
+            is_part: inode.nlink > 0 && self.upload_of(ino, inode).is_some(),
             uid: inode.uid,
             gid: inode.gid,
             own,
@@ -196,7 +205,9 @@ impl Namespace {
     pub(crate) fn recharge(&mut self, before: Option<Charge>, after: Option<Charge>) {
         match (before, after) {
             _ if before == after => {}
-            (Some(old), Some(new)) if (old.dir, old.uid, old.gid) == (new.dir, new.uid, new.gid) => {
+            (Some(old), Some(new))
+                if (old.dir, old.is_part, old.uid, old.gid) == (new.dir, new.is_part, new.uid, new.gid) =>
+            {
                 self.book(&new.minus(old));
             }
             _ => {
@@ -206,7 +217,23 @@ impl Namespace {
         }
     }
 
+    /// Moves usage between the totals of two directories and those above them.
+    pub(super) fn move_usage(&mut self, usage: Usage, from: Ino, to: Ino) {
+        if usage != Usage::default() {
+            let mut dirs = std::mem::take(&mut self.totals.dirs);
+            self.charged_dirs(from)
+                .for_each(|dir| add(&mut dirs, dir.0, difference(Usage::default(), usage)));
+            self.charged_dirs(to).for_each(|dir| add(&mut dirs, dir.0, usage));
+            self.totals.dirs = dirs;
+        }
+    }
+
     fn book(&mut self, delta: &Charge) {
+        if let Some(upload) = delta.dir.filter(|_| delta.is_part) {
+            let before = self.upload_charge(upload);
+            self.totals.add_directly(delta);
+            return self.recharge(before, self.upload_charge(upload));
+        }
         self.totals.add_owned(delta.uid, delta.gid, delta.own);
         self.totals.add_owned_footprint(delta.uid, delta.gid, delta.own_footprint);
         let mut dirs = std::mem::take(&mut self.totals.dirs);
@@ -218,7 +245,7 @@ impl Namespace {
         (self.totals.dirs, self.totals.footprints.dirs) = (dirs, footprints);
     }
 
-    /// Computes all totals from the inodes. The link table and the trash must be complete.
+    /// Computes all totals from the inodes. The link table, the trash and the uploads must be complete.
     pub(crate) fn recount(&mut self) {
         let mut totals = Totals::default();
         // For each directory: its parent, and the number of its subdirectories that are not summed yet.
@@ -234,6 +261,7 @@ impl Namespace {
                 pending.entry(dir).or_default().1 += 1;
             }
         }
+        self.upload_charges(&totals.parts).iter().for_each(|charge| totals.add_directly(charge));
         let mut ready: Vec<Ino> = pending.iter().filter(|(_, it)| it.1 == 0).map(|(dir, _)| *dir).collect();
         while let Some(dir) = ready.pop() {
             let Some((Some(parent), _)) = pending.get(&dir).copied() else { continue };

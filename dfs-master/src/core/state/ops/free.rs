@@ -32,6 +32,7 @@ impl FreeInodes {
             ns.goals.remove(*ino);
             ns.subtrees.marks.remove(ino.0);
             ns.intents.remove(ino);
+            ns.uploads.drafts.remove(ino.0);
             if inode.kind == FileKind::Dir {
                 ns.totals.dirs.remove(ino.0);
                 ns.totals.footprints.dirs.remove(ino.0);

@@ -211,6 +211,7 @@ impl Publish {
         ns.add_link(self.ino, &mut inode, self.parent);
         ns.orphans.remove(self.ino.0);
         ns.inodes.set(self.ino, &inode);
+        ns.complete_upload(self.ino);
         // A replaced entry keeps its cookie, so a concurrent listing returns the name once.
         ns.edit_entry(self.parent, &self.name, |entries| match old {
             Some(_) => entries.replace(&self.name, self.ino, FileKind::File),

@@ -1,4 +1,4 @@
-//! The entries of a checkpoint's protection section: quotas, the trash, snapshots and their history.
+//! The entries of a checkpoint's protection section: quotas, the trash, snapshots with their history, and uploads.
 //!
 //! A version's chunk list is stored as its difference from the next newer one. Loading applies it to a copy, so the
 //! versions share their memory again.
@@ -16,6 +16,7 @@ use super::super::block_counts::FileBlocks;
 use super::super::history::{OldEntry, Past, Span, Version};
 use super::super::node::Node;
 use super::super::sweep::Sweep;
+use super::super::uploads::Upload;
 use super::super::{INO_END, Inode, Namespace, Payload, Snapshot, TrashClock, Trashed, assign, check_name};
 use crate::core::state::table::CowTable;
 
@@ -55,6 +56,10 @@ enum Kind {
     SnapshotCreator(u64, u32),
     ScheduleCreator(Ino, u32),
     UserSnapshotLimit(u32),
+    /// This variant and the next arrived in format 11.
+    Upload(Ino, Upload),
+    /// A draft and its upload.
+    Draft(Ino, Ino),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -116,6 +121,8 @@ impl Namespace {
             .chain(self.creators.snapshots.iter().map(|((_, id), uid)| Kind::SnapshotCreator(*id, *uid)))
             .chain(self.creators.schedules.iter().map(|(dir, uid)| Kind::ScheduleCreator(*dir, *uid)))
             .chain(self.creators.limit.map(Kind::UserSnapshotLimit))
+            .chain(self.uploads.iter().map(|(dir, upload)| Kind::Upload(dir, upload)))
+            .chain(self.uploads.drafts.iter().map(|(draft, dir)| Kind::Draft(Ino(draft), *dir)))
             .map(Entry)
     }
 
@@ -184,6 +191,15 @@ impl Namespace {
             }
             Kind::ScheduleCreator(dir, uid) => assign(&mut self.creators.schedules, dir, uid),
             Kind::UserSnapshotLimit(per_user) => self.creators.limit = Some(per_user),
+            Kind::Upload(dir, upload) => {
+                let mut dirs = upload.payer.map(|payer| payer.dir).into_iter().chain([dir]);
+                require(dirs.all(|dir| self.live_dir(dir).is_ok()))?;
+                self.uploads.set(dir, Some(upload));
+            }
+            Kind::Draft(draft, dir) => {
+                require(self.inodes.contains(draft))?;
+                self.uploads.drafts.insert(draft.0, dir);
+            }
         }
         Some(())
     }

@@ -1,0 +1,63 @@
+//! Uploads in parts. An upload is given as its directory and the user who keeps it, who must be root.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Access, ChargeUpload, Creds, JoinUpload, Name, NewMode};
+
+use crate::client::Client;
+use crate::config::Caller;
+use crate::error::{Error, Result};
+use crate::inode::FileHandle;
+use crate::net::Net;
+
+fn creds_of(caller: Caller) -> Creds {
+    Creds { uid: caller.uid, gid: caller.gid, groups: None }
+}
+
+impl<N: Net> Client<N> {
+    /// Counts an upload's parts against the quotas of the file that `caller` will create: see [`ChargeUpload`].
+    ///
+    /// # Errors
+    /// [`Error::NotSupported`] if a master is too old.
+    pub async fn charge_upload(
+        &self,
+        (dir, keeper): (Ino, Caller),
+        (parent, name): (Ino, Option<&[u8]>),
+        more: u64,
+        caller: Caller,
+    ) -> Result<()> {
+        let make = |creds| ChargeUpload {
+            dir,
+            parent,
+            name: name.map(Name::from),
+            more,
+            creds,
+            keeper: creds_of(keeper),
+        };
+        self.shared.rpc.call_for(caller, make).await?;
+        Ok(())
+    }
+
+    /// Like [`Client::create_staged`], for the file that joins an upload's parts: see [`JoinUpload`]. If a master is too
+    /// old, the file is an ordinary staged one.
+    pub async fn join_upload(
+        &self,
+        (dir, keeper): (Ino, Caller),
+        (parent, name): (Ino, Option<&[u8]>),
+        mode: NewMode,
+        caller: Caller,
+    ) -> Result<FileHandle> {
+        let make = |handle, creds| JoinUpload {
+            dir,
+            parent,
+            name: name.map(Name::from),
+            mode,
+            handle,
+            creds,
+            keeper: creds_of(keeper),
+        };
+        match self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await {
+            Err(Error::NotSupported) => self.create_staged(parent, name, mode, caller).await,
+            opened => Ok(opened?.1),
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Serves uploads in parts: charges them to their targets, stages their drafts, and finalizes the chunks that a draft
+//! wants to share.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::meta::{ChargeUpload, CreateStaged, Creds, Done, JoinUpload};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use super::open::OpenFlow;
+use super::recount::{Demand, Requester};
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::Client;
+use crate::core::state::command::{Command, GATEWAY_VERSION};
+use crate::core::state::namespace::Caller;
+use crate::core::state::ops::{NsCommand, Stage};
+use crate::core::state::uploads::{Target, UploadCommand};
+
+/// The longest time for which one draft waits for finalizations, in total. Afterwards its client copies the open chunks.
+/// It outlasts the lease of a dead chunk server.
+const SHARE_WAIT_MS: u64 = 20_000;
+/// The most chunks that a draft has finalized before it asks for them.
+const FINALIZE_AHEAD_MAX: usize = 1024;
+
+/// The time at which each draft first waited for a finalization.
+#[derive(Debug, Default)]
+pub(super) struct ShareWaits(BTreeMap<Ino, Micros>);
+
+impl Core {
+    /// Both requests lift quota checks, so only root may send them.
+    fn check_keeper(&self, keeper: &Creds) -> Result<(), Status> {
+        match keeper.uid {
+            0 if self.supports_version(GATEWAY_VERSION) => Ok(()),
+            0 => Err(Status::NotSupported),
+            _ => Err(Status::NotPermitted),
+        }
+    }
+
+    pub(crate) fn charge_upload(&mut self, client: &Client, request: ChargeUpload) -> Result<(), Status> {
+        let ChargeUpload { dir, parent, name, more, creds, keeper } = request;
+        self.check_keeper(&keeper)?;
+        let (ns, target) = (&self.state.ns, Target { dir, parent, name, uid: creds.uid, gid: creds.gid });
+        let (payer, like) = target.resolve(ns)?;
+        // Otherwise a user could fill the quota of any file or directory that a path leads to.
+        let (name, by) = (target.name.clone().filter(|_| payer.replaces), Caller::from(&creds));
+        ns.check_without_quotas(&NsCommand::Stage(Stage {
+            parent,
+            name,
+            mode: 0.into(),
+            now: self.now.wall,
+            by,
+        }))?;
+        let is_current = ns.uploads.payer(dir) == Some(payer)
+            && (ns.goal_of(dir), ns.settings_of(dir)) == (ns.goal_of(like), ns.settings_of(like));
+        let bytes = self.limited_bytes(ns.payer_growth(dir, payer, more))?;
+        let requester = Requester::Client(client.session, client.caller.op);
+        self.check_counted(&Demand { requester, bytes, sources: vec![dir] }, 0)?;
+        if is_current {
+            self.reply(client.caller, &Done {});
+        } else {
+            self.propose(None, Command::Upload(UploadCommand::Charge(target)), Then::Reply(client.caller))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn join_upload(&mut self, client: &Client, request: JoinUpload) -> Result<(), Status> {
+        self.check_keeper(&request.keeper)?;
+        let (dir, staged) = (request.dir, CreateStaged::from(request));
+        if self.state.ns.uploads.get(dir).is_none() {
+            return self.create_staged(client, &staged);
+        }
+        let flow = OpenFlow::of_staged(client, &staged);
+        let CreateStaged { parent, name, mode, .. } = staged;
+        let stage = Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
+        self.state.ns.check_without_quotas(&NsCommand::Stage(stage.clone()))?;
+        let command = Command::Upload(UploadCommand::Join { dir, stage });
+        self.propose(client.origin, command, Then::Open(Box::new(flow))).map(drop)
+    }
+
+    /// Returns whether the file `ino` should wait until it can share a chunk, and finalizes the chunk meanwhile. Only a
+    /// draft waits: its source is complete, and would otherwise be finalized only after a minute of idleness.
+    pub(super) fn awaits_sharing(&mut self, ino: Ino, chunk: ChunkId) -> bool {
+        let (drafts, now) = (&self.state.ns.uploads.drafts, self.now.mono);
+        let (Some(&upload), Some(meta)) = (drafts.get(ino.0), self.state.chunks.get(chunk)) else {
+            return false;
+        };
+        let waits = &mut self.fs.share_waits.0;
+        match waits.get(&ino).copied() {
+            Some(since) if now.ms_since(since) >= SHARE_WAIT_MS => return false,
+            Some(_) => {}
+            None => {
+                waits.retain(|draft, _| drafts.contains(draft.0));
+                waits.insert(ino, now);
+                self.finalize_now(self.open_chunks_of_large_parts(upload));
+            }
+        }
+        if meta.open {
+            self.finalize_awaited([chunk]);
+        }
+        !self.is_unavailable(chunk, &meta)
+    }
+
+    fn open_chunks_of_large_parts(&self, upload: Ino) -> Vec<ChunkId> {
+        let ns = &self.state.ns;
+        let is_large_part = |ino| {
+            ns.inode(ino).is_ok_and(|inode| {
+                inode.nlink > 0
+                    && inode.size >= u64::from(ns.chunk_size().bytes())
+                    && ns.upload_of(ino, &inode) == Some(upload)
+            })
+        };
+        let open = self.state.chunks.open().filter(|(_, meta)| is_large_part(meta.ino));
+        open.map(|(chunk, _)| chunk).take(FINALIZE_AHEAD_MAX).collect()
+    }
+}
