@@ -137,8 +137,10 @@ def test_production_cluster_shares_chunks_stops_and_fails_over():
 
     with Cluster("--secure", "--masters", 3) as cluster:
         account, data = cluster.account(), os.urandom(1 << 20)
-        gateway = cluster.gateway()
-        web = Web.login(gateway, account)
+        token, credential = cluster.dir / "token", cluster.dir / "gateway.credential"
+        cluster.dfs("token", "create", "--role", "client", "--name", "gateway", "--output", token)
+        cluster.dfs("join", "--token-file", token, "--credential", credential)
+        web = Web.login(cluster.gateway("--credential", credential), account)
         create(account, {"d/big": data, "many/0": b""})
         # One byte more than a piece of a copy.
         with (account.home / "d/big").open("r+b") as file:
