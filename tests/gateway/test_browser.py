@@ -282,7 +282,7 @@ def test_grid_of_pictures(gateway, account, open_tab):
 
 
 def test_copy_undo_and_stop(cluster, account, open_tab):
-    create(account, {"d/a": b"a", "d/secret": b"", "off/a": b"", "many/0": b""})
+    create(account, {"d/a": b"a", "d/secret": b"", "off/a": b"", "many": None})
     (account.home / "d/secret").chmod(0)
     cluster.dfs("trash", "set", account.home / "off", "--keep", "off")
     tab = open_tab().login(account)
@@ -304,15 +304,15 @@ def test_copy_undo_and_stop(cluster, account, open_tab):
     tab.says("This cannot be undone here")
     expect(tab.page.get_by_role("button", name="Undo")).to_have_count(0)
 
-    # A huge hole makes a copy long, and costs no space.
-    os.truncate(account.home / "many/0", 1 << 40)
+    for number in range(3000):
+        (account.home / f"many/{number}").write_bytes(b"")
     tab.link("Files")
     tab.act("many", "Copy")
     tab.confirm("Copy here")
-    expect(tab.dialog).to_contain_text(re.compile(r"Copying “many”.* of 1.TiB"))
+    expect(tab.dialog).to_contain_text(re.compile(r"Copying “many”.* of 3,001 items"))
     tab.confirm("Stop")
     tab.says("Stopped. The files that were already copied stay.")
-    assert os.listdir(account.home / "many (copy)") == []
+    assert len(os.listdir(account.home / "many (copy)")) < 3000
 
 
 def test_keyboard_alone(account, open_tab, tmp_path):

@@ -53,6 +53,18 @@ def test_copy_keeps_modes_times_and_symlinks(account, web):
     copy(web, "e", "d/.snapshots/s/e", 403)
 
 
+def test_copy_keeps_large_holes(account, web):
+    create(account, {"sparse": b""})
+    with (account.home / "sparse").open("r+b") as file:
+        os.pwrite(file.fileno(), b"data", (1 << 30) + 5)
+        file.truncate(2 << 30)
+    copy(web, "sparse", "copy")
+    found = (account.home / "copy").stat()
+    # The source has the chunk with the data, and a first one from its creation.
+    assert found.st_size == 2 << 30 and found.st_blocks * 512 <= 128 << 20
+    assert web.file("copy", 206, Range=f"bytes={(1 << 30) + 4}-{(1 << 30) + 9}").content == b"\0data\0"
+
+
 def test_copy_never_overwrites_or_enters_itself(account, web):
     create(account, {"a.txt": b"a", "b.txt": b"b", "d/e/f": b"f"})
     (account.home / "alias").symlink_to("d/e")
@@ -141,7 +153,7 @@ def test_production_cluster_shares_chunks_stops_and_fails_over():
         cluster.dfs("token", "create", "--role", "client", "--name", "gateway", "--output", token)
         cluster.dfs("join", "--token-file", token, "--credential", credential)
         web = Web.login(cluster.gateway("--credential", credential), account)
-        create(account, {"d/big": data, "many/0": b""})
+        create(account, {"d/big": data, "many": None})
         # One byte more than a piece of a copy.
         with (account.home / "d/big").open("r+b") as file:
             os.pwrite(file.fileno(), b"!", 64 << 20)
@@ -152,8 +164,7 @@ def test_production_cluster_shares_chunks_stops_and_fails_over():
         run("cmp", account.home / "d/big", account.home / "e/big")
 
         names = 3000
-        for number in range(1, names):
-            os.link(account.home / "many/0", account.home / f"many/{number}")
+        run("touch", *range(names), cwd=account.home / "many", user=account.uid, group=account.uid)
         stop("copy", **{"from": "many", "to": "part"})
         undo = stop("delete", path="many")["undo"]
         until("the deletion has stopped", lambda: web.names("many") == web.names("many"))

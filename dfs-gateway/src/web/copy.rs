@@ -140,14 +140,20 @@ async fn copy_file(Item { from, to, shown, .. }: &Item, progress: &Progress) -> 
     let before = source.metadata().await.map_err(failed)?;
     let file = to.fs.create_atomic(&to.name, before.mode() & 0o777).await.map_err(failed)?;
     let (piece, mut offset) = (PIECE.next_multiple_of(to.fs.chunk_size()), 0);
+    // `copy_from` would fill the holes.
+    let (is_sparse, chunk) = (before.blocks().saturating_mul(512) < before.len(), to.fs.chunk_size());
     while offset < before.len() {
         progress.check()?;
-        let len = piece.min(before.len() - offset);
-        if file.copy_from(&source, offset, offset, len).await.map_err(failed)? != len {
+        let data = if is_sparse { source.next_data(offset).await.map_err(failed)? } else { Some(offset) };
+        let start = data.filter(|data| *data < before.len()).map_or(before.len(), |data| data - data % chunk);
+        let len = piece.min(before.len() - start);
+        if len == 0 {
+            file.set_len(before.len()).await.map_err(failed)?;
+        } else if file.copy_from(&source, start, start, len).await.map_err(failed)? != len {
             return Err(changed());
         }
-        offset += len;
-        progress.advance(0, len);
+        progress.advance(0, start + len - offset);
+        offset = start + len;
     }
     // Appending leaves the copied part as it was.
     let after = source.metadata().await.map_err(failed)?;

@@ -135,6 +135,14 @@ impl File {
         self.open.view.session.run(locate).await.map_err(self.error("locate the chunks of"))
     }
 
+    /// Returns the first offset at or after `offset` that is not in a hole, as `SEEK_DATA` does, or `None` if there is none.
+    pub async fn next_data(&self, offset: u64) -> Result<Option<u64>> {
+        drop(self.turn().await);
+        let open = Arc::clone(&self.open);
+        let seek = async move { open.view.client().seek(&open.handle, offset, crate::Seek::Data).await };
+        self.open.view.session.run(seek).await.map_err(self.error("find the data of"))
+    }
+
     /// Stops reads through this file from prefetching at or beyond `end`. Reading there still works.
     pub fn limit_read_ahead(&self, end: u64) {
         self.open.handle.limit_read_ahead(end);
