@@ -157,7 +157,8 @@ async fn copy_file(Item { from, to, shown, .. }: &Item, progress: &Progress) -> 
     }
     // Appending leaves the copied part as it was.
     let after = source.metadata().await.map_err(failed)?;
-    if after.len() <= before.len() && transfer::version(&after) != transfer::version(&before) {
+    let has_grown = after.len() > before.len() && after.truncations() == before.truncations();
+    if !has_grown && transfer::version(&after) != transfer::version(&before) {
         return Err(changed());
     }
     let options =
