@@ -143,11 +143,13 @@ def test_the_charge_follows_the_key_when_directories_change(cluster, bucket):
 
 def test_an_upload_of_an_earlier_release_continues(cluster, bucket):
     completion = bucket.upload("key", [PART, b"end"])
-    # A copy has the same files, but the master does not know it as an upload.
+    # The new directory has the same files, but the master does not know it as an upload.
     directory = staged(cluster, completion["UploadId"])
-    run("cp", "-a", directory, f"{directory}-old")
-    bucket.abort_multipart_upload(**upload_of(completion))
-    os.rename(f"{directory}-old", directory)
+    plain = directory.with_name("plain")
+    plain.mkdir(0o700)
+    for file in list(directory.iterdir()):
+        file.rename(plain / file.name)
+    plain.rename(directory)
     assert used(cluster, bucket.dir) == (0, 0)
     bucket.upload_part(**upload_of(completion), PartNumber=2, Body=b"end")
     bucket.complete_multipart_upload(**completion)
