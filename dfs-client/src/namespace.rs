@@ -18,7 +18,6 @@ use dfs_proto::ids::{Ino, LogIndex};
 pub(crate) use self::changes::NameChange;
 pub use self::readdir::{DirHandle, DirPage};
 
-use self::features::Probe;
 use self::removers::Removers;
 use self::unsynced_dirs::DirChanges;
 use crate::cache::Caches;
@@ -29,7 +28,7 @@ use crate::inode::InodeTable;
 use crate::io::Io;
 use crate::lease::Leases;
 use crate::mutex::lock;
-use crate::net::Net;
+use crate::net::{LinkId, Net};
 use crate::prefetch::Prefetch;
 use crate::rpc::Rpc;
 use crate::session::Session;
@@ -50,9 +49,7 @@ pub(crate) struct Namespace<N: Net> {
     dir_changes: Mutex<DirChanges>,
     removers: Mutex<Removers>,
     /// Whether the master on this link knows quotas.
-    has_quotas: Probe,
-    /// Whether it knows listings in key order and conditional unlinks.
-    has_format_11: Probe,
+    has_quotas: Mutex<Option<(LinkId, bool)>>,
 }
 
 impl<N: Net> Namespace<N> {
@@ -83,7 +80,6 @@ impl<N: Net> Namespace<N> {
             dir_changes: Mutex::default(),
             removers: Mutex::default(),
             has_quotas: Mutex::default(),
-            has_format_11: Mutex::default(),
         })
     }
 

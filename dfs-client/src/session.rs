@@ -77,8 +77,8 @@ pub(crate) struct Facts {
     promise_ms: u64,
     /// The master knows directory leases and directory grants.
     pub(crate) directory_leases: bool,
-    /// The master knows the requests for uploads in parts.
-    pub(crate) uploads: bool,
+    /// The master knows listings in key order, conditional unlinks and uploads in parts.
+    pub(crate) format_11: bool,
     /// The master lets the holder of a write grant decide the file's locks.
     pub(crate) local_locks: bool,
 }
@@ -112,7 +112,7 @@ impl Session {
             cache_ms: 0,
             promise_ms: 0,
             directory_leases: false,
-            uploads: false,
+            format_11: false,
             local_locks: false,
         };
         let state = State {
@@ -322,7 +322,7 @@ impl Session {
             cache_ms: opened.cache_ms,
             promise_ms: opened.promise_ms,
             directory_leases: opened.directory_leases,
-            uploads: opened.uploads,
+            format_11: opened.format_11,
             local_locks: opened.local_locks,
         };
         state.follow(opened.term);
@@ -339,7 +339,7 @@ impl Session {
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
         state.facts.directory_leases = resumed.directory_leases;
-        state.facts.uploads = resumed.uploads;
+        state.facts.format_11 = resumed.format_11;
         state.facts.local_locks = resumed.local_locks;
         // Another leader may grant a shorter lease than the previous one.
         state.lease_until = lease_until(sent, resumed.lease_ms);

@@ -121,9 +121,9 @@ impl<N: Net> Dirs<N> {
     /// Checks that the master of the current link may get this operation.
     pub(crate) fn check_sendable(&self, op: Op) -> Result<()> {
         let needs_leases = matches!(op, Op::LeaseDir | Op::RenewDirs | Op::GrantDir | Op::ApplyChanges);
-        let needs_uploads = matches!(op, Op::ChargeUpload | Op::JoinUpload);
+        let needs_format_11 = matches!(op, Op::ListKeys | Op::UnlinkIf | Op::ChargeUpload | Op::JoinUpload);
         if (needs_leases && !self.session.facts().directory_leases)
-            || (needs_uploads && !self.session.facts().uploads)
+            || (needs_format_11 && !self.session.facts().format_11)
         {
             // An older master can close the connection on an unknown operation.
             return Err(Error::NotSupported);

@@ -61,6 +61,7 @@ impl<N: Net> Files<N> {
             return Ok(shown);
         }
         self.io.commit_deferred(inode.ino, until).await?;
+        let writes_before_commit = inode.lock().writeback.writes();
         if set.mtime.is_some() && set.size.is_none() {
             // Otherwise the master would not learn that the contents have changed, and would keep the data version.
             self.io.commit_writes(inode, until).await?;
@@ -75,7 +76,7 @@ impl<N: Net> Files<N> {
         };
         let _turn = inode.turn.lock().await;
         let scope = Scope::Session(inode.incarnation);
-        let writes = inode.lock().writeback.writes();
+        let writes = if set.size.is_some() { inode.lock().writeback.writes() } else { writes_before_commit };
         let reply = self.setattr_plain(inode.ino, handle, set, caller, scope, until).await?;
         let mut state = inode.lock();
         if (set.mtime.is_some() || set.size.is_some()) && state.writeback.writes() == writes {

@@ -1,19 +1,14 @@
 //! Probes whether the master is new enough for an operation.
 
-use std::sync::Mutex;
-
-use dfs_proto::meta::{FORMAT_XATTR, Getxattr, InodeFlags, Name};
+use dfs_proto::meta::{Getxattr, InodeFlags, Name};
 use dfs_proto::protect::USAGE_XATTR;
 
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::mutex::lock;
 use crate::namespace::Namespace;
-use crate::net::{LinkId, Net};
+use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-
-/// The result of a probe, with the link on which it was made.
-pub(super) type Probe = Mutex<Option<(LinkId, bool)>>;
 
 impl<N: Net> Namespace<N> {
     /// Fails with `NotSupported` if the master predates unnamed files and whiteouts. Such a master closes the connection
@@ -42,30 +37,18 @@ impl<N: Net> Namespace<N> {
     /// Returns whether the master knows `StatfsAt`. An older master can close the connection on an unknown operation, so
     /// the client probes once per link for the usage attribute, which arrived in the same version.
     pub(crate) async fn master_has_quotas(&self, until: Until) -> Result<bool> {
-        self.knows_xattr(USAGE_XATTR, &self.has_quotas, until).await
-    }
-
-    /// Fails with `NotSupported` if the master predates listings in key order and conditional unlinks.
-    pub(crate) async fn require_format_11(&self) -> Result<()> {
-        let is_known =
-            self.knows_xattr(FORMAT_XATTR, &self.has_format_11, self.env.default_deadline()).await?;
-        if is_known { Ok(()) } else { Err(Error::NotSupported) }
-    }
-
-    /// Returns whether the master has a virtual attribute. `last` caches the result for one link.
-    async fn knows_xattr(&self, name: &[u8], last: &Probe, until: Until) -> Result<bool> {
         loop {
             let (link, _) = self.rpc.link(until).await?;
-            if let Some((_, known)) = lock(last).filter(|(probed, _)| *probed == link) {
+            if let Some((_, known)) = lock(&self.has_quotas).filter(|(probed, _)| *probed == link) {
                 return Ok(known);
             }
-            let probe = Getxattr { ino: self.env.net.export().root, name: Name::from(name) };
+            let probe = Getxattr { ino: self.env.net.export().root, name: Name::from(USAGE_XATTR) };
             let known = match self.rpc.call_in(&probe, Scope::Any, until).await {
                 Ok(_) => true,
                 Err(Refused::Final(Error::NoData | Error::NotSupported | Error::Stale)) => false,
                 Err(refused) => return Err(refused.into()),
             };
-            *lock(last) = Some((link, known));
+            *lock(&self.has_quotas) = Some((link, known));
         }
     }
 }

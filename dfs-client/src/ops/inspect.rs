@@ -42,11 +42,10 @@ impl<N: Net> Client<N> {
     ///
     /// With a master of release 0.3.0, each call reads the whole directory.
     pub async fn list_keys(&self, request: &ListKeys) -> Result<KeyListing> {
-        match self.shared.namespace.require_format_11().await {
+        let mut listing = match self.shared.rpc.call(request).await.map_err(Error::from) {
             Err(Error::NotSupported) => return self.sort_keys(request).await,
             result => result?,
-        }
-        let mut listing = self.shared.rpc.call(request).await?;
+        };
         listing.entries.iter_mut().for_each(|found| self.drop_attr_if_written(&mut found.entry));
         Ok(listing)
     }

@@ -159,7 +159,6 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<Removed> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
-        shared.namespace.require_format_11().await?;
         shared.files.register_named((parent, name), true, until).await?;
         self.flush_compared(file.ino, until).await?;
         let (ino, version) = (file.ino, file.version());

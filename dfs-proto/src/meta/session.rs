@@ -64,9 +64,9 @@ pub struct SessionOpened {
     /// The master knows directory leases and directory grants.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub directory_leases: bool,
-    /// The master knows the requests for uploads in parts.
+    /// The master knows the requests of record version 11: listings in key order, conditional unlinks and uploads in parts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub uploads: bool,
+    pub format_11: bool,
 }
 
 /// Resumes a session on a new connection. It reclaims the session's opens and grants, which are not in the master's
@@ -133,9 +133,9 @@ pub struct SessionResumed {
     /// See [`SessionOpened::directory_leases`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub directory_leases: bool,
-    /// See [`SessionOpened::uploads`].
+    /// See [`SessionOpened::format_11`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub uploads: bool,
+    pub format_11: bool,
 }
 
 /// Ends a session and releases its opens, locks and grants.

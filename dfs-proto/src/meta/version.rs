@@ -11,10 +11,6 @@ use crate::meta::{Attr, Creds, FileKind, Name, Removed, request};
 use crate::request::{Op, Request};
 use crate::units::Timespec;
 
-/// A virtual attribute of every inode: the newest record version that the master knows, in decimal. Masters before version 11
-/// refuse the name. They close the connection on an unknown operation, so clients read this first.
-pub const FORMAT_XATTR: &[u8] = b"dfs.format";
-
 /// Returns the data version of contents that were written or published at `mtime`. It is never 0. The log's meaning depends on it.
 #[must_use]
 pub fn data_version_at(mtime: Timespec) -> u32 {

@@ -318,7 +318,7 @@ impl Master {
         self.sessions.insert(session, Some(link));
         SessionOpened {
             directory_leases: false,
-            uploads: false,
+            format_11: false,
             session,
             cluster: ClusterId(1),
             generation: Generation(1),
@@ -343,7 +343,7 @@ impl Master {
         let grants = grants.filter_map(|(ino, file)| file.grant.map(|(_, grant)| (*ino, grant)));
         Ok(SessionResumed {
             directory_leases: false,
-            uploads: false,
+            format_11: false,
             term: Term(self.term.into()),
             lease_ms: 30_000,
             tail_lost: std::mem::take(&mut self.tail_lost),

@@ -83,7 +83,7 @@ impl Core {
             cache_ms: 0,
             servers: self.state.servers.directory(),
             directory_leases: true,
-            uploads: true,
+            format_11: true,
         }
     }
 
@@ -126,7 +126,7 @@ impl Core {
             server_lease_ms: self.config.server_lease_ms,
             servers: self.state.servers.directory(),
             directory_leases: true,
-            uploads: true,
+            format_11: true,
         };
         self.reply(caller, &resumed);
         self.reader_resumed(session);

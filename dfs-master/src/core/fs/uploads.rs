@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::meta::{ChargeUpload, CreateStaged, Creds, Done, JoinUpload};
+use dfs_proto::meta::{ChargeUpload, CreateStaged, Creds, Done, JoinUpload, READDIR_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -18,7 +18,7 @@ use crate::core::state::namespace::Caller;
 use crate::core::state::ops::{NsCommand, Stage};
 use crate::core::state::uploads::{Target, UploadCommand};
 
-/// The longest time for which one draft waits for finalizations, in total. Afterwards its client copies the open chunks.
+/// A draft waits for finalizations until this long after its first wait. Afterwards its client copies the open chunks.
 /// It outlasts the lease of a dead chunk server.
 const SHARE_WAIT_MS: u64 = 20_000;
 /// The most chunks that a draft has finalized before it asks for them.
@@ -80,7 +80,7 @@ impl Core {
     }
 
     /// Returns whether the file `ino` should wait until it can share a chunk, and finalizes the chunk meanwhile. Only a
-    /// draft waits: its source is complete, and would otherwise be finalized only after a minute of idleness.
+    /// draft waits: its source is complete, and would otherwise be finalized only once it has been idle.
     pub(super) fn awaits_sharing(&mut self, ino: Ino, chunk: ChunkId) -> bool {
         let (drafts, now) = (&self.state.ns.uploads.drafts, self.now.mono);
         let (Some(&upload), Some(meta)) = (drafts.get(ino.0), self.state.chunks.get(chunk)) else {
@@ -102,16 +102,13 @@ impl Core {
         !self.is_unavailable(chunk, &meta)
     }
 
+    /// Looks at one page of the upload's directory. The chunks of further parts are finalized when the draft asks for them.
     fn open_chunks_of_large_parts(&self, upload: Ino) -> Vec<ChunkId> {
         let ns = &self.state.ns;
-        let is_large_part = |ino| {
-            ns.inode(ino).is_ok_and(|inode| {
-                inode.nlink > 0
-                    && inode.size >= u64::from(ns.chunk_size().bytes())
-                    && ns.upload_of(ino, &inode) == Some(upload)
-            })
-        };
-        let open = self.state.chunks.open().filter(|(_, meta)| is_large_part(meta.ino));
-        open.map(|(chunk, _)| chunk).take(FINALIZE_AHEAD_MAX).collect()
+        let chunk_size = u64::from(ns.chunk_size().bytes());
+        let parts = ns.readdir(upload, 0, READDIR_MAX, true).map(|page| page.entries).unwrap_or_default();
+        let large =
+            parts.iter().filter(|part| part.attr.as_ref().is_some_and(|attr| attr.size >= chunk_size));
+        large.flat_map(|part| self.open_chunks_of(part.ino)).take(FINALIZE_AHEAD_MAX).collect()
     }
 }

@@ -61,7 +61,7 @@ fn escalations(parent: Ino, ino: Ino, creds: &Creds) -> Vec<Message> {
 }
 
 /// Returns the reads that carry no user, and that an honest client sends only after a permission check.
-fn anonymous_reads(tree: Tree) -> [Message; 5] {
+fn anonymous_reads(tree: Tree) -> [Message; 6] {
     [
         message(&readdir_xattr(tree.dir)),
         message(&list_keys(tree.dir)),

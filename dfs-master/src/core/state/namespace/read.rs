@@ -2,8 +2,7 @@
 
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{
-    Attr, DirEntry, FORMAT_XATTR, FileKind, InodeFlags, LinkTarget, Listing, Name, READDIR_MAX, XattrNames,
-    XattrValue,
+    Attr, DirEntry, FileKind, InodeFlags, LinkTarget, Listing, Name, READDIR_MAX, XattrNames, XattrValue,
 };
 use dfs_proto::protect::{SNAPSHOTS_DIR, USAGE_XATTR, Usage};
 use dfs_proto::status::Status;
@@ -11,7 +10,6 @@ use dfs_proto::units::{ChunkIndex, NAME_MAX};
 
 use super::xattr::Space;
 use super::{Caller, Directory, Inode, Namespace, SEARCH, snapshots_dir};
-use crate::core::state::command::VERSION;
 
 /// The size that a directory reports, as ext4 does for a small one. It is nominal, because entries occupy no blocks.
 const DIR_SIZE: u64 = 4096;
@@ -167,9 +165,6 @@ impl Namespace {
             return Ok(XattrValue {
                 value: format!("{live} trash_bytes={trash_bytes} trash_inodes={trash_inodes}").into(),
             });
-        }
-        if name == FORMAT_XATTR {
-            return Ok(XattrValue { value: VERSION.to_string().into() });
         }
         Space::of(name)?;
         if !inode.xattrs {

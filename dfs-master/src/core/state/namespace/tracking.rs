@@ -23,9 +23,10 @@ impl Namespace {
         };
         let (before, first_new) = (inos.map(|ino| observe(self, ino)), self.next_ino);
         let result = change(self);
-        for (ino, before) in inos.into_iter().zip(before) {
-            let Some(((old_parent, old_links, old), (parent, links, new))) = before.zip(observe(self, ino))
-            else {
+        // Recharging one inode changes the total of the other, if it is a part that the other pays for.
+        let after = inos.map(|ino| observe(self, ino));
+        for ((ino, before), after) in inos.into_iter().zip(before).zip(after) {
+            let Some(((old_parent, old_links, old), (parent, links, new))) = before.zip(after) else {
                 continue;
             };
             self.recharge(old, new);
