@@ -4,6 +4,7 @@
 //! inodes, and know nothing of account roots: callers get inode numbers from `User::fs`, and filter the replies.
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -110,7 +111,9 @@ impl Tools {
         let user = account.map(|it| (it.uid, it.gid, it.groups.clone())).unwrap_or_default();
         let deadline = Instant::now() + RETRY_MAX;
         loop {
-            match self.attempt(&user, request).await {
+            // Erasing the type spares the compiler the connection's futures in every caller.
+            let attempt: Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(self.attempt(&user, request));
+            match attempt.await {
                 Err(Error::Unavailable(_)) if Instant::now() < deadline => {
                     tokio::time::sleep(retry::PAUSE).await
                 }

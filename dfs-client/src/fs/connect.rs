@@ -131,9 +131,17 @@ impl ConnectOptions {
         let root = client.export().root;
         let session = Arc::new(Session::new(client, groups, self.timeout.unwrap_or(TIMEOUT_MAX)));
         let umask = process_umask().unwrap_or(DEFAULT_UMASK);
-        Ok(Filesystem {
-            view: View { session, user, root, umask, hidden: Arc::default(), is_retry: false, upload: None },
-        })
+        let view = View {
+            session,
+            user,
+            root,
+            umask,
+            hidden: Arc::default(),
+            confining: 0,
+            is_retry: false,
+            upload: None,
+        };
+        Ok(Filesystem { view })
     }
 
     fn keyring(&self) -> Result<Keyring> {

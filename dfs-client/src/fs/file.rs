@@ -16,6 +16,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use dfs_proto::meta::SetTime;
 use dfs_proto::units::{FILE_SIZE_MAX, IO_MAX};
+use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::common::to_timespec;
@@ -251,16 +252,16 @@ impl File {
     }
 
     /// Runs an operation as a task that holds the turn.
-    async fn run<T: Send + 'static>(
+    fn run<T: Send + 'static>(
         &self,
         turn: Turn,
         operation: impl Future<Output = crate::Result<T>> + Send + 'static,
-    ) -> Result<T, Cause> {
+    ) -> BoxFuture<'_, Result<T, Cause>> {
         let task = async move {
             let _turn = turn;
             operation.await
         };
-        self.open.view.session.run(task).await
+        self.open.view.session.run(task)
     }
 
     fn error(&self, verb: &str) -> impl Fn(Cause) -> Error {

@@ -10,6 +10,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use dfs_proto::units::NAME_MAX;
 
+use super::filesystem::Filesystem;
 use super::view::View;
 use crate::{Error, Result};
 
@@ -37,11 +38,24 @@ pub(super) enum Last {
     Root,
 }
 
+impl Filesystem {
+    /// Returns a handle on which each of the first `components` directories of a path confines the rest of that path, as
+    /// `RESOLVE_BENEATH` of openat2(2) does. A `..` that would leave one, and an absolute symlink in one, fail with `EACCES`.
+    ///
+    /// With 1, `/a/link` can reach only what is below `/a`. `/a` itself may be a symlink.
+    #[must_use]
+    pub fn beneath(&self, components: usize) -> Filesystem {
+        Filesystem { view: View { confining: components.max(self.view.confining), ..self.view.clone() } }
+    }
+}
+
 /// The state of one resolution.
 pub(super) struct Walk<'a> {
     view: &'a View,
     /// The directories from below the root down to the current one.
     dirs: Vec<Ino>,
+    /// How many of those the walk must not leave.
+    floor: usize,
     symlinks: u32,
 }
 
@@ -54,7 +68,7 @@ impl<'a> Walk<'a> {
     }
 
     pub(super) fn new(view: &'a View) -> Walk<'a> {
-        Walk { view, dirs: Vec::new(), symlinks: 0 }
+        Walk { view, dirs: Vec::new(), floor: 0, symlinks: 0 }
     }
 
     /// Like [`Walk::start`]. After a failure, [`Walk::dir`] is the last directory that was reached.
@@ -69,21 +83,30 @@ impl<'a> Walk<'a> {
         if path.is_empty() {
             return Err(Error::NotFound);
         }
-        self.descend(path).await
+        self.descend(path, self.view.confining).await
     }
 
     /// Continues through the symlink that the previous entry names.
     pub(super) async fn follow(&mut self, symlink: Ino) -> Result<Entry> {
         let target = self.read_link(symlink).await?;
-        self.descend(&target).await
+        self.descend(&target, 0).await
     }
 
-    async fn descend(&mut self, path: &[u8]) -> Result<Entry> {
+    /// Walks along `path`, whose first `confining` components raise the floor.
+    async fn descend(&mut self, path: &[u8], confining: usize) -> Result<Entry> {
         // The next component is at the end.
         let mut pending = Vec::new();
-        self.push_components(path, &mut pending);
+        self.push_components(path, &mut pending)?;
+        // The components of symlinks lie on top of those that remain of `path`.
+        let (total, mut remaining) = (pending.len(), pending.len());
         let mut last = Last::Root;
         while let Some(name) = pending.pop() {
+            if pending.len() < remaining {
+                if (1..=confining).contains(&(total - remaining)) {
+                    self.floor = self.dirs.len();
+                }
+                remaining = pending.len();
+            }
             last = self.classify(name).await?;
             if let Last::Name(name) = &last
                 && !pending.is_empty()
@@ -92,7 +115,7 @@ impl<'a> Walk<'a> {
                     (ino, FileKind::Dir) => self.dirs.push(ino),
                     (ino, FileKind::Symlink) => {
                         let target = self.read_link(ino).await?;
-                        self.push_components(&target, &mut pending);
+                        self.push_components(&target, &mut pending)?;
                     }
                     _ => return Err(Error::NotDir),
                 }
@@ -110,18 +133,27 @@ impl<'a> Walk<'a> {
         match &name[..] {
             b"." => Ok(Last::Dot),
             b".." => {
-                self.dirs.pop();
+                self.ascend_to(self.dirs.len().saturating_sub(1))?;
                 Ok(Last::DotDot)
             }
             _ => Err(Error::NameTooLong),
         }
     }
 
-    fn push_components(&mut self, path: &[u8], pending: &mut Vec<Vec<u8>>) {
+    fn ascend_to(&mut self, depth: usize) -> Result<()> {
+        if depth < self.floor {
+            return Err(Error::Access);
+        }
+        self.dirs.truncate(depth);
+        Ok(())
+    }
+
+    fn push_components(&mut self, path: &[u8], pending: &mut Vec<Vec<u8>>) -> Result<()> {
         if path.starts_with(b"/") {
-            self.dirs.clear();
+            self.ascend_to(0)?;
         }
         pending.extend(path.rsplit(|byte| *byte == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec));
+        Ok(())
     }
 
     async fn read_link(&mut self, symlink: Ino) -> Result<Vec<u8>> {

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use dfs_proto::meta::Name;
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinError, JoinHandle};
@@ -94,25 +95,30 @@ impl Session {
     }
 
     /// Runs an operation to its end, even if the returned future is dropped.
-    pub(super) async fn run<T: Send + 'static>(
+    ///
+    /// The future is boxed, here and in the other functions that take an operation. Otherwise a caller's future would contain the
+    /// operation's, and the compiler would walk all of the client's futures for each one that must be `Send`.
+    pub(super) fn run<T: Send + 'static>(
         &self,
         operation: impl Future<Output = crate::Result<T>> + Send + 'static,
-    ) -> Result<T, Cause> {
-        Ok(joined(self.start(operation)?.await)??)
+    ) -> BoxFuture<'_, Result<T, Cause>> {
+        Box::pin(async { Ok(joined(self.start(operation)?.await)??) })
     }
 
     /// Like [`Session::run`], but starts only after the changes that this user abandoned before the call.
-    pub(super) async fn run_change<T: Send + 'static>(
+    pub(super) fn run_change<T: Send + 'static>(
         &self,
         uid: u32,
         operation: impl Future<Output = crate::Result<T>> + Send + 'static,
-    ) -> Result<T, Cause> {
-        let earlier = lock(&self.abandoned).get(&uid).cloned();
-        ended(earlier).await;
-        let mut change = Change { session: self, uid, task: Some(self.start(operation)?) };
-        let result = change.task.as_mut().expect("the task was just set").await;
-        change.task = None;
-        Ok(joined(result)??)
+    ) -> BoxFuture<'_, Result<T, Cause>> {
+        Box::pin(async move {
+            let earlier = lock(&self.abandoned).get(&uid).cloned();
+            ended(earlier).await;
+            let mut change = Change { session: self, uid, task: Some(self.start(operation)?) };
+            let result = change.task.as_mut().expect("the task was just set").await;
+            change.task = None;
+            Ok(joined(result)??)
+        })
     }
 
     /// Makes the user's later changes wait for `end`.

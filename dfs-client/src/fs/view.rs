@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::NewMode;
+use futures_util::future::BoxFuture;
 
 use super::credentials::User;
 use super::error::Cause;
@@ -31,6 +32,8 @@ pub(super) struct View {
     pub(super) umask: u16,
     /// The live inode numbers of the directories that this view must not reach.
     pub(super) hidden: Arc<[Ino]>,
+    /// How many leading components of a path name directories that the rest of its resolution must not leave.
+    pub(super) confining: usize,
     /// Bypasses cached names. They stay valid until the change that removes them returns, which can be after their inode
     /// is gone.
     pub(super) is_retry: bool,
@@ -52,12 +55,12 @@ impl View {
     }
 
     /// Runs an operation on a path as a task of the session, with the retries of [`View::until_stable`].
-    pub(super) async fn run<T, F>(
+    pub(super) fn run<T, F>(
         &self,
         kind: Kind,
         path: &Path,
         operation: impl Fn(View, PathBuf) -> F + Send + 'static,
-    ) -> Result<T, Cause>
+    ) -> BoxFuture<'_, Result<T, Cause>>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
@@ -65,8 +68,8 @@ impl View {
         let (view, path) = (self.clone(), path.to_owned());
         let attempts = async move { view.until_stable(move |view| operation(view, path.clone())).await };
         match kind {
-            Kind::Query => self.session.run(attempts).await,
-            Kind::Change => self.session.run_change(self.caller().uid, attempts).await,
+            Kind::Query => self.session.run(attempts),
+            Kind::Change => self.session.run_change(self.caller().uid, attempts),
         }
     }
 
