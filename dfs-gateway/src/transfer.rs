@@ -109,7 +109,7 @@ impl Download {
             if version(&now) == version(before) {
                 return Ok(Some(piece));
             }
-            if now.len() <= before.len() || now.truncations() != before.truncations() {
+            if !has_grown(before, &now) {
                 return Err(changed());
             }
             // The master cannot tell an append from an overwrite that also extends the file.
@@ -128,6 +128,31 @@ impl Download {
         }
         Ok(self.check.take().map(|(_, tail)| tail))
     }
+}
+
+fn has_grown(before: &Metadata, now: &Metadata) -> bool {
+    now.len() > before.len() && now.truncations() == before.truncations()
+}
+
+/// Returns whether a copy of a range holds one version of its source, which had the attributes `before`. If the source has
+/// grown since, the two are compared.
+pub(crate) async fn is_faithful(
+    copy: &File,
+    source: &File,
+    range: Range<u64>,
+    before: &Metadata,
+) -> fs::Result<bool> {
+    let now = source.metadata().await?;
+    if !has_grown(before, &now) {
+        return Ok(version(&now) == version(before));
+    }
+    for offset in range.clone().step_by(IO_MAX as usize) {
+        let copied = copy.read_bytes_at(IO_MAX as usize, offset - range.start).await?;
+        if source.read_bytes_at(copied.len(), offset).await? != copied {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns the identity of a file's contents: its inode, size and data version.

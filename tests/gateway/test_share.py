@@ -121,7 +121,7 @@ def test_link_follows_a_replaced_file(cluster, gateway, second_gateway, account,
 
 
 def test_link_does_not_pass_to_a_later_file_of_its_name(cluster, account, web):
-    names = ["deleted", "chain", "renamed", "elsewhere", "off/visited", "off/swept"]
+    names = ["deleted", "chain", "renamed", "touched", "elsewhere", "off/visited", "off/swept"]
     create(account, dict.fromkeys(names, b"shared"))
     cluster.dfs("trash", "set", account.home / "off", "--keep", "off")
     links = {name: web.share(name)[0] for name in names}
@@ -129,7 +129,7 @@ def test_link_does_not_pass_to_a_later_file_of_its_name(cluster, account, web):
     web.put("chain", b"second", conflict="replace")
     for name in ("deleted", "chain", "off/visited", "off/swept"):
         (account.home / name).unlink()
-    for name in ("renamed", "elsewhere"):
+    for name in ("renamed", "touched", "elsewhere"):
         (account.home / name).rename(account.home / f"top/{name}")
     web.put("top/elsewhere", b"replaced", conflict="replace")
     # The name may be vacant for 3 s.
@@ -139,8 +139,12 @@ def test_link_does_not_pass_to_a_later_file_of_its_name(cluster, account, web):
     markers = cluster.mount / ".dfs-gateway/links-by-account"
     (marker,) = markers.glob(f"*/{links['off/swept']['id']}*")
     before = marker.read_text()
-    create(account, dict.fromkeys(["deleted", "chain", "renamed"], b"unrelated"))
+    create(account, dict.fromkeys(["deleted", "chain", "renamed", "touched"], b"unrelated"))
     web.put("chain", b"unrelated again", conflict="replace")
+    # Changing the moved file later does not make the unrelated one its successor.
+    time.sleep(3.1)
+    (account.home / "top/touched").chmod(0o640)
+    assert visitors.pop("touched").read("touched") == b"shared"
     checker = cluster.gateway()
     until("the gateway has checked the link", lambda: marker.read_text() != before)
     checker.stop()

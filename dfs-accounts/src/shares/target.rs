@@ -26,6 +26,8 @@ use crate::tools::Tools;
 
 /// How long a name may be vacant during a replacement. Editors, git and tar remove a file before they write the new one.
 const VACANCY_MAX: Duration = Duration::from_secs(3);
+/// The most pages of the owner's trash that are searched for a file that is gone. A visitor can start that search.
+const TRASH_PAGES_MAX: usize = 16;
 
 /// The current item of a link.
 #[derive(Clone, Debug)]
@@ -155,8 +157,16 @@ impl Place {
             }
         }
         let vacated = evidence.into_iter().flatten().min();
-        let succeeds =
-            |file: &Metadata| vacated.is_none_or(|at| is_successor(at, Some(file.created()), file.changed()));
+        // A later change of the moved file also advances its ctime, so a file that was here long before it proves nothing.
+        let is_ctime =
+            self.vacated.is_none() && moved.as_ref().is_some_and(|(place, _)| vacated == Some(place.since));
+        let succeeds = |file: &Metadata| {
+            vacated.is_none_or(|at| {
+                let is_earlier =
+                    is_ctime && at.duration_since(file.changed()).is_ok_and(|gap| gap > VACANCY_MAX);
+                !is_earlier && is_successor(at, Some(file.created()), file.changed())
+            })
+        };
         if let Some(file) = occupant.filter(succeeds) {
             let place = Place::of(&file, self.dir, &self.name);
             return Ok((place.clone(), Some(place.target(path))));
@@ -172,7 +182,8 @@ impl Place {
     /// Returns the place at which the file was replaced after a rename that no call has recorded.
     async fn replacement_elsewhere(&self, fs: &Filesystem, tools: &Tools) -> Result<Option<Place>, Error> {
         let (root, mut next) = (Ino(fs.metadata("/").await?.ino()), Some(0));
-        while let Some(from) = next {
+        for _ in 0..TRASH_PAGES_MAX {
+            let Some(from) = next else { break };
             let page = tools.call(None, &ListTrash { dir: root, rest: Vec::new(), from }).await?;
             for entry in page.entries.iter().filter(|it| (it.ino.0, it.cause) == (self.ino, Cause::Replaced))
             {

@@ -155,10 +155,7 @@ async fn copy_file(Item { from, to, shown, .. }: &Item, progress: &Progress) -> 
         progress.advance(0, start + len - offset);
         offset = start + len;
     }
-    // Appending leaves the copied part as it was.
-    let after = source.metadata().await.map_err(failed)?;
-    let has_grown = after.len() > before.len() && after.truncations() == before.truncations();
-    if !has_grown && transfer::version(&after) != transfer::version(&before) {
+    if !transfer::is_faithful(&file, &source, 0..before.len(), &before).await.map_err(failed)? {
         return Err(changed());
     }
     let options =

@@ -17,7 +17,7 @@ use super::error::{Error, Kind, Result, found};
 use super::names::{parent, sync};
 use super::query::invalid;
 use super::{Call, done};
-use crate::transfer::{ReceiveError, nanos};
+use crate::transfer::{ReceiveError, nanos, version};
 use crate::{clock, secret};
 
 const SOURCES_MAX: usize = 1024;
@@ -26,14 +26,15 @@ const RECEIPT: &str = "user.dfs.concat";
 const STAMP_LEN: usize = 16;
 const STICKY: u32 = 0o1000;
 
-/// Identifies the contents of a file under one name.
-fn stamp(path: &Path, ino: u64, len: u64, modified: SystemTime) -> Vec<u8> {
-    let text = format!("{} {ino} {len} {}", hex::encode(path.as_os_str().as_bytes()), nanos(modified));
+/// Identifies the contents of a file under one name. The joined file's data version is not known in advance, and counts as 0.
+fn stamp(path: &Path, (ino, len, version): (u64, u64, u32), modified: SystemTime) -> Vec<u8> {
+    let text =
+        format!("{} {ino} {len} {version} {}", hex::encode(path.as_os_str().as_bytes()), nanos(modified));
     secret::digest(&text).as_bytes()[..STAMP_LEN].to_vec()
 }
 
 fn stamp_of(path: &Path, file: &Metadata) -> Vec<u8> {
-    stamp(path, file.ino(), file.len(), file.modified())
+    stamp(path, version(file), file.modified())
 }
 
 pub(super) async fn concat(call: &Call) -> Result<Response> {
@@ -69,7 +70,8 @@ async fn unfinished(
     paths: &[PathBuf],
 ) -> Result<Option<Vec<u8>>> {
     let is_current = |receipt: &Vec<u8>| {
-        receipt.len() == (1 + paths.len()) * STAMP_LEN && receipt.starts_with(&stamp_of(&call.path, old))
+        receipt.len() == (1 + paths.len()) * STAMP_LEN
+            && receipt.starts_with(&stamp(&call.path, (old.ino(), old.len(), 0), old.modified()))
     };
     let Some(receipt) = target.xattr(RECEIPT).await?.filter(is_current) else { return Ok(None) };
     let mut is_any_left = false;
@@ -108,7 +110,7 @@ async fn join(call: &Call, target: &File, old: Metadata, paths: &[PathBuf]) -> R
         offset = append(&joined, offset, &fs.open(path).await?, path, source).await?;
     }
     let modified = clock::now();
-    let mut receipt = stamp(&call.path, joined.metadata().await?.ino(), len, modified);
+    let mut receipt = stamp(&call.path, (joined.metadata().await?.ino(), len, 0), modified);
     for (path, source) in &sources {
         let appended = stamp_of(path, source);
         if stamp_of(path, &fs.symlink_metadata(path).await?) != appended {
@@ -160,7 +162,13 @@ async fn delete(call: &Call, path: &Path, appended: &[u8]) -> Result<()> {
     if stamp_of(path, &source) != appended {
         return Err(changed(path));
     }
-    Ok(found(call.user.fs.remove_file(path).await).map(drop)?)
+    let removed = match call.user.fs.remove_file_if_unchanged(path, &source).await {
+        Err(error) if error.errno() == libc::ESTALE => return Err(changed(path)),
+        // Until all masters are upgraded.
+        Err(error) if error.errno() == libc::EOPNOTSUPP => call.user.fs.remove_file(path).await,
+        removed => removed,
+    };
+    Ok(found(removed).map(drop)?)
 }
 
 fn changed(path: &Path) -> Error {
