@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Tests the gateway with real clients: boto3, the AWS CLI, rclone, restic, pyarrow, Delta Lake, Spark and Chromium. Needs root.
+# Tests the gateway with real clients: boto3, the AWS CLI, s3cmd, s5cmd, mc, s3fs, rclone, restic, pyarrow, Delta Lake, Spark and Chromium. Needs root.
 # Usage: scripts/test-gateway.sh [PYTEST ARGUMENT...]     For example: test_s3.py -k multipart
 #        scripts/test-gateway.sh prepare                  Only installs the clients.
 # DFS_BIN names the dfs programs; without it they are built.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems and act as other users"
-need_packages fuse3 acl attr curl openssl restic chromium fonts-dejavu-core python3-venv
+need_packages fuse3 acl attr curl openssl restic s3cmd s3fs chromium fonts-dejavu-core python3-venv
 need_servers nginx-light caddy
 command -v java >/dev/null || need_packages default-jre-headless
 need_fuse
@@ -25,9 +25,14 @@ if [ ! -x "$rclone/bin/rclone" ]; then
   { command -v micromamba >/dev/null &&
     micromamba create --yes --quiet --prefix "$rclone" --override-channels --channel conda-forge rclone; } || need_packages rclone
 fi
+# Debian packages neither. Without micromamba, their tests are reported as skipped.
+clients=$root/target/tools/s3-clients
+if [ ! -x "$clients/bin/mc" ] && command -v micromamba >/dev/null; then
+  micromamba create --yes --quiet --prefix "$clients" --override-channels --channel conda-forge s5cmd minio-client
+fi
 [ "${1:-}" != prepare ] || exit 0
 
 [ -n "${DFS_BIN:-}" ] || build_for_tests
 DFS_BIN=$(realpath "$DFS_BIN")
 cd "$root/tests/gateway"
-PATH=$venv/bin:$rclone/bin:$PATH exec pytest --quiet "$@"
+PATH=$venv/bin:$rclone/bin:$clients/bin:$PATH exec pytest --quiet -rfEs "$@"

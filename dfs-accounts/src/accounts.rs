@@ -113,8 +113,8 @@ impl Accounts {
             users: state.collection("users"),
             keys: state.collection("keys").with_restrictions(|key: &Key| key.scope != KeyScope::default()),
             files,
-            cached_users: Cache(Mutex::default()),
-            cached_keys: Cache(Mutex::default()),
+            cached_users: Cache::default(),
+            cached_keys: Cache::default(),
         }
     }
 
@@ -162,14 +162,20 @@ impl Accounts {
 
 /// Records that were read recently. Misses are not cached, so a new account or key works at once.
 #[derive(Debug)]
-struct Cache<T>(Mutex<HashMap<String, (Instant, Arc<T>)>>);
+pub struct Cache<T>(Mutex<HashMap<String, (Instant, Arc<T>)>>);
+
+impl<T> Default for Cache<T> {
+    fn default() -> Cache<T> {
+        Cache(Mutex::default())
+    }
+}
 
 impl<T> Cache<T> {
-    async fn get(
+    pub async fn get<E>(
         &self,
         id: &str,
-        load: impl Future<Output = Result<Option<T>, Error>>,
-    ) -> Result<Option<Arc<T>>, Error> {
+        load: impl Future<Output = Result<Option<T>, E>>,
+    ) -> Result<Option<Arc<T>>, E> {
         let entries = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         if let Some((_, value)) = entries().get(id).filter(|(expiry, _)| now < *expiry) {
@@ -177,6 +183,7 @@ impl<T> Cache<T> {
         }
         let Some(value) = Box::pin(load).await?.map(Arc::new) else { return Ok(None) };
         let mut entries = entries();
+        entries.retain(|_, (expiry, _)| now < *expiry);
         if entries.len() >= CACHE_MAX {
             entries.clear();
         }

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use dfs_client::fs::{self, Condition, DirBuilder, Filesystem, PublishOptions};
+use dfs_client::fs::{self, Condition, DirBuilder, Filesystem, Metadata, PublishOptions};
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{ListTrash, SetTrash};
 use serde::de::DeserializeOwned;
@@ -132,6 +132,19 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
             }
             // serde's message can quote a secret.
             Err(error) => Err(unreadable(format!("invalid JSON or field at column {}", error.column()))),
+        }
+    }
+
+    /// Returns the version of a record, which changes whenever the record does. It usually needs no request to the master.
+    pub async fn version(&self, id: &str) -> Result<Option<Metadata>, Error> {
+        Ok(if is_id(id) { if_exists(self.fs.metadata(self.dir.join(id)).await)? } else { None })
+    }
+
+    /// Writes a record if it still has this [version](Collection::version), and returns whether it did.
+    pub async fn replace(&self, id: &str, version: Option<Metadata>, record: &T) -> Result<bool, Error> {
+        match self.write(id, record, version.map_or(Condition::Absent, Condition::Unchanged)).await {
+            Err(error) if matches!(error.errno(), libc::EEXIST | libc::ESTALE | libc::ENOENT) => Ok(false),
+            result => Ok(result.map(|()| true)?),
         }
     }
 

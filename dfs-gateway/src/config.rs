@@ -41,6 +41,12 @@ pub(crate) struct Config {
     /// Also accept S3 requests for BUCKET.DOMAIN (virtual-hosted style)
     #[arg(long, value_name = "DOMAIN")]
     pub(crate) s3_domain: Option<String>,
+    /// Refuse S3 requests with signature version 2, which does not cover all of a request's parameters
+    #[arg(long)]
+    pub(crate) s3_refuse_signature_v2: bool,
+    /// The length of a day in S3 lifecycle rules. Shorten it only to test rules: it applies to every bucket
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration)]
+    pub(crate) lifecycle_day: Duration,
     /// Accept the WebHDFS parameter user.name without a token. Anyone who reaches the port can then act as any account
     #[arg(long)]
     pub(crate) webhdfs_trust_user_name: bool,
@@ -132,6 +138,10 @@ impl Config {
         ensure!(
             self.webhdfs_checksum_block_size.is_none_or(|size| size > 0 && size.is_multiple_of(512)),
             "--webhdfs-checksum-block-size must be a positive multiple of 512 bytes, such as 128MiB"
+        );
+        ensure!(
+            (1..=86_400).contains(&self.lifecycle_day.as_secs()),
+            "--lifecycle-day must be from 1s to 1d"
         );
         self.public_url.iter().try_for_each(|url| check_url("public-url", url))?;
         self.webhdfs_peer.iter().try_for_each(|url| check_url("webhdfs-peer", url))

@@ -17,6 +17,7 @@ pub(crate) struct Metrics {
     pub(crate) connections_opened: Count,
     pub(crate) connections_closed: Count,
     pub(crate) expired_uploads: Count,
+    pub(crate) expired_objects: Count,
 }
 
 /// The metrics of one interface.
@@ -61,7 +62,10 @@ impl Metrics {
         page.counters("dfs_gateway_sent_bytes", "Bytes of response bodies", sent)?;
         let open = self.connections_opened.get().saturating_sub(self.connections_closed.get());
         page.gauge("dfs_gateway_connections", "Open client connections", dfs_admin::number(open))?;
-        let expired = "Unfinished uploads that this gateway deleted after --upload-expiry";
+        let expired = "Objects that this gateway deleted by a lifecycle rule";
+        page.counter("dfs_gateway_expired_objects", expired, self.expired_objects.get())?;
+        let expired =
+            "Unfinished uploads that this gateway deleted after --upload-expiry or by a lifecycle rule";
         page.counter("dfs_gateway_expired_uploads", expired, self.expired_uploads.get())
     }
 }

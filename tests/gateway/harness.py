@@ -8,7 +8,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import boto3
@@ -82,14 +82,26 @@ class Cluster:
         gateway.start()
         return gateway
 
+    def credential(self):
+        """Returns the options that give a gateway a new credential of a secure cluster."""
+        name = f"gateway{next(_numbers)}"
+        token, credential = self.dir / f"{name}.token", self.dir / f"{name}.credential"
+        self.dfs("token", "create", "--role", "client", "--name", name, "--output", token)
+        self.dfs("join", "--token-file", token, "--credential", credential)
+        return "--credential", credential
+
     def account(self, *options, uid=None, root=None):
         """Adds an account with a password and a key. By default it has a new uid and a new, empty root."""
         number = next(_numbers)
         name, uid = f"user{number}", 20000 + number if uid is None else uid
         root = root or f"/home/{name}"
         self.dfs("user", "add", name, "--uid", uid, "--root", root, "--password-stdin", *options, input=PASSWORD + "\n")
-        key = json.loads(self.dfs("--json", "key", "create", name).stdout)
-        return Account(name, uid, self.mount / root.lstrip("/"), key["access_key_id"], key["secret_access_key"])
+        return self.key(Account(name, uid, self.mount / root.lstrip("/"), "", ""))
+
+    def key(self, account, *options):
+        """Returns the account with a new access key."""
+        key = json.loads(self.dfs("--json", "key", "create", account.name, *options).stdout)
+        return replace(account, key=key["access_key_id"], secret=key["secret_access_key"])
 
     def logs(self):
         files = sorted([*self.dir.glob("cluster/log/*.log"), *self.dir.glob("gateway*.log")])
@@ -139,7 +151,7 @@ class Gateway:
     def kill(self):
         self.stop(signal.SIGKILL)
 
-    def s3(self, account, verify=None, **config):
+    def s3(self, account, verify=None, region="us-east-1", **config):
         """Returns a boto3 client that does not retry."""
         config = {"retries": {"total_max_attempts": 1}, "signature_version": "s3v4", **config}
         return boto3.client(
@@ -147,7 +159,7 @@ class Gateway:
             endpoint_url=self.s3_url,
             aws_access_key_id=account.key,
             aws_secret_access_key=account.secret,
-            region_name="us-east-1",
+            region_name=region,
             verify=verify,
             config=botocore.config.Config(**config),
         )

@@ -5,11 +5,13 @@ import contextlib
 import hashlib
 import http.client
 import re
+import secrets
 import zlib
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 import pytest
+import requests
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
@@ -28,6 +30,10 @@ def refused(code, status=None):
     # A response to HEAD has no document.
     assert code.isdigit() or response["Error"].get("Message")
     assert status in (None, response["ResponseMetadata"]["HTTPStatusCode"])
+
+
+def unique_name():
+    return f"bucket-{secrets.token_hex(4)}"
 
 
 def b64(data):
@@ -72,17 +78,17 @@ def reply_of(connection):
 
 
 class Bucket:
-    """The bucket `data` of an account. Other attributes are boto3's operations, with the bucket filled in."""
+    """A bucket of an account. Other attributes are boto3's operations, with the bucket filled in."""
 
-    def __init__(self, gateway, account, create=True, **config):
-        self.gateway, self.account, self.dir = gateway, account, account.home / "data"
-        self.s3 = gateway.s3(account, max_pool_connections=32, **config)
-        self.signer = SigV4Auth(Credentials(account.key, account.secret), "s3", "us-east-1")
+    def __init__(self, gateway, account, create=True, name="data", region="us-east-1", **config):
+        self.gateway, self.account, self.name, self.dir = gateway, account, name, account.home / name
+        self.s3 = gateway.s3(account, region=region, max_pool_connections=32, **config)
+        self.signer = SigV4Auth(Credentials(account.key, account.secret), "s3", region)
         if create:
             self.create_bucket()
 
     def __getattr__(self, operation):
-        return lambda **arguments: getattr(self.s3, operation)(Bucket="data", **arguments)
+        return lambda **arguments: getattr(self.s3, operation)(Bucket=self.name, **arguments)
 
     def put(self, key, body=b"", **arguments):
         return self.put_object(Key=key, Body=body, **arguments)
@@ -91,8 +97,11 @@ class Bucket:
         return self.get_object(Key=key, **arguments)["Body"].read()
 
     def keys(self, **arguments):
-        pages = self.s3.get_paginator("list_objects_v2").paginate(Bucket="data", **arguments)
+        pages = self.s3.get_paginator("list_objects_v2").paginate(Bucket=self.name, **arguments)
         return [entry["Key"] for page in pages for entry in page.get("Contents", [])]
+
+    def anonymous(self, path, method="GET", **options):
+        return requests.request(method, f"{self.gateway.s3_url}/{self.name}/{path}", **options)
 
     def upload(self, key, parts, **arguments):
         """Uploads the parts, and returns the arguments of the completion."""
@@ -130,3 +139,24 @@ class Bucket:
 
     def raw(self, method, path, body=b"", headers=(), payload="UNSIGNED-PAYLOAD"):
         return self.send(self.sign(method, path, headers, payload), body)
+
+
+def put_signed_chunks(bucket, chunks, length, change=lambda body: body, trailer=None):
+    """Sends `data/key` in signed chunks. `trailer` is the CRC32 that follows them."""
+    headers = {"x-amz-decoded-content-length": str(length), "Content-Encoding": "aws-chunked"}
+    headers |= {"x-amz-trailer": "x-amz-checksum-crc32"} if trailer else {}
+    request = bucket.sign("PUT", "/data/key", headers, "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" + "-TRAILER" * bool(trailer))
+    signatures, body = [request.headers["Authorization"][-64:]], b""
+
+    def sign(kind, *hashed):
+        lines = [f"AWS4-HMAC-SHA256-{kind}", request.context["timestamp"], bucket.signer.credential_scope(request)]
+        lines += [signatures[-1], *(hashlib.sha256(data).hexdigest() for data in hashed)]
+        signatures.append(bucket.signer.signature("\n".join(lines), request))
+        return signatures[-1].encode()
+
+    for chunk in chunks:
+        body += b"%x;chunk-signature=%s\r\n%s\r\n" % (len(chunk), sign("PAYLOAD", b"", chunk), chunk)
+    if trailer:
+        field = f"x-amz-checksum-crc32:{trailer}".encode()
+        body = body[:-2] + b"%s\r\nx-amz-trailer-signature:%s\r\n\r\n" % (field, sign("TRAILER", field + b"\n"))
+    return bucket.send(request, change(body))

@@ -3,6 +3,7 @@
 import http.client
 import os
 import random
+import threading
 import socket
 import subprocess
 from urllib.parse import urlsplit
@@ -79,6 +80,27 @@ def start_download(url, headers):
     response = connection.getresponse()
     assert response.status == 200
     return response
+
+
+def test_a_growing_file_can_be_copied(bucket):
+    data, path, stop = random.randbytes(3 * MIB), bucket.dir / "log", threading.Event()
+    path.write_bytes(data)
+
+    def append():
+        while not stop.wait(0.005):
+            with path.open("ab") as file:
+                file.write(b"x")
+
+    writer = threading.Thread(target=append)
+    writer.start()
+    try:
+        for _ in range(3):
+            bucket.copy_object(Key="copy", CopySource="data/log")
+    finally:
+        stop.set()
+        writer.join()
+    copy = bucket.get("copy")
+    assert len(copy) > len(data) and path.read_bytes().startswith(copy)
 
 
 def test_a_download_survives_appends_but_no_overwrite(gateway, bucket):

@@ -29,8 +29,11 @@ def test_buckets_are_the_directories_of_the_root(bucket, cluster):
     assert bucket.dir.stat().st_uid == bucket.account.uid
     assert bucket.head_bucket()["BucketRegion"] == "us-east-1"
     assert bucket.get_bucket_location()["LocationConstraint"] is None
+    bucket.create_bucket()
     with refused("BucketAlreadyOwnedByYou"):
-        bucket.create_bucket()
+        Bucket(bucket.gateway, bucket.account, region="eu-west-1")
+    with refused("BucketAlreadyExists"):
+        s3.create_bucket(Bucket="from-mount")
     with refused("BucketAlreadyExists"):
         s3.create_bucket(Bucket="a-file")
     with refused("InvalidBucketName"):
@@ -305,11 +308,11 @@ def test_batch_delete(bucket):
     (bucket.dir / "roots").mkdir()
     (bucket.dir / "roots/file").touch()
     objects = [{"Key": key} for key in ["a/", "a/1", "a/2", "b <&>", "missing", "roots/file"]]
-    reply = bucket.delete_objects(Delete={"Objects": [*objects, {"Key": "kept", "ETag": etag(b"")}]})
+    reply = bucket.delete_objects(Delete={"Objects": [*objects, {"Key": "kept", "ETag": etag(b"other")}]})
     assert reply["Deleted"] == objects[:5]
     assert [(error["Key"], error["Code"]) for error in reply["Errors"]] == [
         ("roots/file", "AccessDenied"),
-        ("kept", "NotImplemented"),
+        ("kept", "PreconditionFailed"),
     ]
     assert sorted(os.listdir(bucket.dir)) == ["kept", "roots"]
     many = [{"Key": str(number)} for number in range(1001)]
@@ -359,11 +362,11 @@ def test_presigned_urls(bucket):
     assert requests.put(presign("put_object"), data=b"data").status_code == 200
     assert requests.get(presign("get_object", 7 * 86400)).content == b"data"
     assert "AuthorizationQueryParametersError" in requests.get(presign("get_object", 7 * 86400 + 1)).text
-    assert "expired" in requests.get(presign("get_object", 0)).text
+    assert all("expired" in requests.get(presign("get_object", seconds)).text for seconds in (0, -1))
     assert requests.delete(presign("get_object")).status_code == 403
     bucket.put("secret", b"secret")
     reply = requests.put(presign("put_object"), headers={"x-amz-copy-source": "data/secret"})
     assert (reply.status_code, bucket.get("a b+ü")) == (403, b"data")
     default = bucket.gateway.s3(bucket.account, signature_version=None)
     reply = requests.get(default.generate_presigned_url("get_object", {"Bucket": "data", "Key": "secret"}))
-    assert (reply.status_code, 'signature_version=&quot;s3v4&quot;' in reply.text) == (400, True)
+    assert reply.content == b"secret"

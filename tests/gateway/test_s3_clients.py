@@ -3,15 +3,18 @@
 import os
 import random
 import re
+import shutil
 import sys
 from pathlib import Path
 
 import pytest
 import requests
 from harness import run
-from s3_support import MIB, Bucket
+from s3_support import MIB, Bucket, unique_name
 
-GUIDE = (Path(__file__).parents[2] / "docs/guide/s3.md").read_text()
+GUIDE = "".join((Path(__file__).parents[2] / "docs/guide" / page).read_text() for page in ["s3.md", "s3-buckets.md"])
+
+from_conda_forge = pytest.mark.skipif(not shutil.which("s5cmd"), reason="s5cmd and mc are installed with micromamba, which is missing")
 
 
 def files(directory):
@@ -36,6 +39,7 @@ class Shell:
             "AWS_ACCESS_KEY_ID": account.key,
             "AWS_SECRET_ACCESS_KEY": account.secret,
             "AWS_DEFAULT_REGION": "us-east-1",
+            "MC_UPDATE": "off",
             "RESTIC_PASSWORD": "a password for tests",
         }
 
@@ -96,6 +100,70 @@ def test_rclone(shell, account):
     assert "ERROR" not in shell.sh("rclone sync dfs:albums/moved back; rclone purge dfs:albums 2>&1")
     assert files(shell.dir / "back") == {**files(shell.photos), "from-mount": b"data"}
     assert os.listdir(account.home) == []
+
+
+def test_s3cmd(gateway, cluster, tmp_path):
+    account = cluster.account("--allow-public")
+    shell = Shell(gateway, account, tmp_path)
+    assert f"ACL:       {account.name}: FULL_CONTROL" in shell.example("s3cmd")
+    assert files(account.home / "photos/2026") == files(shell.photos)
+    shell.sh("s3cmd --no-ssl mv --recursive s3://photos/2026/ s3://photos/moved/; s3cmd --no-ssl sync s3://photos/moved/ back/")
+    assert files(shell.dir / "back") == files(shell.photos)
+    assert requests.get(shell.sh("s3cmd --no-ssl signurl s3://photos/moved/empty +60").strip()).status_code == 200
+    for option, status in [("--acl-public", 200), ("--acl-private", 403)]:
+        shell.sh(f"s3cmd --no-ssl setacl {option} s3://photos/moved/empty")
+        assert requests.get(f"{gateway.s3_url}/photos/moved/empty").status_code == status
+    shell.sh("s3cmd --no-ssl expire --expiry-days 9 s3://photos; s3cmd --no-ssl rb --recursive --force s3://photos")
+    assert os.listdir(account.home) == []
+
+
+@from_conda_forge
+def test_s5cmd(shell, account):
+    (shell.photos / "a b").write_text("with a space")
+    (shell.photos / "a+b").write_text("with a plus")
+    shell.example("s5cmd")
+    assert (os.listdir(account.home / "photos"), files(account.home / "photos/2026")) == (["2026"], files(shell.photos))
+
+
+@from_conda_forge
+def test_mc(gateway, cluster, tmp_path):
+    account, name = cluster.account("--allow-public"), unique_name()
+    shell = Shell(gateway, account, tmp_path)
+    (shell.photos / "empty").chmod(0o600)
+    shell.example("mc")
+    shell.sh(f"mc mb dfs/{name}; mc mirror -a dfs/photos/2026 dfs/{name}/pub; mc mirror -a dfs/{name}/pub back")
+    assert files(account.home / "photos/2026") == files(shell.dir / "back") == files(shell.photos)
+    assert (shell.dir / "back/empty").stat().st_mode & 0o777 == 0o600
+    shell.sh(f"mc anonymous set download dfs/{name}/pub; mc ilm rule add --expire-days 9 --prefix pub/ dfs/{name}")
+    assert requests.get(f"{gateway.s3_url}/{name}/pub/empty").status_code == 200
+    assert "two" in shell.sh(f"mc tag set dfs/{name}/pub/empty one=two; mc tag list dfs/{name}/pub/empty; mc stat dfs/{name}")
+    shell.sh(f"mc anonymous set none dfs/{name}/pub; MC_REGION=Home-Lab mc cp photos/large.raw dfs/photos/again")
+    assert requests.get(f"{gateway.s3_url}/{name}/pub/empty").status_code == 403
+    shell.sh(f"mc rb --force dfs/photos dfs/{name}")
+    assert os.listdir(account.home) == []
+
+
+def test_s3fs(shell, gateway, account):
+    bucket = Bucket(gateway, account)
+    bucket.put("implicit/key", b"data")
+    shell.example("s3fs")
+    try:
+        shell.sh("cp -a photos bucket/new; mv bucket/new bucket/moved; echo more >> bucket/implicit/key")
+        assert files(shell.dir / "bucket/moved") == files(bucket.dir / "moved") == files(shell.photos)
+        assert bucket.get("implicit/key") == b"datamore\n"
+        shell.sh("rm -r bucket/moved")
+        assert os.listdir(bucket.dir) == ["implicit"]
+    finally:
+        run("umount", shell.dir / "bucket")
+
+
+def test_the_guide_to_bucket_settings(gateway, cluster, tmp_path):
+    bucket = Bucket(gateway, cluster.account("--allow-public"), name="site")
+    shell = Shell(gateway, bucket.account, tmp_path)
+    assert f"content-length: {9 * MIB}" in shell.example("Open a prefix")
+    assert "access-control-allow-origin: https://app.example.com" in shell.example("Allow an origin")
+    assert (shell.example("Sign a form"), bucket.get("uploads/note.txt")) == ("204\n", b"hello")
+    assert "scratch" in shell.example("Expire old objects")
 
 
 def test_restic(shell):

@@ -13,7 +13,7 @@ import pytest
 import requests
 from botocore.awsrequest import AWSRequest
 from harness import until
-from s3_support import MIB, Bucket, b64, digest, refused, reply_of
+from s3_support import MIB, Bucket, b64, digest, put_signed_chunks, refused, reply_of
 
 EMPTY_SHA256 = hashlib.sha256().hexdigest()
 UNSIGNED_CHUNKS = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
@@ -28,15 +28,9 @@ def test_only_complete_and_recent_version_4_signatures_are_accepted(bucket, monk
     bucket.put("key", b"old")
     url, account = bucket.gateway.s3_url, bucket.account
     assert "AccessDenied" in requests.get(f"{url}/data/key").text
-    form = bucket.s3.generate_presigned_post("data", "key")
-    assert requests.post(form["url"], data=form["fields"], files={"file": b"new"}).status_code == 501
-    for code, changes, config in [
-        ("InvalidAccessKeyId", {"key": "UNKNOWN"}, {}),
-        ("SignatureDoesNotMatch", {"secret": "wrong"}, {}),
-        ("InvalidRequest", {}, {"signature_version": "s3"}),
-    ]:
+    for code, changes in [("InvalidAccessKeyId", {"key": "UNKNOWN"}), ("SignatureDoesNotMatch", {"secret": "wrong"})]:
         with refused(code):
-            Bucket(bucket.gateway, dataclasses.replace(account, **changes), create=False, **config).put("key", b"new")
+            Bucket(bucket.gateway, dataclasses.replace(account, **changes), create=False).put("key", b"new")
     assert bucket.send(bucket.sign("PUT", "/data/key"), b"new", {"x-amz-meta-added": "1"}).code == "AccessDenied"
     assert bucket.get("key") == b"old"
     for minutes, code in [(-16, "RequestTimeTooSkewed"), (-14, None), (14, None), (16, "RequestTimeTooSkewed")]:
@@ -51,7 +45,7 @@ def test_parameters_of_a_presigned_url_act_as_headers(bucket):
         botocore.auth.S3SigV4QueryAuth(bucket.signer.credentials, "s3", "us-east-1").add_auth(request)
         return requests.put(request.url, data=b"data").status_code
 
-    assert put("x-amz-tagging=a%3Db") == 501
+    assert put("x-amz-server-side-encryption=AES256") == 501
     assert put("x-amz-checksum-crc32=AAAAAQ%3D%3D") == 400
     assert put("x-amz-meta-k=v&x-amz-checksum-crc32=AAAAAA%3D%3D&x-id=PutObject") == 200
     assert bucket.head_object(Key="key")["Metadata"] == {"k": "v"}
@@ -60,38 +54,31 @@ def test_parameters_of_a_presigned_url_act_as_headers(bucket):
 def test_unsupported_features_are_refused_and_change_nothing(bucket):
     bucket.put("key", b"old", ACL="private", StorageClass="STANDARD")
     for header in [
-        {"ACL": "public-read"},
+        {"ACL": "public-read-write"},
         {"GrantRead": "id=someone"},
         {"StorageClass": "GLACIER"},
-        {"Tagging": "a=b"},
         {"ServerSideEncryption": "AES256"},
         {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32},
         {"ObjectLockLegalHoldStatus": "ON"},
-        {"WebsiteRedirectLocation": "/other"},
         {"WriteOffsetBytes": 3},
-        {"ExpectedBucketOwner": "123456789012"},
         {"ChecksumAlgorithm": "SHA512"},
         {"IfNoneMatch": '"tag"'},
     ]:
         with refused("NotImplemented", 501):
             bucket.put("key", b"new", **header)
     for call in [
-        bucket.get_bucket_policy,
-        bucket.get_object_lock_configuration,
-        bucket.list_object_versions,
+        lambda: bucket.put_bucket_encryption(ServerSideEncryptionConfiguration={"Rules": [{"BucketKeyEnabled": True}]}),
+        lambda: bucket.put_object_legal_hold(Key="key", LegalHold={"Status": "ON"}),
         lambda: bucket.put_bucket_versioning(VersioningConfiguration={"Status": "Enabled"}),
-        lambda: bucket.put_object_tagging(Key="key", Tagging={"TagSet": []}),
-        lambda: bucket.put_object_acl(Key="key", ACL="private"),
         lambda: bucket.get("key", VersionId="1"),
         lambda: bucket.delete_object(Key="key", VersionId="1"),
-        lambda: bucket.delete_object(Key="key", IfMatch='"tag"'),
         lambda: bucket.copy_object(Key="key", CopySource="data/key?versionId=1"),
         lambda: bucket.put("marker/", IfNoneMatch="*"),
         lambda: bucket.s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True),
     ]:
         with refused("NotImplemented", 501):
             call()
-    for method, query in [("DELETE", "annotation"), ("PUT", "renameObject"), ("PUT", "partNumber=1")]:
+    for method, query in [("DELETE", "annotation"), ("PUT", "renameObject"), ("PUT", "partNumber=1"), ("DELETE", "future")]:
         assert bucket.raw(method, f"/data/key?{query}").code == "NotImplemented"
     assert (bucket.keys(), bucket.get("key", VersionId="null")) == (["key"], b"old")
     assert bucket.get_object_tagging(Key="key")["TagSet"] == []
@@ -147,18 +134,6 @@ def test_key_and_xml_limits(bucket):
     assert len(bucket.keys()) == 2
     assert bucket.raw("POST", "/data?delete", xml.ljust(4 * MIB)).status == 200
     assert bucket.keys() == ["k" * 255]
-
-
-def put_signed_chunks(bucket, chunks, length, change=lambda body: body):
-    headers = {"x-amz-decoded-content-length": str(length), "Content-Encoding": "aws-chunked"}
-    request = bucket.sign("PUT", "/data/key", headers, "STREAMING-AWS4-HMAC-SHA256-PAYLOAD")
-    signature, body = request.headers["Authorization"][-64:], b""
-    for chunk in chunks:
-        lines = ["AWS4-HMAC-SHA256-PAYLOAD", request.context["timestamp"], bucket.signer.credential_scope(request)]
-        lines += [signature, EMPTY_SHA256, hashlib.sha256(chunk).hexdigest()]
-        signature = bucket.signer.signature("\n".join(lines), request)
-        body += b"%x;chunk-signature=%s\r\n%s\r\n" % (len(chunk), signature.encode(), chunk)
-    return bucket.send(request, change(body))
 
 
 def test_a_wrong_payload_is_never_published(bucket):

@@ -1,59 +1,169 @@
-//! The hooks that `s3s` calls before an operation: the bucket in the host name, the secret key and the account.
+//! Decides as whom a request runs, and what its key allows. `s3s` calls these hooks before an operation.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use axum::http::header::CONTENT_LENGTH;
+use axum::http::{Extensions, HeaderMap, Method};
 use s3s::S3Result;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
-use s3s::host::{S3Host, VirtualHost};
 
 use super::body::XML_MAX;
 use super::error::{Error, Result, ensure, error};
 use super::guard::{Query, header};
-use super::keep_alive::KeepAlive;
-use super::supported;
-use crate::accounts::Key;
-use crate::gateway::Gateway;
+use super::public::{self, Visitor};
+use super::request::{Probe, Progress};
+use super::service::{Call, Service};
+use super::settings::Settings;
+use super::{acl, copy, supported};
+use crate::accounts::{Key, KeyScope, User};
 use crate::server::Peer;
 
-pub(super) struct Access(pub(super) Arc<Gateway>);
+pub(super) struct Access(pub(super) Arc<Service>);
+
+/// What a request asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub(super) operation: &'a str,
+    pub(super) method: &'a Method,
+    /// Empty if the operation has none. So is the key.
+    pub(super) bucket: &'a str,
+    pub(super) key: &'a str,
+    pub(super) query: &'a Query,
+    pub(super) headers: &'a HeaderMap,
+}
+
+/// A request that may run.
+#[derive(Clone)]
+pub(super) struct Admission {
+    user: Arc<User>,
+    scope: KeyScope,
+    visitor: Option<Visitor>,
+    bucket: String,
+    settings: Arc<Settings>,
+    peer: Peer,
+}
+
+impl Admission {
+    pub(super) fn into_call(self, service: &Service, headers: HeaderMap) -> Call<'_> {
+        let Admission { user, scope, visitor, bucket, settings, peer } = self;
+        Call {
+            scope,
+            visitor,
+            bucket,
+            settings,
+            headers,
+            _peer: Some(peer),
+            ..Call::internal(service, user, "")
+        }
+    }
+}
 
 fn unknown_key() -> Error {
     error!(InvalidAccessKeyId, "the access key does not exist; create one with `dfs key create`")
 }
 
-impl Access {
-    async fn key(&self, id: &str) -> Result<Arc<Key>> {
-        self.0.cluster.accounts.key(id).await?.ok_or_else(unknown_key)
+pub(super) async fn key(service: &Service, id: &str) -> Result<Arc<Key>> {
+    service.gateway.cluster.accounts.key(id).await?.ok_or_else(unknown_key)
+}
+
+/// Admits a request. `key_id` names the key of a verified signature, and is `None` for an anonymous request.
+pub(super) async fn admit(
+    service: &Service,
+    extensions: &Extensions,
+    key_id: Option<&str>,
+    request: Request<'_>,
+) -> Result<Admission> {
+    let Request { operation, bucket, headers, .. } = request;
+    let (user, scope, visitor) = if let Some(id) = key_id {
+        let key = key(service, id).await?;
+        let user = service.gateway.cluster.accounts.owner(&key.owner).await?.ok_or_else(unknown_key)?;
+        (restrict(user, &key.scope, request)?, key.scope.clone(), None)
+    } else {
+        let (user, visitor) =
+            Box::pin(public::admit(service, operation, (bucket, request.key), request.query)).await?;
+        (user, KeyScope::default(), Some(visitor))
+    };
+    let peer = extensions.get::<Peer>().expect("the server adds the peer").clone();
+    service.gateway.admit(&user, &peer)?;
+    let settings =
+        if bucket.is_empty() { Arc::default() } else { service.settings.of(&user, bucket).await? };
+    let progress = extensions.get::<Arc<Progress>>().expect("the handler adds the progress");
+    drop(progress.settings.set(Arc::clone(&settings)));
+
+    supported::check(request)?;
+    for name in ["x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner"] {
+        ensure!(
+            header(headers, name).is_none_or(|owner| owner == user.account.name),
+            AccessDenied,
+            "{name} is not the name of the bucket's account"
+        );
     }
+    let admission = Admission { user, scope, visitor, bucket: bucket.to_owned(), settings, peer };
+    if matches!(operation, "PutObject" | "CopyObject" | "CreateMultipartUpload")
+        && acl::of_request(headers)? == Some(true)
+    {
+        Box::pin(acl::publish_object(&admission.clone().into_call(service, HeaderMap::new()))).await?;
+    }
+    if matches!(operation, "CompleteMultipartUpload" | "CopyObject" | "UploadPartCopy") {
+        progress.keep_alive.allow();
+    }
+    Ok(admission)
+}
 
-    /// Adds the account of a request with a valid signature to its extensions.
+/// Enforces the scope of a key, and returns the user with which its request runs.
+fn restrict(user: Arc<User>, scope: &KeyScope, request: Request<'_>) -> Result<Arc<User>> {
+    ensure!(!scope.read_only || request.method.is_safe(), AccessDenied, "the access key is read-only");
+    let Some(only) = &scope.bucket else { return Ok(user) };
+    let source = copy::source_name(request.headers)?;
+    ensure!(
+        (request.bucket == only || request.operation == "ListBuckets")
+            && source.is_none_or(|(bucket, _)| bucket == *only),
+        AccessDenied,
+        "the access key is limited to the bucket {only}"
+    );
+    // Many clients create their bucket before every upload.
+    let is_creation = request.operation == "CreateBucket" && acl::of_request(request.headers)? != Some(true);
+    ensure!(
+        request.method.is_safe()
+            || !request.key.is_empty()
+            || request.operation == "DeleteObjects"
+            || is_creation,
+        AccessDenied,
+        "the access key is limited to the objects of the bucket {only}, and cannot change the bucket itself"
+    );
+    // No symlink leads out of the bucket.
+    Ok(Arc::new(User { account: user.account.clone(), fs: user.fs.beneath(1) }))
+}
+
+impl Access {
     async fn admit(&self, context: &mut S3AccessContext<'_>) -> Result<()> {
-        let credentials =
-            context.credentials().ok_or_else(|| error!(AccessDenied, "the request is not signed"))?;
-        let key = self.key(&credentials.access_key).await?;
-        let user = self.0.cluster.accounts.owner(&key.owner).await?.ok_or_else(unknown_key)?;
-
-        let query = context.extensions_mut().remove::<Query>().expect("the guard has parsed the query");
-        let operation = context.s3_op().name();
-        supported::check(operation, &query, context.headers())?;
-        let length = header(context.headers(), CONTENT_LENGTH).and_then(|length| length.parse().ok());
+        if let Some(Probe(is_valid)) = context.extensions_mut().get() {
+            is_valid.store(true, Ordering::Relaxed);
+            return Err(error!(AccessDenied, "the signature is valid"));
+        }
+        let mut extensions = std::mem::take(context.extensions_mut());
+        let (operation, path, headers) = (context.s3_op().name(), context.s3_path(), context.headers());
+        let request = Request {
+            operation,
+            method: context.method(),
+            bucket: path.get_bucket_name().unwrap_or_default(),
+            key: path.get_object_key().unwrap_or_default(),
+            query: extensions.get().expect("the guard has parsed the query"),
+            headers,
+        };
+        let key_id = context.credentials().map(|credentials| credentials.access_key.as_str());
+        let admission = admit(&self.0, &extensions, key_id, request).await?;
+        let length = header(headers, CONTENT_LENGTH).and_then(|length| length.parse().ok());
         ensure!(
             matches!(operation, "PutObject" | "UploadPart")
                 || length.is_none_or(|length: u64| length <= XML_MAX as u64),
             MaxMessageLengthExceeded,
             "the request body exceeds {XML_MAX} bytes"
         );
-        let may_take_long = matches!(operation, "CompleteMultipartUpload" | "CopyObject" | "UploadPartCopy");
-
-        let extensions = context.extensions_mut();
-        self.0.admit(&user, extensions.get::<Peer>().expect("the server adds the peer"))?;
-        if may_take_long && let Some(keep_alive) = extensions.get::<KeepAlive>() {
-            keep_alive.allow();
-        }
-        extensions.insert(user);
-        extensions.insert(query);
+        extensions.insert(admission);
+        *context.extensions_mut() = extensions;
         Ok(())
     }
 }
@@ -61,7 +171,7 @@ impl Access {
 #[async_trait::async_trait]
 impl S3Auth for Access {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        Ok(self.key(access_key).await?.secret.as_str().into())
+        Ok(key(&self.0, access_key).await?.secret.as_str().into())
     }
 }
 
@@ -69,34 +179,5 @@ impl S3Auth for Access {
 impl S3Access for Access {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         Ok(self.admit(context).await?)
-    }
-}
-
-/// The domain of virtual-hosted requests. Unlike the parsers of `s3s`, it ignores the port, and treats other hosts as
-/// path-style.
-pub(super) struct Domain {
-    /// The domain with a leading dot, in lower case.
-    suffix: String,
-}
-
-impl Domain {
-    pub(super) fn new(domain: &str) -> anyhow::Result<Domain> {
-        let is_label =
-            |label: &str| !label.is_empty() && label.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-');
-        anyhow::ensure!(
-            domain.split('.').all(is_label),
-            "--s3-domain {domain}: expected a domain without a scheme or port, such as s3.example.com"
-        );
-        Ok(Domain { suffix: format!(".{}", domain.to_ascii_lowercase()) })
-    }
-}
-
-impl S3Host for Domain {
-    fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
-        let name = host.rsplit_once(':').map_or(host, |(name, _)| name).to_ascii_lowercase();
-        Ok(match name.strip_suffix(&self.suffix) {
-            Some(bucket) => VirtualHost::new(host).with_bucket(bucket.to_owned()),
-            None => VirtualHost::new(host),
-        })
     }
 }

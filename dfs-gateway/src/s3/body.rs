@@ -17,12 +17,15 @@ use super::checksum::{Claims, Hasher};
 use super::error::{Error, Result, ensure, error};
 use super::guard::{Query, header};
 use super::payload::{incomplete, sha256_mismatch};
+use super::region::Translation;
 
 /// The largest XML body. A completion with 10,000 parts and their checksums takes about 2 MiB.
 pub(super) const XML_MAX: usize = 4 << 20;
-const SIGNED_CHUNK_MAX: u64 = 4 << 20;
+/// The parameters with which a `PUT` carries a document instead of data.
+const DOCUMENTS: [&str; 6] = ["acl", "cors", "lifecycle", "policy", "publicAccessBlock", "tagging"];
+pub(super) const SIGNED_CHUNK_MAX: u64 = 4 << 20;
 /// The longest line that starts a chunk.
-const CHUNK_LINE_MAX: usize = 128;
+pub(super) const CHUNK_LINE_MAX: usize = 128;
 
 /// Why a body was cut short. It replaces the response, because `s3s` reports such failures as its own.
 #[derive(Clone, Debug, Default)]
@@ -42,15 +45,23 @@ impl Rejection {
     }
 }
 
-pub(super) fn checked(head: &Parts, query: &Query, body: Body) -> (s3s::Body, Rejection) {
+pub(super) fn checked(
+    head: &Parts,
+    query: &Query,
+    body: Body,
+    translation: Option<Translation>,
+) -> (s3s::Body, Rejection) {
     let rejection = Rejection::default();
     let payload = header(&head.headers, "x-amz-content-sha256").unwrap_or_default();
-    let body = if payload.starts_with("STREAMING-") {
+    let has_document = head.method == Method::POST || DOCUMENTS.iter().any(|name| query.get(name).is_some());
+    let body = if let Some(translation) = translation.filter(|_| payload.starts_with("STREAMING-AWS4-")) {
+        rejection.watch(translation.chunks(body))
+    } else if payload.starts_with("STREAMING-") {
         let chunks = Chunks::new(!payload.starts_with("STREAMING-UNSIGNED-"));
         rejection.watch(reframe(body.into_data_stream(), chunks))
-    } else if head.method == Method::POST && !body.is_end_stream() {
+    } else if has_document && !body.is_end_stream() {
         let mut headers = head.headers.clone();
-        if query.get("delete").is_none() {
+        if query.get("uploadId").is_some() {
             // The checksum headers of a completion describe the object.
             headers = ["content-md5", "x-amz-content-sha256"]
                 .into_iter()

@@ -1,22 +1,21 @@
 //! Buckets: the directories in an account's root whose names are valid bucket names.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use dfs_client::fs::Metadata;
 use s3s::dto;
 
-use super::dirs;
 use super::error::{Error, Result, ensure, error, if_present, is_missing};
 use super::multipart;
 use super::object::timestamp;
 use super::service::Call;
+use super::{acl, dirs, public};
 use crate::accounts::User;
 
 /// The most buckets in one response.
 const PAGE_MAX: usize = 10_000;
 
-fn path(bucket: &str) -> String {
+pub(super) fn path(bucket: &str) -> String {
     format!("/{bucket}")
 }
 
@@ -52,6 +51,9 @@ pub(super) async fn list(call: &Call<'_>, input: dto::ListBucketsInput) -> Resul
         if !s3s::path::check_bucket_name(&name) || !name.starts_with(prefix) || name <= after {
             continue;
         }
+        if call.scope.bucket.as_ref().is_some_and(|only| *only != name) {
+            continue;
+        }
         let is_symlink = entry.file_type().is_symlink();
         match if is_symlink { call.user.fs.metadata(entry.path()).await } else { entry.metadata().await } {
             Ok(dir) if dir.is_dir() => drop(found.insert(name, dir.created())),
@@ -81,27 +83,51 @@ pub(super) async fn create(
     call: &Call<'_>,
     input: dto::CreateBucketInput,
 ) -> Result<dto::CreateBucketOutput> {
+    let given = input.create_bucket_configuration.unwrap_or_default();
     ensure!(
-        input
-            .create_bucket_configuration
-            .is_none_or(|given| given.bucket.is_none() && given.location.is_none()),
+        given.bucket.is_none() && given.location.is_none(),
         NotImplemented,
         "directory buckets are not supported"
     );
-    let (fs, bucket) = (&call.user.fs, &input.bucket);
-    match fs.create_dir(path(bucket)).await {
-        Err(error) if error.errno() == libc::EEXIST => Err(match check(&call.user, bucket).await {
-            Ok(_) => error!(BucketAlreadyOwnedByYou, "the bucket {bucket} already exists"),
-            Err(_) => {
-                error!(BucketAlreadyExists, "the name {bucket} is taken by something that is not a directory")
-            }
-        }),
-        result => {
-            result?;
-            fs.sync_dir("/").await?;
-            Ok(dto::CreateBucketOutput { location: Some(path(bucket)) })
-        }
+    let (fs, bucket, is_public) =
+        (&call.user.fs, &input.bucket, acl::of_request(&call.headers)? == Some(true));
+    if is_public {
+        public::check_allowed(call)?;
     }
+    let is_new = match fs.create_dir(path(bucket)).await {
+        Err(error) if error.errno() == libc::EEXIST => false,
+        result => result.map(|()| true)?,
+    };
+    if !is_new {
+        let dir = if_present(fs.metadata(path(bucket)).await)?.filter(Metadata::is_dir);
+        let dir = dir.ok_or_else(|| {
+            error!(BucketAlreadyExists, "the name {bucket} is taken by something that is not a directory")
+        })?;
+        ensure!(
+            dir.uid() == call.user.account.uid || fs.access(path(bucket), 3).await.is_ok(),
+            BucketAlreadyExists,
+            "the bucket {bucket} exists, and belongs to another user"
+        );
+        // S3 repeats a creation without an error only in its first region.
+        ensure!(
+            region(call).is_none() && given.location_constraint.is_none_or(|name| name.as_str().is_empty()),
+            BucketAlreadyOwnedByYou,
+            "the bucket {bucket} already exists"
+        );
+    }
+    fs.sync_dir("/").await?;
+    if is_public && let Err(error) = acl::publish_bucket(call).await {
+        if is_new {
+            drop(fs.remove_dir(path(bucket)).await);
+        }
+        return Err(error);
+    }
+    Ok(dto::CreateBucketOutput { location: Some(path(bucket)) })
+}
+
+/// Returns the request's region, unless it is S3's default.
+fn region(call: &Call<'_>) -> Option<String> {
+    call.region.clone().filter(|region| !matches!(region.as_str(), "us-east-1" | "US"))
 }
 
 pub(super) async fn head(call: &Call<'_>, input: dto::HeadBucketInput) -> Result<dto::HeadBucketOutput> {
@@ -115,17 +141,7 @@ pub(super) async fn location(
     input: dto::GetBucketLocationInput,
 ) -> Result<dto::GetBucketLocationOutput> {
     check(&call.user, &input.bucket).await?;
-    let region = call.region.clone().filter(|region| region != "us-east-1");
-    Ok(dto::GetBucketLocationOutput { location_constraint: region.map(Into::into) })
-}
-
-/// Reports that versioning was never enabled. rclone asks before it purges a bucket.
-pub(super) async fn versioning(
-    call: &Call<'_>,
-    input: dto::GetBucketVersioningInput,
-) -> Result<dto::GetBucketVersioningOutput> {
-    check(&call.user, &input.bucket).await?;
-    Ok(dto::GetBucketVersioningOutput::default())
+    Ok(dto::GetBucketLocationOutput { location_constraint: region(call).map(Into::into) })
 }
 
 pub(super) async fn delete(
@@ -133,10 +149,10 @@ pub(super) async fn delete(
     input: dto::DeleteBucketInput,
 ) -> Result<dto::DeleteBucketOutput> {
     let (fs, bucket, dir) = (&call.user.fs, &input.bucket, path(&input.bucket));
-    check(&call.user, bucket).await?;
+    let ino = check(&call.user, bucket).await?.ino();
     let mut result = fs.remove_dir(&dir).await;
     if result.as_ref().is_err_and(|error| error.errno() == libc::ENOTEMPTY)
-        && dirs::remove_leftovers(call, Path::new(&dir)).await.unwrap_or(false)
+        && dirs::empty_bucket(call, ino).await.unwrap_or(false)
     {
         result = fs.remove_dir(&dir).await;
     }
@@ -154,6 +170,7 @@ pub(super) async fn delete(
         _ => result?,
     }
     fs.sync_dir("/").await?;
+    call.service.settings.remove(bucket, ino).await?;
     for upload in multipart::uploads_in(call, bucket).await? {
         call.service.gateway.staging.remove(&upload).await?;
     }

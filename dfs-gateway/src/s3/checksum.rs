@@ -78,7 +78,7 @@ impl Algorithm {
 
     fn decode(self, text: &str) -> Result<Vec<u8>> {
         let value = BASE64_STANDARD.decode(text).ok().filter(|value| value.len() == self.properties().2);
-        value.ok_or_else(|| error!(InvalidRequest, "the value of {} is invalid", self.header()))
+        value.ok_or_else(|| error!(BadDigest, "the value of {} is invalid", self.header()))
     }
 }
 
@@ -220,7 +220,7 @@ pub(super) struct Claims {
 
 impl Claims {
     pub(super) fn of(headers: &HeaderMap) -> Result<Claims> {
-        let md5 = header(headers, "content-md5").map(|text| {
+        let md5 = headers.get("content-md5").map(|text| {
             let md5 = BASE64_STANDARD.decode(text).ok().and_then(|md5| md5.try_into().ok());
             md5.ok_or_else(|| error!(InvalidDigest, "Content-MD5 is not the Base64 form of 16 bytes"))
         });

@@ -2,34 +2,33 @@
 
 use std::ops::Range;
 
+use axum::http::HeaderMap;
 use dfs_client::fs::File;
 use dfs_proto::units::IO_MAX;
 use s3s::dto::{self, CopySource};
 
 use super::checksum::{Algorithm, Checksum, Digests, Hasher, with_checksum};
 use super::error::{Error, Result, ensure, error};
+use super::guard::header;
 use super::location::Location;
 use super::multipart::{NewPart, find_upload};
 use super::object::{Object, timestamp};
 use super::record::Headers;
 use super::service::Call;
-use super::supported;
 use super::write::{self, Draft};
+use super::{acl, supported, tagging};
 use crate::conditions::{self, Outcome};
 use crate::{clock, transfer};
 
 pub(super) async fn object(call: &Call<'_>, input: dto::CopyObjectInput) -> Result<dto::CopyObjectOutput> {
     let location = Location::new(&input.bucket, &input.key)?;
-    let (bucket, key) = source_name(&input.copy_source)?;
-    let source = open_source(call, bucket, key).await?;
+    let (source, is_same) = open_source(call, &input.key).await?;
     let algorithm = Algorithm::requested(&call.headers);
-    let headers = match input.metadata_directive.as_ref().map_or("COPY", |directive| directive.as_str()) {
+    let mut headers = match input.metadata_directive.as_ref().map_or("COPY", |directive| directive.as_str()) {
         "REPLACE" => Headers::of_request(&call.headers)?,
         "COPY" => {
             ensure!(
-                (bucket, key) != (location.bucket, location.key)
-                    || algorithm.is_some()
-                    || input.storage_class.is_some(),
+                !is_same || algorithm.is_some() || input.storage_class.is_some(),
                 InvalidRequest,
                 "copying an object to itself changes nothing; use the metadata directive REPLACE"
             );
@@ -37,6 +36,16 @@ pub(super) async fn object(call: &Call<'_>, input: dto::CopyObjectInput) -> Resu
         }
         other => {
             return Err(error!(InvalidArgument, "the metadata directive {other:?} is not COPY or REPLACE"));
+        }
+    };
+    // A copy is not public unless the request says so, and must not become so through its bucket's ACL.
+    headers.is_public =
+        acl::of_request(&call.headers)?.or(source.headers.is_public.filter(|is_public| !is_public));
+    headers.tags = match input.tagging_directive.as_ref().map_or("COPY", |directive| directive.as_str()) {
+        "REPLACE" => tagging::of_request(&call.headers)?,
+        "COPY" => source.headers.tags.clone(),
+        other => {
+            return Err(error!(InvalidArgument, "the tagging directive {other:?} is not COPY or REPLACE"));
         }
     };
     let (len, mut content) = (source.len(), source.content.clone());
@@ -57,7 +66,7 @@ pub(super) async fn object(call: &Call<'_>, input: dto::CopyObjectInput) -> Resu
         if algorithm.is_some() && !is_known {
             content = hash(&source, 0..len, algorithm).await?.into();
         }
-        check_unchanged(&source).await?;
+        check_copy(&source, 0..len, &draft.file).await?;
         let published = draft.publish(len, content.clone(), headers).await?;
         (content.etag(&published), published.modified())
     };
@@ -76,8 +85,7 @@ pub(super) async fn part(
     input: dto::UploadPartCopyInput,
 ) -> Result<dto::UploadPartCopyOutput> {
     let upload = find_upload(call, &input.bucket, &input.key, &input.upload_id).await?;
-    let (bucket, key) = source_name(&input.copy_source)?;
-    let source = open_source(call, bucket, key).await?;
+    let (source, _) = open_source(call, &input.key).await?;
     let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
         None => 0..source.len(),
         Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < source.len() => first..last + 1,
@@ -94,8 +102,8 @@ pub(super) async fn part(
     };
     let part = NewPart::new(call, &upload, input.part_number, range.end - range.start).await?;
     let hashed = hash(&source, range.clone(), upload.info.algorithm);
-    let ((), digests) = tokio::try_join!(copy(&source, range, &part.file), hashed)?;
-    check_unchanged(&source).await?;
+    let ((), digests) = tokio::try_join!(copy(&source, range.clone(), &part.file), hashed)?;
+    check_copy(&source, range, &part.file).await?;
     let part = part.publish(digests).await?;
     let result = dto::CopyPartResult {
         e_tag: Some(part.etag()),
@@ -106,16 +114,24 @@ pub(super) async fn part(
     Ok(dto::UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
 }
 
-fn source_name(source: &CopySource) -> Result<(&str, &str)> {
+/// Returns the bucket and the key in `x-amz-copy-source`. As in S3, and unlike in `s3s`, a `+` there is a space.
+pub(super) fn source_name(headers: &HeaderMap) -> Result<Option<(String, String)>> {
+    let Some(text) = header(headers, "x-amz-copy-source") else { return Ok(None) };
+    let source = CopySource::parse(&text.replace('+', "%20"));
+    let source =
+        source.map_err(|_| error!(InvalidArgument, "x-amz-copy-source must be BUCKET/KEY, URL-encoded"))?;
     let CopySource::Bucket { bucket, key, version_id } = source else {
         return Err(error!(NotImplemented, "access points and outposts are not supported"));
     };
     supported::check_version(version_id.as_deref())?;
-    Ok((bucket, key))
+    Ok(Some((bucket.into(), key.into())))
 }
 
-async fn open_source(call: &Call<'_>, bucket: &str, key: &str) -> Result<Object> {
-    let source = Object::open(&call.user, bucket, key).await?;
+/// Opens the source, and returns whether it is the target.
+async fn open_source(call: &Call<'_>, target: &str) -> Result<(Object, bool)> {
+    let (bucket, key) =
+        source_name(&call.headers)?.ok_or_else(|| error!(InvalidArgument, "the copy has no source"))?;
+    let source = Object::open(&call.user, &bucket, &key).await?;
     let outcome =
         conditions::evaluate(&call.headers, "x-amz-copy-source-", source.etag().value(), source.modified());
     ensure!(
@@ -123,19 +139,17 @@ async fn open_source(call: &Call<'_>, bucket: &str, key: &str) -> Result<Object>
         PreconditionFailed,
         "the source does not meet the request's conditions"
     );
-    Ok(source)
+    Ok((source, bucket == call.bucket && key == target))
 }
 
 fn changed() -> Error {
     error!(ServiceUnavailable, "the source was modified during the copy; retry").retry_later()
 }
 
-/// Fails if the source was written in place, so that no copy mixes two versions.
-async fn check_unchanged(source: &Object) -> Result<()> {
+/// Fails if the source was overwritten, so that no copy mixes two versions.
+async fn check_copy(source: &Object, range: Range<u64>, target: &File) -> Result<()> {
     match &source.file {
-        Some(file) if transfer::version(&file.metadata().await?) != transfer::version(&source.metadata) => {
-            Err(changed())
-        }
+        Some(file) if !transfer::is_faithful(target, file, range, &source.metadata).await? => Err(changed()),
         _ => Ok(()),
     }
 }

@@ -1,20 +1,39 @@
-//! `DeleteObject` and `DeleteObjects`.
+//! `DeleteObject` and `DeleteObjects`, with their conditions.
 
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
 use futures_util::{FutureExt, StreamExt, stream};
 use s3s::dto;
 
-use super::error::{Result, ensure, if_present};
+use super::error::{Error, Result, ensure, if_present};
+use super::guard::header;
 use super::list::echoed;
 use super::location::Location;
+use super::object::{Object, signed, timestamp};
 use super::service::Call;
 use super::{buckets, dirs, supported};
+use crate::conditions;
 
 const KEYS_MAX: usize = 1000;
 /// The most deletions that one request has in flight.
 const CONCURRENCY: usize = 16;
 
+/// What an object must be in order to be deleted.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+struct Expected<'a> {
+    etags: Option<&'a str>,
+    size: Option<i64>,
+    modified: Option<&'a dto::Timestamp>,
+}
+
 pub(super) async fn one(call: &Call<'_>, input: dto::DeleteObjectInput) -> Result<dto::DeleteObjectOutput> {
-    remove(call, &input.bucket, &input.key).await?;
+    let (etags, modified) = (header(&call.headers, "if-match"), input.if_match_last_modified_time.as_ref());
+    if let Some(location) =
+        remove(call, &input.key, Expected { etags, size: input.if_match_size, modified }).await?
+    {
+        dirs::prune(call, &location).await;
+    }
     buckets::sync(&call.user, &input.bucket).await?;
     Ok(dto::DeleteObjectOutput::default())
 }
@@ -29,15 +48,21 @@ pub(super) async fn many(
         MalformedXML,
         "a request must name 1 to {KEYS_MAX} keys"
     );
-    let removals: Vec<_> = objects.iter().map(|object| remove_listed(call, bucket, object).boxed()).collect();
+    let removals: Vec<_> = objects.iter().map(|object| remove_listed(call, object).boxed()).collect();
     let results: Vec<_> = stream::iter(removals).buffered(CONCURRENCY).collect().await;
+    // One key of each directory stands for all.
+    let removed = results.iter().flatten().flatten().map(|location| (location.path().parent(), location));
+    let removed: BTreeMap<_, _> = removed.collect();
+    let prunings: Vec<_> =
+        removed.into_values().map(|location| dirs::prune(call, location).boxed()).collect();
+    stream::iter(prunings).buffer_unordered(CONCURRENCY).collect::<()>().await;
     buckets::sync(&call.user, bucket).await?;
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());
-    for (object, result) in objects.into_iter().zip(results) {
-        let (key, version_id) = (Some(echoed(&object.key)), object.version_id);
+    for (object, result) in objects.iter().zip(results) {
+        let (key, version_id) = (Some(echoed(&object.key)), object.version_id.clone());
         match result {
-            Ok(()) if quiet == Some(true) => {}
-            Ok(()) => deleted.push(dto::DeletedObject { key, version_id, ..Default::default() }),
+            Ok(_) if quiet == Some(true) => {}
+            Ok(_) => deleted.push(dto::DeletedObject { key, version_id, ..Default::default() }),
             Err(error) => {
                 let (code, message) =
                     (Some(error.code().as_str().to_owned()), Some(error.message().to_owned()));
@@ -48,28 +73,76 @@ pub(super) async fn many(
     Ok(dto::DeleteObjectsOutput { deleted: Some(deleted), errors: Some(errors), ..Default::default() })
 }
 
-async fn remove_listed(call: &Call<'_>, bucket: &str, object: &dto::ObjectIdentifier) -> Result<()> {
+async fn remove_listed<'a>(
+    call: &'a Call<'_>,
+    object: &'a dto::ObjectIdentifier,
+) -> Result<Option<Location<'a>>> {
     supported::check_version(object.version_id.as_deref().filter(|version| !version.is_empty()))?;
-    ensure!(
-        object.e_tag.is_none() && object.size.is_none() && object.last_modified_time.is_none(),
-        NotImplemented,
-        "conditional deletion is not supported"
-    );
-    remove(call, bucket, &object.key).await
+    let (etags, modified) = (object.e_tag.as_ref().map(dto::ETag::value), object.last_modified_time.as_ref());
+    remove(call, &object.key, Expected { etags, size: object.size, modified }).await
 }
 
-/// Deletes a key if it exists. The caller makes that durable.
-async fn remove(call: &Call<'_>, bucket: &str, key: &str) -> Result<()> {
-    let Ok(location) = Location::new(bucket, key) else { return Ok(()) };
+/// Deletes a key, and returns its location if it existed. The caller prunes its directories and makes that durable.
+async fn remove<'a>(
+    call: &'a Call<'_>,
+    key: &'a str,
+    expected: Expected<'_>,
+) -> Result<Option<Location<'a>>> {
+    let Ok(location) = Location::new(&call.bucket, key) else { return Ok(None) };
     let (fs, path) = (&call.user.fs, location.path());
-    if location.is_marker() {
+    if expected != Expected::default() {
+        let Some(object) = find_expected(call, &location, expected).await? else { return Ok(None) };
+        if !remove_unchanged(call, &location, object).await?
+            && find_expected(call, &location, expected).await?.is_some()
+        {
+            let message = "the object was replaced during the request; retry".to_owned();
+            return Err(Error::custom("ConditionalRequestConflict", StatusCode::CONFLICT, message));
+        }
+    } else if location.is_marker() {
         dirs::remove_marker(call, path).await?;
-    } else if if_present(fs.metadata(path).await)?.is_some_and(|found| found.is_file()) {
-        // The test protects FIFOs and symlinks to directories, which are not this key.
-        if_present(fs.remove_file(path).await)?;
     } else {
-        return Ok(());
+        // FIFOs and symlinks to directories are not this key. A dangling symlink is, if its target was deleted first.
+        let is_key = match if_present(fs.metadata(path).await)? {
+            Some(found) => found.is_file(),
+            None => if_present(fs.symlink_metadata(path).await)?.is_some_and(|found| found.is_symlink()),
+        };
+        if !is_key {
+            return Ok(None);
+        }
+        if_present(fs.remove_file(path).await)?;
     }
-    dirs::prune(call, &location).await;
-    Ok(())
+    Ok(Some(location))
+}
+
+/// Opens an object, or fails if it exists and is not the expected one.
+async fn find_expected(
+    call: &Call<'_>,
+    location: &Location<'_>,
+    expected: Expected<'_>,
+) -> Result<Option<Object>> {
+    let Some(object) = Object::find(&call.user, location).await? else { return Ok(None) };
+    ensure!(
+        expected.etags.is_none_or(|etags| conditions::matches(etags, object.etag().value()))
+            && expected.size.is_none_or(|size| size == signed(object.len()))
+            && expected.modified.is_none_or(|modified| *modified == timestamp(object.modified())),
+        PreconditionFailed,
+        "the object does not meet the request's conditions"
+    );
+    Ok(Some(object))
+}
+
+/// Deletes an object unless it has changed since it was opened, and returns whether it did.
+pub(super) async fn remove_unchanged(
+    call: &Call<'_>,
+    location: &Location<'_>,
+    object: Object,
+) -> Result<bool> {
+    if location.is_marker() {
+        // A marker has no contents that could change.
+        return Ok(dirs::remove_marker(call, location.path()).await.map(|()| true)?);
+    }
+    match call.user.fs.remove_file_if_unchanged(location.path(), &object.metadata).await {
+        Err(error) if error.errno() == libc::ESTALE => Ok(false),
+        result => Ok(if_present(result)?.is_some()),
+    }
 }

@@ -1,27 +1,36 @@
 //! Creates and removes the directories that keys imply, and directory markers.
 //!
-//! A directory that was created for a key has [`Record::Implicit`], and is pruned when its last key is deleted. Pruning
-//! is `rmdir`, so it never removes an object. A PUT that loses its directory that way creates it again.
+//! A directory that was created for a key has [`Record::Implicit`]. It is pruned when its last key is deleted, and so is
+//! one from a mount, unless that would lose a setting. Pruning is `rmdir`, so it never removes an object. A PUT that loses
+//! its directory that way creates it again.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 
-use dfs_client::fs;
+use dfs_client::fs::{self, DirEntry, Metadata};
+use dfs_proto::acl;
+use dfs_proto::admin::ShowGoal;
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{Limit, ListQuotas, ListSnapshots, ListTrash, Schedule, Subject};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::buckets;
-use super::error::{Error, Result, error, if_present, is_missing};
+use super::error::{Error, Result, error, if_present};
 use super::location::Location;
 use super::record::{Headers, Record, XATTR};
 use super::service::Call;
+use super::walk::{self, Selection};
+use crate::tools;
 
 /// How often a PUT creates its directories again after they were pruned.
 pub(super) const ATTEMPTS_MAX: usize = 32;
 /// The most empty directories that one request removes to make room for a file, or to delete a bucket.
 const LEFTOVERS_MAX: usize = 10_000;
 const LOCKS: usize = 256;
+/// The record of a directory that is neither a key nor pruned. It decodes as [`Record::Implicit`], also in release 0.3.0.
+const RETAINED: &[u8] = &[1, 1, 1];
 
-/// Orders this gateway's changes to one directory, because its record and its existence change in separate steps.
+/// Orders this gateway's changes to one path. A record changes in several steps, and a directory's apart from its existence.
 #[derive(Debug)]
 pub(super) struct Locks {
     stripes: [Mutex<()>; LOCKS],
@@ -34,7 +43,7 @@ impl Default for Locks {
     }
 }
 
-async fn lock<'a>(call: &Call<'a>, dir: &Path) -> MutexGuard<'a, ()> {
+pub(super) async fn lock<'a>(call: &Call<'a>, dir: &Path) -> MutexGuard<'a, ()> {
     let locks = &call.service.locks;
     let path = Path::new(&call.user.account.root).join(dir.strip_prefix("/").unwrap_or(dir));
     let stripe = usize::try_from(locks.hasher.hash_one(path) % LOCKS as u64).unwrap_or_default();
@@ -94,29 +103,103 @@ pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers
     Err(still_missing(call, location).await)
 }
 
-/// Removes a marker. A directory that still has keys becomes implicit.
+/// Removes a marker. A directory that still has keys stays, without being a key.
 pub(super) async fn remove_marker(call: &Call<'_>, dir: &Path) -> fs::Result<()> {
     let (fs, _lock) = (&call.user.fs, lock(call, dir).await);
     let is_occupied =
         |result: &fs::Result<()>| result.as_ref().is_err_and(|error| error.errno() == libc::ENOTEMPTY);
     let mut result = fs.remove_dir(dir).await;
     if is_occupied(&result) {
-        if_present(fs.set_xattr(dir, XATTR, &Record::Implicit.encode()).await)?;
+        let record = if_present(fs.xattr(dir, XATTR).await)?.flatten();
+        let is_from_mount = record.is_none_or(|record| record == RETAINED);
+        let record = if is_from_mount { RETAINED.to_vec() } else { Record::Implicit.encode() };
+        if_present(fs.set_xattr(dir, XATTR, &record).await)?;
         // Another gateway may have deleted the last key meanwhile.
         result = fs.remove_dir(dir).await;
     }
     if is_occupied(&result) { Ok(()) } else { if_present(result).map(drop) }
 }
 
-/// Removes the empty implicit directories above a key. A failure only leaves an empty directory, so it is ignored.
+/// Removes the directories above a deleted key that it leaves empty. A failure only leaves an empty directory, so it is
+/// ignored.
 pub(super) async fn prune(call: &Call<'_>, location: &Location<'_>) {
     for dir in location.parents().into_iter().rev() {
-        match remove_if_implicit(call, dir).await {
-            Ok(true) => {}
-            Err(error) if is_missing(&error) => {}
-            Ok(false) | Err(_) => break,
+        let pruned = match call.user.fs.xattr(dir, XATTR).await {
+            Err(error) => Err(error.into()),
+            Ok(record) => match Record::decode(record.as_deref()) {
+                Some(Record::Marker(_)) => Ok(false),
+                Some(Record::Implicit) if record.as_deref() != Some(RETAINED) => {
+                    remove_if_implicit(call, dir).await.map_err(Error::from)
+                }
+                _ => Box::pin(remove_if_emptied(call, dir)).await,
+            },
+        };
+        if !pruned.unwrap_or(false) && call.user.fs.try_exists(dir).await.unwrap_or(true) {
+            break;
         }
     }
+}
+
+/// Returns whether a listing has a key below `prefix`, other than `prefix` itself.
+async fn has_keys(call: &Call<'_>, prefix: &str) -> Result<bool> {
+    let selection =
+        Selection { bucket: &call.bucket, prefix, delimiter: "", after: prefix.to_owned(), max: 1 };
+    let page = walk::page(call, selection).await?;
+    Ok(!page.objects.is_empty() || page.next.is_some())
+}
+
+/// Removes a directory from a mount once it has no keys, or else keeps it from being listed as a key itself.
+async fn remove_if_emptied(call: &Call<'_>, dir: &Path) -> Result<bool> {
+    let key = dir.strip_prefix(buckets::path(&call.bucket)).unwrap_or(dir).join("");
+    if has_keys(call, &key.to_string_lossy()).await? {
+        return Ok(false);
+    }
+    let (fs, is_ordinary) = (&call.user.fs, is_ordinary(call, dir).await);
+    let _lock = lock(call, dir).await;
+    let record = fs.xattr(dir, XATTR).await?;
+    if matches!(Record::decode(record.as_deref()), Some(Record::Marker(_))) {
+        return Ok(false);
+    }
+    if is_ordinary.unwrap_or(false) && fs.remove_dir(dir).await.is_ok() {
+        return Ok(true);
+    }
+    if record.is_none() {
+        fs.set_xattr(dir, XATTR, RETAINED).await?;
+    }
+    Ok(false)
+}
+
+/// Returns whether creating a directory again would restore its owner, its protection and its settings.
+async fn is_ordinary(call: &Call<'_>, dir: &Path) -> Result<bool> {
+    let (fs, account, above) = (&call.user.fs, &call.user.account, dir.parent().unwrap_or(dir));
+    let (own, parent) = (fs.symlink_metadata(dir).await?, fs.metadata(above).await?);
+    let access = |dir: &Metadata| (dir.uid(), dir.gid(), dir.mode());
+    let is_default = (own.uid(), own.gid()) == (account.uid, account.gid) && own.mode() & 0o7757 == 0o755;
+    if !own.is_dir() || !(is_default || access(&own) == access(&parent)) {
+        return Ok(false);
+    }
+    for name in [acl::ACCESS, acl::DEFAULT].map(String::from_utf8_lossy) {
+        if fs.xattr(dir, &name).await? != fs.xattr(above, &name).await? {
+            return Ok(false);
+        }
+    }
+    let (tools, dir, parent) = (&call.service.gateway.cluster.tools, Ino(own.ino()), Ino(parent.ino()));
+    let compared = async {
+        let quotas = tools.call(None, &ListQuotas::Of(Subject::Directory(dir))).await?.quotas;
+        let goals = (
+            tools.call(None, &ShowGoal { ino: dir }).await?,
+            tools.call(None, &ShowGoal { ino: parent }).await?,
+        );
+        let trash = tools.call(None, &ListTrash { dir, rest: Vec::new(), from: u64::MAX }).await?;
+        let snapshots = tools.call(None, &ListSnapshots { dir, recursive: false, from: 0 }).await?;
+        Ok::<_, tools::Error>(
+            quotas.first().is_none_or(|quota| quota.limit == Limit::default())
+                && (goals.0.own, &goals.0.settings) == (goals.1.own, &goals.1.settings)
+                && trash.is_inherited
+                && snapshots.schedule == Schedule::default(),
+        )
+    };
+    Ok(compared.await.unwrap_or(false))
 }
 
 async fn remove_if_implicit(call: &Call<'_>, dir: &Path) -> fs::Result<bool> {
@@ -129,27 +212,58 @@ async fn remove_if_implicit(call: &Call<'_>, dir: &Path) -> fs::Result<bool> {
 }
 
 async fn is_implicit(call: &Call<'_>, dir: &Path) -> fs::Result<bool> {
-    Ok(Record::decode(call.user.fs.xattr(dir, XATTR).await?.as_deref()) == Some(Record::Implicit))
+    Ok(call.user.fs.xattr(dir, XATTR).await? == Some(Record::Implicit.encode()))
+}
+
+/// Returns the entries below `top`, each after its directory, unless one is not a leftover or there are too many.
+async fn leftovers(
+    call: &Call<'_>,
+    top: &Path,
+    is_leftover: fn(&DirEntry) -> bool,
+) -> fs::Result<Option<Vec<DirEntry>>> {
+    let (mut found, mut dirs) = (Vec::new(), vec![PathBuf::from(top)]);
+    while let Some(dir) = dirs.pop() {
+        let mut entries = call.user.fs.read_dir_with_xattr(dir, XATTR).await?;
+        while let Some(entry) = entries.next_entry().await? {
+            if !is_leftover(&entry) || found.len() == LEFTOVERS_MAX {
+                return Ok(None);
+            }
+            dirs.extend(entry.file_type().is_dir().then(|| entry.path()));
+            found.push(entry);
+        }
+    }
+    Ok(Some(found))
+}
+
+/// Empties the request's bucket if it lists no keys and holds only directories and symlinks. Returns whether it did.
+pub(super) async fn empty_bucket(call: &Call<'_>, ino: u64) -> Result<bool> {
+    let is_leftover = |entry: &DirEntry| entry.file_type().is_dir() || entry.file_type().is_symlink();
+    let found = leftovers(call, Path::new(&buckets::path(&call.bucket)), is_leftover).await?;
+    let Some(found) = found else { return Ok(false) };
+    // With a snapshot, the bucket would stay and only lose its directories.
+    let request = ListSnapshots { dir: Ino(ino), recursive: true, from: 0 };
+    let snapshots = call.service.gateway.cluster.tools.call(None, &request).await;
+    if !snapshots.is_ok_and(|list| list.snapshots.is_empty()) || has_keys(call, "").await? {
+        return Ok(false);
+    }
+    for entry in found.iter().rev() {
+        if entry.file_type().is_dir() {
+            call.user.fs.remove_dir(entry.path()).await?;
+        } else if call.user.fs.symlink_metadata(entry.path()).await?.is_symlink() {
+            call.user.fs.remove_file(entry.path()).await?;
+        }
+    }
+    Ok(true)
 }
 
 /// Empties `top` if it holds only implicit directories without keys, and returns whether it did.
 /// They remain when their files are deleted on a mount, or when a gateway is killed.
-pub(super) async fn remove_leftovers(call: &Call<'_>, top: &Path) -> fs::Result<bool> {
-    let (mut dirs, mut next) = (vec![PathBuf::from(top)], 0);
-    while let Some(dir) = dirs.get(next) {
-        let mut entries = call.user.fs.read_dir_with_xattr(dir, XATTR).await?;
-        while let Some(entry) = entries.next_entry().await? {
-            let is_implicit =
-                entry.file_type().is_dir() && Record::decode(entry.xattr()) == Some(Record::Implicit);
-            if !is_implicit || dirs.len() > LEFTOVERS_MAX {
-                return Ok(false);
-            }
-            dirs.push(entry.path());
-        }
-        next += 1;
-    }
-    for dir in dirs[1..].iter().rev() {
-        if !remove_if_implicit(call, dir).await? {
+async fn remove_leftovers(call: &Call<'_>, top: &Path) -> fs::Result<bool> {
+    let is_leftover =
+        |entry: &DirEntry| entry.file_type().is_dir() && entry.xattr() == Some(&Record::Implicit.encode());
+    let Some(found) = leftovers(call, top, is_leftover).await? else { return Ok(false) };
+    for dir in found.iter().rev() {
+        if !remove_if_implicit(call, &dir.path()).await? {
             return Ok(false);
         }
     }

@@ -1,9 +1,7 @@
 //! S3 errors, and their mapping from errnos and from the errors of the gateway's core.
 
-use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use dfs_client::fs;
 use s3s::{S3Error, S3ErrorCode};
 
@@ -75,11 +73,12 @@ impl Error {
         self.0.message().unwrap_or_default()
     }
 
-    pub(super) fn into_response(self) -> Response {
-        match self.0.to_http_response() {
-            Ok(response) => response.map(Body::new),
-            Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-        }
+    pub(super) fn into_response(self) -> Response<s3s::Body> {
+        self.0.to_http_response().unwrap_or_else(|_| {
+            let mut response = Response::default();
+            *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+            response
+        })
     }
 
     fn from_errno(errno: i32, message: String) -> Error {
@@ -90,15 +89,13 @@ impl Error {
             libc::ENAMETOOLONG => error!(KeyTooLongError, "{message}"),
             libc::EFBIG => error!(EntityTooLarge, "{message}"),
             libc::EINVAL | libc::EMLINK => error!(InvalidRequest, "{message}"),
+            libc::EOPNOTSUPP => error!(NotImplemented, "{message}"),
             libc::EDQUOT => Error::custom("QuotaExceeded", StatusCode::FORBIDDEN, message),
             libc::ENOSPC => Error::custom("InsufficientStorage", StatusCode::INSUFFICIENT_STORAGE, message),
             libc::ETIMEDOUT | libc::ENOTCONN | libc::ESTALE | libc::EAGAIN | libc::EBUSY | libc::EINTR => {
                 error!(ServiceUnavailable, "{message}; retry shortly").retry_later()
             }
-            _ => {
-                log::warn!("S3 request failed: {message}");
-                error!(InternalError, "{message}")
-            }
+            _ => error!(InternalError, "{message}"),
         }
     }
 }
@@ -128,7 +125,10 @@ impl From<state::Error> for Error {
     fn from(error: state::Error) -> Error {
         match error {
             state::Error::Cluster(error) if matches!(error.errno(), libc::ENOSPC | libc::EDQUOT) => {
-                Error::from_errno(error.errno(), "there is no space for unfinished uploads".to_owned())
+                Error::from_errno(
+                    error.errno(),
+                    "there is no space for unfinished uploads or settings".to_owned(),
+                )
             }
             // The message can name an access key, and the request may be unauthenticated.
             error => {
@@ -166,12 +166,12 @@ impl From<Busy> for Error {
     }
 }
 
+pub(super) const WRONG_SIGNATURE: &str = "the signature is wrong; check the secret key, and that no proxy changes the host, path or signed headers. \
+     Signature version 2 also covers Content-Type";
+
 /// Messages for the errors that `s3s` sends without one.
 const EXPLANATIONS: [(&str, &str); 6] = [
-    (
-        "SignatureDoesNotMatch",
-        "the signature is wrong; check the secret key, and that no proxy changes the host, path or signed headers",
-    ),
+    ("SignatureDoesNotMatch", WRONG_SIGNATURE),
     (
         "InvalidBucketName",
         "a bucket name must have 3 to 63 lower-case letters, digits, dots and hyphens, must start and end with a \
@@ -183,15 +183,23 @@ const EXPLANATIONS: [(&str, &str); 6] = [
     ("MissingContentLength", "the header Content-Length is required"),
 ];
 
-/// Adds a message to an error document that has only a code.
-pub(super) fn explain(document: &mut s3s::Body) {
+/// Adds the request's ID to an error document, and a message if it has only a code.
+pub(super) fn complete(document: &mut s3s::Body, status: StatusCode, id: &str) {
     let Some(bytes) = document.bytes() else { return };
-    let Some(head) = str::from_utf8(&bytes).ok().and_then(|text| text.strip_suffix("</Code></Error>")) else {
+    let Some(head) = str::from_utf8(&bytes).ok().and_then(|text| text.strip_suffix("</Error>")) else {
         return;
     };
-    if let Some((_, message)) = EXPLANATIONS.iter().find(|(code, _)| head.ends_with(code)) {
-        *document = format!("{head}</Code><Message>{message}</Message></Error>").into();
-    }
+    let code = head.strip_suffix("</Code>").unwrap_or_default();
+    let explanation = EXPLANATIONS.iter().find(|(known, _)| code.ends_with(known));
+    let message = explanation.map(|(_, message)| format!("<Message>{message}</Message>")).unwrap_or_default();
+    let level =
+        if status == StatusCode::INTERNAL_SERVER_ERROR { log::Level::Warn } else { log::Level::Debug };
+    log::log!(
+        level,
+        "S3 request {id} failed: {}",
+        head.split_once("<Error>").map_or(head, |(_, error)| error)
+    );
+    *document = format!("{head}{message}<RequestId>{id}</RequestId></Error>").into();
 }
 
 /// Returns whether a failure means that the path names nothing.

@@ -1,14 +1,19 @@
 //! Checks how a request is signed, before `s3s` verifies the signature or reads any of the body.
 //!
-//! `s3s` itself limits the clock skew to 15 minutes.
+//! `s3s` itself limits the clock skew of version 4 to 15 minutes.
 
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use std::collections::BTreeSet;
+
+use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header::AsHeaderName};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header::AsHeaderName};
 use percent_encoding::percent_decode_str;
 
-use super::error::{Result, ensure, error};
+use super::error::{Error, Result, ensure, error};
+use super::supported::SUBRESOURCES;
+use crate::clock;
 
+const SKEW_SECONDS_MAX: u64 = 15 * 60;
 const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
 /// The most parameters in a query string.
 const PARAMETERS_MAX: usize = 256;
@@ -28,7 +33,7 @@ const SIGNATURE_PARAMETERS: [&str; 7] = [
 pub(super) struct Query(pub(super) Vec<(String, String)>);
 
 impl Query {
-    fn parse(text: &str) -> Result<Query> {
+    pub(super) fn parse(text: &str) -> Result<Query> {
         let decode = |text: &str| match percent_decode_str(&text.replace('+', " ")).decode_utf8() {
             Ok(text) => Ok(text.into_owned()),
             Err(_) => Err(error!(InvalidURI, "the query string is not valid UTF-8")),
@@ -56,64 +61,189 @@ pub(super) fn header(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&st
     str::from_utf8(headers.get(name)?.as_bytes()).ok().filter(|value| !value.is_empty())
 }
 
-/// Refuses every request that is not completely signed with signature version 4.
-pub(super) fn check(head: &mut Parts) -> Result<Query> {
-    let query = Query::parse(head.uri.query().unwrap_or_default())?;
-    let is_form =
-        |kind: &HeaderValue| kind.as_bytes().to_ascii_lowercase().starts_with(b"multipart/form-data");
-    ensure!(
-        head.method != Method::POST || !head.headers.get_all(CONTENT_TYPE).iter().any(is_form),
-        NotImplemented,
-        "form uploads are not supported; use a presigned PUT"
-    );
-    let authorization = header(&head.headers, AUTHORIZATION).unwrap_or_default();
-    ensure!(
-        query.get("Signature").is_none() && !authorization.starts_with("AWS "),
-        InvalidRequest,
-        "signature version 2 is not supported; use AWS4-HMAC-SHA256. For boto3, pass \
-         Config(signature_version=\"s3v4\"); for the AWS CLI, run: aws configure set s3.signature_version s3v4"
-    );
-    if query.get("X-Amz-Signature").is_some() {
-        let seconds = query.get("X-Amz-Expires").and_then(|seconds| seconds.parse::<u64>().ok());
-        ensure!(
-            seconds.is_some_and(|seconds| seconds <= PRESIGNED_SECONDS_MAX),
-            AuthorizationQueryParametersError,
-            "X-Amz-Expires must be at most {PRESIGNED_SECONDS_MAX} seconds (7 days)"
-        );
-        check_signed(&head.headers, query.get("X-Amz-SignedHeaders").unwrap_or_default())?;
-        return move_to_headers(query, &mut head.headers);
-    }
-    ensure!(
-        !authorization.is_empty(),
-        AccessDenied,
-        "anonymous requests are not allowed; sign them with a key from `dfs key create`"
-    );
-    // The first comma ends the credential, unless the client put one into it. Such a header has too many fields.
-    let fields: Vec<_> = authorization.split(',').collect();
-    let signed = match fields[..] {
-        [first, signed, _] if first.starts_with("AWS4-HMAC-SHA256 ") => {
-            signed.trim().strip_prefix("SignedHeaders=")
-        }
-        _ => None,
-    };
-    let signed = signed.ok_or_else(|| {
-        error!(AuthorizationHeaderMalformed, "the Authorization header is not an AWS4-HMAC-SHA256 signature")
-    })?;
-    check_signed(&head.headers, signed)?;
-    Ok(query)
+/// How a request is signed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Signature {
+    None,
+    V2,
+    V4(V4),
 }
 
-/// Without this check, the holder of a presigned PUT could add `x-amz-copy-source` and read any object.
-fn check_signed(headers: &HeaderMap, signed: &str) -> Result<()> {
-    let is_signed = |name: &str| signed.split(';').any(|found| found == name);
-    ensure!(is_signed("host"), AccessDenied, "the header host must be signed");
-    for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-")) {
+/// The fields of a version 4 signature.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct V4 {
+    pub(super) credential: String,
+    pub(super) signed_headers: String,
+    pub(super) signature: String,
+    /// The time, as `20270101T120000Z`.
+    pub(super) time: String,
+    pub(super) is_presigned: bool,
+}
+
+/// Refuses a signed request unless its signature covers everything that decides what the request does.
+pub(super) fn check(head: &mut Parts, refuses_v2: bool) -> Result<(Query, Signature)> {
+    let query = Query::parse(head.uri.query().unwrap_or_default())?;
+    // s3s routes by a repeated parameter, but leaves it out of a version 2 signature.
+    let mut names = BTreeSet::new();
+    if let Some((name, _)) =
+        query.0.iter().find(|(name, _)| SUBRESOURCES.contains(&name.as_str()) && !names.insert(name))
+    {
+        return Err(error!(InvalidArgument, "the parameter {name:?} is repeated"));
+    }
+    // s3s could otherwise verify another value than the one that is checked here.
+    check_single(&head.headers, AUTHORIZATION.as_str())?;
+    let authorization = header(&head.headers, AUTHORIZATION);
+    let signature = match (authorization, query.get("Signature"), query.get("X-Amz-Signature")) {
+        (None, None, None) => Signature::None,
+        (None, Some(_), None) => Signature::V2,
+        (None, None, Some(signature)) => Signature::V4(presigned(&query, signature)?),
+        (Some(text), None, None) if text.starts_with("AWS ") => {
+            ensure!(
+                text.contains(':'),
+                InvalidArgument,
+                "the Authorization header must be AWS KEY:SIGNATURE"
+            );
+            check_date(&head.headers)?;
+            Signature::V2
+        }
+        (Some(text), None, None) => Signature::V4(authorized(text, &head.headers)?),
+        // A proxy's own Authorization header does not disturb a presigned URL.
+        (Some(text), None, Some(signature)) if !text.starts_with("AWS") => {
+            Signature::V4(presigned(&query, signature)?)
+        }
+        (Some(text), Some(_), None) if !text.starts_with("AWS") => Signature::V2,
+        _ => return Err(error!(InvalidArgument, "a request can have only one signature")),
+    };
+    for (name, value) in head.headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-")) {
         // s3s leaves such a value out of the signature.
         ensure!(
             str::from_utf8(value.as_bytes()).is_ok(),
             InvalidArgument,
             "the header {name} is not valid UTF-8"
         );
+    }
+    match &signature {
+        Signature::None => {}
+        Signature::V2 => check_v2(&head.headers, &query, refuses_v2)?,
+        Signature::V4(v4) => check_signed(&head.headers, &v4.signed_headers)?,
+    }
+    Ok((move_to_headers(query, &mut head.headers, signature == Signature::V2)?, signature))
+}
+
+fn presigned(query: &Query, signature: &str) -> Result<V4> {
+    let field = |name: &str| query.get(name).unwrap_or_default().to_owned();
+    ensure!(
+        !field("X-Amz-Expires").parse::<i64>().is_ok_and(|seconds| seconds <= 0),
+        AccessDenied,
+        "the URL has expired"
+    );
+    ensure!(
+        field("X-Amz-Expires").parse::<u64>().is_ok_and(|seconds| seconds <= PRESIGNED_SECONDS_MAX),
+        AuthorizationQueryParametersError,
+        "X-Amz-Expires must be at most {PRESIGNED_SECONDS_MAX} seconds (7 days)"
+    );
+    Ok(V4 {
+        credential: field("X-Amz-Credential"),
+        signed_headers: field("X-Amz-SignedHeaders"),
+        signature: signature.to_owned(),
+        time: field("X-Amz-Date"),
+        is_presigned: true,
+    })
+}
+
+fn authorized(authorization: &str, headers: &HeaderMap) -> Result<V4> {
+    // The first comma ends the credential, unless the client put one into it. Such a header has too many fields.
+    let fields =
+        authorization.strip_prefix("AWS4-HMAC-SHA256 ").unwrap_or_default().split(',').collect::<Vec<_>>();
+    let field = |at: usize, name: &str| {
+        let value =
+            fields.get(at).filter(|_| fields.len() == 3).and_then(|field| field.trim().strip_prefix(name));
+        value.map(str::to_owned).ok_or_else(|| {
+            error!(
+                AuthorizationHeaderMalformed,
+                "the Authorization header is not an AWS4-HMAC-SHA256 signature"
+            )
+        })
+    };
+    Ok(V4 {
+        credential: field(0, "Credential=")?,
+        signed_headers: field(1, "SignedHeaders=")?,
+        signature: field(2, "Signature=")?,
+        time: header(headers, "x-amz-date").unwrap_or_default().to_owned(),
+        is_presigned: false,
+    })
+}
+
+pub(super) fn refuse_v2() -> Error {
+    error!(
+        InvalidRequest,
+        "this gateway refuses signature version 2; use AWS4-HMAC-SHA256. For boto3, pass \
+         Config(signature_version=\"s3v4\"); for the AWS CLI, run: aws configure set s3.signature_version s3v4"
+    )
+}
+
+/// Bounds the time in which a request with a version 2 signature can be replayed.
+fn check_date(headers: &HeaderMap) -> Result<()> {
+    let name = if headers.contains_key("x-amz-date") { "x-amz-date" } else { "date" };
+    let text =
+        header(headers, name).filter(|_| headers.get_all(name).iter().count() == 1).unwrap_or_default();
+    let text = ["+0000", "-0000", "UTC"]
+        .iter()
+        .find_map(|zone| text.strip_suffix(zone))
+        .map_or(text.to_owned(), |time| format!("{time}GMT"));
+    // As in S3, the name of the day need not fit the date.
+    let date = text.split_once(',').map_or("", |(_, date)| date);
+    let time = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"]
+        .iter()
+        .find_map(|day| httpdate::parse_http_date(&format!("{day},{date}")).ok())
+        .ok_or_else(|| error!(AccessDenied, "the request needs a valid {name} header, in UTC"))?;
+    ensure!(
+        clock::unix(time).abs_diff(clock::unix_now()) <= SKEW_SECONDS_MAX,
+        RequestTimeTooSkewed,
+        "the request's time is over {SKEW_SECONDS_MAX} s from the gateway's; check both clocks"
+    );
+    Ok(())
+}
+
+fn check_single(headers: &HeaderMap, name: &str) -> Result<()> {
+    let mut values = headers.get_all(name).iter();
+    ensure!(
+        values.next().is_none_or(|value| str::from_utf8(value.as_bytes()).is_ok()) && values.next().is_none(),
+        InvalidArgument,
+        "the header {name} is repeated, or not valid UTF-8"
+    );
+    Ok(())
+}
+
+fn check_v2(headers: &HeaderMap, query: &Query, is_refused: bool) -> Result<()> {
+    if is_refused {
+        return Err(refuse_v2());
+    }
+    // s3s would sign these as absent.
+    check_single(headers, "content-md5")?;
+    check_single(headers, "content-type")?;
+    let mut overrides = BTreeSet::new();
+    for (name, _) in &query.0 {
+        ensure!(
+            !name.starts_with("response-") || overrides.insert(name),
+            InvalidArgument,
+            "the parameter {name:?} is repeated"
+        );
+        // The holder of a URL for a bucket could add it.
+        ensure!(
+            name != "publicAccessBlock",
+            InvalidRequest,
+            "signature version 2 does not cover {name}; use version 4"
+        );
+    }
+    Ok(())
+}
+
+/// Without this check, the holder of a presigned PUT could add `x-amz-copy-source` and read any object.
+fn check_signed(headers: &HeaderMap, signed: &str) -> Result<()> {
+    let is_signed = |name: &str| signed.split(';').any(|found| found == name);
+    ensure!(is_signed("host"), AccessDenied, "the header host must be signed");
+    for name in headers.keys().filter(|name| name.as_str().starts_with("x-amz-")) {
         // The payload's hash is part of a header signature in any case, and can only restrict a presigned request.
         ensure!(
             name == "x-amz-content-sha256" || is_signed(name.as_str()),
@@ -124,14 +254,17 @@ fn check_signed(headers: &HeaderMap, signed: &str) -> Result<()> {
     Ok(())
 }
 
-/// Turns the `x-amz-*` parameters of a presigned URL, which its signature covers, into the headers that they stand for.
-fn move_to_headers(query: Query, headers: &mut HeaderMap) -> Result<Query> {
+/// Turns the `x-amz-*` parameters into the headers that they stand for. Version 4 signs them as parameters, and version 2 as
+/// those headers.
+fn move_to_headers(query: Query, headers: &mut HeaderMap, is_v2: bool) -> Result<Query> {
     let mut rest = Query::default();
     for (name, value) in query.0 {
         let lower = name.to_ascii_lowercase();
         // The JavaScript SDK presigns a PUT with the checksum of an empty body, whatever is uploaded later.
-        let is_placeholder = lower == "x-amz-checksum-crc32" && value == "AAAAAA==";
-        if !lower.starts_with("x-amz-") {
+        let is_placeholder = !is_v2 && lower == "x-amz-checksum-crc32" && value == "AAAAAA==";
+        let is_header = lower.starts_with("x-amz-")
+            || (is_v2 && matches!(lower.as_str(), "content-md5" | "content-type"));
+        if !is_header {
             rest.0.push((name, value));
         } else if !is_placeholder && !SIGNATURE_PARAMETERS.contains(&lower.as_str()) {
             let (Ok(name), Ok(value)) = (HeaderName::try_from(lower), HeaderValue::try_from(value)) else {

@@ -3,7 +3,6 @@
 //! As in S3, the response then starts with status 200 and white space, and ends with the result or an error document.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -22,9 +21,9 @@ use super::error::error;
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const DECLARATION: &[u8] = br#"<?xml version="1.0" encoding="UTF-8"?>"#;
 
-/// A request's extension that records whether its client expects such a response.
-#[derive(Clone, Debug, Default)]
-pub(super) struct KeepAlive(Arc<AtomicBool>);
+/// Records whether a request's client expects such a response.
+#[derive(Debug, Default)]
+pub(super) struct KeepAlive(AtomicBool);
 
 impl KeepAlive {
     pub(super) fn allow(&self) {
@@ -32,7 +31,7 @@ impl KeepAlive {
     }
 
     /// Returns the task's response, or one that ends with its body.
-    pub(super) async fn wait_for(self, mut task: JoinHandle<Response>) -> Response {
+    pub(super) async fn wait_for(&self, mut task: JoinHandle<Response>) -> Response {
         loop {
             match timeout(SILENCE_MAX, &mut task).await {
                 Ok(ended) => return response_of(ended),
@@ -55,6 +54,6 @@ impl KeepAlive {
 
 fn response_of(ended: Result<Response, JoinError>) -> Response {
     ended.unwrap_or_else(|_| {
-        error!(InternalError, "the request was aborted; see the gateway's log").into_response()
+        error!(InternalError, "the request was aborted; see the gateway's log").into_response().map(Body::new)
     })
 }

@@ -1,11 +1,10 @@
-//! `ListObjects` and `ListObjectsV2`, and the paging and encoding that they share with the multipart listings.
+//! `ListObjects`, `ListObjectsV2` and `ListObjectVersions`, and the paging and encoding that they share with the multipart listings.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use s3s::dto::{self, EncodingType, ObjectStorageClass};
+use s3s::dto::{self, EncodingType, ObjectStorageClass, ObjectVersionStorageClass};
 
-use super::buckets;
 use super::checksum::Checksum;
 use super::error::{Result, ensure, error};
 use super::object::{signed, size, timestamp};
@@ -13,6 +12,7 @@ use super::record::Content;
 use super::service::Call;
 use super::sorted::{Entry, Kind};
 use super::walk::{self, Selection};
+use super::{buckets, supported};
 use crate::secret;
 
 /// The most keys, uploads or parts in one response.
@@ -94,7 +94,8 @@ pub(super) async fn v1(call: &Call<'_>, input: dto::ListObjectsInput) -> Result<
     let page = walk::page(call, selection).await?;
     Ok(dto::ListObjectsOutput {
         name: Some(input.bucket),
-        prefix: Some(encoding.apply(&prefix)),
+        // botocore does not decode this field, and other SDKs do. It is encoded only if decoding would change it.
+        prefix: Some(if prefix.contains(['%', '+']) { encoding.apply(&prefix) } else { echoed(&prefix) }),
         marker: Some(encoding.apply(&marker)),
         delimiter: encoding.optional(input.delimiter.as_deref()),
         max_keys: Some(max.into()),
@@ -141,6 +142,54 @@ pub(super) async fn v2(call: &Call<'_>, input: dto::ListObjectsV2Input) -> Resul
         contents: Some(objects(page.objects, encoding, owner.as_ref())),
         common_prefixes: Some(encoding.prefixes(&page.prefixes)),
         encoding_type: input.encoding_type,
+        ..Default::default()
+    })
+}
+
+/// Lists each key as its only version, `null`.
+pub(super) async fn versions(
+    call: &Call<'_>,
+    input: dto::ListObjectVersionsInput,
+) -> Result<dto::ListObjectVersionsOutput> {
+    supported::check_version(input.version_id_marker.as_deref().filter(|version| !version.is_empty()))?;
+    let prefix =
+        Encoding::new(input.encoding_type.as_ref())?.apply(input.prefix.as_deref().unwrap_or_default());
+    let listing = dto::ListObjectsInput {
+        bucket: input.bucket,
+        delimiter: input.delimiter,
+        encoding_type: input.encoding_type,
+        marker: input.key_marker,
+        max_keys: input.max_keys,
+        prefix: input.prefix,
+        ..Default::default()
+    };
+    let (page, null) = (v1(call, listing).await?, || "null".to_owned());
+    let version = |object: dto::Object| dto::ObjectVersion {
+        checksum_algorithm: object.checksum_algorithm,
+        checksum_type: object.checksum_type,
+        e_tag: object.e_tag,
+        is_latest: Some(true),
+        key: object.key,
+        last_modified: object.last_modified,
+        owner: object.owner,
+        restore_status: None,
+        size: object.size,
+        storage_class: Some(ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD)),
+        version_id: Some(null()),
+    };
+    Ok(dto::ListObjectVersionsOutput {
+        name: page.name,
+        prefix: Some(prefix),
+        delimiter: page.delimiter,
+        encoding_type: page.encoding_type,
+        max_keys: page.max_keys,
+        is_truncated: page.is_truncated,
+        key_marker: page.marker,
+        version_id_marker: Some(input.version_id_marker.unwrap_or_default()),
+        next_version_id_marker: page.next_marker.as_ref().map(|_| null()),
+        next_key_marker: page.next_marker,
+        versions: page.contents.map(|objects| objects.into_iter().map(version).collect()),
+        common_prefixes: page.common_prefixes,
         ..Default::default()
     })
 }

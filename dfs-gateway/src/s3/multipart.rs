@@ -21,7 +21,9 @@ use super::record::{Content, Headers, Record, XATTR};
 use super::service::Call;
 use super::walk::common_prefix;
 use super::write::{Draft, recorded};
+use crate::accounts::User;
 use crate::clock;
+use crate::gateway::Gateway;
 use crate::staging::{self, Destination, Staged};
 
 const KIND: &str = "s3";
@@ -83,9 +85,14 @@ pub(super) async fn find_upload(call: &Call<'_>, bucket: &str, key: &str, id: &s
     upload.filter(|upload| upload.info.bucket == bucket && upload.info.key == key).ok_or_else(no_upload)
 }
 
+/// Returns an account's uploads, oldest first.
+pub(super) async fn uploads_of(gateway: &Gateway, user: &User) -> Result<Vec<Upload>> {
+    Ok(gateway.staging.list(user, KIND).await?)
+}
+
 /// Returns the account's uploads to a bucket, oldest first.
 pub(super) async fn uploads_in(call: &Call<'_>, bucket: &str) -> Result<Vec<Upload>> {
-    let mut uploads = call.service.gateway.staging.list::<Info>(&call.user, KIND).await?;
+    let mut uploads = uploads_of(&call.service.gateway, &call.user).await?;
     uploads.retain(|upload| upload.info.bucket == bucket);
     Ok(uploads)
 }

@@ -7,6 +7,7 @@ use s3s::dto::{ETag, Timestamp};
 
 use super::buckets;
 use super::error::{Result, error, if_present, is_missing};
+use super::lifecycle::Candidate;
 use super::location::Location;
 use super::record::{Content, Headers, Record, XATTR};
 use crate::accounts::User;
@@ -103,6 +104,10 @@ impl Object {
         size(&self.metadata)
     }
 
+    pub(super) fn candidate<'a>(&'a self, key: &'a str) -> Candidate<'a> {
+        Candidate { key, size: self.len(), modified: self.modified(), tags: &self.headers.tags }
+    }
+
     pub(super) fn etag(&self) -> ETag {
         self.content.etag(&self.metadata)
     }
@@ -123,7 +128,7 @@ pub(super) fn signed(size: u64) -> i64 {
 }
 
 /// Limits a time to the range in which formatting it does not panic. Users can give their files any mtime.
-fn printable(time: SystemTime) -> SystemTime {
+pub(super) fn printable(time: SystemTime) -> SystemTime {
     time.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + TIME_MAX)
 }
 

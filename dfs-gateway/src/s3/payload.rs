@@ -1,10 +1,12 @@
 //! Receives the data of an object or part, and verifies its length and digests.
 
 use std::fmt::Display;
+use std::ops::RangeInclusive;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
 use dfs_client::fs::File;
+use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use s3s::dto::StreamingBlob;
 use s3s::stream::ByteStream;
@@ -44,8 +46,11 @@ fn body_error(cause: StdError) -> Error {
 
 /// A request's body that has not been read yet.
 pub(super) struct Payload {
-    body: StreamingBlob,
+    body: BoxStream<'static, Result<Bytes>>,
+    /// The length that the request states. For a form, the most that it may have.
     pub(super) len: u64,
+    /// The least length of a form's file. `None` for other requests.
+    least: Option<u64>,
     pub(super) claims: Claims,
     trailers: Option<TrailingHeaders>,
 }
@@ -58,14 +63,37 @@ impl Payload {
             len.ok_or_else(|| error!(MissingContentLength, "the header Content-Length is required"))? as u64;
         call.check_size(len)?;
         // Otherwise the framing would be stored as data.
-        let is_framed =
-            header(&call.headers, "content-encoding").is_some_and(|names| names.contains("aws-chunked"));
+        let is_framed = header(&call.headers, "x-amz-content-sha256")
+            .is_some_and(|kind| kind.starts_with("STREAMING-"))
+            || header(&call.headers, "x-amz-decoded-content-length")
+                .is_some_and(|text| text.parse() != Ok(len));
         ensure!(
             !is_framed || call.trailers.is_some(),
             InvalidRequest,
-            "an aws-chunked body needs a STREAMING value in x-amz-content-sha256"
+            "an aws-chunked body needs signature version 4, and a STREAMING value in x-amz-content-sha256"
         );
-        Ok(Payload { body, len, claims: Claims::of(&call.headers)?, trailers: call.trailers.clone() })
+        let (body, claims) = (body.map_err(body_error).boxed(), Claims::of(&call.headers)?);
+        Ok(Payload { body, len, least: None, claims, trailers: call.trailers.clone() })
+    }
+
+    /// Wraps the file of a form, whose length is not known in advance.
+    pub(super) fn of_form(
+        call: &Call<'_>,
+        body: BoxStream<'static, Result<Bytes>>,
+        sizes: RangeInclusive<u64>,
+    ) -> Result<Payload> {
+        let len = call.service.gateway.config.max_file_size.min(*sizes.end());
+        Ok(Payload {
+            body,
+            len,
+            least: Some(*sizes.start()),
+            claims: Claims::of(&call.headers)?,
+            trailers: None,
+        })
+    }
+
+    pub(super) fn stated_len(&self) -> Option<u64> {
+        self.least.is_none().then_some(self.len)
     }
 
     pub(super) fn is_large(&self) -> bool {
@@ -74,13 +102,13 @@ impl Payload {
 
     /// Writes the body to a file, which must not be published unless this succeeds.
     pub(super) async fn write_to(self, file: &File) -> Result<Digests> {
-        let (is_large, algorithm) = (self.is_large(), self.claims.algorithm);
-        let body = self.body.map_err(body_error);
+        let (is_large, algorithm, length) = (self.is_large(), self.claims.algorithm, (self.least, self.len));
+        let body = self.body;
         let digests = if is_large {
-            write_and_hash_concurrently(file, body, self.len, algorithm).await?
+            write_and_hash_concurrently(file, body, length, algorithm).await?
         } else {
             let mut hasher = Hasher::new(algorithm);
-            write(file, body.inspect_ok(|piece| hasher.update(piece)), self.len).await?;
+            write(file, body.inspect_ok(|piece| hasher.update(piece)), length).await?;
             hasher.finish()
         };
         self.claims.verify(&digests, self.trailers.and_then(|trailers| trailers.take()))?;
@@ -88,8 +116,9 @@ impl Payload {
     }
 
     /// Verifies the body of a directory marker.
-    pub(super) async fn expect_empty(mut self) -> Result<Digests> {
-        let is_empty = self.len == 0 && self.body.try_next().await.map_err(body_error)?.is_none();
+    pub(super) async fn expect_empty(self) -> Result<Digests> {
+        let mut pieces = self.body.try_filter(|piece| std::future::ready(!piece.is_empty()));
+        let is_empty = self.least.unwrap_or(self.len) == 0 && pieces.try_next().await?.is_none();
         ensure!(
             is_empty,
             InvalidArgument,
@@ -102,9 +131,19 @@ impl Payload {
 }
 
 /// Reads the body to its end, where `s3s` verifies it. `s3s` does not check the length of an `aws-chunked` body.
-async fn write(file: &File, body: impl Stream<Item = Result<Bytes>>, len: u64) -> Result<()> {
+async fn write(
+    file: &File,
+    body: impl Stream<Item = Result<Bytes>>,
+    (least, len): (Option<u64>, u64),
+) -> Result<()> {
     match transfer::receive(file, 0, body, len).await {
-        Ok(received) if received == len => Ok(()),
+        Ok(received) if received >= least.unwrap_or(len) => Ok(()),
+        Ok(received) if least.is_some() => {
+            Err(error!(EntityTooSmall, "the file has {received} bytes, fewer than the form's policy allows"))
+        }
+        Err(ReceiveError::TooLarge(_)) if least.is_some() => {
+            Err(error!(EntityTooLarge, "the file exceeds the limit of {len} bytes"))
+        }
         Ok(received) => Err(incomplete(format!("it has {received} bytes instead of {len}"))),
         Err(ReceiveError::TooLarge(_)) => {
             Err(error!(IncompleteBody, "the body exceeds its stated {len} bytes"))
@@ -118,7 +157,7 @@ async fn write(file: &File, body: impl Stream<Item = Result<Bytes>>, len: u64) -
 async fn write_and_hash_concurrently(
     file: &File,
     body: impl Stream<Item = Result<Bytes>>,
-    len: u64,
+    length: (Option<u64>, u64),
     algorithm: Option<Algorithm>,
 ) -> Result<Digests> {
     let (sender, mut queue) = mpsc::channel::<Bytes>(HASH_QUEUE_MAX);
@@ -136,7 +175,7 @@ async fn write_and_hash_concurrently(
         sender.send(piece.clone()).await.map_err(|_| failed())?;
         Ok(piece)
     });
-    write(file, body, len).await?;
+    write(file, body, length).await?;
     drop(sender);
     hashing.await.map_err(|_| failed())
 }

@@ -1,4 +1,4 @@
-//! `GetObject`, `HeadObject`, `GetObjectAttributes` and `GetObjectTagging`.
+//! `GetObject`, `HeadObject` and `GetObjectAttributes`.
 
 use std::ops::Range;
 
@@ -21,6 +21,7 @@ use super::object::{Object, signed, timestamp};
 use super::parts::{self, PartInfo};
 use super::record::{CONTENT_HEADERS, Multipart};
 use super::service::Call;
+use super::{lifecycle, public};
 use crate::conditions::{self, Outcome};
 use crate::transfer;
 
@@ -28,8 +29,8 @@ pub(super) async fn get(
     call: &Call<'_>,
     input: dto::GetObjectInput,
 ) -> Result<S3Response<dto::GetObjectOutput>> {
-    let object = Object::open(&call.user, &input.bucket, &input.key).await?;
-    let (range, headers) = describe(call, &object, input.range, input.part_number).await?;
+    let object = public::open(call, &input.key).await?;
+    let (range, headers) = describe(call, &input.key, &object, input.range, input.part_number).await?;
     let mut output = dto::GetObjectOutput::default();
     if let Some(file) = object.file {
         let len = range.end - range.start;
@@ -49,8 +50,8 @@ pub(super) async fn head(
     call: &Call<'_>,
     input: dto::HeadObjectInput,
 ) -> Result<S3Response<dto::HeadObjectOutput>> {
-    let object = Object::open(&call.user, &input.bucket, &input.key).await?;
-    let (_, headers) = describe(call, &object, input.range, input.part_number).await?;
+    let object = public::open(call, &input.key).await?;
+    let (_, headers) = describe(call, &input.key, &object, input.range, input.part_number).await?;
     Ok(S3Response::with_headers(dto::HeadObjectOutput::default(), headers))
 }
 
@@ -84,6 +85,16 @@ pub(super) async fn attributes(
     })
 }
 
+/// Removes the quotes that `s3s` puts around the ETag of `GetObjectAttributes`. S3 has none there.
+pub(super) fn unquote_etag(document: &mut s3s::Body) {
+    if let Some(bytes) = document.bytes() {
+        *document = String::from_utf8_lossy(&bytes)
+            .replace("<ETag>\"", "<ETag>")
+            .replace("\"</ETag>", "</ETag>")
+            .into();
+    }
+}
+
 /// Returns one page of an object's parts.
 async fn list_parts(
     object: &Object,
@@ -114,15 +125,6 @@ async fn list_parts(
     })
 }
 
-/// Reports that an object has no tags. Version 2 of the AWS CLI asks before each multipart copy.
-pub(super) async fn tagging(
-    call: &Call<'_>,
-    input: dto::GetObjectTaggingInput,
-) -> Result<dto::GetObjectTaggingOutput> {
-    Object::open(&call.user, &input.bucket, &input.key).await?;
-    Ok(dto::GetObjectTaggingOutput::default())
-}
-
 fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: String) {
     if let Ok(value) = HeaderValue::try_from(value) {
         headers.insert(name, value);
@@ -132,12 +134,16 @@ fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: String) {
 /// Returns the bytes to send and the headers of the response.
 async fn describe(
     call: &Call<'_>,
+    key: &str,
     object: &Object,
     range: Option<dto::Range>,
     part: Option<i32>,
 ) -> Result<(Range<u64>, HeaderMap)> {
     let mut headers = HeaderMap::with_capacity(16);
     object.headers.add_to(&mut headers);
+    if let Some(expiration) = lifecycle::header(call, object.candidate(key)) {
+        set(&mut headers, "x-amz-expiration", expiration);
+    }
     override_headers(call, &mut headers)?;
     disarm(&mut headers);
     let (etag, len) = (object.etag(), object.len());

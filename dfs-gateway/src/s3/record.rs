@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::checksum::{Checksum, Digests, Hasher};
 use super::error::{Result, ensure};
 use super::guard::header;
+use super::{acl, tagging};
 use crate::transfer;
 
 pub(super) const XATTR: &str = "user.dfs.s3";
@@ -67,7 +68,7 @@ impl Record {
         let bytes = postcard::to_extend(self, vec![VERSION]).expect("a vector accepts any record");
         match self {
             Record::File { headers, .. } | Record::Marker(headers)
-                if headers.is_public || !headers.tags.is_empty() =>
+                if headers.is_public.is_some() || !headers.tags.is_empty() =>
             {
                 postcard::to_extend(&(&headers.tags, headers.is_public), bytes)
                     .expect("a vector accepts any tags")
@@ -153,9 +154,9 @@ pub(super) struct Headers {
     metadata: Vec<(String, String)>,
     #[serde(default)]
     pub(super) tags: Vec<(String, String)>,
-    /// The object has the canned ACL `public-read`.
+    /// Whether the object's ACL is `public-read` or `private`. Without an ACL, that of its bucket applies.
     #[serde(default)]
-    pub(super) is_public: bool,
+    pub(super) is_public: Option<bool>,
 }
 
 impl Headers {
@@ -173,7 +174,8 @@ impl Headers {
             let name = name.as_str().strip_prefix(METADATA_PREFIX)?;
             Some((name.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
         });
-        let headers = Headers { content, metadata: metadata.collect(), ..Headers::default() };
+        let (tags, is_public) = (tagging::of_request(request)?, acl::of_request(request)?);
+        let headers = Headers { content, metadata: metadata.collect(), tags, is_public };
         ensure!(
             headers.metadata.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
                 <= METADATA_MAX,
@@ -204,6 +206,9 @@ impl Headers {
             if let Ok(value) = HeaderValue::try_from(value) {
                 response.insert(name, value);
             }
+        }
+        if !self.tags.is_empty() {
+            response.insert("x-amz-tagging-count", self.tags.len().into());
         }
     }
 }
@@ -238,8 +243,9 @@ mod tests {
 
     #[test]
     fn tags_and_public_flag_follow_the_released_format() {
-        let headers = Headers { tags: vec![("k".into(), "v".into())], is_public: true, ..Headers::default() };
-        let bytes = hex::decode("01 02 000000000000 00 01 016b 0176 01".replace(' ', "")).unwrap();
+        let headers =
+            Headers { tags: vec![("k".into(), "v".into())], is_public: Some(true), ..Headers::default() };
+        let bytes = hex::decode("01 02 000000000000 00 01 016b 0176 0101".replace(' ', "")).unwrap();
         assert_eq!(Record::Marker(headers.clone()).encode(), bytes);
         assert_eq!(Record::decode(Some(&bytes)), Some(Record::Marker(headers)));
         assert_eq!(postcard::from_bytes(&bytes[1..]), Ok(Record::Marker(Headers::default())));

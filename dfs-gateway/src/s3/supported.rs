@@ -1,73 +1,69 @@
-//! The operations, parameters and headers that the gateway implements. All others give `NotImplemented`.
-//!
-//! These are allowlists because `s3s` ignores what it does not know: it would run `DELETE /bucket/key?annotation` as
-//! `DeleteObject`.
+//! Refuses the parameters and headers that dfs would break a promise by ignoring. All other unknown ones are ignored.
 
-use axum::http::HeaderMap;
-
+use super::access::Request;
 use super::checksum::Algorithm;
-use super::error::{Result, ensure, error};
-use super::guard::Query;
+use super::error::{Result, ensure};
 
-const READ_PARAMETERS: &[&str] = &[
+/// The parameters that select another operation, in S3 or in other servers.
+pub(super) const SUBRESOURCES: &[&str] = &[
+    "abac",
+    "accelerate",
+    "acl",
+    "analytics",
+    "annotation",
+    "append",
+    "attributes",
+    "cors",
+    "delete",
+    "encryption",
+    "events",
+    "intelligent-tiering",
+    "inventory",
+    "lambdaArn",
+    "legal-hold",
+    "lifecycle",
+    "location",
+    "logging",
+    "metadataConfiguration",
+    "metadataInventoryTable",
+    "metadataJournalTable",
+    "metadataTable",
+    "metrics",
+    "notification",
+    "object-lock",
+    "ownershipControls",
     "partNumber",
-    "response-cache-control",
-    "response-content-disposition",
-    "response-content-encoding",
-    "response-content-language",
-    "response-content-type",
-    "response-expires",
+    "policy",
+    "policyStatus",
+    "position",
+    "publicAccessBlock",
+    "renameObject",
+    "replication",
+    "requestPayment",
+    "restore",
+    "retention",
+    "select",
+    "session",
+    "symlink",
+    "tagging",
+    "torrent",
+    "uploadId",
+    "uploads",
     "versionId",
+    "versioning",
+    "versions",
+    "website",
 ];
 
-/// Returns the query parameters of an operation, or `None` if it is not implemented.
-fn parameters(operation: &str) -> Option<&'static [&'static str]> {
-    Some(match operation {
-        "CreateBucket" | "HeadBucket" | "DeleteBucket" | "PutObject" | "CopyObject" => &[],
-        "ListBuckets" => &["bucket-region", "continuation-token", "max-buckets", "prefix"],
-        "GetBucketLocation" => &["location"],
-        "GetBucketVersioning" => &["versioning"],
-        "ListObjects" => &["delimiter", "encoding-type", "marker", "max-keys", "prefix"],
-        "ListObjectsV2" => &[
-            "continuation-token",
-            "delimiter",
-            "encoding-type",
-            "fetch-owner",
-            "list-type",
-            "max-keys",
-            "prefix",
-            "start-after",
-        ],
-        "GetObject" | "HeadObject" => READ_PARAMETERS,
-        "GetObjectAttributes" => &["attributes", "versionId"],
-        "GetObjectTagging" => &["tagging", "versionId"],
-        "DeleteObject" => &["versionId"],
-        "DeleteObjects" => &["delete"],
-        "CreateMultipartUpload" => &["uploads"],
-        "UploadPart" | "UploadPartCopy" => &["partNumber", "uploadId"],
-        "CompleteMultipartUpload" | "AbortMultipartUpload" => &["uploadId"],
-        "ListParts" => &["encoding-type", "max-parts", "part-number-marker", "uploadId"],
-        "ListMultipartUploads" => &[
-            "delimiter",
-            "encoding-type",
-            "key-marker",
-            "max-uploads",
-            "prefix",
-            "upload-id-marker",
-            "uploads",
-        ],
-        _ => return None,
-    })
-}
+/// The storage classes whose objects can be read at once. They promise no more than `STANDARD`, as which they are stored.
+const STORAGE_CLASSES: [&str; 6] =
+    ["STANDARD", "REDUCED_REDUNDANCY", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"];
 
-pub(super) fn check(operation: &str, query: &Query, headers: &HeaderMap) -> Result<()> {
-    let known =
-        parameters(operation).ok_or_else(|| error!(NotImplemented, "{operation} is not supported"))?;
-    for (name, value) in &query.0 {
-        // S3 reserves names that start with `x-` for the client's own use.
-        let is_private = name.starts_with("x-") && !name.starts_with("x-amz-");
+pub(super) fn check(request: Request<'_>) -> Result<()> {
+    let operation = request.operation;
+    for (name, value) in &request.query.0 {
         ensure!(
-            is_private || known.contains(&name.as_str()),
+            accepts_parameter(request, name, value),
             NotImplemented,
             "the parameter {name:?} is not supported for {operation}"
         );
@@ -75,10 +71,10 @@ pub(super) fn check(operation: &str, query: &Query, headers: &HeaderMap) -> Resu
             check_version(Some(value))?;
         }
     }
-    for (name, value) in headers {
+    for (name, value) in request.headers {
         let value = value.to_str().unwrap_or("?");
         ensure!(
-            value.is_empty() || accepts(operation, name.as_str(), value),
+            value.is_empty() || accepts_header(request, name.as_str(), value),
             NotImplemented,
             "the header {name} is not supported for {operation}, or not with this value"
         );
@@ -96,39 +92,53 @@ pub(super) fn check_version(version: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-fn accepts(operation: &str, name: &str, value: &str) -> bool {
-    let reads = matches!(operation, "GetObject" | "HeadObject" | "GetObjectAttributes");
+/// `s3s` takes a request with an unknown subresource for the plain operation: it would run `DELETE /bucket/key?annotation`
+/// as `DeleteObject`.
+fn accepts_parameter(request: Request<'_>, name: &str, value: &str) -> bool {
+    let own: &[&str] = match request.operation {
+        "GetObject" | "HeadObject" => &["partNumber", "versionId"],
+        "DeleteObject" => &["versionId"],
+        "PutObject" | "CopyObject" | "CreateBucket" | "DeleteBucket" | "HeadBucket" => &[],
+        "ListBuckets" | "ListObjects" | "ListObjectsV2" => &[],
+        _ => return true,
+    };
+    // A subresource has no value. S3 reserves names that start with `x-` for the client's own use.
+    let may_be_new_subresource = !request.method.is_safe() && value.is_empty() && !name.starts_with("x-");
+    own.contains(&name) || !(SUBRESOURCES.contains(&name) || may_be_new_subresource)
+}
+
+fn accepts_header(request: Request<'_>, name: &str, value: &str) -> bool {
+    let (operation, reads) = (request.operation, request.method.is_safe());
     let publishes = matches!(operation, "PutObject" | "CopyObject" | "CompleteMultipartUpload");
-    let copies = matches!(operation, "CopyObject" | "UploadPartCopy");
     let Some(name) = name.strip_prefix("x-amz-") else {
         return match name {
-            "if-match" => reads || publishes,
+            "if-match" => reads || publishes || operation == "DeleteObject",
             "if-none-match" => reads || (publishes && value == "*"),
-            "if-modified-since" | "if-unmodified-since" => reads,
-            "content-range" => false,
+            "if-unmodified-since" | "content-range" => reads,
             _ => true,
         };
     };
     match name {
-        // The signature and the payload.
-        "content-sha256" | "date" | "decoded-content-length" => true,
-        "checksum-mode" | "checksum-type" | "mp-object-size" => true,
+        "checksum-mode" | "checksum-type" => true,
         "checksum-algorithm" | "sdk-checksum-algorithm" => Algorithm::named(value).is_some(),
         "trailer" => Algorithm::of_header(value).is_some(),
-        "max-parts" | "metadata-directive" | "object-attributes" | "part-number-marker" => true,
-        "copy-source" | "copy-source-if-match" | "copy-source-if-none-match" => copies,
-        "copy-source-if-modified-since" | "copy-source-if-unmodified-since" => copies,
-        "copy-source-range" => operation == "UploadPartCopy",
-        // Requests that only restate the default.
-        "acl" => matches!(value, "private" | "bucket-owner-full-control"),
-        "storage-class" => value == "STANDARD",
-        "object-ownership" => value == "BucketOwnerEnforced",
+        "copy-source" => reads || matches!(operation, "CopyObject" | "UploadPartCopy"),
+        "copy-source-range" => reads || operation == "UploadPartCopy",
+        "if-match-size" | "if-match-last-modified-time" => operation == "DeleteObject",
+        "storage-class" => STORAGE_CLASSES.contains(&value),
         "bucket-object-lock-enabled" => value.eq_ignore_ascii_case("false"),
-        // No object has tags, annotations, a retention period, a restore status or a price.
-        "tagging-directive" | "object-annotation-directive" | "bypass-governance-retention" => true,
-        "optional-object-attributes" | "request-payer" => true,
-        // Information about the client.
-        "api-version" | "te" | "user-agent" => true,
-        _ => name.starts_with("meta-") || Algorithm::of_header(&format!("x-amz-{name}")).is_some(),
+        "object-lock-legal-hold" => value.eq_ignore_ascii_case("OFF"),
+        "write-offset-bytes" => false,
+        _ if name.starts_with("checksum-") => Algorithm::of_header(&format!("x-amz-{name}")).is_some(),
+        _ => ![
+            "server-side-encryption",
+            "copy-source-server-side-encryption",
+            "object-lock-",
+            "grant-",
+            "if-",
+            "rename-",
+        ]
+        .iter()
+        .any(|prefix| name.starts_with(prefix)),
     }
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dfs_client::fs::{self, Metadata};
+use dfs_proto::ids::Ino;
 use tokio::time::Instant;
 
 use super::buckets;
@@ -141,6 +142,9 @@ impl Walk<'_> {
 
     /// Lists a directory's own key if it has one, and continues the walk inside it.
     async fn enter(&mut self, key: String, entry: Entry, name_prefix: &str) -> fs::Result<()> {
+        if self.call.visitor.is_some() && Ino(entry.metadata.ino()).is_in_snapshot() {
+            return Ok(());
+        }
         let rest = self.selection.after.strip_prefix(&key).unwrap_or_default();
         let from = rest.split_inclusive('/').next().unwrap_or_default();
         let dir = format!("/{}/{key}", self.selection.bucket);

@@ -7,6 +7,7 @@ use s3s::dto::{self, ETag};
 use super::checksum::{Checksum, with_checksum};
 use super::error::{Error, Result, ensure, error};
 use super::guard::header;
+use super::lifecycle::{self, Candidate};
 use super::location::Location;
 use super::object::Object;
 use super::payload::Payload;
@@ -21,25 +22,66 @@ const MODE: u32 = 0o666;
 pub(super) async fn put(call: &Call<'_>, input: dto::PutObjectInput) -> Result<dto::PutObjectOutput> {
     let location = Location::new(&input.bucket, &input.key)?;
     let (headers, payload) = (Headers::of_request(&call.headers)?, Payload::new(call, input.body)?);
-    let (content, etag) = if location.is_marker() {
-        let content = Content::from(payload.expect_empty().await?);
-        (content, put_marker(call, &location, headers).await?)
-    } else {
-        if payload.is_large() {
-            check_early(call, &location).await?;
-        }
-        let (draft, len) = (Draft::new(call, &location).await?, payload.len);
-        let content = Content::from(payload.write_to(&draft.file).await?);
-        let etag = content.etag(&draft.publish(len, content.clone(), headers).await?);
-        (content, etag)
-    };
+    let Stored { content, etag, expiration } = store(call, &location, payload, headers).await?;
     let checksum = content.checksum.as_ref();
     let output = dto::PutObjectOutput {
         e_tag: Some(etag),
+        expiration,
         checksum_type: checksum.map(Checksum::kind),
         ..Default::default()
     };
     Ok(with_checksum!(output, checksum))
+}
+
+/// What the response to an upload reports.
+pub(super) struct Stored {
+    content: Content,
+    pub(super) etag: ETag,
+    expiration: Option<String>,
+}
+
+/// Makes a payload the object at a location.
+pub(super) async fn store(
+    call: &Call<'_>,
+    location: &Location<'_>,
+    payload: Payload,
+    headers: Headers,
+) -> Result<Stored> {
+    if location.is_marker() {
+        let content = Content::from(payload.expect_empty().await?);
+        return Ok(Stored { content, etag: put_marker(call, location, headers).await?, expiration: None });
+    }
+    if payload.is_large() {
+        check_early(call, location).await?;
+    }
+    let draft = Draft::new(call, location).await?;
+    let stated = payload.stated_len();
+    let (content, tags) = (Content::from(payload.write_to(&draft.file).await?), headers.tags.clone());
+    let size = match stated {
+        Some(size) => size,
+        None => draft.file.metadata().await?.len(),
+    };
+    let published = draft.publish(size, content.clone(), headers).await?;
+    let expiration = lifecycle::header(
+        call,
+        Candidate { key: location.key, size, modified: published.modified(), tags: &tags },
+    );
+    Ok(Stored { etag: content.etag(&published), content, expiration })
+}
+
+/// Changes the tags or the ACL of an object in place.
+pub(super) async fn change_headers(
+    call: &Call<'_>,
+    key: &str,
+    change: impl FnOnce(&mut Headers),
+) -> Result<()> {
+    let location = Location::new(&call.bucket, key)?;
+    // Both are in one record, so a concurrent change of the other must not be undone.
+    let _lock = dirs::lock(call, location.path()).await;
+    let object = Object::open(&call.user, &call.bucket, key).await?;
+    let mut headers = object.headers.clone();
+    change(&mut headers);
+    object.set_headers(&call.user, &location, headers).await
 }
 
 /// Creates a directory marker, and returns its entity tag.

@@ -1,0 +1,122 @@
+//! The tags of objects and buckets. An object's tags are in its record, and a bucket's in its settings.
+
+use std::collections::BTreeSet;
+
+use axum::http::HeaderMap;
+use s3s::dto;
+
+use super::error::{Result, ensure, error};
+use super::guard::{Query, header};
+use super::object::Object;
+use super::service::Call;
+use super::{settings, write};
+
+/// Keys with their values, sorted by key.
+pub(super) type Tags = Vec<(String, String)>;
+
+// As in S3. Lengths count characters.
+const OBJECT_TAGS_MAX: usize = 10;
+const BUCKET_TAGS_MAX: usize = 50;
+const KEY_MAX: usize = 128;
+const VALUE_MAX: usize = 256;
+
+fn checked(mut tags: Tags, max: usize) -> Result<Tags> {
+    ensure!(tags.len() <= max, InvalidTag, "there are {} tags; the limit is {max}", tags.len());
+    let mut keys = BTreeSet::new();
+    for (key, value) in &tags {
+        ensure!(
+            (1..=KEY_MAX).contains(&key.chars().count()),
+            InvalidTag,
+            "a tag's key must have 1 to {KEY_MAX} characters"
+        );
+        ensure!(
+            value.chars().count() <= VALUE_MAX,
+            InvalidTag,
+            "the value of the tag {key:?} exceeds {VALUE_MAX} characters"
+        );
+        ensure!(
+            !key.chars().chain(value.chars()).any(char::is_control),
+            InvalidTag,
+            "the tag {key:?} has a control character"
+        );
+        ensure!(keys.insert(key), InvalidTag, "the tag {key:?} occurs twice");
+    }
+    tags.sort();
+    Ok(tags)
+}
+
+fn of_document(document: dto::Tagging, max: usize) -> Result<Tags> {
+    let pair = |tag: dto::Tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default());
+    checked(document.tag_set.into_iter().map(pair).collect(), max)
+}
+
+/// Returns the tags in the header `x-amz-tagging`.
+pub(super) fn of_request(headers: &HeaderMap) -> Result<Tags> {
+    let pairs = Query::parse(header(headers, "x-amz-tagging").unwrap_or_default());
+    checked(
+        pairs.map_err(|_| error!(InvalidArgument, "x-amz-tagging is not URL-encoded UTF-8"))?.0,
+        OBJECT_TAGS_MAX,
+    )
+}
+
+/// Returns the tags in the field `tagging` of a form.
+pub(super) fn of_form(xml: &str) -> Result<Tags> {
+    let document = settings::from_xml(xml)
+        .ok_or_else(|| error!(MalformedXML, "the field tagging is not a Tagging document"))?;
+    of_document(document, OBJECT_TAGS_MAX)
+}
+
+fn tag_set(tags: &Tags) -> dto::TagSet {
+    tags.iter().map(|(key, value)| dto::Tag { key: Some(key.clone()), value: Some(value.clone()) }).collect()
+}
+
+pub(super) async fn get(
+    call: &Call<'_>,
+    input: dto::GetObjectTaggingInput,
+) -> Result<dto::GetObjectTaggingOutput> {
+    let object = Object::open(&call.user, &input.bucket, &input.key).await?;
+    Ok(dto::GetObjectTaggingOutput { tag_set: tag_set(&object.headers.tags), version_id: None })
+}
+
+pub(super) async fn put(
+    call: &Call<'_>,
+    input: dto::PutObjectTaggingInput,
+) -> Result<dto::PutObjectTaggingOutput> {
+    let tags = of_document(input.tagging, OBJECT_TAGS_MAX)?;
+    write::change_headers(call, &input.key, |headers| headers.tags = tags).await?;
+    Ok(dto::PutObjectTaggingOutput::default())
+}
+
+pub(super) async fn delete(
+    call: &Call<'_>,
+    input: dto::DeleteObjectTaggingInput,
+) -> Result<dto::DeleteObjectTaggingOutput> {
+    write::change_headers(call, &input.key, |headers| headers.tags.clear()).await?;
+    Ok(dto::DeleteObjectTaggingOutput::default())
+}
+
+pub(super) async fn get_of_bucket(
+    call: &Call<'_>,
+    _: dto::GetBucketTaggingInput,
+) -> Result<dto::GetBucketTaggingOutput> {
+    let settings = settings::read(call).await?;
+    ensure!(!settings.tags.is_empty(), NoSuchTagSet, "the bucket {} has no tags", call.bucket);
+    Ok(dto::GetBucketTaggingOutput { tag_set: tag_set(&settings.tags) })
+}
+
+pub(super) async fn put_of_bucket(
+    call: &Call<'_>,
+    input: dto::PutBucketTaggingInput,
+) -> Result<dto::PutBucketTaggingOutput> {
+    let tags = of_document(input.tagging, BUCKET_TAGS_MAX)?;
+    settings::change(call, |settings| settings.tags.clone_from(&tags)).await?;
+    Ok(dto::PutBucketTaggingOutput::default())
+}
+
+pub(super) async fn delete_of_bucket(
+    call: &Call<'_>,
+    _: dto::DeleteBucketTaggingInput,
+) -> Result<dto::DeleteBucketTaggingOutput> {
+    settings::change(call, |settings| settings.tags.clear()).await?;
+    Ok(dto::DeleteBucketTaggingOutput::default())
+}

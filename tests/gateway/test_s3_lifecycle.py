@@ -1,0 +1,255 @@
+"""Tags, lifecycle rules, conditional deletes, and emptying a bucket."""
+
+import datetime
+import json
+import os
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import requests
+from botocore.exceptions import ClientError
+from harness import Cluster, run, until
+from s3_support import Bucket, refused
+
+DAY = 86400
+
+
+@pytest.fixture
+def bucket(gateway, account):
+    return Bucket(gateway, account)
+
+
+def tag_set(tags):
+    return {"TagSet": [{"Key": key, "Value": value} for key, value in tags.items()]}
+
+
+def tags_of(bucket, key):
+    return {tag["Key"]: tag["Value"] for tag in bucket.get_object_tagging(Key=key)["TagSet"]}
+
+
+def set_rules(bucket, *rules):
+    bucket.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": [{"Status": "Enabled", **rule} for rule in rules]})
+
+
+def age(path, days):
+    os.utime(path, (0, time.time() - days * DAY))
+
+
+def test_object_tags(bucket):
+    bucket.put("key", b"data", Tagging="b=two+words&a=%C3%BC&empty", Metadata={"k": "v"})
+    tags = {"a": "ü", "b": "two words", "empty": ""}
+    bucket.copy_object(Key="copy", CopySource="data/key", MetadataDirective="REPLACE")
+    bucket.copy_object(Key="other", CopySource="data/key", TaggingDirective="REPLACE", Tagging="c=d")
+    bucket.complete_multipart_upload(**bucket.upload("parts", [b"part"], Tagging="e=f"))
+    assert [tags_of(bucket, key) for key in ["key", "copy", "other", "parts"]] == [tags, tags, {"c": "d"}, {"e": "f"}]
+
+    (bucket.dir / "file.txt").write_text("from a mount")
+    os.chown(bucket.dir / "file.txt", bucket.account.uid, -1)
+    bucket.put("marker/")
+    largest = {str(number) * 128: "ü" * 256 for number in range(10)}
+    for key in ["key", "file.txt", "marker/"]:
+        before = bucket.head_object(Key=key)
+        bucket.put_object_tagging(Key=key, Tagging=tag_set(largest))
+        after = bucket.head_object(Key=key)
+        assert (tags_of(bucket, key), after["TagCount"]) == (largest, 10)
+        assert all(before[name] == after[name] for name in ["ETag", "Metadata", "ContentType"])
+    for invalid in [largest | {"a": ""}, {"k" * 129: ""}, {"k": "v" * 257}]:
+        with refused("InvalidTag", 400):
+            bucket.put_object_tagging(Key="key", Tagging=tag_set(invalid))
+    with refused("InvalidTag"):
+        bucket.put("key", Tagging="a=1&a=2")
+    with refused("NoSuchKey"):
+        bucket.delete_object_tagging(Key="missing")
+    bucket.delete_object_tagging(Key="key")
+    bucket.put("copy")
+    assert (tags_of(bucket, "key"), tags_of(bucket, "copy"), bucket.get("key")) == ({}, {}, b"data")
+
+
+def test_concurrent_changes_of_different_settings_all_apply(bucket, second_gateway):
+    other, tags = Bucket(second_gateway, bucket.account, create=False), {f"{number:02}": "" for number in range(50)}
+    with refused("InvalidTag"):
+        bucket.put_bucket_tagging(Tagging=tag_set(tags | {"a": ""}))
+    changes = [
+        lambda: bucket.put_bucket_tagging(Tagging=tag_set(tags)),
+        lambda: other.put_bucket_cors(CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]}),
+        lambda: set_rules(bucket, {"Prefix": "", "Expiration": {"Days": 9}}),
+        lambda: other.put_public_access_block(PublicAccessBlockConfiguration={"BlockPublicAcls": True}),
+    ]
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda change: change(), changes))
+    assert other.get_bucket_tagging()["TagSet"] == tag_set(tags)["TagSet"]
+    assert bucket.get_bucket_cors()["CORSRules"] and bucket.get_public_access_block()["PublicAccessBlockConfiguration"]
+    assert other.get_bucket_lifecycle_configuration()["Rules"][0]["Expiration"] == {"Days": 9}
+
+
+def test_an_account_has_settings_on_a_bounded_number_of_buckets(bucket, cluster):
+    tagging, state = {"Tagging": tag_set({"k": "v"})}, cluster.mount / ".dfs-gateway"
+    index = state / "buckets-by-account" / json.loads((state / "users" / bucket.account.name).read_text())["id"]
+    index.mkdir(parents=True)
+    for number in range(999):
+        os.mknod(index / f"earlier@{number}")
+    bucket.put_bucket_tagging(**tagging)
+    bucket.put_bucket_tagging(**tagging)
+    bucket.s3.create_bucket(Bucket="more")
+    with refused("TooManyBuckets"):
+        bucket.s3.put_bucket_tagging(Bucket="more", **tagging)
+    bucket.delete_bucket()
+    bucket.s3.put_bucket_tagging(Bucket="more", **tagging)
+
+
+def test_rules_delete_exactly_what_they_select(bucket):
+    objects = {
+        # Key: size, tags, age in days.
+        "logs/2026/old": (0, "", 4.01),
+        "logs/new": (0, "", 2.99),
+        "logs2": (0, "", 9),
+        "tagged": (0, "a=1&b=2&c=3", 9),
+        "half-tagged": (0, "a=1&b=3", 9),
+        **{f"sized/{size}": (size, "", 9) for size in (2, 3, 4)},
+        "dated": (0, "", 0),
+        "future": (0, "", 9),
+        "disabled": (0, "", 9),
+    }
+    for key, (size, tags, days) in objects.items():
+        bucket.put(key, bytes(size), Tagging=tags)
+        age(bucket.dir / key, days)
+    bucket.s3.create_bucket(Bucket="outside")
+    bucket.s3.put_object(Bucket="outside", Key="old")
+    age(bucket.account.home / "outside/old", 9)
+    (bucket.dir / "logs/link").symlink_to("../../outside")
+    day, both = {"Expiration": {"Days": 1}}, tag_set({"a": "1", "b": "2"})["TagSet"]
+    set_rules(
+        bucket,
+        {"ID": "logs", "Filter": {"Prefix": "logs/"}, "Expiration": {"Days": 3}, "NoncurrentVersionExpiration": {"NoncurrentDays": 1}},
+        {"Filter": {"And": {"Tags": both}}, **day},
+        {"Filter": {"And": {"Prefix": "sized/", "ObjectSizeGreaterThan": 2, "ObjectSizeLessThan": 4}}, **day},
+        {"Filter": {"Prefix": "dated", "And": {"Prefix": "dated"}}, "Expiration": {"Date": "2020-01-01"}},
+        {"Prefix": "future", "Expiration": {"Date": "2999-01-01"}},
+        {"Prefix": "disabled", "Status": "Disabled", **day},
+    )
+    kept = sorted({*objects, "logs/link/old"} - {"logs/2026/old", "tagged", "sized/3", "dated"})
+    until("the objects have expired", lambda: set(bucket.keys()) <= set(kept))
+    until("their directory is gone", lambda: not (bucket.dir / "logs/2026").exists())
+    # A second pass proves that the first has ended.
+    bucket.put("last")
+    set_rules(bucket, {"Prefix": "last", "Expiration": {"Date": "2020-01-01"}}, {"ID": "logs", "Prefix": "logs/", "Expiration": {"Days": 3}})
+    until("the second pass has run", lambda: "last" not in bucket.keys())
+    assert bucket.keys() == kept
+    reply = bucket.put("logs/today")
+    head = bucket.head_object(Key="logs/today")
+    midnight = (head["LastModified"] + datetime.timedelta(days=4)).strftime("%a, %d %b %Y 00:00:00 GMT")
+    assert reply["Expiration"] == head["Expiration"] == f'expiry-date="{midnight}", rule-id="logs"'
+
+
+def test_rules_that_cannot_be_enforced_are_refused_whole(bucket):
+    valid = {"ID": "valid", "Prefix": "a", "Expiration": {"Days": 1}}
+    abort = {"AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1}}
+    for code, rule in [
+        ("NotImplemented", {"Prefix": "", "Expiration": {"Days": 9}, "Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]}),
+        ("InvalidArgument", valid),
+        ("InvalidArgument", {**valid, "ID": "x" * 256}),
+        ("InvalidArgument", {"Prefix": "", "Expiration": {"Days": 0}}),
+        ("InvalidArgument", {"Prefix": "", "Expiration": {"Date": "2030-01-01T01:00:00Z"}}),
+        ("MalformedXML", {"Prefix": "", "Expiration": {"Days": 1, "Date": "2030-01-01"}}),
+        ("MalformedXML", {"Prefix": "", "Expiration": {"Days": 1}, "Status": "enabled"}),
+        ("InvalidRequest", {"Prefix": ""}),
+        ("InvalidRequest", {"Filter": {"Tag": {"Key": "k", "Value": "v"}}, **abort}),
+    ]:
+        with refused(code):
+            set_rules(bucket, valid, rule)
+    for unknown in ["<Filter><Suffix>.tmp</Suffix></Filter>", "<Filter><And><Suffix>.tmp</Suffix></And></Filter>", "<Future/>"]:
+        xml = f"<LifecycleConfiguration><Rule><Status>Enabled</Status>{unknown}<Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>"
+        assert bucket.raw("PUT", "/data?lifecycle=", xml.encode()).code == "MalformedXML"
+    with refused("InvalidRequest"):
+        set_rules(bucket, *[{"Prefix": "", **abort}] * 1001)
+    with refused("NoSuchLifecycleConfiguration"):
+        bucket.get_bucket_lifecycle_configuration()
+    set_rules(bucket, *[{"Prefix": "", **abort}] * 1000)
+    bucket.delete_bucket_lifecycle()
+
+
+def test_conditional_deletes(bucket, second_gateway):
+    old = bucket.put("key", b"old")["ETag"]
+    current, modified = bucket.put("key", b"new!")["ETag"], bucket.head_object(Key="key")["LastModified"]
+    earlier = modified - datetime.timedelta(seconds=1)
+    for condition in [{"IfMatch": old}, {"IfMatchSize": 3}, {"IfMatchLastModifiedTime": earlier}, {"IfMatch": current, "IfMatchSize": 3}]:
+        with refused("PreconditionFailed", 412):
+            bucket.delete_object(Key="key", **condition)
+    other = bucket.put("dir/other")["ETag"]
+    reply = bucket.delete_objects(Delete={"Objects": [{"Key": "key", "ETag": old}, {"Key": "dir/other", "ETag": other}]})
+    assert ([error["Code"] for error in reply["Errors"]], os.listdir(bucket.dir)) == (["PreconditionFailed"], ["key"])
+    for _ in range(2):
+        bucket.delete_object(Key="key", IfMatch=current, IfMatchSize=4, IfMatchLastModifiedTime=modified)
+    assert bucket.keys() == []
+
+    def delete(tag):
+        try:
+            bucket.delete_object(Key="key", IfMatch=tag)
+        except ClientError as error:
+            assert error.response["Error"]["Code"] == "PreconditionFailed"
+
+    # Whichever comes first, the deletion never takes the new object.
+    writer = Bucket(second_gateway, bucket.account, create=False)
+    with ThreadPoolExecutor(1) as pool:
+        for number in range(20):
+            tag = bucket.put("key", b"old")["ETag"]
+            written = pool.submit(writer.put, "key", b"new")
+            time.sleep(number / 2000)
+            delete(tag)
+            written.result()
+            assert bucket.get("key") == b"new"
+
+
+@pytest.mark.parametrize("one_by_one", [False, True])
+def test_deleting_every_key_empties_a_tree_from_a_mount(bucket, cluster, one_by_one):
+    script = "mkdir -p a/b/c a/empty links && echo > a/b/c/file && ln -s ../a/b/c/file links/z && ln -s ../a/b links/dir"
+    script += " && mkdir -m 700 private && mkdir quota goal acl && touch private/x quota/x goal/x acl/x && setfacl -dm o::- acl"
+    run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
+    cluster.dfs("quota", "set", bucket.dir / "quota", "--inodes", 9)
+    cluster.dfs("goal", "set", bucket.dir / "goal", 1)
+    keys = bucket.keys()
+    assert len(keys) == 8
+    for batch in [[key] for key in keys] if one_by_one else [keys]:
+        assert "Errors" not in bucket.delete_objects(Delete={"Objects": [{"Key": key} for key in batch]})
+    # Directories with settings of their own stay, without being keys.
+    assert (bucket.keys(), sorted(os.listdir(bucket.dir))) == ([], ["acl", "goal", "links", "private", "quota"])
+    bucket.put("private/again")
+    bucket.delete_object(Key="private/")
+    bucket.delete_object(Key="private/again")
+    cluster.dfs("snapshot", "create", bucket.dir, "kept")
+    with refused("BucketNotEmpty"):
+        bucket.delete_bucket()
+    assert (bucket.dir / "private").stat().st_mode & 0o777 == 0o700
+    cluster.dfs("snapshot", "delete", bucket.dir, "kept")
+    bucket.delete_bucket()
+    assert os.listdir(bucket.account.home) == []
+
+
+def test_settings_and_expiry_in_the_production_configuration():
+    with Cluster("--secure", "--masters", 3) as cluster:
+        account = cluster.account("--allow-public")
+        bucket = Bucket(cluster.gateway(*cluster.credential(), "--lifecycle-day", "1s"), account)
+        other = Bucket(cluster.gateway(*cluster.credential(), "--lifecycle-day", "1s"), account, create=False)
+        bucket.put("tmp/file", b"expires")
+        bucket.put("public", b"stays", ACL="public-read", Tagging="k=v")
+        for key in ["tmp/upload", "upload"]:
+            bucket.upload(key, [b"part"])
+        cluster.dfs("snapshot", "create", bucket.dir, "before")
+        expiry = {"Expiration": {"Days": 2}, "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 2}}
+        set_rules(bucket, {"Filter": {"Prefix": "tmp/"}, **expiry})
+        # The other gateway finds the rules in the cluster.
+        bucket.gateway.stop()
+        cluster.dev("kill", "leader")
+        cluster.dev("kill", "cs1")
+        until("the object has expired", lambda: other.keys() == ["public"], 60)
+        until("the upload has expired", lambda: [it["Key"] for it in other.list_multipart_uploads()["Uploads"]] == ["upload"])
+        assert (other.anonymous("public").content, tags_of(other, "public")) == (b"stays", {"k": "v"})
+        assert (bucket.dir / ".snapshots/before/tmp/file").read_bytes() == b"expires"
+        assert "data/tmp/" in cluster.dfs("trash", "list", bucket.dir).stdout
+        assert "dfs_gateway_expired_objects_total 1" in requests.get(f"{other.gateway.admin_url}/metrics").text
+
+        cluster.dfs("snapshot", "delete", bucket.dir, "before")
+        shutil.rmtree(bucket.dir)
+        until("the settings of the deleted bucket are gone", lambda: not os.listdir(cluster.mount / ".dfs-gateway/buckets"))
