@@ -50,7 +50,7 @@ def works(gateway, key, secret):
 def test_defaults_and_changes(cluster):
     added = report(cluster, "user", "add", "plain", "--uid", 31000)
     expected = {"name": "plain", "uid": 31000, "gid": 31000, "groups": [], "root": "/home/plain", "has_password": False, "keys": []}
-    assert added == {**expected, "created": added["created"]}
+    assert added == {**expected, "allow_public": False, "created": added["created"]}
     assert owner_and_mode(cluster.mount / "home/plain") == (31000, 31000, 0o750)
     assert "already exists" in refusal(cluster, "user", "add", "plain", "--uid", 1, "--root", "/never")
     assert not (cluster.mount / "never").exists()

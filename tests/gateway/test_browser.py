@@ -319,6 +319,8 @@ def test_keyboard_alone(account, open_tab, tmp_path):
     create(account, {"one.txt": b"1", "two.txt": b"2"})
     (tmp_path / "three").write_bytes(b"3")
     tab = open_tab()
+    # Playwright starts to intercept choosers some time after their first listener is added.
+    tab.page.on("filechooser", lambda _: None)
     grid = tab.page.get_by_role("grid")
     expect(tab.page.get_by_label("Name")).to_be_focused()
     tab.keys(*account.name, "Tab", *account.password, "Enter")

@@ -275,9 +275,7 @@ impl State {
         }
         sessions.end()?;
         let mut servers = Blocks::new(SERVERS, sink);
-        for server in self.servers.iter() {
-            servers.put(server)?;
-        }
+        self.servers.iter().try_for_each(|server| servers.put(server))?;
         servers.end()?;
         let mut running_hash = Blocks::new(RUNNING_HASH, sink);
         running_hash.put(&self.running_hash)?;
