@@ -308,6 +308,17 @@ impl Inodes {
         }
     }
 
+    /// Records that open files may have changed while this client had no session. Their reopens get grants before the
+    /// kernel's caches are invalidated, and that invalidation makes the kernel discard the reply to a concurrent getattr.
+    pub(crate) fn session_opened(&self) {
+        let mut state = self.lock();
+        state
+            .known
+            .values_mut()
+            .filter(|known| known.opens > 0)
+            .for_each(|known| known.lag.callbacks_missed());
+    }
+
     /// Reads or updates the file's [`Lag`]. Returns the default for an inode that the kernel does not know.
     pub(crate) fn lag<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut Lag) -> T) -> T {
         self.lock().known.get_mut(&ino).map(|known| with(&mut known.lag)).unwrap_or_default()

@@ -222,8 +222,9 @@ pub(crate) fn getattr(
     reply: AttrReply,
 ) {
     let for_pages = fh.is_some();
-    if !(for_pages && shared.inodes.lag(ino, |lag| lag.may_be_behind()))
-        && let Some(attr) = shared.client.try_getattr(ino)
+    // In this order, attributes of a new session cannot pass a check that predates it.
+    if let Some(attr) = shared.client.try_getattr(ino)
+        && !(for_pages && shared.inodes.lag(ino, |lag| lag.may_be_behind()))
     {
         return shared.reply_attr(&attr, caller.uid, reply);
     }

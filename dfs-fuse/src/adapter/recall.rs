@@ -69,6 +69,7 @@ impl Upcalls for Recalls {
 
     fn session_opened(&self, session: SessionId) {
         self.saved.set_session(session);
+        self.inodes.session_opened();
     }
 
     fn queue_at_risk(&self, at_risk: dfs_client::QueueAtRisk) {

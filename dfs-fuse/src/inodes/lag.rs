@@ -115,6 +115,11 @@ impl Lag {
         self.touch(0);
     }
 
+    /// Records that other clients may have changed the file without a callback.
+    pub(super) fn callbacks_missed(&mut self) {
+        self.pages = Pages::Unknown;
+    }
+
     /// Records that this client has set the size, before the reply is sent.
     pub(crate) fn truncated(&mut self) {
         self.mark.truncations = self.mark.truncations.wrapping_add(1);
@@ -273,6 +278,18 @@ mod tests {
         lag.record_reply(5);
         assert!(!lag.must_raise(long, requested, true));
         assert!(lag.must_raise(long, lag.mark(), true));
+    }
+
+    #[test]
+    fn missed_callbacks_drop_pages_and_raise_the_size_under_a_new_grant() {
+        let (mut lag, grown) = (Lag::default(), attr(20, 2));
+        lag.record_reply(10);
+        lag.callbacks_missed();
+        assert!(lag.must_drop(&grown, lag.mark(), false));
+        lag.dropped(&grown);
+        assert!(lag.must_raise(grown.size, lag.mark(), false));
+        lag.granted(&grown);
+        assert!(!lag.may_be_behind());
     }
 
     #[test]

@@ -186,6 +186,24 @@ fn descriptors_survive_the_default_lease_and_read_current_data() {
     assert_eq!(contents(&backdated).unwrap(), "newer");
 }
 
+/// Each reopen invalidates its file, which makes the kernel discard the size that a concurrent read has just fetched.
+#[test]
+fn reads_that_race_with_the_reopens_see_the_new_size() {
+    const FILES: usize = 400;
+    let rig = Rig::up(SHORT_LEASE);
+    let path = |number: usize| format!("file{number}");
+    (0..FILES).for_each(|number| fs::write(rig.near(&path(number)), b"old").unwrap());
+    let files: Vec<_> = (0..FILES).map(|number| File::open(rig.far(&path(number))).unwrap()).collect();
+    files.iter().for_each(|file| assert_eq!(contents(file).unwrap(), "old"));
+    let grow = || (0..FILES).for_each(|number| fs::write(rig.near(&path(number)), b"longer").unwrap());
+    rig.outage(|| (), grow);
+    thread::scope(|scope| {
+        for share in files.chunks(FILES / 8) {
+            scope.spawn(|| share.iter().for_each(|file| assert_eq!(contents(file).unwrap(), "longer")));
+        }
+    });
+}
+
 #[test]
 fn calls_that_wait_during_the_outage_complete() {
     type Call = fn(&File) -> io::Result<()>;
