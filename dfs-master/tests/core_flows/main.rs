@@ -34,6 +34,7 @@ mod fs {
     mod holes;
     mod truncate;
     mod unshare;
+    mod uploads;
     mod writers;
 }
 

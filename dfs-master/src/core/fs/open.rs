@@ -308,6 +308,7 @@ impl Core {
         match self.prepare_grant(ino, write) {
             GrantReadiness::Ready => Ok(true),
             GrantReadiness::Wait => Err(Status::Recalling),
+            GrantReadiness::InDoubt if self.part_awaits_grant(ino) => Err(Status::Recalling),
             GrantReadiness::InDoubt => Ok(false),
         }
     }

@@ -102,6 +102,22 @@ impl Core {
         !self.is_unavailable(chunk, &meta)
     }
 
+    /// Returns whether an open of a file with writes in doubt should wait for its grant. A part does while a draft waits
+    /// for its chunks, because a client shares only from a file that it may cache.
+    pub(super) fn part_awaits_grant(&mut self, ino: Ino) -> bool {
+        let ns = &self.state.ns;
+        let Some(upload) = ns.inode(ino).ok().and_then(|inode| ns.upload_of(ino, &inode)) else {
+            return false;
+        };
+        let Some((draft, _)) = ns.uploads.drafts.iter().filter(|(_, of)| **of == upload).last() else {
+            return false;
+        };
+        let chunks: Vec<_> = self.coherence.abandoned().chunks_of(ino).take(FINALIZE_AHEAD_MAX).collect();
+        // An unwritten chunk cannot be finalized.
+        chunks.iter().all(|chunk| self.state.chunks.get(*chunk).is_some_and(|meta| meta.written))
+            && chunks.into_iter().all(|chunk| self.awaits_sharing(Ino(draft), chunk))
+    }
+
     /// Looks at one page of the upload's directory. The chunks of further parts are finalized when the draft asks for them.
     fn open_chunks_of_large_parts(&self, upload: Ino) -> Vec<ChunkId> {
         let ns = &self.state.ns;
