@@ -183,7 +183,10 @@ impl<T> Cache<T> {
         }
         let Some(value) = Box::pin(load).await?.map(Arc::new) else { return Ok(None) };
         let mut entries = entries();
-        entries.retain(|_, (expiry, _)| now < *expiry);
+        // The sweep visits every entry, so it runs only when the table would otherwise grow.
+        if entries.len() == entries.capacity() {
+            entries.retain(|_, (expiry, _)| now < *expiry);
+        }
         if entries.len() >= CACHE_MAX {
             entries.clear();
         }

@@ -48,14 +48,19 @@ pub(super) struct Admission {
 impl Admission {
     pub(super) fn into_call(self, service: &Service, headers: HeaderMap) -> Call<'_> {
         let Admission { user, scope, visitor, bucket, settings, peer } = self;
+        let (query, trailers, region) = (Query::default(), None, None);
         Call {
+            service,
+            user,
             scope,
             visitor,
             bucket,
             settings,
+            query,
             headers,
+            trailers,
+            region,
             _peer: Some(peer),
-            ..Call::internal(service, user, "")
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use axum::http::StatusCode;
 use futures_util::{FutureExt, StreamExt, stream};
 use s3s::dto;
 
@@ -95,8 +94,7 @@ async fn remove<'a>(
         if !remove_unchanged(call, &location, object).await?
             && find_expected(call, &location, expected).await?.is_some()
         {
-            let message = "the object was replaced during the request; retry".to_owned();
-            return Err(Error::custom("ConditionalRequestConflict", StatusCode::CONFLICT, message));
+            return Err(Error::replaced_meanwhile());
         }
     } else if location.is_marker() {
         dirs::remove_marker(call, path).await?;

@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::buckets;
 use super::error::{Error, Result, error, if_present};
 use super::location::Location;
-use super::record::{Headers, Record, XATTR};
+use super::record::{Headers, RETAINED, Record, XATTR};
 use super::service::Call;
 use super::walk::{self, Selection};
 use crate::tools;
@@ -27,8 +27,6 @@ pub(super) const ATTEMPTS_MAX: usize = 32;
 /// The most empty directories that one request removes to make room for a file, or to delete a bucket.
 const LEFTOVERS_MAX: usize = 10_000;
 const LOCKS: usize = 256;
-/// The record of a directory that is neither a key nor pruned. It decodes as [`Record::Implicit`], also in release 0.3.0.
-const RETAINED: &[u8] = &[1, 1, 1];
 
 /// Orders this gateway's changes to one path. A record changes in several steps, and a directory's apart from its existence.
 #[derive(Debug)]
@@ -203,10 +201,6 @@ async fn is_ordinary(call: &Call<'_>, dir: &Path) -> Result<bool> {
 }
 
 async fn remove_if_implicit(call: &Call<'_>, dir: &Path) -> fs::Result<bool> {
-    // The first test keeps deletions in other directories from waiting for the lock.
-    if !is_implicit(call, dir).await? {
-        return Ok(false);
-    }
     let _lock = lock(call, dir).await;
     Ok(is_implicit(call, dir).await? && call.user.fs.remove_dir(dir).await.map(|()| true)?)
 }

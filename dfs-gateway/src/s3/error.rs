@@ -51,6 +51,12 @@ impl Error {
         Error::custom("KeyConflict", StatusCode::CONFLICT, message)
     }
 
+    /// Reports an object that met a request's conditions, but was replaced before the request took effect.
+    pub(super) fn replaced_meanwhile() -> Error {
+        let message = "the object was replaced during the request; retry".to_owned();
+        Error::custom("ConditionalRequestConflict", StatusCode::CONFLICT, message)
+    }
+
     pub(super) fn with_headers(mut self, mut headers: HeaderMap) -> Error {
         // s3s replaces all of its own headers.
         if self.0.status_code() != Some(StatusCode::NOT_MODIFIED) {

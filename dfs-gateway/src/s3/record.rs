@@ -22,6 +22,9 @@ use crate::transfer;
 
 pub(super) const XATTR: &str = "user.dfs.s3";
 const VERSION: u8 = 1;
+/// The value for a directory that is neither a key nor pruned: [`Record::Implicit`] and one more byte. It is no variant of its
+/// own, because release 0.3.0 must decode it as implicit.
+pub(super) const RETAINED: &[u8] = &[VERSION, 1, 1];
 /// The limit on the names and values of user metadata, as in S3.
 const METADATA_MAX: usize = 2048;
 /// The limit on the values of the content headers.

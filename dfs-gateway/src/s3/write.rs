@@ -1,6 +1,5 @@
 //! `PutObject`, and the atomic, conditional publication that it shares with copies and multipart uploads.
 
-use axum::http::StatusCode;
 use dfs_client::fs::{Condition, File, Filesystem, Metadata, PublishOptions};
 use s3s::dto::{self, ETag};
 
@@ -191,12 +190,7 @@ impl<'a> Draft<'a> {
                     (libc::EEXIST, Condition::Absent) => return Err(exists(location)),
                     (libc::ESTALE | libc::ENOENT, Condition::Unchanged(_)) => {
                         condition(call, location).await?;
-                        let message = "the object was replaced during the request; retry".to_owned();
-                        return Err(Error::custom(
-                            "ConditionalRequestConflict",
-                            StatusCode::CONFLICT,
-                            message,
-                        ));
+                        return Err(Error::replaced_meanwhile());
                     }
                     (libc::ENOENT, _) => {
                         // Syncing first keeps the time short in which the new directories are empty.
