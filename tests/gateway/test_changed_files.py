@@ -147,10 +147,7 @@ def test_a_download_ends_at_any_distance_from_a_piece(bucket):
 
 def test_versions_and_listings_survive_snapshots_restores_and_a_failover():
     with Cluster("--secure", "--masters", 3) as cluster:
-        token, credential = cluster.dir / "token", cluster.dir / "gateway.credential"
-        cluster.dfs("token", "create", "--role", "client", "--name", "gateway", "--output", token)
-        cluster.dfs("join", "--token-file", token, "--credential", credential)
-        gateway = cluster.gateway("--credential", credential)
+        gateway = cluster.gateway(*cluster.credential())
         bucket = Bucket(gateway, cluster.account(), retries={"total_max_attempts": 5})
         for key in ["edited", "touched"]:
             bucket.put(key, b"old", **HEADERS)

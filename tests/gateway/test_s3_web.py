@@ -72,6 +72,19 @@ def test_cors_rules(bucket, second_gateway, account):
     assert preflight(ORIGIN, "GET").status_code == 403
 
 
+def test_a_configuration_may_have_256_kib(bucket):
+    def put(size):
+        rule = "<CORSRule><AllowedMethod>GET</AllowedMethod><AllowedOrigin>{}</AllowedOrigin></CORSRule>"
+        xml = f"<CORSConfiguration>{rule}</CORSConfiguration>"
+        body = xml.format("x" * (size - len(xml.format("")))).encode()
+        return bucket.raw("PUT", f"/{bucket.name}?cors", body)
+
+    assert put(256 << 10).status == 200
+    stored = bucket.get_bucket_cors()["CORSRules"]
+    assert put((256 << 10) + 1).code == "MaxMessageLengthExceeded"
+    assert bucket.get_bucket_cors()["CORSRules"] == stored
+
+
 def post(form, data=b"data", name="photo.png", **changes):
     return requests.post(form["url"], data=form["fields"] | changes, files={"file": (name, data)}, allow_redirects=False)
 

@@ -193,10 +193,7 @@ def test_charge_and_sharing_survive_a_failover():
 def check_completion_after_killing(*members):
     """Completes an upload that fills the quota of `/`, and that a killed process has handled."""
     with Cluster("--secure", "--masters", 3, "--chunk-size", "8MiB", "--classes", "hdd,ssd,ssd") as cluster:
-        token, credential = cluster.dir / "token", cluster.dir / "gateway.credential"
-        cluster.dfs("token", "create", "--role", "client", "--name", "gateway", "--output", token)
-        cluster.dfs("join", "--token-file", token, "--credential", credential)
-        gateway, account = cluster.gateway("--credential", credential), cluster.account()
+        gateway, account = cluster.gateway(*cluster.credential()), cluster.account()
         bucket, parts = Bucket(gateway, account), [random.randbytes(size * MIB) for size in (8, 16, 1)]
         cluster.dfs("goal", "set", bucket.dir, "--class", "ssd")
         completion = bucket.upload("key", parts)

@@ -149,10 +149,7 @@ def test_production_cluster_shares_chunks_stops_and_fails_over():
 
     with Cluster("--secure", "--masters", 3) as cluster:
         account, data = cluster.account(), os.urandom(1 << 20)
-        token, credential = cluster.dir / "token", cluster.dir / "gateway.credential"
-        cluster.dfs("token", "create", "--role", "client", "--name", "gateway", "--output", token)
-        cluster.dfs("join", "--token-file", token, "--credential", credential)
-        web = Web.login(cluster.gateway("--credential", credential), account)
+        web = Web.login(cluster.gateway(*cluster.credential()), account)
         create(account, {"d/big": data, "many": None})
         # One byte more than a piece of a copy.
         with (account.home / "d/big").open("r+b") as file:

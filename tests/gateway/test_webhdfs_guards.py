@@ -117,10 +117,7 @@ def test_requests_have_the_accounts_rights(cluster, gateway):
 
 def test_a_secure_group_of_masters_with_a_failover():
     with Cluster("--secure", "--masters", "3") as cluster:
-        token, credential = cluster.dir / "token", cluster.dir / "gateway.credential"
-        cluster.dfs("token", "create", "--role", "client", "--name", "gateway", "--output", token)
-        cluster.dfs("join", "--token-file", token, "--credential", credential)
-        web = check_rights(cluster, cluster.gateway("--credential", credential))
+        web = check_rights(cluster, cluster.gateway(*cluster.credential()))
         web.create("/d/a", b"a")
         web.create("/d/b", b"b")
         web.ok("PUT", "/d/a", "MODIFYACLENTRIES", aclspec="user:root:r--")
