@@ -55,7 +55,7 @@ const TRASH_CHECKS: usize = 60;
 /// # Errors
 /// Fails if the server cannot start. The message names the remedy.
 pub async fn run(config: Config) -> anyhow::Result<()> {
-    heap::configure();
+    dfs_daemon::heap::configure(heap::SPARE_BYTES);
     let startup = Startup::begin("starting")?;
     let keyring = open_keyring(&config)?;
     let listeners = Listener::bind_all(&config.listen)?;

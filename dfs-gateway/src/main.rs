@@ -32,6 +32,11 @@ use crate::config::Config;
 
 /// The exit code of a wrong configuration, after which systemd does not restart the gateway.
 const NO_RESTART: u8 = 2;
+/// The most free bytes that a worker's arena keeps: the read-ahead of four downloads. Without them, page faults on those
+/// buffers take a sixth of a download's processor time.
+const HEAP_SPARE_MAX: i32 = 32 << 20;
+/// Two buffers, which is what glibc would choose.
+const HEAP_SPARE_MIN: i32 = 2 << 20;
 
 fn main() -> ExitCode {
     if let Some(code) = web::thumbnail::worker::run_if_named().or_else(commands::run_if_named) {
@@ -61,6 +66,11 @@ fn start(config: Config, settings: Settings<Config>) -> anyhow::Result<()> {
     logging::start(&logging::Target::Stderr, &config.file.log_level)?;
     descriptors::init();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    // Together, the arenas keep no more than the cache may hold.
+    let share = config.cache_size / runtime.metrics().num_workers() as u64;
+    dfs_daemon::heap::configure(
+        i32::try_from(share).unwrap_or(i32::MAX).clamp(HEAP_SPARE_MIN, HEAP_SPARE_MAX),
+    );
     reload::on_hangup(runtime.handle(), settings, str::to_owned);
     let result = runtime.block_on(run::run(config));
     runtime.shutdown_background();

@@ -1,5 +1,9 @@
-//! Returns freed heap memory to the kernel. glibc keeps it otherwise, so a start or a burst of new files would set the
-//! server's resident size for good.
+//! Decides when to return freed heap memory to the kernel. glibc keeps it otherwise, so a start or a burst of new files
+//! would set the server's resident size for good.
+
+/// The free bytes that each arena keeps. glibc raises its own limit after the first read of a whole pack, and each disk
+/// thread's arena then keeps tens of MiB.
+pub(crate) const SPARE_BYTES: i32 = 8 << 20;
 
 /// Fewer replicas than this free too little to be worth a walk of the heap.
 const REPLICAS_MIN: u64 = 1024;
@@ -14,24 +18,6 @@ impl Peak {
         let passed = self.0 >= REPLICAS_MIN && active <= self.0 / 2;
         self.0 = if passed { active } else { self.0.max(active) };
         passed
-    }
-}
-
-/// Fixes glibc's thresholds. It raises them otherwise after the first read of a whole pack, and each disk thread's arena
-/// then keeps tens of MiB.
-pub(crate) fn configure() {
-    #[cfg(target_env = "gnu")]
-    for (option, bytes) in [(libc::M_MMAP_THRESHOLD, 4 << 20), (libc::M_TRIM_THRESHOLD, 8 << 20)] {
-        // SAFETY: the call takes two numbers and sets a parameter under the allocator's lock.
-        unsafe { libc::mallopt(option, bytes) };
-    }
-}
-
-pub(super) fn trim() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: the call takes a number, is thread-safe and releases only memory that is already free.
-    unsafe {
-        libc::malloc_trim(0);
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::core::io::Input;
 use crate::driver::disks::DiskHandle;
-use crate::driver::heap::{self, Peak};
+use crate::driver::heap::Peak;
 use crate::driver::server::Server;
 
 /// The pause after a step that left nothing to do.
@@ -51,7 +51,7 @@ pub(crate) async fn run(server: Arc<Server>, disk: Arc<DiskHandle>) {
             Err(_not_queued) => {}
         }
         if peak.has_passed(disk.store.count().saturating_sub(disk.store.resting())) {
-            tokio::task::spawn_blocking(heap::trim);
+            tokio::task::spawn_blocking(dfs_daemon::heap::trim);
         }
         tokio::time::sleep(pause).await;
     }
