@@ -130,7 +130,7 @@ impl Shared {
             && self.inodes.lag(ino, |lag| lag.must_drop(attr, requested, is_shared))
         {
             self.client.forget_pages(ino).await;
-            self.inodes.lag(ino, |lag| lag.dropped(attr));
+            self.inodes.lag(ino, |lag| lag.dropped(attr, requested));
         }
         if is_truncated() {
             return;

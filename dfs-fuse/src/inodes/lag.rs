@@ -79,6 +79,8 @@ pub(crate) struct Mark {
     truncations: u32,
     /// Truncations by other clients.
     remote_truncations: u32,
+    /// Sessions that began while the file was open.
+    sessions: u32,
 }
 
 impl Lag {
@@ -118,6 +120,7 @@ impl Lag {
     /// Records that other clients may have changed the file without a callback.
     pub(super) fn callbacks_missed(&mut self) {
         self.pages = Pages::Unknown;
+        self.mark.sessions = self.mark.sessions.wrapping_add(1);
     }
 
     /// Records that this client has set the size, before the reply is sent.
@@ -191,9 +194,11 @@ impl Lag {
         false
     }
 
-    /// Records that the pages were dropped after `attr` was fetched.
-    pub(crate) fn dropped(&mut self, attr: &Attr) {
-        self.pages = Pages::Since(attr.ctime);
+    /// Records that the pages were dropped after `attr` was fetched, which proves nothing if that was in an earlier session.
+    pub(crate) fn dropped(&mut self, attr: &Attr, requested: Mark) {
+        if self.mark.sessions == requested.sessions {
+            self.pages = Pages::Since(attr.ctime);
+        }
     }
 
     /// Records that pages are about to be dropped without a request from the kernel.
@@ -256,7 +261,7 @@ mod tests {
         for changed in [attr(10, 1), attr(10, 2), attr(20, 3)] {
             assert!(lag.must_drop(&changed, lag.mark(), true));
             assert!(lag.must_drop(&changed, lag.mark(), true), "a second reader must not pass the first");
-            lag.dropped(&changed);
+            lag.dropped(&changed, lag.mark());
             assert!(!lag.must_drop(&changed, lag.mark(), true));
         }
         lag.granted(&attr(20, 4));
@@ -284,9 +289,12 @@ mod tests {
     fn missed_callbacks_drop_pages_and_raise_the_size_under_a_new_grant() {
         let (mut lag, grown) = (Lag::default(), attr(20, 2));
         lag.record_reply(10);
+        let before = lag.mark();
         lag.callbacks_missed();
-        assert!(lag.must_drop(&grown, lag.mark(), false));
-        lag.dropped(&grown);
+        lag.dropped(&attr(10, 1), before);
+        lag.granted(&attr(10, 1));
+        assert!(lag.must_drop(&grown, lag.mark(), false), "a getattr of the old session changes nothing");
+        lag.dropped(&grown, lag.mark());
         assert!(lag.must_raise(grown.size, lag.mark(), false));
         lag.granted(&grown);
         assert!(!lag.may_be_behind());
