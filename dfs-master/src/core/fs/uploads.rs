@@ -112,10 +112,17 @@ impl Core {
         let Some((draft, _)) = ns.uploads.drafts.iter().filter(|(_, of)| **of == upload).last() else {
             return false;
         };
+        // Nothing is finalized until every session has resumed or expired. Copying less than a chunk is faster than that.
+        let is_small = ns.getattr(ino).is_ok_and(|attr| attr.size < u64::from(ns.chunk_size().bytes()));
+        if is_small && !self.coherence.sessions().all_resumed() {
+            return false;
+        }
         let chunks: Vec<_> = self.coherence.abandoned().chunks_of(ino).take(FINALIZE_AHEAD_MAX).collect();
-        // An unwritten chunk cannot be finalized.
-        chunks.iter().all(|chunk| self.state.chunks.get(*chunk).is_some_and(|meta| meta.written))
-            && chunks.into_iter().all(|chunk| self.awaits_sharing(Ino(draft), chunk))
+        // An empty chunk cannot be finalized.
+        let has_data = |chunk: &ChunkId| {
+            self.state.chunks.get(*chunk).is_some_and(|meta| self.may_hold_bytes(*chunk, &meta))
+        };
+        chunks.iter().all(has_data) && chunks.into_iter().all(|chunk| self.awaits_sharing(Ino(draft), chunk))
     }
 
     /// Looks at one page of the upload's directory. The chunks of further parts are finalized when the draft asks for them.
