@@ -183,8 +183,8 @@ impl<T> Cache<T> {
         }
         let Some(value) = Box::pin(load).await?.map(Arc::new) else { return Ok(None) };
         let mut entries = entries();
-        // The sweep visits every entry, so it runs only when the table would otherwise grow.
-        if entries.len() == entries.capacity() {
+        // The sweep visits every entry, so it runs only when the table would otherwise grow or be cleared.
+        if entries.len() >= entries.capacity().min(CACHE_MAX) {
             entries.retain(|_, (expiry, _)| now < *expiry);
         }
         if entries.len() >= CACHE_MAX {

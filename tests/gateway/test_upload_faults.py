@@ -46,12 +46,42 @@ def bucket(gateway, account):
 def corrupt(cluster, data, replicas):
     """Changes one byte in the middle of `data`, in this many of its two replicas."""
     marker = data[len(data) // 2 :][:32]
-    offsets = {path: path.read_bytes().find(marker) for path in sorted(cluster.dir.glob("disks/*/chunks/*/*"))}
-    found = [(path, offset) for path, offset in offsets.items() if offset >= 0]
+    found = []
+    for path in sorted(cluster.dir.glob("disks/*/chunks/*/*")):
+        # The servers may be deleting the parts of an earlier test.
+        with contextlib.suppress(FileNotFoundError):
+            if (offset := path.read_bytes().find(marker)) >= 0:
+                found.append((path, offset))
     assert len(found) == 2
     for path, offset in found[:replicas]:
         with path.open("r+b") as file:
             os.pwrite(file.fileno(), bytes([marker[0] ^ 1]), offset)
+
+
+# This test comes first, because the deleted parts of the others would free space while it runs.
+def test_full_disks_refuse_a_completion_that_copies_and_keep_its_parts(cluster, bucket):
+    parts = [random.randbytes(5 * MIB) for _ in range(2)]
+    bucket.put("key", b"old")
+    completion, filler = bucket.upload("key", parts), cluster.dir / "disks/filler"
+    try:
+        # ext4 keeps what it has allocated when it runs out of space.
+        assert "No space left" in run("fallocate", "--length", "16G", filler, check=False, env={**os.environ, "LC_ALL": "C"}).stderr
+        with refused("InsufficientStorage", 507):
+            bucket.complete_multipart_upload(**completion)
+        assert (bucket.get("key"), bucket.keys()) == (b"old", ["key"])
+        assert len(bucket.list_parts(Key="key", UploadId=completion["UploadId"])["Parts"]) == 2
+    finally:
+        filler.unlink()
+
+    def completes():
+        try:
+            return bucket.complete_multipart_upload(**completion)
+        except ClientError as error:
+            assert error.response["Error"]["Code"] == "InsufficientStorage", json.dumps(error.response, default=str)
+            return None
+
+    until("the servers report their free space", completes)
+    assert bucket.get("key") == b"".join(parts)
 
 
 def test_completion_succeeds_with_one_corrupt_replica_of_each_part(cluster, bucket):
@@ -73,29 +103,4 @@ def test_completion_fails_without_a_good_replica_until_the_part_is_sent_again(cl
     assert bucket.get("key") == b"old"
     bucket.upload_part(Key="key", UploadId=completion["UploadId"], PartNumber=2, Body=parts[1])
     bucket.complete_multipart_upload(**completion)
-    assert bucket.get("key") == b"".join(parts)
-
-
-def test_full_disks_refuse_a_completion_that_copies_and_keep_its_parts(cluster, bucket):
-    parts = [random.randbytes(5 * MIB) for _ in range(2)]
-    bucket.put("key", b"old")
-    completion, filler = bucket.upload("key", parts), cluster.dir / "disks/filler"
-    space = os.statvfs(filler.parent)
-    run("fallocate", "--length", space.f_bavail * space.f_frsize - 4 * MIB, filler)
-    try:
-        with refused("InsufficientStorage", 507):
-            bucket.complete_multipart_upload(**completion)
-        assert (bucket.get("key"), bucket.keys()) == (b"old", ["key"])
-        assert len(bucket.list_parts(Key="key", UploadId=completion["UploadId"])["Parts"]) == 2
-    finally:
-        filler.unlink()
-
-    def completes():
-        try:
-            return bucket.complete_multipart_upload(**completion)
-        except ClientError as error:
-            assert error.response["Error"]["Code"] == "InsufficientStorage", json.dumps(error.response, default=str)
-            return None
-
-    until("the servers report their free space", completes)
     assert bucket.get("key") == b"".join(parts)
