@@ -2,12 +2,18 @@
 # Measures S3 through the gateway, beside SeaweedFS and a mount, each with two replicas. The method is in docs/bench/gateway.md.
 # Needs root, /dev/fuse, 30 GB of disk, and SeaweedFS's `weed` on the PATH or micromamba to install it.
 # Usage: scripts/bench-gateway.sh [ROUNDS]     Default: 3
+# CLUSTER is `production` (three masters and TLS; the default), or `plain` (one master and no TLS, as SeaweedFS has here).
 # KEYS is the size of the large directory whose listing it times, above 1,000. Default: 1000000
 # DFS_BIN names the directory of the programs to measure; without it the packages' optimised build is made.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 rounds=${1:-3}
 [[ $rounds =~ ^[1-9][0-9]*$ ]] || die "the number of rounds must be positive"
+case ${CLUSTER:-production} in
+  production) options=(--masters 3 --secure) ;;
+  plain) options=() ;;
+  *) die "CLUSTER must be production or plain" ;;
+esac
 [ "$(id -u)" = 0 ] || die "run as root: it mounts a filesystem"
 # shellcheck source=scripts/bench/seaweedfs.sh
 . "$root/scripts/bench/seaweedfs.sh"
@@ -29,7 +35,7 @@ clean_up() {
   (exit $code) || stop_cluster
   stop_cluster
 }
-start_cluster --tcp --gateway
+start_cluster --tcp --gateway "${options[@]}"
 trap clean_up EXIT
 eval "$(dev env)"
 

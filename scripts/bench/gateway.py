@@ -128,7 +128,8 @@ def measure_listings(server: Server, large: int) -> None:
         bucket = f"list{count}"
         server.curl("PUT", f"/{bucket}")
         for number in range(count):
-            os.mknod(server.work / f"mnt/{bucket}/k{number:08}")
+            # The client queues this creation, unlike a mknod.
+            os.close(os.open(server.work / f"mnt/{bucket}/k{number:08}", os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644))
         os.sync()
         times = [page_ms(server, bucket, (count - PAGE) * n // (PAGES - 1)) for n in range(PAGES)]
         print(f"| {count:,} | {times[0]:.1f} | {statistics.median(times):.1f} | {max(times):.1f} |", flush=True)
