@@ -32,6 +32,15 @@ fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) -> u128 {
     slowest
 }
 
+/// Stops [`churn`] even if the test fails. The scope would otherwise wait for it until the test's timeout.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
 #[test]
 fn restart_during_maintenance_causes_no_stall_or_re_replication() {
     let cluster = Cluster::up(&["--servers", "4", "--replicas", "3", "--chunk-size", "65536"]);
@@ -42,6 +51,7 @@ fn restart_during_maintenance_causes_no_stall_or_re_replication() {
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let slowest = std::thread::scope(|scope| {
         let application = scope.spawn(|| churn(&path, &stop, &rounds));
+        let stopper = SetOnDrop(&stop);
         while rounds.load(Ordering::Relaxed) < 3 && !application.is_finished() {
             std::thread::yield_now();
         }
@@ -50,10 +60,12 @@ fn restart_during_maintenance_causes_no_stall_or_re_replication() {
         let text = cluster.dfs(&["server", "maintenance", &name, "--for", "10m"]);
         assert!(text.contains("it can be stopped now"), "{text}");
         assert!(cluster.dfs(&["status"]).contains(&format!("{name} (up), 9 min")));
+        // Only the idle files count: the busy one continues without the server, at a time that the test cannot know.
         let replicas = |name: &str| {
-            let list = cluster.json(&["server", "list"]);
-            let all = list["servers"].as_array().unwrap().clone();
-            all.iter().find(|server| server["name"] == name).unwrap()["replicas"].as_u64().unwrap()
+            let show = |n| cluster.json(&["file", "show", cluster.path(&format!("f{n}")).to_str().unwrap()]);
+            let chunks = (0..20).flat_map(|n| show(n)["chunks"].as_array().unwrap().clone());
+            let members = chunks.flat_map(|chunk| chunk["members"].as_array().unwrap().clone());
+            members.filter(|member| member["name"] == name).count()
         };
         let had = replicas(&name);
         assert!(had > 5, "{had}");
@@ -67,7 +79,7 @@ fn restart_during_maintenance_causes_no_stall_or_re_replication() {
         let text = cluster.dfs(&["server", "maintenance", &name, "--end"]);
         assert!(text.contains("no longer in maintenance"), "{text}");
         cluster.wait_for("all as it was", |status| status["chunks_below_goal"] == 0);
-        stop.store(true, Ordering::Relaxed);
+        drop(stopper);
         application.join().unwrap()
     });
     assert!(slowest < 3_000, "a write waited {slowest} ms for a lease");
