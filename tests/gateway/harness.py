@@ -83,7 +83,7 @@ class Cluster:
         return gateway
 
     def credential(self):
-        """Returns the options that give a gateway a new credential of a secure cluster."""
+        """Returns the options that give a gateway a new credential of a secure cluster. The file's stem is its name."""
         name = f"gateway{next(_numbers)}"
         token, credential = self.dir / f"{name}.token", self.dir / f"{name}.credential"
         self.dfs("token", "create", "--role", "client", "--name", name, "--output", token)

@@ -117,7 +117,8 @@ def test_requests_have_the_accounts_rights(cluster, gateway):
 
 def test_a_secure_group_of_masters_with_a_failover():
     with Cluster("--secure", "--masters", "3") as cluster:
-        web = check_rights(cluster, cluster.gateway(*cluster.credential()))
+        option, credential = cluster.credential()
+        web = check_rights(cluster, cluster.gateway(option, credential))
         web.create("/d/a", b"a")
         web.create("/d/b", b"b")
         web.ok("PUT", "/d/a", "MODIFYACLENTRIES", aclspec="user:root:r--")
@@ -132,7 +133,7 @@ def test_a_secure_group_of_masters_with_a_failover():
         assert web.status("/d/.snapshot/t/a")["aclBit"]
         assert web.error("POST", "/d/a", "CONCAT", sources="/d/.snapshots/t/b") == "IOException"
 
-        cluster.dfs("credential", "revoke", "gateway")
+        cluster.dfs("credential", "revoke", credential.stem)
         until("the gateway has lost the cluster", lambda: "Standby" in web.request("GET", "/", "LISTSTATUS").text)
         assert exception(web.request("PUT", "/new", "MKDIRS")) == (503, "StandbyException")
 
