@@ -10,3 +10,4 @@ pub mod rot;
 pub mod record;
 pub mod sandbox;
 pub mod sim;
+pub mod stop;

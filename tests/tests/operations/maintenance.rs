@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use dfs_tests::cluster::{Cluster, binaries, refusal};
+use dfs_tests::stop::SetOnDrop;
 
 const CHUNK: usize = 65_536;
 
@@ -30,15 +31,6 @@ fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) -> u128 {
         rounds.fetch_add(1, Ordering::Relaxed);
     }
     slowest
-}
-
-/// Stops [`churn`] even if the test fails. The scope would otherwise wait for it until the test's timeout.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ use crate::wait_until;
 use dfs_client::fs::{ConnectOptions, Filesystem};
 use dfs_tests::cluster::{Cluster, sh};
 use dfs_tests::rot::{self, BLOCK, DATA_AT};
+use dfs_tests::stop::SetOnDrop;
 
 fn master_of(cluster: &Cluster) -> String {
     cluster.dev("addr", &[]).trim().to_owned()
@@ -59,15 +60,6 @@ fn data_path_works_over_unix_sockets() {
 #[test]
 fn data_path_works_over_tcp() {
     exercise_data_path(&Cluster::secure(&["--chunk-size", "1048576", "--tcp"]), "tcp");
-}
-
-/// Sets the flag when it is dropped, so that a failed assertion ends the other thread too.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]

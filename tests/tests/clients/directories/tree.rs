@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
+use dfs_tests::stop::SetOnDrop;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
 use super::rig::{eventually, put};
@@ -120,13 +121,6 @@ impl Tree {
         &self,
         during: impl FnOnce(&dyn Fn(usize) -> usize),
     ) -> (usize, io::Result<()>) {
-        /// Also stops the builder after a failed assertion.
-        struct Stop<'a>(&'a AtomicBool);
-        impl Drop for Stop<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, SeqCst);
-            }
-        }
         let (done, is_stopped) = (AtomicUsize::new(0), AtomicBool::new(false));
         let result = thread::scope(|scope| {
             let builder = scope.spawn(|| {
@@ -135,7 +129,7 @@ impl Tree {
                     self.add(step).map(|()| done.store(step + 1, SeqCst))
                 })
             });
-            let stop = Stop(&is_stopped);
+            let stop = SetOnDrop(&is_stopped);
             during(&|more| {
                 let wanted = done.load(SeqCst) + more;
                 eventually("more steps", || done.load(SeqCst) >= wanted || builder.is_finished());
