@@ -1,6 +1,7 @@
 """Tags, lifecycle rules, conditional deletes, and emptying a bucket."""
 
 import datetime
+import itertools
 import json
 import os
 import shutil
@@ -223,6 +224,21 @@ def test_deleting_every_key_empties_a_tree_from_a_mount(bucket, cluster, one_by_
         bucket.delete_bucket()
     assert (bucket.dir / "private").stat().st_mode & 0o777 == 0o700
     cluster.dfs("snapshot", "delete", bucket.dir, "kept")
+    bucket.delete_bucket()
+    assert os.listdir(bucket.account.home) == []
+
+
+def test_no_order_of_deletions_turns_a_directory_of_symlinks_into_a_key(bucket):
+    keys = ["a/b/file", "links/dir/file", "links/z"]
+    # The last two runs delete only the target, through its own name or through a symlink.
+    for number, order in enumerate([*itertools.permutations(keys), keys[:1], keys[1:2]]):
+        script = f"mkdir -p {number}/a/b {number}/links && cd {number} && echo > a/b/file"
+        script += " && ln -s ../a/b/file links/z && ln -s ../a/b links/dir"
+        run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
+        assert bucket.keys() == [f"{number}/{key}" for key in keys]
+        for key in order:
+            bucket.delete_object(Key=f"{number}/{key}")
+        assert bucket.keys() == [], order
     bucket.delete_bucket()
     assert os.listdir(bucket.account.home) == []
 

@@ -84,6 +84,8 @@ pub(super) struct Reader {
     /// The `from` of the next request, or `None` at the end.
     next: Option<Vec<u8>>,
     has_sought: bool,
+    /// Whether `next` has met a symlink, listed or not.
+    pub(super) has_symlinks: bool,
 }
 
 impl Reader {
@@ -91,13 +93,21 @@ impl Reader {
     pub(super) fn new(dir: String, from: &str, prefix: &str, delimiter: &str) -> Reader {
         let (prefix, delimiter, xattr) = (prefix.into(), delimiter.into(), Some(XATTR.to_owned()));
         let range = KeyRange { prefix, delimiter, xattr, ..KeyRange::default() };
-        Reader { dir, range, fetched: VecDeque::new(), next: Some(from.into()), has_sought: false }
+        Reader {
+            dir,
+            range,
+            fetched: VecDeque::new(),
+            next: Some(from.into()),
+            has_sought: false,
+            has_symlinks: false,
+        }
     }
 
     /// Returns the next entry that can be a key. The caller expects to need `wanted` more.
     pub(super) async fn next(&mut self, fs: &Filesystem, wanted: usize) -> fs::Result<Option<Entry>> {
         loop {
             while let Some((key, found)) = self.fetched.pop_front() {
+                self.has_symlinks |= found.file_type().is_symlink();
                 let entry = match found.file_name().to_str() {
                     Some(name) => if_visible(Entry::listed(fs, &found, name).await)?.flatten(),
                     None => None,

@@ -153,7 +153,9 @@ impl Walk<'_> {
             self.add(key.clone(), entry.clone());
         }
         let first = reader.next(&self.call.user.fs, self.wanted()).await?;
-        if matches!(entry.kind, Kind::Plain) && name_prefix.is_empty() && first.is_none() {
+        // A dangling symlink counts as content. Otherwise deleting its target would turn this directory into a new key.
+        let is_empty = name_prefix.is_empty() && first.is_none() && !reader.has_symlinks;
+        if matches!(entry.kind, Kind::Plain) && is_empty {
             self.add(key.clone(), entry);
         }
         self.stack.push(Frame { key, reader, first });
