@@ -243,6 +243,20 @@ def test_no_order_of_deletions_turns_a_directory_of_symlinks_into_a_key(bucket):
     assert os.listdir(bucket.account.home) == []
 
 
+def test_the_key_of_a_symlink_to_an_empty_directory_can_be_deleted(bucket):
+    other = Bucket(bucket.gateway, bucket.account, name="other")
+    other.put("marker/")
+    script = "mkdir ../_plain && ln -s ../_plain plain && ln -s ../other/marker marker && touch file"
+    run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
+    assert bucket.keys() == ["file", "marker/", "plain/"]
+    for key in ["file/", "marker/", "plain/"]:
+        bucket.delete_object(Key=key)
+    assert (bucket.keys(), os.listxattr(bucket.dir / "file")) == (["file"], [])
+    bucket.delete_object(Key="file")
+    bucket.delete_bucket()
+    assert sorted(os.listdir(bucket.account.home)) == ["_plain", "other"]
+
+
 def test_settings_and_expiry_in_the_production_configuration():
     with Cluster("--secure", "--masters", 3) as cluster:
         account = cluster.account("--allow-public")

@@ -101,13 +101,15 @@ pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers
     Err(still_missing(call, location).await)
 }
 
-/// Removes a marker. A directory that still has keys stays, without being a key.
+/// Removes a marker. A directory that still has keys, or that a symlink names, stays without being a key.
 pub(super) async fn remove_marker(call: &Call<'_>, dir: &Path) -> fs::Result<()> {
     let (fs, _lock) = (&call.user.fs, lock(call, dir).await);
     let is_occupied =
         |result: &fs::Result<()>| result.as_ref().is_err_and(|error| error.errno() == libc::ENOTEMPTY);
     let mut result = fs.remove_dir(dir).await;
-    if is_occupied(&result) {
+    let is_linked = result.as_ref().is_err_and(|error| error.errno() == libc::ENOTDIR)
+        && if_present(fs.metadata(dir).await)?.is_some_and(|target| target.is_dir());
+    if is_occupied(&result) || is_linked {
         let record = if_present(fs.xattr(dir, XATTR).await)?.flatten();
         let is_from_mount = record.is_none_or(|record| record == RETAINED);
         let record = if is_from_mount { RETAINED.to_vec() } else { Record::Implicit.encode() };
