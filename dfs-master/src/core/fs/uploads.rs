@@ -106,14 +106,13 @@ impl Core {
     /// for its chunks, because a client shares only from a file that it may cache.
     pub(super) fn part_awaits_grant(&mut self, ino: Ino) -> bool {
         let ns = &self.state.ns;
-        let Some(upload) = ns.inode(ino).ok().and_then(|inode| ns.upload_of(ino, &inode)) else {
-            return false;
-        };
+        let Ok(inode) = ns.inode(ino) else { return false };
+        let Some(upload) = ns.upload_of(ino, &inode) else { return false };
         let Some((draft, _)) = ns.uploads.drafts.iter().filter(|(_, of)| **of == upload).last() else {
             return false;
         };
         // Nothing is finalized until every session has resumed or expired. Copying less than a chunk is faster than that.
-        let is_small = ns.getattr(ino).is_ok_and(|attr| attr.size < u64::from(ns.chunk_size().bytes()));
+        let is_small = ns.attr(ino, &inode).size < u64::from(ns.chunk_size().bytes());
         if is_small && !self.coherence.sessions().all_resumed() {
             return false;
         }
