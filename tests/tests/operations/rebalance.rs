@@ -26,7 +26,11 @@ const POINTS: u64 = 5;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn bytes(seed: usize, len: usize) -> Vec<u8> {
-    (0..len).map(|at| u8::try_from((at / 3 + seed) % 251).unwrap()).collect()
+    // Tests are not optimised, so only one period is computed.
+    let period: Vec<u8> = (0..3 * 251).map(|at| u8::try_from((at / 3 + seed) % 251).unwrap()).collect();
+    let mut bytes = period.repeat(len.div_ceil(period.len()));
+    bytes.truncate(len);
+    bytes
 }
 
 fn cluster(root: &Path) -> Nodes {
