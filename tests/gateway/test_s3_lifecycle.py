@@ -205,7 +205,7 @@ def test_conditional_deletes(bucket, second_gateway):
 
 @pytest.mark.parametrize("one_by_one", [False, True])
 def test_deleting_every_key_empties_a_tree_from_a_mount(bucket, cluster, one_by_one):
-    script = "mkdir -p a/b/c a/empty links && echo > a/b/c/file && ln -s ../a/b/c/file links/z && ln -s ../a/b links/dir"
+    script = "mkdir -p a/b/c a/empty links && echo > a/b/c/file && ln -s ../a/b/c/file links/z && ln -s ../goal links/dir"
     script += " && mkdir -m 700 private && mkdir quota goal acl && touch private/x quota/x goal/x acl/x && setfacl -dm o::- acl"
     run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
     cluster.dfs("quota", "set", bucket.dir / "quota", "--inodes", 9)
@@ -243,18 +243,33 @@ def test_no_order_of_deletions_turns_a_directory_of_symlinks_into_a_key(bucket):
     assert os.listdir(bucket.account.home) == []
 
 
-def test_the_key_of_a_symlink_to_an_empty_directory_can_be_deleted(bucket):
+def test_deleting_the_key_of_a_symlink_to_an_empty_directory_spares_the_directory(bucket):
     other = Bucket(bucket.gateway, bucket.account, name="other")
-    other.put("marker/")
-    script = "mkdir ../_plain && ln -s ../_plain plain && ln -s ../other/marker marker && touch file"
+    for key in ["empty/", "full/", "full/file"]:
+        other.put(key)
+    # It belongs to root.
+    (other.dir / "foreign").mkdir(0o755)
+    script = "ln -s ../other/empty ../other/foreign ../other/full . && touch file"
     run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
-    assert bucket.keys() == ["file", "marker/", "plain/"]
-    for key in ["file/", "marker/", "plain/"]:
+    assert bucket.keys() == ["empty/", "file", "foreign/", "full/", "full/file"]
+    for key in ["empty/", "file/", "foreign/", "full/"]:
         bucket.delete_object(Key=key)
-    assert (bucket.keys(), os.listxattr(bucket.dir / "file")) == (["file"], [])
-    bucket.delete_object(Key="file")
+    assert (bucket.keys(), other.keys()) == (["file", "full/file"], ["empty/", "foreign/", "full/file"])
+    assert os.listxattr(bucket.dir / "file") == []
+    for key in bucket.keys():
+        bucket.delete_object(Key=key)
     bucket.delete_bucket()
-    assert sorted(os.listdir(bucket.account.home)) == ["_plain", "other"]
+    assert other.keys() == ["empty/", "foreign/"]
+
+
+def test_a_foreign_sticky_directory_needs_a_second_deletion(bucket):
+    (bucket.dir / "tmp").mkdir()
+    (bucket.dir / "tmp").chmod(0o1777)
+    bucket.put("tmp/file")
+    for key in ["tmp/file", "tmp/"]:
+        assert bucket.keys() == [key]
+        bucket.delete_object(Key=key)
+    assert os.listdir(bucket.dir) == []
 
 
 def test_settings_and_expiry_in_the_production_configuration():
@@ -263,6 +278,7 @@ def test_settings_and_expiry_in_the_production_configuration():
         bucket = Bucket(cluster.gateway(*cluster.credential(), "--lifecycle-day", "1s"), account)
         other = Bucket(cluster.gateway(*cluster.credential(), "--lifecycle-day", "1s"), account, create=False)
         bucket.put("tmp/file", b"expires")
+        age(bucket.dir / "tmp/file", -1)
         bucket.put("public", b"stays", ACL="public-read", Tagging="k=v")
         for key in ["tmp/upload", "upload"]:
             bucket.upload(key, [b"part"])
@@ -271,6 +287,7 @@ def test_settings_and_expiry_in_the_production_configuration():
         set_rules(bucket, {"Filter": {"Prefix": "tmp/"}, **expiry})
         # The other gateway finds the rules in the cluster.
         bucket.gateway.stop()
+        age(bucket.dir / "tmp/file", 0)
         cluster.dev("kill", "leader")
         cluster.dev("kill", "cs1")
         until("the object has expired", lambda: other.keys() == ["public"], 60)
@@ -278,7 +295,8 @@ def test_settings_and_expiry_in_the_production_configuration():
         assert (other.anonymous("public").content, tags_of(other, "public")) == (b"stays", {"k": "v"})
         assert (bucket.dir / ".snapshots/before/tmp/file").read_bytes() == b"expires"
         assert "data/tmp/" in cluster.dfs("trash", "list", bucket.dir).stdout
-        assert "dfs_gateway_expired_objects_total 1" in requests.get(f"{other.gateway.admin_url}/metrics").text
+        metrics = f"{other.gateway.admin_url}/metrics"
+        until("the object is counted", lambda: "dfs_gateway_expired_objects_total 1" in requests.get(metrics).text)
 
         cluster.dfs("snapshot", "delete", bucket.dir, "before")
         shutil.rmtree(bucket.dir)

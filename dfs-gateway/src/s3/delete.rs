@@ -97,7 +97,7 @@ async fn remove<'a>(
             return Err(Error::replaced_meanwhile());
         }
     } else if location.is_marker() {
-        dirs::remove_marker(call, path).await?;
+        dirs::remove_marker(call, &location).await?;
     } else {
         // FIFOs and symlinks to directories are not this key. A dangling symlink is, if its target was deleted first.
         let is_key = match if_present(fs.metadata(path).await)? {
@@ -137,7 +137,7 @@ pub(super) async fn remove_unchanged(
 ) -> Result<bool> {
     if location.is_marker() {
         // A marker has no contents that could change.
-        return Ok(dirs::remove_marker(call, location.path()).await.map(|()| true)?);
+        return dirs::remove_marker(call, location).await.map(|()| true);
     }
     match call.user.fs.remove_file_if_unchanged(location.path(), &object.metadata).await {
         Err(error) if error.errno() == libc::ESTALE => Ok(false),

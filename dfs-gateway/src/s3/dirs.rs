@@ -7,7 +7,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 
-use dfs_client::fs::{self, DirEntry, Metadata};
+use dfs_client::fs::{self, DirEntry, Filesystem, Metadata};
 use dfs_proto::acl;
 use dfs_proto::admin::ShowGoal;
 use dfs_proto::ids::Ino;
@@ -101,15 +101,26 @@ pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers
     Err(still_missing(call, location).await)
 }
 
-/// Removes a marker. A directory that still has keys, or that a symlink names, stays without being a key.
-pub(super) async fn remove_marker(call: &Call<'_>, dir: &Path) -> fs::Result<()> {
-    let (fs, _lock) = (&call.user.fs, lock(call, dir).await);
+/// Removes a marker. A directory that still has keys stays, without being a key. A symlink to a directory without keys is
+/// removed in its place.
+pub(super) async fn remove_marker(call: &Call<'_>, location: &Location<'_>) -> Result<()> {
+    let (fs, dir) = (&call.user.fs, location.path());
+    let _lock = lock(call, dir).await;
     let is_occupied =
         |result: &fs::Result<()>| result.as_ref().is_err_and(|error| error.errno() == libc::ENOTEMPTY);
     let mut result = fs.remove_dir(dir).await;
-    let is_linked = result.as_ref().is_err_and(|error| error.errno() == libc::ENOTDIR)
-        && if_present(fs.metadata(dir).await)?.is_some_and(|target| target.is_dir());
-    if is_occupied(&result) || is_linked {
+    let is_no_dir = result.as_ref().is_err_and(|error| error.errno() == libc::ENOTDIR);
+    let link = if is_no_dir { if_present(link_to_dir(fs, dir).await)?.flatten() } else { None };
+    if let Some(link) = &link
+        && !Box::pin(has_keys(call, location.key)).await?
+    {
+        return match fs.remove_file_if_unchanged(dir, link).await {
+            // Another request has removed or replaced the link.
+            Err(error) if error.errno() == libc::ESTALE => Ok(()),
+            result => Ok(if_present(result).map(drop)?),
+        };
+    }
+    if is_occupied(&result) || link.is_some() {
         let record = if_present(fs.xattr(dir, XATTR).await)?.flatten();
         let is_from_mount = record.is_none_or(|record| record == RETAINED);
         let record = if is_from_mount { RETAINED.to_vec() } else { Record::Implicit.encode() };
@@ -117,7 +128,13 @@ pub(super) async fn remove_marker(call: &Call<'_>, dir: &Path) -> fs::Result<()>
         // Another gateway may have deleted the last key meanwhile.
         result = fs.remove_dir(dir).await;
     }
-    if is_occupied(&result) { Ok(()) } else { if_present(result).map(drop) }
+    if is_occupied(&result) { Ok(()) } else { Ok(if_present(result).map(drop)?) }
+}
+
+/// Returns the attributes of `path` itself if it is a symlink to a directory.
+async fn link_to_dir(fs: &Filesystem, path: &Path) -> fs::Result<Option<Metadata>> {
+    let own = fs.symlink_metadata(path).await?;
+    Ok((own.is_symlink() && fs.metadata(path).await?.is_dir()).then_some(own))
 }
 
 /// Removes the directories above a deleted key that it leaves empty. A failure only leaves an empty directory, so it is
