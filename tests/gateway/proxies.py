@@ -29,11 +29,6 @@ def certificate(directory):
     return cert, key
 
 
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
 def accepts(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
@@ -42,7 +37,9 @@ def accepts(port):
 @contextlib.contextmanager
 def proxied(cluster, program):
     """Starts a gateway behind `nginx` or `caddy`, and yields the proxy's URLs and certificate."""
-    ports = dict(zip(SITES, free_ports(len(SITES)), strict=True))
+    # The sockets keep other processes, and the gateway itself, from taking the ports.
+    reserved = {name: socket.create_server(("127.0.0.1", 0)) for name in SITES}
+    ports = {name: listener.getsockname()[1] for name, listener in reserved.items()}
     urls = {name: f"https://localhost:{port}" for name, port in ports.items()}
     gateway, (cert, _) = cluster.gateway("--public-url", urls["http"]), certificate(cluster.dir)
     directory = gateway.files.with_suffix("." + program)
@@ -59,6 +56,8 @@ def proxied(cluster, program):
     arguments = ["-e", log, "-c", config] if program == "nginx" else ["run", "--adapter", "caddyfile", "--config", config]
     env = {**os.environ, **dict.fromkeys(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"], str(directory))}
     env["PATH"] += ":/usr/sbin"
+    for listener in reserved.values():
+        listener.close()
     with log.open("ab") as output, subprocess.Popen([program, *arguments], stderr=output, env=env) as process:
         try:
             until(f"{program} serves", lambda: process.poll() is not None or all(map(accepts, ports.values())))

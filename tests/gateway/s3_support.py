@@ -24,7 +24,7 @@ ALGORITHMS = ["CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"]
 @contextlib.contextmanager
 def refused(code, status=None):
     with pytest.raises(ClientError) as caught:
-        yield
+        yield caught
     response = caught.value.response
     assert response["Error"]["Code"] == code, response["Error"]
     # A response to HEAD has no document.

@@ -159,10 +159,14 @@ def test_an_abandoned_upload_expires(cluster, account):
     # Its own state directory, so that the short expiry spares the uploads of other tests.
     state = cluster.mount / "expiring"
     run("cp", "-a", cluster.mount / ".dfs-gateway", state)
-    gateway = cluster.gateway("--upload-expiry", "2s", "--state-dir", "/expiring")
-    s3 = bucket(gateway, account)
+    patient = cluster.gateway("--state-dir", "/expiring")
+    s3 = bucket(patient, account)
     upload = s3.create_multipart_upload(Bucket="files", Key="a")["UploadId"]
     s3.upload_part(Bucket="files", Key="a", UploadId=upload, PartNumber=1, Body=b"x")
+    assert list(state.glob("uploads/*/*/*"))
+    patient.stop()
+    gateway = cluster.gateway("--upload-expiry", "2s", "--state-dir", "/expiring")
+    s3 = gateway.s3(account)
     until("the upload expires", lambda: "Uploads" not in s3.list_multipart_uploads(Bucket="files"))
     until("its parts are deleted", lambda: not list(state.glob("uploads/*/*/*")))
     shutil.rmtree(state)

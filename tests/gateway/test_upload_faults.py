@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import random
+import time
 
 import pytest
 from botocore.exceptions import ClientError
@@ -66,8 +67,11 @@ def test_full_disks_refuse_a_completion_that_copies_and_keep_its_parts(cluster, 
     try:
         # ext4 keeps what it has allocated when it runs out of space.
         assert "No space left" in run("fallocate", "--length", "16G", filler, check=False, env={**os.environ, "LC_ALL": "C"}).stderr
-        with refused("InsufficientStorage", 507):
+        began = time.monotonic()
+        with refused("InsufficientStorage") as caught:
             bucket.complete_multipart_upload(**completion)
+        # After 10 s, the gateway has begun its reply with the status 200.
+        assert caught.value.response["ResponseMetadata"]["HTTPStatusCode"] == 507 or time.monotonic() - began >= 10
         assert (bucket.get("key"), bucket.keys()) == (b"old", ["key"])
         assert len(bucket.list_parts(Key="key", UploadId=completion["UploadId"])["Parts"]) == 2
     finally:

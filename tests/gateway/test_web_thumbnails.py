@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from harness import BIN, until
+from harness import BIN, run, until
 from PIL import Image, ImageOps
 from web_client import Web, create
 
@@ -92,8 +92,7 @@ def test_corrupt_and_huge_pictures_have_none(gateway, account, web):
     os.truncate(account.home / "padded", (64 << 20) + 1)
     assert reason(web, "padded") == "too-large"
     request(web, "/", 409)
-    tasks = Path(f"/proc/{gateway.process.pid}/task")
-    until("no worker is left", lambda: not any(path.read_text() for path in tasks.glob("*/children")))
+    until("no worker is left", lambda: run("pgrep", "--parent", gateway.process.pid, check=False).returncode == 1)
 
 
 def test_worker_limits_itself_before_it_reads():
