@@ -139,8 +139,5 @@ pub(super) async fn remove_unchanged(
         // A marker has no contents that could change.
         return dirs::remove_marker(call, location).await.map(|()| true);
     }
-    match call.user.fs.remove_file_if_unchanged(location.path(), &object.metadata).await {
-        Err(error) if error.errno() == libc::ESTALE => Ok(false),
-        result => Ok(if_present(result)?.is_some()),
-    }
+    dirs::unlink_unchanged(&call.user.fs, location.path(), &object.metadata).await
 }

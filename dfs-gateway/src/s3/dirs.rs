@@ -114,11 +114,7 @@ pub(super) async fn remove_marker(call: &Call<'_>, location: &Location<'_>) -> R
     if let Some(link) = &link
         && !Box::pin(has_keys(call, location.key)).await?
     {
-        return match fs.remove_file_if_unchanged(dir, link).await {
-            // Another request has removed or replaced the link.
-            Err(error) if error.errno() == libc::ESTALE => Ok(()),
-            result => Ok(if_present(result).map(drop)?),
-        };
+        return unlink_unchanged(fs, dir, link).await.map(drop);
     }
     if is_occupied(&result) || link.is_some() {
         let record = if_present(fs.xattr(dir, XATTR).await)?.flatten();
@@ -129,6 +125,14 @@ pub(super) async fn remove_marker(call: &Call<'_>, location: &Location<'_>) -> R
         result = fs.remove_dir(dir).await;
     }
     if is_occupied(&result) { Ok(()) } else { Ok(if_present(result).map(drop)?) }
+}
+
+/// Unlinks a name unless its file or symlink was changed, replaced or removed, and returns whether it did.
+pub(super) async fn unlink_unchanged(fs: &Filesystem, path: &Path, seen: &Metadata) -> Result<bool> {
+    match fs.remove_file_if_unchanged(path, seen).await {
+        Err(error) if error.errno() == libc::ESTALE => Ok(false),
+        result => Ok(if_present(result)?.is_some()),
+    }
 }
 
 /// Returns the attributes of `path` itself if it is a symlink to a directory.
