@@ -83,7 +83,8 @@ fn index(offset: u64) -> usize {
 }
 
 /// Returns bytes without zeros, so that none can be mistaken for a hole.
-fn pattern(seed: u64, len: u64) -> Vec<u8> {
+#[must_use]
+pub fn pattern(seed: u64, len: u64) -> Vec<u8> {
     (0..len).map(|at| u8::try_from(1 + (at + at / 509 + 37 * seed) % 251).unwrap_or(1)).collect()
 }
 

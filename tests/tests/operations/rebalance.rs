@@ -11,10 +11,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use dfs_tests::cluster::binaries;
+use dfs_tests::model::sample::pattern;
 use dfs_tests::real::clock;
 use dfs_tests::real::daemon::Host;
 use dfs_tests::real::nodes::{Nodes, Place, Shape, Who};
 use dfs_tests::real::volume::{FsKind, Volume};
+use dfs_tests::stop::SetOnDrop;
 
 const MIB: usize = 1 << 20;
 const DISK_MIB: usize = 320;
@@ -24,14 +26,6 @@ const NEW: Who = Who::Server(3);
 /// The guaranteed bound on the gap between the fullest and the emptiest server, in percentage points.
 const POINTS: u64 = 5;
 const TIMEOUT: Duration = Duration::from_secs(120);
-
-fn bytes(seed: usize, len: usize) -> Vec<u8> {
-    // Tests are not optimised, so only one period is computed.
-    let period: Vec<u8> = (0..3 * 251).map(|at| u8::try_from((at / 3 + seed) % 251).unwrap()).collect();
-    let mut bytes = period.repeat(len.div_ceil(period.len()));
-    bytes.truncate(len);
-    bytes
-}
 
 fn cluster(root: &Path) -> Nodes {
     let shape = Shape {
@@ -68,7 +62,7 @@ fn points(replicas: &BTreeMap<String, u64>) -> u64 {
 /// Repeatedly rewrites a file, syncs it and reads it back.
 fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
-        let expected = bytes(usize::try_from(rounds.load(Ordering::Relaxed)).unwrap(), 3 * MIB / 2);
+        let expected = pattern(rounds.load(Ordering::Relaxed), 3 * MIB as u64 / 2);
         let mut file = fs::File::create(path).unwrap();
         file.write_all(&expected).unwrap();
         file.sync_all().unwrap();
@@ -94,7 +88,7 @@ fn added_server_gets_its_share_of_replicas() {
     let mount = nodes.at(MOUNT);
     for n in 0..FILES {
         let mut file = fs::File::create(mount.join(format!("f{n}"))).unwrap();
-        file.write_all(&bytes(n, MIB)).unwrap();
+        file.write_all(&pattern(n as u64, MIB as u64)).unwrap();
         file.sync_all().unwrap();
     }
     nodes.start(NEW).unwrap();
@@ -104,19 +98,18 @@ fn added_server_gets_its_share_of_replicas() {
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let even = std::thread::scope(|scope| {
         scope.spawn(|| churn(&mount.join("busy"), &stop, &rounds));
-        let even = clock::poll(TIMEOUT, || {
+        let _stopper = SetOnDrop(&stop);
+        clock::poll(TIMEOUT, || {
             let status = nodes.tool(MOUNT, &["status"])?;
             let converged = status["moving"] == 0 && status["chunks_below_goal"] == 0;
             Ok((converged && points(&replicas(&nodes)) <= POINTS).then_some(()))
-        });
-        stop.store(true, Ordering::Relaxed);
-        even
+        })
     });
     assert!(even.unwrap().is_some(), "{:?}\n{}", replicas(&nodes), nodes.logs(15));
     assert!(rounds.load(Ordering::Relaxed) > 0);
     println!("{before:?} became {:?}", replicas(&nodes));
     for n in 0..FILES {
-        assert!(fs::read(mount.join(format!("f{n}"))).unwrap() == bytes(n, MIB), "f{n}");
+        assert!(fs::read(mount.join(format!("f{n}"))).unwrap() == pattern(n as u64, MIB as u64), "f{n}");
     }
     // The moved replicas are deleted at their source, and fsck misses none of them.
     nodes.tool(MOUNT, &["fsck"]).unwrap();
