@@ -34,6 +34,10 @@ def set_rules(bucket, *rules):
     bucket.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": [{"Status": "Enabled", **rule} for rule in rules]})
 
 
+def on_mount(bucket, script):
+    run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
+
+
 def age(path, days):
     os.utime(path, (0, time.time() - days * DAY))
 
@@ -207,7 +211,7 @@ def test_conditional_deletes(bucket, second_gateway):
 def test_deleting_every_key_empties_a_tree_from_a_mount(bucket, cluster, one_by_one):
     script = "mkdir -p a/b/c a/empty links && echo > a/b/c/file && ln -s ../a/b/c/file links/z && ln -s ../goal links/dir"
     script += " && mkdir -m 700 private && mkdir quota goal acl && touch private/x quota/x goal/x acl/x && setfacl -dm o::- acl"
-    run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
+    on_mount(bucket, script)
     cluster.dfs("quota", "set", bucket.dir / "quota", "--inodes", 9)
     cluster.dfs("goal", "set", bucket.dir / "goal", 1)
     keys = bucket.keys()
@@ -231,14 +235,18 @@ def test_deleting_every_key_empties_a_tree_from_a_mount(bucket, cluster, one_by_
 def test_no_order_of_deletions_turns_a_directory_of_symlinks_into_a_key(bucket):
     keys = ["a/b/file", "links/dir/file", "links/z"]
     # The last two runs delete only the target, through its own name or through a symlink.
-    for number, order in enumerate([*itertools.permutations(keys), keys[:1], keys[1:2]]):
+    orders = [*itertools.permutations(keys), keys[:1], keys[1:2]]
+    for number, (order, one_by_one) in enumerate(itertools.product(orders, [True, False])):
         script = f"mkdir -p {number}/a/b {number}/links && cd {number} && echo > a/b/file"
         script += " && ln -s ../a/b/file links/z && ln -s ../a/b links/dir"
-        run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
+        on_mount(bucket, script)
         assert bucket.keys() == [f"{number}/{key}" for key in keys]
-        for key in order:
-            bucket.delete_object(Key=f"{number}/{key}")
-        assert bucket.keys() == [], order
+        if one_by_one:
+            for key in order:
+                bucket.delete_object(Key=f"{number}/{key}")
+        else:
+            assert "Errors" not in bucket.delete_objects(Delete={"Objects": [{"Key": f"{number}/{key}"} for key in order]})
+        assert bucket.keys() == [], (order, one_by_one)
     bucket.delete_bucket()
     assert os.listdir(bucket.account.home) == []
 
@@ -250,7 +258,7 @@ def test_deleting_the_key_of_a_symlink_to_an_empty_directory_spares_the_director
     # It belongs to root.
     (other.dir / "foreign").mkdir(0o755)
     script = "ln -s ../other/empty ../other/foreign ../other/full . && touch file"
-    run("sh", "-euc", script, cwd=bucket.dir, user=bucket.account.uid, group=bucket.account.uid, umask=0o022)
+    on_mount(bucket, script)
     assert bucket.keys() == ["empty/", "file", "foreign/", "full/", "full/file"]
     for key in ["empty/", "file/", "foreign/", "full/"]:
         bucket.delete_object(Key=key)
@@ -301,3 +309,7 @@ def test_settings_and_expiry_in_the_production_configuration():
         cluster.dfs("snapshot", "delete", bucket.dir, "before")
         shutil.rmtree(bucket.dir)
         until("the settings of the deleted bucket are gone", lambda: not os.listdir(cluster.mount / ".dfs-gateway/buckets"))
+
+        # The first leader and a chunk server are still dead.
+        test_no_order_of_deletions_turns_a_directory_of_symlinks_into_a_key(Bucket(other.gateway, cluster.account()))
+        test_deleting_the_key_of_a_symlink_to_an_empty_directory_spares_the_directory(Bucket(other.gateway, cluster.account()))
