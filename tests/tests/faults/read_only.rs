@@ -99,6 +99,11 @@ fn overwrite(path: &Path) -> std::io::Result<()> {
     file.sync_all()
 }
 
+/// Returns the contents of a file after [`create_file`] and [`overwrite`].
+fn overwritten() -> Vec<u8> {
+    [b"over", &bytes(10_000)[4..]].concat()
+}
+
 fn remount(cluster: &Cluster) {
     cluster.dev("stop", &["mount"]);
     cluster.dev("start", &["mount"]);
@@ -113,7 +118,7 @@ fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
     let cluster = &rig.cluster;
     rig.set(Fault::Sync);
     let began = Instant::now();
-    // This write reveals the disk failures. Its chunk is lost, and it reports that.
+    // This write reveals the disk failures, and reports them.
     let error = overwrite(&cluster.path("first")).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
     for _ in 0..2 {
@@ -140,9 +145,10 @@ fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
     for name in ["kept", "second"] {
         assert!(fs::read(cluster.path(name)).unwrap() == bytes(10_000), "{name}");
     }
-    // If a background sync revealed the failures first, that write was refused too.
+    // The failed write is in doubt. Each replica fails at its sync, unless its disk has become read-only through the fence log or the
+    // log mirror. Before the write, that refuses it. After the write, the replica keeps it.
     match fs::read(cluster.path("first")) {
-        Ok(data) => assert!(data == bytes(10_000)),
+        Ok(data) => assert!(data == bytes(10_000) || data == overwritten(), "{:?}", data.get(..8)),
         Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EIO)),
     }
     // The next heartbeat reports the failed disks.
@@ -181,7 +187,7 @@ fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
     cluster.wait_for("the servers", |status| status["servers_up"] == 2);
     overwrite(&cluster.path("second")).unwrap();
     overwrite(&cluster.path("kept")).unwrap();
-    assert!(fs::read(cluster.path("second")).unwrap().starts_with(b"over"));
+    assert!(fs::read(cluster.path("second")).unwrap() == overwritten());
     rig.end();
 }
 
@@ -208,9 +214,7 @@ fn chunk_moves_to_another_server_when_all_its_disks_have_failed() {
     assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
     assert_eq!(cluster.holders(&cluster.path(kept)), ["cs3"]);
     remount(cluster);
-    let mut expected = bytes(10_000);
-    expected[..4].copy_from_slice(b"over");
-    assert!(fs::read(cluster.path(kept)).unwrap() == expected);
+    assert!(fs::read(cluster.path(kept)).unwrap() == overwritten());
     rig.set(Fault::None);
     rig.end();
 }
