@@ -96,6 +96,16 @@ impl Write for Trickle {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn handshake_uses_p384_without_a_retry() {
+    let ca = Ca::new();
+    let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
+    let peer = RawPeer::connect(served.tcp_stream(), &ca.issue(identity(PrincipalRole::Client)));
+    let group = peer.tls.conn.negotiated_key_exchange_group().map(|group| group.name());
+    assert_eq!(group, Some(rustls::NamedGroup::secp384r1));
+    assert_eq!(peer.tls.conn.handshake_kind(), Some(rustls::HandshakeKind::Full));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn partial_writes_and_a_slow_reader_lose_nothing() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;

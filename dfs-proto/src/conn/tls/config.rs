@@ -27,16 +27,17 @@ use crate::security::{Credential, Fingerprint, Identity};
 /// The time at which all certificates are verified: 2030-01-01, which lies within their validity.
 const VERIFY_AT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_893_456_000));
 
-/// The only choice of a cryptography provider. AES-128-GCM and X25519 come first because they are the fastest.
+/// The only choice of a cryptography provider. AES-128-GCM comes first because it is the fastest.
+///
+/// The key exchange groups keep their order. A rustls server selects P-384 wherever it is listed, so a client that starts with another
+/// group needs a second round trip.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![
         ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
         ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     ];
-    // The provider's own list starts with P-384.
-    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
-    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 });
 
 /// The configurations for one key.
@@ -204,20 +205,4 @@ impl ClientCertVerifier for Verifier {
     }
 
     signature_methods!();
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn client_hello_has_only_an_x25519_key_share() {
-        let config = Configs::joiner(Fingerprint::of(b"any")).unwrap().client;
-        let mut client = rustls::ClientConnection::new(config, "dfs".try_into().unwrap()).unwrap();
-        let mut hello = Vec::new();
-        client.write_tls(&mut hello).unwrap();
-        // RFC 8446, 4.2.8: the extension's type and length, the list's length, the group, and the key's length.
-        let key_share = [51_u16, 38, 36, 29, 32].map(u16::to_be_bytes).concat();
-        assert!(hello.windows(key_share.len()).any(|bytes| bytes == key_share), "{hello:02x?}");
-    }
 }
