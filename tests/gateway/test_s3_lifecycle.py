@@ -270,6 +270,19 @@ def test_deleting_the_key_of_a_symlink_to_an_empty_directory_spares_the_director
     assert other.keys() == ["empty/", "foreign/"]
 
 
+def test_deleting_a_symlink_that_is_no_key_changes_nothing(bucket):
+    other = Bucket(bucket.gateway, bucket.account, name="other")
+    on_mount(other, "mkdir own && touch own/file")
+    # It belongs to root.
+    (other.dir / "foreign").mkdir(0o755)
+    (other.dir / "foreign/file").touch()
+    on_mount(bucket, "ln -s ../other/foreign ../other/own .")
+    for name in ["foreign", "own"]:
+        bucket.delete_object(Key=f"{name}/")
+        assert os.listxattr(other.dir / name) == []
+    assert bucket.keys() == ["foreign/file", "own/file"]
+
+
 def test_a_foreign_sticky_directory_needs_a_second_deletion(bucket):
     (bucket.dir / "tmp").mkdir()
     (bucket.dir / "tmp").chmod(0o1777)
