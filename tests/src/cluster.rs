@@ -99,13 +99,34 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until a scan that started after this call has found no open chunk, and the log is durable.
-    pub fn wait_until_idle(&self) {
+    /// Waits until the counts of chunks in `dfs status` come from a scan that started after this call.
+    pub fn wait_for_scan(&self) {
         let scans = || self.json(&["server", "list"])["passes"].as_u64().expect("a count of scans");
         let earlier = scans();
         self.wait_for("a new scan", |_| scans() > earlier + 1);
+    }
+
+    /// Waits until a scan that started after this call has found no open chunk, and the log is durable.
+    pub fn wait_until_idle(&self) {
+        self.wait_for_scan();
         self.wait_for("an idle master", |status| {
             status["chunks_open"] == 0 && status["durable_index"] == status["last_index"]
+        });
+    }
+
+    /// Waits until `dfs fsck` finds nothing. Chunks that were created while servers were registering with a new leader are below their
+    /// goal for a while.
+    ///
+    /// # Panics
+    /// At once, when it finds anything else.
+    pub fn assert_consistent(&self) {
+        self.wait_for("no chunk is below its goal", |_| {
+            let output = self.try_dfs(&["--json", "fsck"]);
+            let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let found = report["found"].as_array().filter(|found| !found.is_empty());
+            let is_repairing = found.is_some_and(|found| found.iter().all(|it| it["kind"] == "below-goal"));
+            assert!(output.status.success() || is_repairing, "{output:?}");
+            output.status.success()
         });
     }
 

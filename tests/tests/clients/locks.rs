@@ -128,7 +128,7 @@ fn waiter_gets_the_lock_promptly_after_its_release() {
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();
     let one = open(&cluster.path("f"));
-    let mut slowest = Duration::ZERO;
+    let mut delays = Vec::new();
     for _ in 0..20 {
         assert_eq!(set(&one, WRITE, (0, 0)), Ok(()));
         let (thread, results) = waiter(open(&mounted.0.join("f")), WRITE);
@@ -137,12 +137,12 @@ fn waiter_gets_the_lock_promptly_after_its_release() {
         assert_eq!(set(&one, NONE, (0, 0)), Ok(()));
         let (result, at) = results.recv_timeout(Duration::from_secs(10)).unwrap();
         assert_eq!(result, Ok(()));
-        slowest = slowest.max(at - freed);
+        delays.push(at - freed);
         drop(thread.join().unwrap());
         eventually("no lock", || locks_of(&cluster).iter().sum::<u64>() == 0);
     }
-    println!("woken within {} us", slowest.as_micros());
-    assert!(slowest < Duration::from_millis(500), "{slowest:?}");
+    // A waiter that only polls is late by up to 1 s in every round. A busy machine delays a few.
+    assert!(delays.iter().filter(|delay| **delay >= Duration::from_millis(500)).count() <= 2, "{delays:?}");
 }
 
 extern "C" fn nothing(_signal: i32) {}

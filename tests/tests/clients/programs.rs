@@ -37,6 +37,10 @@ fn running_program_cannot_be_written_from_another_mount() {
         if fails_over {
             cluster.dev("kill", &[&leader]);
             cluster.wait_for_successor(&leader);
+            cluster.wait_for("both clients have reconnected", |_| {
+                let list = cluster.json(&["session", "list"]);
+                list["sessions"].as_array().unwrap().iter().all(|session| session["connected"] == true)
+            });
         }
         assert!(is_busy(File::options().append(true).open(&there)));
         assert!(is_busy(fs::write(&there, b"")) && is_busy(truncate(&there)));

@@ -61,8 +61,8 @@ fn finalized_chunks_survive_kills_without_a_recovery() {
     let mut file = fs::OpenOptions::new().append(true).open(cluster.path("f7")).unwrap();
     file.write_all(b"more").unwrap();
     file.sync_all().unwrap();
-    drop(file);
     assert_eq!(chunks(&cluster, "f7")[0]["open"], true);
+    drop(file);
     cluster.wait_for("every chunk finalized again", all_finalized);
     let chunk = &chunks(&cluster, "f7")[0];
     assert_eq!((&chunk["version"], &chunk["open_num"]), (&before[7][0]["version"], &Value::from(2)));

@@ -44,7 +44,7 @@ fn survive(fail: impl Fn(&Cluster, &str), restore: impl Fn(&Cluster, &str)) {
 /// Verifies the workload through a mount with empty caches, and the metadata with fsck.
 fn finish(cluster: &Cluster, workload: Workload) {
     workload.finish(cluster.mount_process("fresh", &cluster.dev("addr", &[])).root());
-    drop(cluster.dfs(&["fsck"]));
+    cluster.assert_consistent();
 }
 
 fn start(cluster: &Cluster, master: &str) {

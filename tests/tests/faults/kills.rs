@@ -14,10 +14,10 @@ use dfs_tests::cluster::{Cluster, sh};
 use rustix::process::Signal;
 
 /// A write and its sync may stall until an unresponsive server is excluded: 6 s for its lease, 2 s for the
-/// reconfiguration, and 1 s for a machine that is busy with other tests.
-const STALL_MAX: Duration = Duration::from_secs(9);
-/// A read that conflicts with no write may stall for 1 s, plus 1 s for a busy machine.
-const READ_STALL_MAX: Duration = Duration::from_secs(2);
+/// reconfiguration, and 3 s for a machine that is busy with other tests. A wait for a second lease exceeds that.
+const STALL_MAX: Duration = Duration::from_secs(11);
+/// A read that conflicts with no write may stall for 1 s, plus 3 s for a busy machine. A wait for a lease exceeds that.
+const READ_STALL_MAX: Duration = Duration::from_secs(4);
 /// Enough chunks that every server holds some of the file.
 const CHUNKS: u64 = 12;
 
@@ -308,7 +308,7 @@ fn new_files_move_from_an_unresponsive_server_to_another() {
     let all = "1\n2\n3\n4\n5\n6\n7\n8\n";
     let elapsed = stopwatch();
     assert_eq!(sh(&cluster.mount(), write), all);
-    assert!(elapsed() < 3 * STALL_MAX, "{:?}", elapsed());
+    assert!(elapsed() < Duration::from_secs(27), "{:?}", elapsed());
     cluster.resume("cs1");
     let second = cluster.mount_again();
     assert_eq!(sh(&second.0, "cat f*"), all);

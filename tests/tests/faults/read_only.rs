@@ -104,6 +104,17 @@ fn overwritten() -> Vec<u8> {
     [b"over", &bytes(10_000)[4..]].concat()
 }
 
+/// Checks a file whose [`overwrite`] revealed the failure of both its disks.
+///
+/// Each replica fails at its sync, unless a failed write of the fence log makes its disk read-only first. It then keeps its data, with
+/// or without the write.
+fn assert_write_in_doubt(path: &Path) {
+    match fs::read(path) {
+        Ok(data) => assert!(data == bytes(10_000) || data == overwritten(), "{:?}", data.get(..8)),
+        Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EIO)),
+    }
+}
+
 fn remount(cluster: &Cluster) {
     cluster.dev("stop", &["mount"]);
     cluster.dev("start", &["mount"]);
@@ -145,18 +156,13 @@ fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
     for name in ["kept", "second"] {
         assert!(fs::read(cluster.path(name)).unwrap() == bytes(10_000), "{name}");
     }
-    // The failed write is in doubt. Each replica fails at its sync, unless its disk has become read-only through the fence log or the
-    // log mirror. Before the write, that refuses it. After the write, the replica keeps it.
-    match fs::read(cluster.path("first")) {
-        Ok(data) => assert!(data == bytes(10_000) || data == overwritten(), "{:?}", data.get(..8)),
-        Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EIO)),
-    }
-    // The next heartbeat reports the failed disks.
-    std::thread::sleep(Duration::from_secs(3));
-    let list = cluster.json(&["server", "list"]);
-    for server in list["servers"].as_array().unwrap() {
-        assert!(server["disks"][0]["failed"].is_string(), "{server}");
-    }
+    assert_write_in_doubt(&cluster.path("first"));
+    cluster.wait_for("heartbeats report the failed disks", |_| {
+        let list = cluster.json(&["server", "list"]);
+        list["servers"].as_array().unwrap().iter().all(|server| server["disks"][0]["failed"].is_string())
+    });
+    // The recovery of the written chunk ends.
+    std::thread::sleep(Duration::from_secs(2));
     // No background retries keep adding log records.
     let records = |cluster: &Cluster| cluster.json(&["status"])["last_index"].as_u64().unwrap();
     let before = records(cluster);
@@ -206,15 +212,21 @@ fn chunk_moves_to_another_server_when_all_its_disks_have_failed() {
     let rig = with_faulty_disks(cluster, &["cs1", "cs2"], "disk");
     let cluster = &rig.cluster;
     rig.set(Fault::Sync);
-    // This write reveals the disk failures.
-    let error = overwrite(&cluster.path(first)).unwrap_err();
-    assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
+    // This write reveals the disk failures. It succeeds only if a replica survives them and is copied.
+    let revealing = overwrite(&cluster.path(first));
     let began = Instant::now();
     overwrite(&cluster.path(kept)).unwrap();
     assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
     assert_eq!(cluster.holders(&cluster.path(kept)), ["cs3"]);
     remount(cluster);
     assert!(fs::read(cluster.path(kept)).unwrap() == overwritten());
+    if let Err(error) = revealing {
+        assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
+        assert_write_in_doubt(&cluster.path(first));
+    } else {
+        assert_eq!(cluster.holders(&cluster.path(first)), ["cs3"]);
+        assert!(fs::read(cluster.path(first)).unwrap() == overwritten());
+    }
     rig.set(Fault::None);
     rig.end();
 }

@@ -158,8 +158,9 @@ fn primary_whose_disk_lost_a_write_is_backfilled_from_the_secondary() {
     cluster.wait_for("the divergence is detected", |_| {
         sum(&cluster.json(&["scrub", "status"]), "diverged") == 1
     });
-    cluster.wait_for("all chunks have their members", |status| status["chunks_below_goal"] == 0);
+    // The replica is excluded only after it is counted. It returns as the last member.
+    cluster.wait_for("the replica is backfilled", |_| cluster.holders(&path).get(1) == Some(&server));
     let bodies = bodies(&cluster, &chunks_of(&cluster, &path).remove(0));
     let at = usize::try_from(DATA_AT - TABLE_AT + 7 * BLOCK).unwrap();
-    assert!(bodies.iter().all(|body| body[at..at + BLOCK_LEN] == block(999)));
+    assert!(bodies.len() == 2 && bodies.iter().all(|body| body[at..at + BLOCK_LEN] == block(999)));
 }

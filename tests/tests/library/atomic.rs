@@ -83,7 +83,7 @@ async fn file_appears_complete_and_replaces_like_an_overwrite() {
         assert_eq!(errno(file.publish(&options).await), expected, "{name}");
     }
     fs.close().await.unwrap();
-    _ = cluster.dfs(&["fsck"]);
+    cluster.assert_consistent();
 }
 
 /// Returns the errnos of 32 simultaneous publishes, by the number that each has written.

@@ -68,6 +68,7 @@ fn drained_server_can_be_turned_off() {
         three_more();
         stop.store(true, Ordering::Relaxed);
     });
+    cluster.wait_for_scan();
     let status = cluster.json(&["status"]);
     assert_eq!(
         (&status["chunks_below_goal"], &status["chunks_recovering"]),
@@ -81,7 +82,7 @@ fn drained_server_can_be_turned_off() {
     cluster.wait_for("the server is back", |status| status["servers_up"] == 4);
     let text = cluster.dfs(&["server", "undrain", &name]);
     assert!(text.contains("accepts replicas again"), "{text}");
-    assert!(!cluster.dfs(&["fsck"]).is_empty());
+    cluster.assert_consistent();
 }
 
 #[test]

@@ -74,8 +74,9 @@ fn restart_during_maintenance_causes_no_stall_or_re_replication() {
         drop(stopper);
         application.join().unwrap()
     });
-    assert!(slowest < 3_000, "a write waited {slowest} ms for a lease");
-    assert!(!cluster.dfs(&["fsck"]).is_empty());
+    // A wait for the lease takes at least 5 s.
+    assert!(slowest < 4_500, "a write waited {slowest} ms for a lease");
+    cluster.assert_consistent();
 }
 
 #[test]

@@ -8,11 +8,15 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
+use std::time::Duration;
 
 use dfs_tests::cluster::Cluster;
+use dfs_tests::real::clock;
 use libc::{F_OFD_GETLK, F_OFD_SETLK, F_RDLCK, F_SETLK, F_UNLCK, F_WRLCK};
 
 const ROUNDS: usize = 200;
+/// How long a conflicting request waits for the kernel's report of a last close.
+const RELEASE_WAIT: Duration = Duration::from_millis(250);
 
 fn open(path: &Path) -> File {
     File::options().read(true).write(true).create(true).truncate(false).open(path).unwrap()
@@ -39,6 +43,14 @@ fn has_flock(probe: &File) -> bool {
     }
 }
 
+/// Closes a descriptor, and returns whether its lock ends with it. The lock may be seen only by a probe that has waited in vain.
+fn ends_with(file: File, is_locked: impl Fn() -> bool) -> bool {
+    let closed = clock::now();
+    drop(file);
+    let ends_late = || clock::poll(Duration::from_secs(10), || Ok((!is_locked()).then_some(()))).unwrap();
+    !is_locked() || (clock::now() >= closed + RELEASE_WAIT && ends_late().is_some())
+}
+
 fn locks_end_at_close(path: &Path, probe: &File) {
     for round in 0..ROUNDS {
         let reader = File::open(path).unwrap();
@@ -48,11 +60,11 @@ fn locks_end_at_close(path: &Path, probe: &File) {
             drop(other);
             assert!(!has_fcntl_lock(probe), "POSIX lock, round {round}");
         }
-        fcntl(&open(path), F_OFD_SETLK, F_WRLCK).unwrap();
-        assert!(!has_fcntl_lock(probe), "OFD lock, round {round}");
+        let writer = open(path);
+        fcntl(&writer, F_OFD_SETLK, F_WRLCK).unwrap();
+        assert!(ends_with(writer, || has_fcntl_lock(probe)), "OFD lock, round {round}");
         reader.try_lock().unwrap();
-        drop(reader);
-        assert!(!has_flock(probe), "flock, round {round}");
+        assert!(ends_with(reader, || has_flock(probe)), "flock, round {round}");
     }
 }
 

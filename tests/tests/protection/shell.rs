@@ -104,7 +104,7 @@ impl<'a> Shell<'a> {
     /// Fails unless `dfs fsck` finds the cluster consistent.
     #[track_caller]
     pub(crate) fn fsck(&self) {
-        _ = self.cluster.dfs(&["fsck"]);
+        self.cluster.assert_consistent();
     }
 
     /// Waits until the cluster has this many chunks.

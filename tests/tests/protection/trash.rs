@@ -111,7 +111,7 @@ fn retention_is_inherited_and_entries_expire() {
         since() { echo $(($(date +%s%3N) - between))ms; }
         says 'only older entries' dfs trash list long --since $(since)
         mkdir long/new; dfs trash set long --keep inherit; rmdir long/new
-        dfs trash restore long --since $(since); is new ls long
+        eventually eval 'dfs trash restore long --since $(since)'; is new ls long
         exits 2 'missing a unit' dfs trash set long --keep 7"#,
     );
     shell.wait_for_chunks(1);

@@ -116,6 +116,19 @@ fn mirrors_up_to_date(status: &Value) -> bool {
         && copies.iter().all(|copy| copy["behind"] == 0 && copy["index"].as_u64().unwrap() > 0)
 }
 
+/// Waits until the mirrors have the whole log. An idle client still adds a record when it returns its directory grants, up to 1.25 s
+/// after its last change.
+fn wait_for_complete_mirrors(cluster: &Cluster) {
+    cluster.wait_for("mirrors of a log that has stopped growing", |earlier| {
+        std::thread::sleep(std::time::Duration::from_millis(1500));
+        let status = cluster.json(&["status"]);
+        let is_complete = |copy: &Value| copy["index"] == status["last_index"];
+        status["last_index"] == earlier["last_index"]
+            && mirrors_up_to_date(&status)
+            && status["copies"].as_array().unwrap().iter().all(is_complete)
+    });
+}
+
 fn recover(cluster: &Cluster, servers: &[&str], args: &[&str]) -> Output {
     cluster.offline(&["recover", "--from-servers"], servers, args)
 }
@@ -150,9 +163,9 @@ fn lost_master_is_recovered_exactly_from_log_mirrors() {
     }
     // The last records are recovered from the log, not from a checkpoint.
     cluster.wait_for("two snapshots", |status| status["snapshot_index"].as_u64().unwrap() > 80);
-    cluster.wait_for("current mirrors", mirrors_up_to_date);
     let before = tree(&cluster);
     assert!(refusal(&recover(&cluster, &SERVERS, &[])).contains("another process uses this disk"));
+    wait_for_complete_mirrors(&cluster);
     kill(&cluster, &["master"]);
     fs::remove_dir_all(cluster.master_dir()).unwrap();
     kill(&cluster, &["mount", "cs1", "cs2", "cs3"]);
@@ -268,6 +281,7 @@ fn running_servers_without_a_master_serve_their_mirrors() {
     let scratch_arg = scratch.display().to_string();
     let message = refusal(&query(&addrs, &["--scratch", &scratch_arg]));
     assert!(message.contains("has a master"), "{message}");
+    wait_for_complete_mirrors(&cluster);
     kill(&cluster, &["mount", "master"]);
     fs::remove_dir_all(cluster.master_dir()).unwrap();
     // The servers report that they have a master until their leases expire.

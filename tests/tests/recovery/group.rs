@@ -94,5 +94,5 @@ fn grow(cluster: &Cluster) -> [Daemon; 2] {
 
 fn assert_clean(cluster: &Cluster) {
     cluster.wait_for("no chunk in recovery", |status| status["chunks_recovering"] == 0);
-    assert!(cluster.dfs(&["fsck"]).contains("clean"));
+    cluster.assert_consistent();
 }

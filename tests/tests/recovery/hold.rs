@@ -209,7 +209,10 @@ fn loss_of_namespace_only_records_is_detected_after_a_kill_of_everything() {
         let dfs = binaries().join("dfs").display().to_string();
         sh(&dir, &format!("({dfs} dev start --dir cluster {member} > /dev/null 2>&1 &)"));
     }
-    cluster.wait_for("on hold", |status| status["hold"].is_string());
+    cluster.wait_for("a hold, and all servers have started", |status| {
+        let count = |key: &str| status[key].as_u64().unwrap();
+        status["hold"].is_string() && count("servers_waiting") + count("servers_up") == 3
+    });
     let (_, screen) = recover(&cluster, &[]);
     assert!(screen.contains("record"), "{screen}");
     // The up-to-date directory causes no hold.

@@ -113,7 +113,7 @@ impl Rig {
 
     #[track_caller]
     pub(super) fn fsck(&self) {
-        _ = self.cluster.dfs(&["fsck"]);
+        self.cluster.assert_consistent();
     }
 }
 

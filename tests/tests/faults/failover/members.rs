@@ -34,7 +34,7 @@ fn follower_catches_up_from_a_checkpoint_and_then_leads() {
         "[ $(ls | wc -l) = 600 ]; cat dir{1..50}/file | cmp - <(seq 50); rmdir dir600; echo new > dir1/file",
     );
     assert_eq!(sh(&cluster.mount(), "cat dir1/file"), "new\n");
-    drop(cluster.dfs(&["fsck"]));
+    cluster.assert_consistent();
 }
 
 #[test]

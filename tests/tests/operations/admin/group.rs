@@ -35,8 +35,14 @@ fn healthy_group() -> Cluster {
 fn only_the_leader_exports_cluster_metrics() {
     let cluster = healthy_group();
     let leader = cluster.leader();
+    // A leader that is too busy for its reports omits the cluster's metrics.
+    let mut scrapes = Vec::new();
+    within(LIMIT, "a scrape has the cluster's metrics", || {
+        scrapes = MASTERS.map(|master| scrape(&cluster, master)).into();
+        scrapes.iter().any(|families| families.contains_key("dfs_master_chunks"))
+    });
     let total = |name, labels: &[(&str, &str)]| -> f64 {
-        MASTERS.iter().filter_map(|master| metric(&cluster, master, name, labels)).sum()
+        scrapes.iter().filter_map(|families| families.get(name)).map(|family| family.sum(name, labels)).sum()
     };
     assert_eq!(total("dfs_master_leader_state", &[]), 1.0);
     assert_eq!(total("dfs_master_leader_known_state", &[]), 3.0);
@@ -130,11 +136,11 @@ fn health_and_metrics_follow_a_failover_and_the_loss_of_quorum() {
     cluster.dev("kill", &[&first]);
     let second = cluster.wait_for_successor(&first);
     let of_leader = |name, labels: &[(&str, &str)]| metric(&cluster, &second, name, labels);
-    within(LIMIT, "the killed master is down", || {
+    within(LIMIT, "only the killed master is down, and no further failure is tolerated", || {
         of_leader("dfs_master_member_up_state", &[("master", &first)]) == Some(0.0)
+            && of_leader("dfs_master_member_up_state", &[]) == Some(2.0)
+            && of_leader("dfs_master_tolerated_failures", &[]) == Some(0.0)
     });
-    assert_eq!(of_leader("dfs_master_member_up_state", &[]), Some(2.0));
-    assert_eq!(of_leader("dfs_master_tolerated_failures", &[]), Some(0.0));
     assert!(of_watcher("dfs_master_current_term") > term);
     assert!(of_watcher("dfs_master_leader_changes_total") > changes);
 

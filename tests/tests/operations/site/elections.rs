@@ -7,11 +7,12 @@ fn stalls_of_the_leader_stop_causing_elections() {
     let mut site = Site::empty();
     site.create("");
     site.grow("");
-    // Each stall is longer than the longest timeout without backoff.
+    // A stall of 3 s causes an election until the timeout has reached that. One of 2 s would cause one without backoff.
     site.sh(
-        r#"stall() { pid=$(cat "$(eventually leader).pid"); kill -STOP $pid; sleep 2; kill -CONT $pid; sleep 0.5; }
-        for _ in 1 2 3 4 5; do stall; done
-        says 'timeout raised to' admin status; before=$(term); stall; stall; [ "$(term)" = "$before" ]
+        r#"stall() { pid=$(cat "$(eventually leader).pid"); kill -STOP $pid; sleep $1; kill -CONT $pid; sleep 0.5; }
+        is_raised() { admin --json master list | jq -e '.serving and .election_timeout_ms >= 3000' >/dev/null; }
+        for _ in {1..8}; do is_raised || stall 3; done
+        eventually is_raised; says 'timeout raised to' admin status; before=$(term); stall 2; stall 2; [ "$(term)" = "$before" ]
         old=$(leader); kill -9 "$(cat $old.pid)"; eventually says '2 of 3 voters up; no failure' admin master list"#,
     );
 }

@@ -61,9 +61,9 @@ fn mirror_moves_to_a_follower_when_its_source_stays_down() {
     let (serial, source) = mirrors(&cluster)[0];
     let lost = name_of(&cluster, source);
     cluster.dev("kill", &[&lost]);
-    let leader = cluster.wait_for_successor(&lost);
+    cluster.wait_for_successor(&lost);
     populate(&cluster, "second");
-    let moved = mirrors(&cluster)[0];
+    let (moved, leader) = (mirrors(&cluster)[0], cluster.leader());
     cluster.dev("start", &[&lost]);
     assert_eq!(moved.0, serial + 1);
     assert!(![&lost, &leader].contains(&&name_of(&cluster, moved.1)), "{moved:?}");
