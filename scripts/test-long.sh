@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that do not fit into CI's hour. Run it before a release, and after changing replication, the store, groups of masters or the mount.
-# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1850).
+# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1950).
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -8,7 +8,7 @@ cd "$root"
 build_for_tests
 say "simulator"
 # After the seeds of scripts/test.sh.
-"$bin/simulate" --seed 151 --seeds "${SEEDS:-1850}"
+"$bin/simulate" --seed 51 --seeds "${SEEDS:-1950}"
 say "protected files during lasting faults"
 "$bin/simulate" --seed 2001 --seeds 200 --degraded true
 say "erasure coding amid faults"
@@ -18,6 +18,8 @@ for fs in ext4 xfs; do scripts/delay.sh 1 "$bin/powercut" --conversions --spread
 mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
 "$bin/matrix" "${rows[@]}"
 scripts/planted.sh --few
+say "further differential runs"
+test_cargo test --profile dev --workspace --locked --quiet --test clients -- --ignored --test-threads 2 differential::
 say "POSIX suites and differential runs with writebehind"
 MOUNT_OPTIONS=writebehind scripts/posix.sh
 # Two mounts contend for the same directories. One mount keeps its grants.

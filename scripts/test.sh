@@ -4,8 +4,8 @@
 #        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
 #        scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
 #                                 power cuts and network faults; the POSIX suites, databases, the gateway, the CSI driver and compatibility
-#        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, more simulator
-#                                 seeds, the longest fault tests, and load
+#        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the longest
+#                                 fault tests, and load
 # scripts/test-long.sh has the runs that do not fit into CI.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -62,17 +62,6 @@ hear_of() {
   cat "$said/$1"
   read -r code seconds <"$said/$1.code" || true
   ended "$1" "$code" "$seconds"
-}
-# As many at a time as there are processors: one is a single thread. The Rust tests have the first 50 seeds.
-simulate() {
-  local seeds=${SEEDS:-100} jobs job first next runs=() failed=0
-  jobs=$(nproc)
-  for job in $(seq 0 $((jobs - 1))); do
-    first=$((51 + seeds * job / jobs)) next=$((51 + seeds * (job + 1) / jobs))
-    "$bin/simulate" --seed $first --seeds $((next - first)) & runs+=($!)
-  done
-  for job in "${runs[@]}"; do wait "$job" || failed=1; done
-  [ $failed = 0 ] || die "the simulator found violations"
 }
 mounted() { scripts/posix.sh && scripts/databases.sh 6; }
 examples() { test_cargo test --profile dev --workspace --locked --quiet --doc; }
@@ -136,7 +125,6 @@ system_tests() {
   stage manual scripts/test-manual.sh
   hear_of packages
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
-  beside simulated-clusters idly simulate
   stage machines scripts/test-systemd.sh five
   hear_of_all
   # Runs alone: other load would move the bottlenecks that it sets up.

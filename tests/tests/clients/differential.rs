@@ -33,6 +33,7 @@ fn options(mounts: u16, steps: u64) -> Options {
 
 /// Step 10,303 inspects a file whose mode change is deferred until its close.
 #[test]
+#[ignore = "scripts/test-long.sh runs it"]
 fn namespace_matches_a_local_directory_on_three_mounts() {
     assert_matches_local(options(3, 11_000));
 }
@@ -76,11 +77,13 @@ fn data_matches_ext4_at_defaults_on_two_mounts() {
 }
 
 #[test]
+#[ignore = "scripts/test-long.sh runs it"]
 fn data_matches_ext4_at_defaults_on_three_mounts() {
     data_matches_ext4(Options { seed: 2, defaults: true, ..options(3, 800) });
 }
 
 #[test]
+#[ignore = "scripts/test-long.sh runs it"]
 fn data_matches_ext4_at_defaults_with_kills_on_two_mounts() {
     data_matches_ext4(Options { seed: 4, defaults: true, faults: true, ..options(2, 500) });
 }

@@ -33,11 +33,6 @@ fn workload_survives_a_killed_master() {
 }
 
 #[test]
-fn protected_files_change_with_corrupt_headers_and_a_failover() {
-    assert_passes("failover-headers");
-}
-
-#[test]
 fn workload_survives_disk_write_errors() {
     assert_passes("eio-write");
 }
