@@ -270,7 +270,7 @@ def test_deleting_the_key_of_a_symlink_to_an_empty_directory_spares_the_director
     assert other.keys() == ["empty/", "foreign/"]
 
 
-def test_deleting_a_symlink_that_is_no_key_changes_nothing(bucket):
+def test_deleting_the_unlisted_key_of_a_symlink_needs_no_right_on_its_target(bucket):
     other = Bucket(bucket.gateway, bucket.account, name="other")
     on_mount(other, "mkdir own && touch own/file")
     # It belongs to root.
@@ -279,8 +279,10 @@ def test_deleting_a_symlink_that_is_no_key_changes_nothing(bucket):
     on_mount(bucket, "ln -s ../other/foreign ../other/own .")
     for name in ["foreign", "own"]:
         bucket.delete_object(Key=f"{name}/")
-        assert os.listxattr(other.dir / name) == []
     assert bucket.keys() == ["foreign/file", "own/file"]
+    assert os.listxattr(other.dir / "foreign") == []
+    with refused("404"):
+        bucket.head_object(Key="own/")
 
 
 def test_a_foreign_sticky_directory_needs_a_second_deletion(bucket):

@@ -118,13 +118,16 @@ pub(super) async fn remove_marker(call: &Call<'_>, location: &Location<'_>) -> R
     }
     if is_occupied(&result) || link.is_some() {
         let record = if_present(fs.xattr(dir, XATTR).await)?.flatten();
-        if link.is_some() && !matches!(Record::decode(record.as_deref()), Some(Record::Marker(_))) {
-            // No such key exists, and the user may not be allowed to change the symlink's target.
-            return Ok(());
-        }
+        let is_listed = matches!(Record::decode(record.as_deref()), Some(Record::Marker(_)));
         let is_from_mount = record.is_none_or(|record| record == RETAINED);
         let record = if is_from_mount { RETAINED.to_vec() } else { Record::Implicit.encode() };
-        if_present(fs.set_xattr(dir, XATTR, &record).await)?;
+        let recorded = fs.set_xattr(dir, XATTR, &record).await;
+        let is_denied = |error: &fs::Error| matches!(error.errno(), libc::EACCES | libc::EPERM);
+        if link.is_some() && !is_listed && recorded.as_ref().is_err_and(is_denied) {
+            // The symlink leads to another user's directory, and no listing shows the key.
+            return Ok(());
+        }
+        if_present(recorded)?;
         // Another gateway may have deleted the last key meanwhile.
         result = fs.remove_dir(dir).await;
     }
