@@ -214,6 +214,7 @@ fn chunk_moves_to_another_server_when_all_its_disks_have_failed() {
     rig.set(Fault::Sync);
     // This write reveals the disk failures. It succeeds only if a replica survives them and is copied.
     let revealing = overwrite(&cluster.path(first));
+    assert!(revealing.is_err() || cluster.holders(&cluster.path(first)) == ["cs3"]);
     let began = Instant::now();
     overwrite(&cluster.path(kept)).unwrap();
     assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
@@ -224,7 +225,6 @@ fn chunk_moves_to_another_server_when_all_its_disks_have_failed() {
         assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
         assert_write_in_doubt(&cluster.path(first));
     } else {
-        assert_eq!(cluster.holders(&cluster.path(first)), ["cs3"]);
         assert!(fs::read(cluster.path(first)).unwrap() == overwritten());
     }
     rig.set(Fault::None);

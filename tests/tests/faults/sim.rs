@@ -5,7 +5,7 @@ use dfs_tests::sim::leases::Reached;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options};
 
-/// Seeds of an unoptimised build; `scripts/test.sh` runs more with `simulate`.
+/// Seeds of an unoptimised build; `scripts/test-long.sh` runs more with `simulate`.
 const SEEDS: u64 = 50;
 
 #[test]

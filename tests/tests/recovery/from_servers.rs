@@ -119,14 +119,19 @@ fn mirrors_up_to_date(status: &Value) -> bool {
 /// Waits until the mirrors have the whole log. An idle client still adds a record when it returns its directory grants, up to 1.25 s
 /// after its last change.
 fn wait_for_complete_mirrors(cluster: &Cluster) {
-    cluster.wait_for("mirrors of a log that has stopped growing", |earlier| {
+    let mut status = cluster.json(&["status"]);
+    for _ in 0..40 {
         std::thread::sleep(std::time::Duration::from_millis(1500));
-        let status = cluster.json(&["status"]);
+        let earlier = std::mem::replace(&mut status, cluster.json(&["status"]));
         let is_complete = |copy: &Value| copy["index"] == status["last_index"];
-        status["last_index"] == earlier["last_index"]
+        if status["last_index"] == earlier["last_index"]
             && mirrors_up_to_date(&status)
             && status["copies"].as_array().unwrap().iter().all(is_complete)
-    });
+        {
+            return;
+        }
+    }
+    panic!("the log keeps growing, or a mirror stays behind: {status}");
 }
 
 fn recover(cluster: &Cluster, servers: &[&str], args: &[&str]) -> Output {

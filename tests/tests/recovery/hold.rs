@@ -209,9 +209,11 @@ fn loss_of_namespace_only_records_is_detected_after_a_kill_of_everything() {
         let dfs = binaries().join("dfs").display().to_string();
         sh(&dir, &format!("({dfs} dev start --dir cluster {member} > /dev/null 2>&1 &)"));
     }
+    // For 5 s, a new master also counts the servers that have not started as waiting.
     cluster.wait_for("a hold, and all servers have started", |status| {
         let count = |key: &str| status[key].as_u64().unwrap();
-        status["hold"].is_string() && count("servers_waiting") + count("servers_up") == 3
+        let have_started = count("uptime_ms") > 10_000 && count("servers_waiting") + count("servers_up") == 3;
+        status["hold"].is_string() && have_started
     });
     let (_, screen) = recover(&cluster, &[]);
     assert!(screen.contains("record"), "{screen}");

@@ -145,6 +145,24 @@ fn dead_client_blocks_only_the_files_that_it_claimed() {
 }
 
 #[test]
+fn running_program_excludes_writers_while_its_client_reconnects() {
+    let mut group = Group::of(3);
+    let ((link, writer), (running, runner)) = (group.session(), group.session());
+    let ino = group.call(link, &Create { access: RO, ..create("program", 1) }).unwrap().opened.attr.ino;
+    let handle = Handle(1).for_execute();
+    group.call(running, &Open { ino, handle, access: RO, truncate: false, creds: Creds::default() }).unwrap();
+    group.fail_over();
+    let link = resume(&mut group, writer).unwrap();
+    let write = Open { ino, handle: Handle(2), access: RW, truncate: false, creds: Creds::default() };
+    assert_eq!(group.call(link, &write).err(), Some(Status::Recalling));
+
+    let opens = vec![OpenClaim { ino, handle, write: false, write_only: false, grant: GrantKind::None }];
+    let running = group.connect(group.leader(), Role::Client);
+    group.call(running, &ResumeSession { cache_lease: true, opens, ..resume_of(runner) }).unwrap();
+    assert_eq!(group.call(link, &write).err(), Some(Status::Busy));
+}
+
+#[test]
 fn eviction_survives_a_failover() {
     let mut group = Group::of(3);
     let ((_, evicted), (_, other)) = (group.session(), group.session());
