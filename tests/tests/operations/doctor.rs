@@ -40,13 +40,9 @@ fn servers(cluster: &Cluster) -> Vec<Value> {
 
 /// Waits until a scan that started after this call finds every chunk finalized and at its goal.
 fn wait_for_goal(cluster: &Cluster) {
-    let passes = || cluster.json(&["server", "list"])["passes"].as_u64().unwrap();
-    let begun = passes();
+    cluster.wait_for_scan();
     cluster.wait_for("every chunk at its goal", |status| {
-        passes() > begun + 1
-            && status["chunks_below_goal"] == 0
-            && status["chunks_recovering"] == 0
-            && status["chunks_open"] == 0
+        status["chunks_below_goal"] == 0 && status["chunks_recovering"] == 0 && status["chunks_open"] == 0
     });
 }
 

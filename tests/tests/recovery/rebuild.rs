@@ -177,7 +177,7 @@ fn tree_is_rebuilt_and_the_cluster_keeps_working() {
     assert_eq!(cluster.json(&["goal", "set", &many, "3", "--max", "9"])["directories"], 1);
     let mut tree = create_tree(&cluster);
     let all_finalized = |status: &Value| status["chunks_open"] == 0 && status["chunks_recovering"] == 0;
-    cluster.wait_until_idle();
+    cluster.wait_for_scan();
     cluster.wait_for("every chunk finalized", all_finalized);
     assert_same(&read_tree(&cluster), &tree);
     let running = refusal(&rebuild(&cluster, &SERVERS, &[]));
@@ -260,7 +260,7 @@ fn namespace_is_rebuilt_from_running_servers_without_a_master() {
     let size = CHUNK.to_string();
     let cluster = Cluster::up(&["--chunk-size", &size, "--", "master", "--close-after", "1"]);
     let mut tree = create_tree(&cluster);
-    cluster.wait_until_idle();
+    cluster.wait_for_scan();
     cluster.wait_for("every chunk finalized", |status| {
         status["chunks_open"] == 0 && status["chunks_recovering"] == 0
     });
