@@ -283,6 +283,12 @@ def test_deleting_the_unlisted_key_of_a_symlink_needs_no_right_on_its_target(buc
     assert os.listxattr(other.dir / "foreign") == []
     with refused("404"):
         bucket.head_object(Key="own/")
+    # A listed key must not outlast a successful deletion.
+    other.put("own/")
+    os.chown(other.dir / "own", 0, 0)
+    with refused("AccessDenied"):
+        bucket.delete_object(Key="own/")
+    assert bucket.keys() == ["foreign/file", "own/", "own/file"]
 
 
 def test_a_foreign_sticky_directory_needs_a_second_deletion(bucket):
@@ -328,3 +334,4 @@ def test_settings_and_expiry_in_the_production_configuration():
         # The first leader and a chunk server are still dead.
         test_no_order_of_deletions_turns_a_directory_of_symlinks_into_a_key(Bucket(other.gateway, cluster.account()))
         test_deleting_the_key_of_a_symlink_to_an_empty_directory_spares_the_directory(Bucket(other.gateway, cluster.account()))
+        test_deleting_the_unlisted_key_of_a_symlink_needs_no_right_on_its_target(Bucket(other.gateway, cluster.account()))
