@@ -3,6 +3,8 @@
 //! The reports are also the schema of `dfs --json`. A request that the master refuses fails with a status and a detail
 //! that says why.
 
+mod diff;
+mod mirror;
 mod quota;
 pub mod restore;
 mod snapshot;
@@ -10,6 +12,8 @@ mod trash;
 
 use serde::{Deserialize, Serialize};
 
+pub use diff::*;
+pub use mirror::*;
 pub use quota::*;
 pub use snapshot::*;
 pub use trash::*;

@@ -19,8 +19,8 @@ impl Filesystem {
     /// Its parent is not empty, and cannot be removed through the handle. The handle's root cannot be hidden (`EINVAL`).
     pub async fn hiding(&self, path: impl AsRef<Path>) -> Result<Filesystem> {
         let find = self.run(Kind::Query, "hide", path.as_ref(), |view, path| async move {
-            let dir = live_number(view.stat_dir(&path).await?.ino);
-            if dir == live_number(view.root) { Err(Error::Invalid) } else { Ok(dir) }
+            let dir = view.stat_dir(&path).await?.ino.live();
+            if dir == view.root.live() { Err(Error::Invalid) } else { Ok(dir) }
         });
         let dir = find.await?;
         let hidden = self.view.hidden.iter().copied().chain([dir]).collect();
@@ -28,13 +28,9 @@ impl Filesystem {
     }
 }
 
-fn live_number(ino: Ino) -> Ino {
-    Ino(ino.0 & ((1 << Ino::LIVE_BITS) - 1))
-}
-
 impl View {
     pub(super) fn hides(&self, ino: Ino) -> bool {
-        self.hidden.contains(&live_number(ino))
+        self.hidden.contains(&ino.live())
     }
 
     pub(super) fn check_visible(&self, ino: Ino) -> crate::Result<()> {

@@ -273,6 +273,7 @@ mod tests {
             security: None,
             protection: None,
             storage: None,
+            mirrors: Vec::new(),
             master_resources: Vec::new(),
         }
     }

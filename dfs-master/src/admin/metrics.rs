@@ -53,6 +53,7 @@ pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> MetricsWrite
         reports.status.security.iter().try_for_each(|report| security::write(page, report))?;
         reports.status.storage.iter().try_for_each(|report| storage::write(page, report))?;
         reports.status.protection.iter().try_for_each(|report| protection::write(page, report))?;
+        protection::write_mirrors(page, &reports.status.mirrors)?;
         chunks(page, &reports.status)?;
         load(page, reports)?;
         directories(page, &driver)?;

@@ -5,9 +5,11 @@
 mod barrier;
 mod charges;
 mod copy;
+mod diffs;
 mod excess;
 mod expiry;
 mod finalizing;
+mod mirrors;
 mod paths;
 mod pauses;
 mod quotas;
@@ -27,6 +29,7 @@ use dfs_proto::units::Micros;
 use self::barrier::Barrier;
 use self::charges::Charges;
 use self::copy::Copies;
+use self::diffs::Diffs;
 use self::excess::Excess;
 use self::expiry::Expiry;
 use self::schedules::Scheduler;
@@ -51,6 +54,7 @@ pub(crate) struct Protection {
     barrier: Barrier,
     charges: Charges,
     copies: Copies,
+    diffs: Diffs,
     excess: Excess,
     expiry: Expiry,
     scheduler: Scheduler,
@@ -149,6 +153,7 @@ impl Core {
             Op::CreateSnapshot => self.create_snapshot(&request, decode(body)?),
             Op::DeleteSnapshot => self.delete_snapshot(&request, decode(body)?),
             Op::ListSnapshots => self.list_snapshots(&request, decode(body)?),
+            Op::DiffSnapshots => self.diff_snapshots(&request, &decode(body)?),
             Op::SetSchedule => self.set_schedule(&request, decode(body)?),
             Op::CopyTree => self.copy_tree(request, &decode(body)?),
             Op::SnapshotLimit => self.snapshot_limit(&request, decode(body)?),
@@ -256,6 +261,7 @@ impl Core {
     pub(crate) fn protect_tick(&mut self) {
         self.protection.barrier.wake();
         self.charges_tick();
+        self.protection.diffs.expire(self.now.mono);
         if self.engine.hold().is_active() || !self.state.ns.uses_protection() || self.protection.in_flight > 0
         {
             return;

@@ -105,6 +105,9 @@ pub struct ClusterReport {
     /// `None` from a master that predates storage classes and erasure coding.
     #[serde(default)]
     pub storage: Option<super::StorageReport>,
+    /// The targets of snapshot mirrors.
+    #[serde(default)]
+    pub mirrors: Vec<crate::protect::MirrorReport>,
 }
 
 /// Estimates of the data in the cluster. The stored sizes come from the last chunk scan.

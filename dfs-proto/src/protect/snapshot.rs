@@ -26,6 +26,12 @@ impl Ino {
     pub const fn is_in_snapshot(self) -> bool {
         self.0 >> Ino::LIVE_BITS != 0
     }
+
+    /// Returns the live number of an inode in a snapshot. For a `.snapshots` directory, that is its parent.
+    #[must_use]
+    pub const fn live(self) -> Ino {
+        Ino(self.0 & ((1 << Ino::LIVE_BITS) - 1))
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -209,6 +209,7 @@ ops! {
     SnapshotLimit = 244:    Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
     SetStorage = 245:       Tool   Safe     Command Serve    No     Path    No      CLIENT | ADMIN | OPEN;
     AdoptStripe = 246:      Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
+    DiffSnapshots = 247:    Tool   Reads    No      Serve    No     Handler No      CLIENT | ADMIN | OPEN;
 
     // Tools to chunk servers.
     //                      route  retry    audit   hold     freeze export  subject callers

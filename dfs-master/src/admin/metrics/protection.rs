@@ -5,7 +5,16 @@
 use std::fmt;
 
 use dfs_admin::{Page, number};
-use dfs_proto::protect::ProtectionReport;
+use dfs_proto::protect::{MirrorReport, ProtectionReport};
+
+pub(super) fn write_mirrors(page: &mut Page<'_>, mirrors: &[MirrorReport]) -> fmt::Result {
+    let labels = |it: &MirrorReport| vec![("inode", it.ino.to_string()), ("source", it.source.clone())];
+    page.gauges(
+        "dfs_master_directory_mirror_age_seconds",
+        "Age of the last complete copy in each directory that is the target of a snapshot mirror",
+        mirrors.iter().map(|it| (labels(it), number(it.age_s))),
+    )
+}
 
 pub(super) fn write(page: &mut Page<'_>, report: &ProtectionReport) -> fmt::Result {
     let gauges = [

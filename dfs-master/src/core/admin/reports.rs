@@ -71,6 +71,7 @@ impl Core {
             protection: Some(self.protection_report()),
             master_resources: self.master_resources(),
             storage: Some(self.storage_report()),
+            mirrors: self.mirror_reports(),
         }
     }
 

@@ -25,7 +25,7 @@ use self::rights::Rights;
 use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
 use crate::core::Core;
 use crate::core::state::command::SAFETY_VERSION;
-use crate::core::state::namespace::{ROW_BYTES, SEARCH, Snapshot, check_name, live_number};
+use crate::core::state::namespace::{ROW_BYTES, SEARCH, Snapshot, check_name};
 use crate::core::state::ops::CopyStep;
 use crate::core::state::protect::{CLONES_MAX, ProtectCommand};
 
@@ -42,6 +42,11 @@ pub(super) struct Copies {
 }
 
 impl Copies {
+    /// Delays the expiry of a snapshot, if it is a temporary one.
+    pub(super) fn keep_source(&mut self, id: u64, now: Micros) {
+        self.sources.insert(id, now);
+    }
+
     /// Returns whether the token is that of a restore which the quotas can no longer stop.
     pub(super) fn has_headroom(&self, token: u64) -> bool {
         self.jobs.plan(token).is_some_and(Plan::has_headroom)
@@ -69,7 +74,7 @@ impl Core {
         self.tool_confinement(request.caller, request.limits).change(&[copy.parent])?;
         let (now, uid) = (self.now.mono, request.user.uid);
         let source = self.state.ns.snapshots().of_inode(copy.from).map(|snapshot| snapshot.id);
-        self.protection.copies.sources.extend(source.map(|id| (id, now)));
+        source.into_iter().for_each(|id| self.protection.copies.keep_source(id, now));
         let mut job = match self.protection.copies.jobs.resume(uid, copy, now)? {
             Some(job) => job,
             None => Job::new(self.plan_copy(&request, copy)?, uid, copy),
@@ -144,9 +149,9 @@ impl Core {
         let snapshot = ns.snapshots().of_inode(from).ok_or_else(outside)?;
         ns.live_dir(parent)?;
         ns.may_populate(&request.user, parent)?;
-        let source = live_number(from);
+        let source = from.live();
         if ns.dir(from).is_ok() && copy.name.is_some() {
-            ns.check_move_depth(source, live_number(ns.inode(from)?.parent), parent)?;
+            ns.check_move_depth(source, ns.inode(from)?.parent.live(), parent)?;
         }
         let target = Target { from, parent, path: self.resolve_path(request, copy)? };
         let existing = match target.path.first() {

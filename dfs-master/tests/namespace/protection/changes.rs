@@ -22,7 +22,7 @@ impl Machine {
         (!choices.is_empty()).then(|| choices.swap_remove(at))
     }
 
-    fn any_of(&mut self, kind: FileKind) -> Option<Ino> {
+    pub(super) fn any_of(&mut self, kind: FileKind) -> Option<Ino> {
         let inos: Vec<Ino> =
             self.live.values().filter(|it| it.attr.kind == kind).map(|it| it.attr.ino).collect();
         self.pick(inos)
@@ -285,7 +285,6 @@ impl Machine {
         if self.snapshots.len() >= SNAPSHOTS_MAX {
             self.delete_snapshot();
         }
-        self.finalize_chunks();
         let token = self.state.applied.0;
         let (root, name, kind) = match self.rng.below(6) {
             0 => (
@@ -295,7 +294,14 @@ impl Machine {
             ),
             _ => (self.any_of(FileKind::Dir)?, token.to_string().into_bytes().into(), SnapshotKind::Manual),
         };
-        let copy = tree::copy(&self.state.ns, root);
+        self.snapshot_of(root, name, kind);
+        Some(())
+    }
+
+    /// Takes a snapshot, and returns its id.
+    pub(super) fn snapshot_of(&mut self, root: Ino, name: Name, kind: SnapshotKind) -> u64 {
+        self.finalize_chunks();
+        let (token, copy) = (self.state.applied.0, tree::copy(&self.state.ns, root));
         self.protect(ProtectCommand::CreateSnapshot(NewSnapshot {
             root,
             name,
@@ -306,8 +312,9 @@ impl Machine {
             creator: 0,
         }))
         .unwrap();
-        self.snapshots.insert(self.state.ns.snapshots().with_token(root, token).unwrap().id, copy);
-        Some(())
+        let id = self.state.ns.snapshots().with_token(root, token).unwrap().id;
+        self.snapshots.insert(id, copy);
+        id
     }
 
     fn delete_snapshot(&mut self) -> Option<()> {

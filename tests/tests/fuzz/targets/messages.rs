@@ -59,7 +59,7 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         TellSize TestLock Unlink CreateStaged PathOf Publish ReaddirXattr ApplyChanges GrantDir LeaseDir
         ListKeys UnlinkIf RecallDirs RenewDirs ChargeUpload JoinUpload;
     protect: CopyTree CreateSnapshot DeleteSnapshot ListQuotas ListSnapshots ListTrash Pause Paused PurgeTrash
-        QuotaNotice ReturnAllowances
+        DiffSnapshots QuotaNotice ReturnAllowances
         Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage SnapshotLimit StatfsAt Unpause;
     security: CreateToken ExportAuthority IssueTicket Join ListCredentials Renew Revoke SetSecurity TrustChanged
         WatchTrust;

@@ -3,9 +3,9 @@
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Getattr, Lookup, MapRead, Open};
 use dfs_proto::protect::{
-    CopyTree, CreateSnapshot, DeleteSnapshot, Limit, ListQuotas, ListSnapshots, ListTrash, PurgeTrash,
-    RestoreTrash, Schedule, SetQuota, SetSchedule, SetTrash, ShowUsage, SnapshotReport, Subject, TrashEntry,
-    Undelete,
+    CopyTree, CreateSnapshot, DeleteSnapshot, DiffCursor, DiffSnapshots, Limit, ListQuotas, ListSnapshots,
+    ListTrash, Pairing, PurgeTrash, RestoreTrash, Schedule, SetQuota, SetSchedule, SetTrash, ShowUsage,
+    SnapshotReport, Subject, TrashEntry, Undelete,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -45,6 +45,12 @@ impl Protected {
     fn clone_into(&self, parent: Ino) -> Message {
         let (from, name) = (self.snapshot.ino, Some("clone".into()));
         message(&CopyTree { token: unique(), from, parent, name, exclusive: false })
+    }
+
+    /// Returns a diff of the snapshot with itself, as if it were one of `dir`.
+    fn diff_in(&self, dir: Ino) -> Message {
+        let (id, cursor) = (self.snapshot.id, DiffCursor::default());
+        message(&DiffSnapshots { dir, old: id, new: id, pairing: Pairing::Inode, cursor })
     }
 
     fn restore_into(&self, parent: Ino) -> RestoreTrash {
@@ -109,10 +115,13 @@ fn quotas_trash_and_snapshots_stay_inside_an_export() {
     let others = vec![
         outside.clone_into(inside.dir),
         inside.clone_into(outside.dir),
+        outside.diff_in(outside.dir),
+        outside.diff_in(inside.dir),
         message(&ShowUsage { ino: outside.snapshot.ino, below: None }),
         message(&CreateSnapshot { root: outside.dir, name: None, token: unique() }),
     ];
     assert_all(&root, &[outside.settings(), others].concat(), Status::NotFound);
+    assert_all(&root, &[inside.diff_in(inside.dir)], Status::Ok);
     assert!(!is_restored(&root, &outside.restore_into(inside.dir)));
     assert!(!is_restored(&root, &inside.restore_into(outside.dir)));
     for request in outside.removals() {

@@ -72,7 +72,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         | ListKeys | UnlinkIf | ReaddirXattr | RenewDirs | LeaseDir | GrantDir | ApplyChanges => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         // A listing of the trash shows the names of users' files.
         SetGoal | SetStorage | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
-        | SetSchedule | CopyTree | SnapshotLimit => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
+        | SetSchedule | CopyTree | DiffSnapshots | SnapshotLimit => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         FileInfo | ShowGoal | ExplainChunk | ShowUsage | ListQuotas
         | ListSnapshots => (AT_MASTER, &[CLIENT, ADMIN, MONITOR, PLAIN]),
 

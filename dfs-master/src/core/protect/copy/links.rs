@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use super::forecast::Forecast;
 use super::rights::Rights;
 use crate::core::state::State;
-use crate::core::state::namespace::{Inode, Namespace, SubtreeId, live_number};
+use crate::core::state::namespace::{Inode, Namespace, SubtreeId};
 
 /// The memory of a table entry with its share of the tree's nodes, rounded up.
 pub(super) const ENTRY_BYTES: usize = 160;
@@ -85,7 +85,7 @@ impl Links {
         // Names inside the tree are removed or replaced in their turn. Names outside it would stay linked, which is right
         // only if they can be those of the source.
         live.nlink == 1
-            || (source.nlink > 1 && live_number(from) == ino)
+            || (source.nlink > 1 && from.live() == ino)
             || top.is_some_and(|top| ns.parents(ino, live).all(|dir| ns.is_below(top, dir)))
     }
 

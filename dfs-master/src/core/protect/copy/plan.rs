@@ -14,7 +14,7 @@ use self::batch::Batch;
 use super::forecast::{Forecast, Strategy};
 use super::links::{ENTRY_BYTES, Links};
 use crate::core::state::State;
-use crate::core::state::namespace::{Caller, Namespace, live_number};
+use crate::core::state::namespace::{Caller, Namespace};
 use crate::core::state::ops::CopyStep;
 
 /// The source and the destination of a copy.
@@ -74,7 +74,7 @@ struct Frame {
 
 impl Frame {
     fn new(ns: &Namespace, from: Option<Ino>, dir: Ino, steps: u64) -> Frame {
-        let above = from.map(live_number).into_iter().chain([dir]).flat_map(|dir| ns.charged_dirs(dir));
+        let above = from.map(Ino::live).into_iter().chain([dir]).flat_map(|dir| ns.charged_dirs(dir));
         Frame {
             from,
             dir,

@@ -9,7 +9,7 @@ use dfs_proto::meta::{
 use dfs_proto::status::Status;
 
 use super::directory::{Key, Sorted, cookies_of};
-use super::snapshots::{is_snapshots_dir, live_number};
+use super::snapshots::is_snapshots_dir;
 use super::{Directory, NameEntry, Namespace, Space};
 
 /// The most keys that one page examines. A snapshot passes over those that were created after it.
@@ -44,7 +44,7 @@ impl Namespace {
     pub fn list_keys(&self, request: &ListKeys) -> Result<KeyListing, Status> {
         self.dir(request.dir)?;
         request.xattr.as_deref().map(Space::of).transpose()?;
-        let live = live_number(request.dir);
+        let live = request.dir.live();
         if is_snapshots_dir(request.dir) {
             // A directory cannot hold the inode numbers of snapshots, so it holds their positions.
             let (all, mut names) = (Vec::from_iter(self.entries(request.dir, 0)), Directory::default());

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use dfs_proto::admin::Settings;
 use dfs_proto::ids::Ino;
 
-use super::{Namespace, live_number};
+use super::Namespace;
 
 impl Namespace {
     /// Returns an inode's settings, or `None` for the defaults. A freed file keeps them for as long as snapshots have it.
     #[must_use]
     pub fn settings_of(&self, ino: Ino) -> Option<&Arc<Settings>> {
-        self.settings.get(live_number(ino).0)
+        self.settings.get(ino.live().0)
     }
 
     pub(crate) fn set_settings(&mut self, ino: Ino, settings: Option<Arc<Settings>>) {

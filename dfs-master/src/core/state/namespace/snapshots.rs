@@ -40,11 +40,6 @@ fn tag_of(id: u64) -> u64 {
     id % (DIRECTORY_TAG - 1) + 1
 }
 
-/// Returns the live number of an inode in a snapshot. For a `.snapshots` directory, that is its parent.
-pub(crate) fn live_number(ino: Ino) -> Ino {
-    Ino(ino.0 & ((1 << Ino::LIVE_BITS) - 1))
-}
-
 /// Returns the number of a directory's `.snapshots`.
 pub(crate) fn snapshots_dir(dir: Ino) -> Ino {
     Ino(DIRECTORY_TAG << Ino::LIVE_BITS | dir.0)
@@ -116,6 +111,12 @@ impl Snapshots {
         self.between(dir, 0, u64::MAX).filter(|snapshot| snapshot.kind != SnapshotKind::Temporary)
     }
 
+    /// Returns the directories that have snapshots, in order.
+    pub(crate) fn roots(&self) -> impl Iterator<Item = Ino> {
+        let from = |ino: u64| self.table.by_root.range((Ino(ino), 0)..).next().map(|(root, _)| *root);
+        std::iter::successors(from(0), move |root| from(root.0 + 1))
+    }
+
     #[must_use]
     pub fn with_token(&self, root: Ino, token: u64) -> Option<&Snapshot> {
         self.between(root, 0, u64::MAX).find(|snapshot| snapshot.token == token)
@@ -132,7 +133,7 @@ impl Snapshots {
         if ino.is_in_snapshot() && !is_snapshots_dir(ino) {
             self.of_inode(ino).map_or(Ino(0), |snapshot| snapshot.root)
         } else {
-            live_number(ino)
+            ino.live()
         }
     }
 
@@ -226,7 +227,7 @@ mod tests {
         all.extend((0..6).map(|_| add(&mut snapshots)));
         for snapshot in &all {
             let ino = snapshot.ino();
-            assert_eq!((snapshots.of_inode(ino), live_number(ino)), (Some(snapshot), Ino(7)));
+            assert_eq!((snapshots.of_inode(ino), ino.live()), (Some(snapshot), Ino(7)));
             assert!(ino.is_in_snapshot() && !is_snapshots_dir(ino) && i64::try_from(ino.0).is_ok());
         }
     }

@@ -13,7 +13,7 @@ use dfs_proto::units::ChunkIndex;
 use super::block_counts::FileBlocks;
 use super::directory::cookies_of;
 use super::node::Node;
-use super::snapshots::{Snapshot, Snapshots, is_snapshots_dir, live_number, snapshots_dir};
+use super::snapshots::{Snapshot, Snapshots, is_snapshots_dir, snapshots_dir};
 use super::{Inode, NameEntry, Namespace, Xattrs};
 use crate::core::state::table::CowTable;
 
@@ -36,7 +36,7 @@ impl Namespace {
         if !ino.is_in_snapshot() {
             return Some(Source::Live(ino));
         }
-        let (snapshot, live) = (self.snapshots.of_inode(ino)?, live_number(ino));
+        let (snapshot, live) = (self.snapshots.of_inode(ino)?, ino.live());
         let mut versions = self.versions(live).iter();
         match versions.find(|version| version.spans.iter().any(|span| span.contains(snapshot))) {
             Some(version) => Some(Source::Saved(&version.node)),
@@ -48,7 +48,7 @@ impl Namespace {
 
     /// Returns an inode whose number is in a snapshot.
     pub(super) fn snapshot_inode(&self, ino: Ino) -> Option<Inode> {
-        let live = live_number(ino);
+        let live = ino.live();
         if is_snapshots_dir(ino) {
             let (dir, newest) = (self.inodes.get(live)?, self.snapshots.listed(live).last()?);
             let nlink = u32::try_from(self.snapshots.listed(live).count()).ok()? + 2;
@@ -106,7 +106,7 @@ impl Namespace {
 
     /// Returns an inode's own goal. A freed file keeps its last one for as long as snapshots have it.
     pub(crate) fn goal_of(&self, ino: Ino) -> Goal {
-        let live = live_number(ino);
+        let live = ino.live();
         match self.versions(live).last().filter(|_| !self.inodes.contains(live)) {
             Some(version) => version.node.goal,
             None => self.goals.get(live),
@@ -116,7 +116,7 @@ impl Namespace {
     /// Returns a directory's entries from a cookie on.
     pub(crate) fn entries(&self, dir: Ino, from: u64) -> Box<dyn Iterator<Item = NameEntry<'_>> + '_> {
         if is_snapshots_dir(dir) {
-            let all = self.snapshots.listed(live_number(dir)).map(|snapshot| NameEntry {
+            let all = self.snapshots.listed(dir.live()).map(|snapshot| NameEntry {
                 cookie: snapshot.id + FIRST_COOKIE,
                 ino: snapshot.ino(),
                 kind: FileKind::Dir,
@@ -125,7 +125,7 @@ impl Namespace {
             return Box::new(all.filter(move |entry| entry.cookie >= from));
         }
         match self.snapshots.of_inode(dir) {
-            Some(snapshot) => Box::new(self.old_entries(snapshot, live_number(dir), from..=u64::MAX)),
+            Some(snapshot) => Box::new(self.old_entries(snapshot, dir.live(), from..=u64::MAX)),
             None => {
                 Box::new(self.directories.get(dir.0).into_iter().flat_map(move |entries| entries.from(from)))
             }
@@ -135,7 +135,7 @@ impl Namespace {
     /// Returns the next cookie that a directory in a snapshot has to examine, with its entry if the snapshot shows one.
     /// Unlike a step of [`Namespace::entries`], it does not pass over any number of newer entries.
     pub(crate) fn next_slot(&self, dir: Ino, from: u64) -> Option<(u64, Option<NameEntry<'_>>)> {
-        self.old_slots(self.snapshots.of_inode(dir)?, live_number(dir), from..=u64::MAX).next()
+        self.old_slots(self.snapshots.of_inode(dir)?, dir.live(), from..=u64::MAX).next()
     }
 
     /// Looks a name up in a directory whose number is in a snapshot.
@@ -144,7 +144,7 @@ impl Namespace {
             return self.entries(dir, 0).find(|entry| entry.name == name);
         }
         let snapshot = self.snapshots.of_inode(dir).filter(|_| self.source(dir).is_some())?;
-        self.old_entries(snapshot, live_number(dir), cookies_of(name)).find(|entry| entry.name == name)
+        self.old_entries(snapshot, dir.live(), cookies_of(name)).find(|entry| entry.name == name)
     }
 
     pub(super) fn old_entries<'a>(
@@ -157,7 +157,7 @@ impl Namespace {
     }
 
     /// Merges the live entries with the saved ones that take their place in the snapshot.
-    fn old_slots<'a>(
+    pub(super) fn old_slots<'a>(
         &'a self,
         snapshot: &'a Snapshot,
         dir: Ino,

@@ -8,7 +8,7 @@ use dfs_proto::status::Status;
 use super::{Frame, Pass, Plan, Stage};
 use crate::core::protect::copy::rights::Rights;
 use crate::core::state::State;
-use crate::core::state::namespace::{Caller, Inode, Namespace, live_number};
+use crate::core::state::namespace::{Caller, Inode, Namespace};
 use crate::core::state::ops::CopyStep;
 
 /// The cost of an entry or a chunk. An entry costs 1 more for each directory above it.
@@ -76,7 +76,7 @@ impl<'a> Batch<'a> {
 
     fn spend_on_settled(&mut self, ino: Ino) {
         let Ok(inode) = self.ns.inode(ino) else { return self.spend(ENTRY_COST) };
-        let dirs = [live_number(inode.parent), self.plan.target.parent];
+        let dirs = [inode.parent.live(), self.plan.target.parent];
         let depth = dirs.into_iter().flat_map(|dir| self.ns.charged_dirs(dir)).count() as u64;
         self.spend(ENTRY_COST + depth);
         self.spend_on(ino, &inode, depth);
