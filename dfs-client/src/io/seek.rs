@@ -15,6 +15,8 @@ use crate::net::Net;
 use crate::rpc::Refused;
 use crate::split::Piece;
 
+type Extent = std::ops::Range<u64>;
+
 /// The target of a seek.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seek {
@@ -45,7 +47,7 @@ impl<N: Net> Io<N> {
     pub(super) async fn seek(
         &self,
         inode: &Arc<Inode>,
-        range: std::ops::Range<u64>,
+        range: Extent,
         target: Seek,
         until: Until,
     ) -> Result<Option<u64>, Refused> {
@@ -86,6 +88,47 @@ impl<N: Net> Io<N> {
         }
     }
 
+    /// Returns the data ranges of the first chunk that has any within `range`.
+    async fn extents(
+        &self,
+        inode: &Arc<Inode>,
+        range: &Extent,
+        until: Until,
+    ) -> Result<Vec<Extent>, Refused> {
+        let chunk = self.session.facts().chunk_size;
+        let (mut first, _) = chunk.locate(range.start);
+        loop {
+            let map = self.chunks.fetch_map(inode, first, MAP_MAX, until).await?;
+            let (view, end) = (MapView::new(&map), range.end.min(map.size));
+            let next = ChunkIndex(chunk.chunks_for(end).min(first.0 + u64::from(MAP_MAX)));
+            for index in (first.0..next.0).map(ChunkIndex) {
+                let Mapped::Place(_) = view.at(index) else { continue };
+                let start = chunk.start_of(index);
+                let piece = Piece { index, range: Range { offset: 0, len: BLOCK_SIZE }, offset: start };
+                let bits = self.chunks.data_map(inode, piece, Source::Map(view.clone()), until).await?;
+                let cut = |it: Extent| range.start.max(start + it.start)..end.min(start + it.end);
+                let found =
+                    Vec::from_iter(data_ranges(&bits, chunk.bytes()).map(cut).filter(|it| !it.is_empty()));
+                if !found.is_empty() {
+                    return Ok(found);
+                }
+            }
+            if next.0 >= chunk.chunks_for(end) {
+                return Ok(Vec::new());
+            }
+            first = next;
+        }
+    }
+
+    pub(crate) async fn extents_in_session(
+        self: &Arc<Self>,
+        open: Arc<OpenFile>,
+        range: Extent,
+        until: Until,
+    ) -> Result<Vec<Extent>> {
+        self.search(&open.inode, until, || self.extents(&open.inode, &range, until)).await
+    }
+
     /// Finds the next data or hole. Flushes first, unless read-ahead shows that the rest of the file is data.
     pub(crate) async fn seek_in_session(
         self: &Arc<Self>,
@@ -98,13 +141,23 @@ impl<N: Net> Io<N> {
         if let Some(size) = self.size_if_all_data(inode, offset) {
             return Ok(Some(if target == Seek::Data { offset } else { size }));
         }
+        self.search(inode, until, || self.seek(inode, offset..u64::MAX, target, until)).await
+    }
+
+    /// Flushes, and runs a search of the replicas. Repeats both after a truncation.
+    async fn search<T, F: Future<Output = Result<T, Refused>>>(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        until: Until,
+        search: impl Fn() -> F,
+    ) -> Result<T> {
         loop {
             if inode.lock().is_dead() {
                 return Err(Error::Stale);
             }
             // The replicas lack the buffered data, and the master lacks its size.
             self.flush(inode, until).await?;
-            match self.seek(inode, offset..u64::MAX, target, until).await {
+            match search().await {
                 Err(Refused::OldEpoch) => until.check()?,
                 found => return Ok(found?),
             }
@@ -128,6 +181,15 @@ fn first_block(bits: &[u8], from: u64, chunk: u32, target: Seek) -> Option<u64> 
     Some(from.max(block * step))
 }
 
+/// Returns the ranges of a chunk that hold data.
+fn data_ranges(bits: &[u8], chunk: u32) -> impl Iterator<Item = Extent> {
+    let from = move |offset| {
+        let start = first_block(bits, offset, chunk, Seek::Data)?;
+        Some(start..first_block(bits, start, chunk, Seek::Hole).unwrap_or(chunk.into()))
+    };
+    std::iter::successors(from(0), move |last| from(last.end))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,5 +202,6 @@ mod tests {
         assert_eq!((at(100, Seek::Hole), at(4096, Seek::Hole)), (Some(100), Some(3 * 4096)));
         assert_eq!((at(3 * 4096, Seek::Data), at(9 * 4096, Seek::Data)), (Some(8 * 4096), None));
         assert_eq!(first_block(&[255], 0, 8 * 4096, Seek::Hole), None);
+        assert_eq!(Vec::from_iter(data_ranges(&bits, 9 * 4096)), [4096..3 * 4096, 8 * 4096..9 * 4096]);
     }
 }

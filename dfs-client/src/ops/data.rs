@@ -1,5 +1,6 @@
 //! Read, write, flush, fsync, fallocate and seek.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -159,6 +160,14 @@ impl<N: Net> Client<N> {
         shared.files.across_sessions(handle, until, check).await?;
         let more = beyond(attr.size);
         if more > 0 && more > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// Returns the ranges that are not holes in the first chunk that has any between `from` and `to`, cut to those offsets.
+    /// Returns none if there are only holes. Unlike with [`Client::seek`], the cost does not depend on the number of ranges.
+    pub async fn extents(&self, handle: &FileHandle, from: u64, to: u64) -> Result<Vec<Range<u64>>> {
+        let until = self.shared.env.default_deadline();
+        let extents = |open| self.shared.io.extents_in_session(open, from..to, until);
+        self.shared.files.across_sessions(handle, until, extents).await
     }
 
     /// Returns the first offset of data or of a hole at or after `offset`. Returns `None` if there is none, or if
