@@ -9,14 +9,14 @@ rm -rf "$stage"
 mkdir -p "$stage/usr/lib/systemd" "$stage/usr/bin" "$stage/bin" "$stage/etc/systemd/system"
 # Units that ours refer to. An instance of each template, as an operator would have it.
 cp -a /usr/lib/systemd/system "$stage/usr/lib/systemd/"
-install -m 644 "$root"/packaging/systemd/*.service "$stage/usr/lib/systemd/system/"
-units=(dfs-master.service dfs-chunkserver@a.service dfs-fuse@a.service dfs-gateway.service)
-for program in usr/bin/dfs-master usr/bin/dfs-chunkserver usr/bin/dfs-fuse usr/bin/dfs-gateway bin/kill; do
+install -m 644 "$root"/packaging/systemd/*.{service,timer} "$stage/usr/lib/systemd/system/"
+units=(dfs-master.service dfs-chunkserver@a.service dfs-fuse@a.service dfs-gateway.service dfs-mirror@a.service)
+for program in usr/bin/dfs usr/bin/dfs-master usr/bin/dfs-chunkserver usr/bin/dfs-fuse usr/bin/dfs-gateway bin/kill; do
   install -m 755 /bin/true "$stage/$program"
 done
 
 say "systemd-analyze verify"
-wrong=$(systemd-analyze verify --root="$stage" --man=no --recursive-errors=no "${units[@]}" 2>&1) || true
+wrong=$(systemd-analyze verify --root="$stage" --man=no --recursive-errors=no "${units[@]}" dfs-mirror@a.timer 2>&1) || true
 [ -z "$wrong" ] || die "$wrong"
 # A unit that is wrong has to be found so, or the look above says nothing.
 sed 's/^Type=notify/Type=sometimes/' "$root/packaging/systemd/dfs-master.service" >"$stage/usr/lib/systemd/system/dfs-wrong.service"

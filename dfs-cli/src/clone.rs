@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use anyhow::{Context, anyhow, ensure};
 use dfs_manage::restore::name_of;
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{CopyProgress, CopyTree, DeleteSnapshot};
+use dfs_proto::protect::{CopyProgress, CopyTree};
 use dfs_proto::status::Status;
 use dfs_proto::words::in_words;
 
 use crate::connect::{OutcomeUnknown, Target, status_of};
 use crate::location::{Location, Resolver};
-use crate::output::{counted, shown, warn};
+use crate::output::{counted, shown};
 use crate::{copy_tree, signals, snapshot};
 
 #[derive(Debug, clap::Args)]
@@ -31,7 +31,11 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     to.require_parent()?;
     let names = format!("{} to {}", shown(&args.from), shown(&args.to));
     ensure!(to.path().symlink_metadata().is_err(), "cannot clone {names}: it exists; name a new path");
-    let total = if source.is_in_snapshot() { copy(source, &to) } else { copy_live(source, &to) };
+    let total = if source.is_in_snapshot() {
+        copy(source, &to)
+    } else {
+        snapshot::with_temporary(&to.conn, source, |live| copy(live.ino, &to))
+    };
     let total = total.with_context(|| format!("cannot clone {names}"))?;
     ensure!(total.created > 0 || total.skipped == 0, "cannot clone {names}: permission denied");
     copy_tree::report(
@@ -39,16 +43,6 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         target.json,
         &format!("Cloned {names}: {}.", counted(total.created, "entry", "entries")),
     )
-}
-
-/// Copies from a temporary snapshot, so that the clone shows one point in time.
-fn copy_live(source: Ino, to: &Location) -> anyhow::Result<CopyProgress> {
-    let temporary = snapshot::take(&to.conn, source, None)?.snapshot;
-    let result = copy(temporary.ino, to);
-    if let Err(error) = to.conn.call_protect(&DeleteSnapshot { id: temporary.id }) {
-        warn(&format!("dfs: the temporary snapshot stays until it expires: {}", in_words(error.as_ref())));
-    }
-    result
 }
 
 fn copy(from: Ino, to: &Location) -> anyhow::Result<CopyProgress> {

@@ -22,7 +22,7 @@ use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, PeerAddr, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
 
-pub(crate) use self::connection::{Connection, OutcomeUnknown, status_of};
+pub(crate) use self::connection::{Connection, OutcomeUnknown, TooOld, status_of};
 pub(crate) use self::credential::{Credential, caller};
 use self::leader::{Leader, is_refusal};
 pub(crate) use self::leader::{NoLeader, Refused};
@@ -51,6 +51,8 @@ pub(crate) enum Needs {
     User,
     /// Access to file data, which takes an admin or client credential.
     Files,
+    /// The same, and root's rights whichever user runs the command. The credential must not squash root.
+    Root,
 }
 
 /// The addresses of a cluster, and the credential for it.
@@ -81,6 +83,11 @@ impl Target {
     /// Returns the same target without `--master`.
     pub(crate) fn without_master(&self) -> Target {
         Target::new(None, self.credential.clone(), self.json)
+    }
+
+    /// Returns the same target with `--master MASTERS`.
+    pub(crate) fn with_master(&self, masters: &str) -> Target {
+        Target::new(Some(masters.to_owned()), self.credential.clone(), self.json)
     }
 
     /// Returns the same target for a command with other needs.
@@ -186,10 +193,12 @@ impl Target {
     }
 
     fn route(&self, masters: MasterList, mount: Option<(&mounts::Mount, &Path)>) -> anyhow::Result<Route> {
-        match &self.credential {
-            Some(path) => Ok(Route::direct(masters, Credential::named(path)?)),
-            None => choice::route(masters, mount, self.needs),
-        }
+        let mut route = match &self.credential {
+            Some(path) => Route::direct(masters, Credential::named(path)?),
+            None => choice::route(masters, mount, self.needs)?,
+        };
+        route.credential.acts_as_root = self.needs == Needs::Root;
+        Ok(route)
     }
 
     /// Returns the credential that was named, or else this user's default one.
@@ -209,7 +218,7 @@ pub(crate) fn chunk_server(
     keyring: &Keyring,
 ) -> anyhow::Result<(Connection, ClusterId)> {
     let (runtime, parsed) = (Runtime::new()?, Endpoint::parse(addr, port::CHUNK_SERVER)?);
-    let credential = Credential { keyring: keyring.clone(), path: None };
+    let credential = Credential { keyring: keyring.clone(), ..Credential::default() };
     let hello = credential.hello(cluster).with_target(dfs_proto::conn::Target::ChunkServer);
     let (conn, welcome) =
         runtime.block_on(Conn::dial(&parsed, &hello, CONNECT_TIMEOUT)).map_err(|error| {

@@ -47,9 +47,7 @@ pub(crate) fn run<C: Subcommand>(
     // Explains a missing master or credential as every other command does.
     target.connection(None)?;
     let (master, credential) = (target.addr(None)?.to_string(), target.credential()?.option().to_owned());
-    // The client library writes to sockets, and retries if one has closed.
-    // SAFETY: this action installs no handler.
-    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
+    crate::signals::ignore_closed_pipes();
     run(&ClusterArgs { master, credential: Some(credential), state_dir }, command, target.json)
 }
 

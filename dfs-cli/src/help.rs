@@ -13,7 +13,7 @@ const TASKS: [(&str, &str); 7] = [
     ("Replication", "goal"),
     ("Gateway", "user"),
     ("Diagnosis", "events"),
-    ("Backup and repair", "backup"),
+    ("Backup and repair", "mirror"),
 ];
 
 /// The verb for each meaning, and the other words that are accepted for it unless the group uses them itself.

@@ -12,6 +12,7 @@ mod copy_tree;
 mod credentials;
 mod damaged;
 mod dev;
+mod diff;
 mod discover;
 mod doctor;
 mod du;
@@ -27,6 +28,7 @@ mod join;
 mod location;
 mod master;
 mod master_dir;
+mod mirror;
 mod mounts;
 mod offline;
 mod online;
@@ -93,7 +95,7 @@ enum Command {
     /// List and restore deleted files and earlier versions
     #[command(subcommand)]
     Trash(trash::Command),
-    /// Create, schedule and restore read-only snapshots of a directory
+    /// Create, schedule, compare and restore read-only snapshots of a directory
     #[command(subcommand)]
     Snapshot(snapshot::Command),
     /// Make a writable copy of a file or tree that shares its data
@@ -179,6 +181,9 @@ enum Command {
     /// Collect status, configuration and logs into an archive for a bug report
     SupportBundle(support::Args),
 
+    /// Back up a directory's snapshots to another cluster
+    #[command(subcommand)]
+    Mirror(mirror::Command),
     /// Back up the metadata of a running master and verify the backup
     Backup(backup::BackupArgs),
     /// Verify a metadata backup, and restore it if --to is given
@@ -273,6 +278,7 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Recover(args) => recover::run(&target, &args),
         Command::SupportBundle(args) => support::run(&target, &args),
         Command::Doctor(args) => return doctor::run(&target, &args),
+        Command::Mirror(command) => return mirror::run(&target, &command),
         Command::Backup(args) => return backup::backup(&target, &args),
         Command::Restore(args) => return backup::restore(&target, &args),
         Command::RebuildNamespace(args) => return rebuild::run(&target, &args),

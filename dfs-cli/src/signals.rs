@@ -16,3 +16,9 @@ pub(crate) fn catch() -> anyhow::Result<Arc<AtomicBool>> {
     std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
     Ok(caught)
 }
+
+/// Prepares for the client library, which writes to sockets and retries if one has closed.
+pub(crate) fn ignore_closed_pipes() {
+    // SAFETY: this action installs no handler.
+    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
+}

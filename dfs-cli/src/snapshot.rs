@@ -1,5 +1,6 @@
 //! `dfs snapshot`: creates, lists, schedules and deletes snapshots.
 
+mod diff;
 mod limit;
 mod restore;
 
@@ -15,7 +16,7 @@ use dfs_proto::protect::{
     CreateSnapshot, DeleteSnapshot, ListSnapshots, SNAPSHOTS_DIR, Schedule, SetSchedule, SnapshotCreated,
     SnapshotKind, SnapshotList, SnapshotReport,
 };
-use dfs_proto::words::{path_in_words, printable_bytes, shell_word};
+use dfs_proto::words::{in_words, path_in_words, printable_bytes, shell_word};
 
 use crate::connect::{Connection, Target};
 use crate::copy_tree::new_token;
@@ -38,6 +39,8 @@ pub(crate) enum Command {
         #[arg(long)]
         recursive: bool,
     },
+    /// List the entries that were added, removed, modified or renamed between two snapshots
+    Diff(diff::Args),
     /// Show or change a directory's schedule. An omitted count keeps its value
     Schedule(ScheduleArgs),
     /// Show or set how many snapshots each user other than root may have, and show what their snapshots hold
@@ -87,6 +90,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::Create(Named { dir, name }) => create(target, &at(dir)?, name),
         Command::Remove(Named { dir, name }) => delete(target, &at(dir)?, name),
         Command::List { dir, recursive } => list(target, &at(dir)?, *recursive),
+        Command::Diff(args) => diff::run(target, &at(&args.dir)?, args),
         Command::Schedule(args) => schedule(target, &at(&args.dir)?, args),
         Command::Limit { per_user } => limit::run(target, *per_user),
         Command::Restore { snapshot: Named { dir, name }, path } => {
@@ -105,6 +109,20 @@ pub(crate) fn take(conn: &Connection, root: Ino, name: Option<Name>) -> anyhow::
         warn(&format!("dfs: buffered writes of these unresponsive clients may be missing: {clients}"));
     }
     Ok(created)
+}
+
+/// Runs `work` on a temporary snapshot, which shows the live tree at one point in time.
+pub(crate) fn with_temporary<T>(
+    conn: &Connection,
+    root: Ino,
+    work: impl FnOnce(&SnapshotReport) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let temporary = take(conn, root, None)?.snapshot;
+    let result = work(&temporary);
+    if let Err(error) = conn.call_protect(&DeleteSnapshot { id: temporary.id }) {
+        warn(&format!("dfs: the temporary snapshot stays until it expires: {}", in_words(error.as_ref())));
+    }
+    result
 }
 
 /// Returns where a snapshot of `dir` appears.
@@ -132,14 +150,15 @@ fn create(target: &Target, dir: &Location, name: &OsStr) -> anyhow::Result<()> {
 
 /// Returns the snapshots whose id is at least `from`.
 fn fetch(dir: &Location, recursive: bool, from: u64) -> anyhow::Result<SnapshotList> {
-    let ino = dir.directory()?;
-    let page = |from| {
-        let page = dir.conn.call_protect(&ListSnapshots { dir: ino, recursive, from });
-        page.with_context(|| format!("cannot list the snapshots of {}", dir.name()))
-    };
-    let mut list = page(from)?;
+    let list = list_all(&dir.conn, ListSnapshots { dir: dir.directory()?, recursive, from });
+    list.with_context(|| format!("cannot list the snapshots of {}", dir.name()))
+}
+
+/// Returns all pages of a listing.
+pub(crate) fn list_all(conn: &Connection, request: ListSnapshots) -> anyhow::Result<SnapshotList> {
+    let mut list = conn.call_protect(&request)?;
     while let Some(from) = list.next {
-        let more = page(from)?;
+        let more = conn.call_protect(&ListSnapshots { from, ..request })?;
         list.snapshots.extend(more.snapshots);
         list.next = more.next;
     }

@@ -29,7 +29,12 @@ pub(super) fn route(
 ) -> anyhow::Result<Route> {
     let of_mount = mount.and_then(|(mount, _)| mount.credential());
     let is_secure_mount = of_mount.as_deref().is_some_and(|path| path != Path::new(NONE));
-    let mut route = direct_route(masters.clone(), of_mount, mount.is_some(), needs == Needs::Files)?;
+    let mut route = direct_route(
+        masters.clone(),
+        of_mount,
+        mount.is_some(),
+        matches!(needs, Needs::Files | Needs::Root),
+    )?;
     let lacks_rights = match route.credential.role() {
         // Other addresses than the given ones are the socket of a local leader, on which this user is an admin.
         None => route.masters == masters,

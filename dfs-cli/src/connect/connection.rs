@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use dfs_manage::retry::{self, Transient};
-use dfs_proto::conn::{CallError, GROUPS, PeerAddr, Welcome};
+use dfs_proto::conn::{CallError, GROUPS, MasterList, PeerAddr, Welcome};
 use dfs_proto::ids::{BootId, ClusterId};
 use dfs_proto::request::columns::Retry;
 use dfs_proto::request::{Op, Request};
@@ -36,6 +36,16 @@ pub(crate) struct OutcomeUnknown;
 impl fmt::Display for OutcomeUnknown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the leader was lost before it replied; check whether the command took effect before repeating it")
+    }
+}
+
+/// The master does not know a request of [`dfs_proto::protect`].
+#[derive(Debug)]
+pub(crate) struct TooOld;
+
+impl fmt::Display for TooOld {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("this master has no usage totals, quotas, trash or snapshots; upgrade dfs-master")
     }
 }
 
@@ -83,6 +93,12 @@ impl Connection {
         self.conn.borrow().direct().expect("the command has no path").peer().addr.clone()
     }
 
+    /// Returns the masters and the credential, for a client of the same cluster. Returns `None` if a mount relays the connection.
+    pub(crate) fn route(&self) -> Option<(MasterList, Credential)> {
+        let route = self.leader.as_ref()?.route();
+        route.relay.is_none().then(|| (route.masters.clone(), route.credential.clone()))
+    }
+
     /// Returns how the peer was authenticated.
     pub(crate) fn authn(&self) -> Authn {
         self.conn.borrow().direct().map(|conn| conn.peer().authn).unwrap_or_default()
@@ -124,9 +140,7 @@ impl Connection {
 
     /// Sends a request of [`dfs_proto::protect`], and repeats it while the master defers it.
     pub(crate) fn call_protect<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
-        const TOO_OLD: &str =
-            "this master has no usage totals, quotas, trash or snapshots; upgrade dfs-master";
-        ensure!(self.supports_groups(), TOO_OLD);
+        ensure!(self.supports_groups(), TooOld);
         let deadline = Deadline::after(DEFERRED_MAX);
         loop {
             let error = match self.call(request) {
@@ -135,7 +149,7 @@ impl Connection {
             };
             let is_deferred = cause_of(&error).and_then(Transient::of) == Some(Transient::Deferred);
             match status_of(&error) {
-                Some(Status::UnknownOp) => bail!(TOO_OLD),
+                Some(Status::UnknownOp) => bail!(TooOld),
                 _ if is_deferred && !deadline.passed() => std::thread::sleep(retry::PAUSE),
                 // The caller adds the context.
                 _ if error.is::<RequestFailed>() => return Err(error.downcast::<CallError>()?.into()),

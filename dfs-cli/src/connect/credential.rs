@@ -23,6 +23,8 @@ const GROUPS_MAX: usize = 2048;
 pub(crate) struct Credential {
     pub(crate) keyring: Keyring,
     pub(crate) path: Option<PathBuf>,
+    /// Requests name root as their user. An export that squashes root still maps them.
+    pub(super) acts_as_root: bool,
 }
 
 impl Credential {
@@ -32,7 +34,7 @@ impl Credential {
             return Ok(Credential::default());
         }
         let keyring = dfs_auth::keyring(Some(path), path).context("cannot use the credential")?;
-        Ok(Credential { keyring, path: Some(path.to_owned()) })
+        Ok(Credential { keyring, path: Some(path.to_owned()), acts_as_root: false })
     }
 
     /// Opens a default location. Returns `None` if it holds no credential that the caller can read.
@@ -47,7 +49,7 @@ impl Credential {
     }
 
     fn if_present(keyring: Keyring, path: &Path) -> Option<Credential> {
-        keyring.identity().map(|_| Credential { keyring, path: Some(path.to_owned()) })
+        keyring.identity().map(|_| Credential { keyring, path: Some(path.to_owned()), acts_as_root: false })
     }
 
     /// Returns the value of `--credential` that selects the same in another program.
@@ -80,6 +82,7 @@ impl Credential {
     pub(super) fn hello(&self, cluster: Option<ClusterId>) -> Hello {
         let groups = getgroups().unwrap_or_default().into_iter().take(GROUPS_MAX).map(|gid| gid.as_raw());
         let user = Creds { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Some(groups.collect()) };
+        let user = if self.acts_as_root { Creds::default() } else { user };
         Hello { user: Some(user), ..Hello::new(Role::Tool, caller(), cluster) }.with_keyring(&self.keyring)
     }
 

@@ -1,4 +1,4 @@
-//! Usage, quotas, the trash, snapshots and clones.
+//! Usage, quotas, the trash, snapshots, clones and snapshot mirrors.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::disallowed_methods, reason = "tests write files and read the clock")]
@@ -6,12 +6,14 @@
 mod bad_replicas;
 mod exports;
 mod limits;
+mod mirror;
 mod operations;
 mod quota;
 mod quota_bounds;
 mod relay;
 mod shell;
 mod snapshot;
+mod snapshot_diff;
 mod snapshot_undo;
 mod trash;
 mod undo;

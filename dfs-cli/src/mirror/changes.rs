@@ -1,0 +1,141 @@
+//! Finds the changes that other writers have made to a target, and undoes them after saving them in a snapshot.
+
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+
+use anyhow::Context;
+use dfs_proto::meta::{FileKind, Name};
+use dfs_proto::protect::{CopyProgress, CopyTree, MirrorPhase, MirrorState, Naming, Pairing, SnapshotReport};
+
+use super::compare::{Comparison, Depth};
+use super::copy::{PLAN_MAX, Plan};
+use super::failure::Failure;
+use super::lock::Lock;
+use super::metadata::Metadata;
+use super::site::Site;
+use super::transfer::Transfer;
+use crate::connect::TooOld;
+use crate::copy_tree;
+use crate::diff::Diff;
+use crate::output::{date, shown, warn};
+use crate::snapshot::{take, with_temporary};
+
+/// The paths that a message names.
+const EXAMPLES: usize = 3;
+
+/// The differences of the live target from one of its snapshots.
+pub(super) struct Changes {
+    /// Some or all of the changed paths.
+    pub(super) paths: Vec<PathBuf>,
+    /// The snapshot's id, if a later diff by inode against it shows only later changes. A restore replaces inodes by equal ones.
+    pub(super) baseline: Option<u64>,
+    /// `None` from a master that cannot compare snapshots.
+    diff: Option<Diff>,
+}
+
+/// Compares the live target with a snapshot. Returns `None` if the master cannot do that.
+fn diff_live(site: &Site, snapshot: u64, pairing: Pairing) -> anyhow::Result<Option<Diff>> {
+    let compare =
+        |live: &SnapshotReport| Diff::fetch(&site.conn, site.root, [snapshot, live.id], pairing, PLAN_MAX);
+    match with_temporary(&site.conn, site.root, compare) {
+        Err(error) if error.is::<TooOld>() => Ok(None),
+        result => result.map(Some).context("cannot check the target for changes"),
+    }
+}
+
+impl Changes {
+    pub(super) fn since(site: &Site, snapshot: &SnapshotReport) -> anyhow::Result<Changes> {
+        let diff = diff_live(site, snapshot.id, Pairing::Path)?;
+        let (mut paths, mut baseline) = (Vec::new(), None);
+        if let Some(diff) = &diff {
+            let mut changed = Vec::from_iter([&diff.old, &diff.new].into_iter().flat_map(|tree| {
+                tree.visible_changes().map(|(at, it)| {
+                    (it.naming == Naming::Kept && it.attr.kind == FileKind::Dir, tree.path(at))
+                })
+            }));
+            // A directory's new mtime says less than the entry that has caused it.
+            changed.sort_by_key(|(is_kept_dir, _)| *is_kept_dir);
+            paths.extend(changed.into_iter().map(|(_, path)| path));
+            paths.extend((diff.is_truncated && paths.is_empty()).then(|| ".".into()));
+            let is_restored = diff.new.changes().any(|(_, it)| it.differences.is_some_and(|it| it.inode));
+            baseline = (!is_restored).then_some(snapshot.id);
+        } else {
+            let comparison =
+                Comparison::new([site.fs.clone(), site.fs.clone()], Depth::Metadata, Transfer::new(None, 0));
+            site.driver.run(comparison.below([snapshot.ino, site.root]))?;
+            paths.extend(comparison.differences().0.into_iter().map(|(path, _)| path));
+        }
+        let roots = async {
+            let (old, mut live) = (
+                Metadata::of_root(&site.fs, snapshot.ino).await?,
+                Metadata::of_root(&site.fs, site.root).await?,
+            );
+            // The mirror's own work changes these, and each run ends by setting them.
+            (live.flags, live.attr.mtime) = (old.flags, old.attr.mtime);
+            Ok::<_, Failure>(old.difference(&live))
+        };
+        paths.extend(site.driver.run(roots)?.map(|_| ".".into()));
+        Ok(Changes { paths, baseline, diff })
+    }
+
+    /// Returns the target to the snapshot. Returns `false` if some entries could not be restored.
+    pub(super) fn undo(&self, site: &Site, lock: &Lock, snapshot: &SnapshotReport) -> anyhow::Result<bool> {
+        // An unfinished run must not continue on a partly restored tree. The restore's last step replaces the state.
+        if let Some(state) = site.state()? {
+            site.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, ..state }))?;
+        }
+        // A restore skips immutable entries.
+        let entries = self.diff.iter().flat_map(|diff| &diff.new.nodes).map(|node| node.entry.attr);
+        lock.guard(async {
+            for ino in entries.filter(|attr| attr.xattrs).map(|attr| attr.ino.live()).chain([site.root]) {
+                site.fs.unprotect(ino).await?;
+            }
+            Ok(())
+        })?;
+        log::info!("step: restoring the target");
+        let (token, mut total) = (copy_tree::new_token()?, CopyProgress::default());
+        let mut request =
+            CopyTree { token, from: snapshot.ino, parent: site.root, name: None, exclusive: false };
+        copy_tree::run(&site.conn, &mut request, &mut total, &AtomicBool::new(false))
+            .with_context(|| format!("cannot restore snapshot {} of {}", shown_name(snapshot), site.name))?;
+        lock.announce()?;
+        Ok(total.skipped == 0)
+    }
+}
+
+/// Returns the paths that have changed since the baseline, although the plan does not change them.
+pub(super) fn beside_plan(site: &Site, baseline: u64, plan: &Plan) -> anyhow::Result<Vec<PathBuf>> {
+    Ok(diff_live(site, baseline, Pairing::Inode)?.map(|diff| plan.unexplained(&diff)).unwrap_or_default())
+}
+
+/// Saves the live target in a snapshot that no retention deletes, and returns its name.
+pub(super) fn save(site: &Site) -> anyhow::Result<String> {
+    let name =
+        free_name(&site.snapshots()?, &format!("overwritten-{}", compact_date(crate::clock::now().sec)));
+    take(&site.conn, site.root, Some(Name::from(name.as_bytes())))
+        .with_context(|| format!("cannot save the contents of {}", site.name))?;
+    warn(&format!("Saved the previous contents of {} as snapshot {name}.", site.name));
+    Ok(name)
+}
+
+/// Formats a time without the colons, which SMB clients cannot use in names.
+pub(super) fn compact_date(unix_s: i64) -> String {
+    date(unix_s).replace(':', "")
+}
+
+/// Returns `name`, with a number at its end if a snapshot has it.
+pub(super) fn free_name(snapshots: &[SnapshotReport], name: &str) -> String {
+    let is_free = |name: &String| snapshots.iter().all(|snapshot| &snapshot.name[..] != name.as_bytes());
+    let numbered = (2..).map(|number| format!("{name}.{number}"));
+    std::iter::once(name.to_owned()).chain(numbered).find(is_free).expect("the numbers do not end")
+}
+
+pub(super) fn shown_name(snapshot: &SnapshotReport) -> String {
+    dfs_proto::words::printable_bytes(&snapshot.name)
+}
+
+/// Names the first few paths.
+pub(super) fn examples(paths: &[PathBuf]) -> String {
+    let more = (paths.len() > EXAMPLES).then(|| "and more".to_owned());
+    Vec::from_iter(paths.iter().take(EXAMPLES).map(shown).chain(more)).join(", ")
+}

@@ -1,0 +1,173 @@
+//! Compares two trees by reading both. It relies on nothing that a run has recorded.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use dfs_client::Error;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, FileKind, Name};
+use tokio::task::JoinSet;
+
+use super::copy::child_path;
+use super::failure::{Result, Side};
+use super::fs::Fs;
+use super::metadata::{Metadata, PROGRESS_XATTR};
+use super::tasks::{Tasks, Work, joined};
+use super::transfer::{Piece, Pieces, Transfer};
+
+/// The most differences whose paths are kept.
+const LISTED_MAX: usize = 1000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Depth {
+    Metadata,
+    Data,
+}
+
+/// Each array has the source first, and then the target.
+pub(super) struct Comparison {
+    fs: [Fs; 2],
+    depth: Depth,
+    pub(super) transfer: Transfer,
+    tasks: Tasks,
+    /// The first counterpart of each hard-linked inode.
+    links: RefCell<[HashMap<Ino, Ino>; 2]>,
+    listed: RefCell<Vec<(PathBuf, &'static str)>>,
+    count: Cell<u64>,
+}
+
+impl Comparison {
+    pub(super) fn new(fs: [Fs; 2], depth: Depth, transfer: Transfer) -> Rc<Comparison> {
+        let (links, listed, count) = Default::default();
+        Rc::new(Comparison { fs, depth, transfer, tasks: Tasks::new(), links, listed, count })
+    }
+
+    /// Returns the first differences, sorted by path, and the number of all.
+    pub(super) fn differences(&self) -> (Vec<(PathBuf, &'static str)>, u64) {
+        let mut listed = self.listed.take();
+        listed.sort();
+        (listed, self.count.get())
+    }
+
+    fn record(&self, path: &Path, what: &'static str) {
+        self.count.update(|count| count + 1);
+        if self.listed.borrow().len() < LISTED_MAX {
+            self.listed.borrow_mut().push((path.to_owned(), what));
+        }
+    }
+
+    pub(super) async fn trees(self: &Rc<Self>, roots: [Ino; 2]) -> Result<()> {
+        let (source, target) =
+            tokio::join!(Metadata::of_root(&self.fs[0], roots[0]), Metadata::of_root(&self.fs[1], roots[1]));
+        source?.difference(&target?).into_iter().for_each(|what| self.record(Path::new("."), what));
+        self.below(roots).await
+    }
+
+    /// Like [`Comparison::trees`], but without the roots' own metadata.
+    pub(super) async fn below(self: &Rc<Self>, roots: [Ino; 2]) -> Result<()> {
+        self.directories(roots, Path::new("")).await
+    }
+
+    async fn directories(self: &Rc<Self>, dirs: [Ino; 2], path: &Path) -> Result<()> {
+        let (source, target) = tokio::join!(self.fs[0].list(dirs[0]), self.fs[1].list(dirs[1]));
+        let (mut source, mut target) = (source?, HashMap::<Name, Attr>::from_iter(target?));
+        source.sort_by_key(|(_, attr)| attr.kind == FileKind::Dir);
+        let pairs = source.into_iter().filter_map(|(name, attr)| {
+            let (path, other) = (child_path(path, &name), target.remove(&name));
+            if other.is_none() {
+                self.record(&path, "missing at the target");
+            }
+            Some((attr, self.work([attr, other?], path)))
+        });
+        self.tasks.run(pairs).await?;
+        target.keys().for_each(|name| self.record(&child_path(path, name), "only at the target"));
+        Ok(())
+    }
+
+    fn work(self: &Rc<Self>, attrs: [Attr; 2], path: PathBuf) -> Work {
+        let this = Rc::clone(self);
+        Box::pin(async move {
+            match this.entries(attrs, &path).await {
+                Ok(found) => found.into_iter().for_each(|what| this.record(&path, what)),
+                Err(it) if (it.side, it.error) == (Side::Target, Error::Io) => {
+                    this.record(&path, "unreadable at the target")
+                }
+                Err(failure) => return Err(failure.at(&path)),
+            }
+            this.transfer.advance(1, 0);
+            Ok(())
+        })
+    }
+
+    /// Names the first difference between two entries. Records those below a directory.
+    async fn entries(self: &Rc<Self>, [a, b]: [Attr; 2], path: &Path) -> Result<Option<&'static str>> {
+        if a.kind != b.kind {
+            return Ok(Some("type"));
+        }
+        if a.kind == FileKind::Dir {
+            self.directories([a.ino, b.ino], path).await?;
+        } else if a.nlink > 1 || b.nlink > 1 {
+            let [forward, backward] = &mut *self.links.borrow_mut();
+            let is_new = !forward.contains_key(&a.ino);
+            if (*forward.entry(a.ino).or_insert(b.ino), *backward.entry(b.ino).or_insert(a.ino))
+                != (b.ino, a.ino)
+            {
+                return Ok(Some("hard links"));
+            }
+            if !is_new {
+                return Ok(None);
+            }
+        }
+        let [source, target] = &self.fs;
+        let contents = match a.kind {
+            FileKind::File if a.size != b.size => Some("size"),
+            FileKind::File if self.depth == Depth::Data && a.size > 0 => {
+                (!self.has_equal_data(&a, &b).await?).then_some("data")
+            }
+            FileKind::File | FileKind::Dir => None,
+            FileKind::Symlink => {
+                (source.readlink(a.ino).await? != target.readlink(b.ino).await?).then_some("link target")
+            }
+            _ => (a.rdev != b.rdev).then_some("device number"),
+        };
+        let (a, b) = tokio::join!(Metadata::read(source, a), Metadata::read(target, b));
+        let mut a = a?;
+        a.xattrs.remove(PROGRESS_XATTR);
+        Ok(contents.or(a.difference(&b?)))
+    }
+
+    async fn has_equal_data(self: &Rc<Self>, source: &Attr, target: &Attr) -> Result<bool> {
+        let files = [self.fs[0].open(source.ino).await?, self.fs[1].open(target.ino).await?];
+        let mut pieces =
+            Pieces::new(files.clone(), source, target.size, 0..source.size, self.transfer.piece_size());
+        let (mut running, mut outcome) = (JoinSet::new(), Ok(true));
+        while let Some(piece) = pieces.next().await?.filter(|_| matches!(outcome, Ok(true))) {
+            let (Piece::Data(range) | Piece::Hole(range)) = &piece;
+            let (this, [source, target], permit) =
+                (Rc::clone(self), files.clone(), self.transfer.admit(range).await);
+            running.spawn_local(async move {
+                let _permit = permit;
+                match piece {
+                    Piece::Data(range) => {
+                        Ok(this.transfer.fetch(&source, &range).await? == target.read(&range).await?)
+                    }
+                    Piece::Hole(range) => Ok(target.read(&range).await?.iter().all(|byte| *byte == 0)),
+                }
+            });
+            while let Some(ended) = running.try_join_next() {
+                outcome = both(outcome, joined(ended));
+            }
+        }
+        // The comparison may go on with other files, so no read is abandoned.
+        while let Some(ended) = running.join_next().await {
+            outcome = both(outcome, joined(ended));
+        }
+        outcome
+    }
+}
+
+fn both(earlier: Result<bool>, later: Result<bool>) -> Result<bool> {
+    Ok(earlier? & later?)
+}

@@ -1,0 +1,99 @@
+//! The changes between the snapshot that the target equals and the one to copy.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{DiffEntry, Naming};
+
+use crate::diff::{Diff, Tree};
+use crate::mirror::transfer::allocated;
+
+/// The most entries of a plan, which then takes about 1 GiB. With more, a run compares the whole trees.
+pub(in crate::mirror) const PLAN_MAX: usize = 3_000_000;
+
+pub(in crate::mirror) struct Plan {
+    diff: Diff,
+    /// The live numbers of the inodes that have a new name, and existed before.
+    moved: HashSet<Ino>,
+    chunk_size: u64,
+}
+
+impl Plan {
+    /// Takes a diff by inode. Returns `None` if that does not suffice to update the target.
+    pub(in crate::mirror) fn new(diff: Diff, chunk_size: u64) -> Option<Plan> {
+        let inos = |tree: &Tree, naming| -> HashSet<Ino> {
+            let named = tree.changes().filter(|(_, it)| it.naming == naming && it.differences.is_some());
+            named.map(|(_, entry)| entry.attr.ino.live()).collect()
+        };
+        let moved = inos(&diff.new, Naming::Added);
+        let (removed, kept) = (inos(&diff.old, Naming::Removed), inos(&diff.new, Naming::Kept));
+        // A directory that enters the tree can bring a hard link to an unchanged file, whose other names the diff omits.
+        let is_located = |ino| removed.contains(ino) || kept.contains(ino);
+        let is_usable = !diff.is_truncated && !diff.is_partial && moved.iter().all(is_located);
+        is_usable.then_some(Plan { diff, moved, chunk_size })
+    }
+
+    pub(super) fn entry(&self, node: usize) -> &DiffEntry {
+        &self.diff.new.nodes[node].entry
+    }
+
+    /// Returns a directory's entries in the new tree, with their indexes.
+    pub(super) fn children(&self, node: usize) -> impl Iterator<Item = (usize, &DiffEntry)> {
+        children(&self.diff.new, node)
+    }
+
+    pub(super) fn old_tree(&self) -> &Tree {
+        &self.diff.old
+    }
+
+    pub(super) fn is_moved(&self, entry: &DiffEntry) -> bool {
+        self.moved.contains(&entry.attr.ino.live())
+    }
+
+    pub(super) fn has_moves(&self) -> bool {
+        !self.moved.is_empty()
+    }
+
+    /// Returns the byte ranges of a file that may differ from its earlier version.
+    pub(super) fn ranges(&self, entry: &DiffEntry) -> Vec<Range<u64>> {
+        let offset = |index: u64| index.saturating_mul(self.chunk_size).min(entry.attr.size);
+        entry.chunks.iter().map(|(first, end)| offset(*first)..offset(*end)).collect()
+    }
+
+    /// Estimates the file data to read.
+    pub(in crate::mirror) fn bytes(&self) -> u64 {
+        let mut seen = HashSet::new();
+        let files =
+            self.diff.new.changes().map(|(_, entry)| entry).filter(|it| it.attr.kind == FileKind::File);
+        let each = files.filter(|it| it.attr.nlink < 2 || seen.insert(it.attr.ino)).map(|entry| {
+            let changed = self
+                .ranges(entry)
+                .iter()
+                .map(|it| it.end.saturating_sub(it.start))
+                .fold(0, u64::saturating_add);
+            allocated(&entry.attr).min(if entry.differences.is_some() { changed } else { u64::MAX })
+        });
+        each.fold(0, u64::saturating_add)
+    }
+
+    /// Returns the paths in a diff of the target, from before this plan to after it, that the plan does not explain.
+    pub(in crate::mirror) fn unexplained(&self, target: &Diff) -> Vec<PathBuf> {
+        let mut found = Vec::new();
+        for (planned, seen) in [(&self.diff.old, &target.old), (&self.diff.new, &target.new)] {
+            let all = planned.nodes.iter().enumerate();
+            let expected: HashSet<_> =
+                all.map(|(at, it)| (planned.path(at), it.entry.naming == Naming::Kept)).collect();
+            let changes =
+                seen.visible_changes().map(|(at, entry)| (seen.path(at), entry.naming == Naming::Kept));
+            found.extend(changes.filter(|change| !expected.contains(change)).map(|(path, _)| path));
+        }
+        found
+    }
+}
+
+pub(super) fn children(tree: &Tree, node: usize) -> impl Iterator<Item = (usize, &DiffEntry)> {
+    tree.nodes.get(node).into_iter().flat_map(|dir| &dir.children).map(|at| (*at, &tree.nodes[*at].entry))
+}

@@ -1,0 +1,76 @@
+//! The failure of a file operation, with the cluster and the path that it concerns.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use dfs_client::Error;
+
+use crate::output::shown;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Side {
+    Source,
+    Target,
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Side::Source { "source" } else { "target" })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) side: Side,
+    pub(super) error: Error,
+    /// Below the mirrored directory.
+    path: Option<PathBuf>,
+}
+
+pub(super) type Result<T> = std::result::Result<T, Failure>;
+
+impl Failure {
+    pub(super) fn new(side: Side, error: Error) -> Failure {
+        Failure { side, error, path: None }
+    }
+
+    /// Adds the path, unless a deeper one is known.
+    pub(super) fn at(self, path: &Path) -> Failure {
+        Failure { path: self.path.or_else(|| Some(path.to_owned())), ..self }
+    }
+
+    /// Returns whether the target has an entry that it should lack, or the reverse.
+    pub(super) fn is_unexpected_entry(&self) -> bool {
+        use Error::{Exists, IsDir, NotDir, NotEmpty, NotFound};
+        self.side == Side::Target && matches!(self.error, Exists | NotFound | NotEmpty | IsDir | NotDir)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Failure { side, error, path } = self;
+        if let Some(path) = path {
+            write!(f, "{}: ", shown(path))?;
+        }
+        match (error, side) {
+            (Error::NoSpace, _) => write!(
+                f,
+                "the {side}'s cluster is full; add space there, or remove old copies with `dfs snapshot remove`"
+            ),
+            (Error::Quota, _) => write!(f, "a quota at the {side} is full; see `dfs quota list` there"),
+            (Error::TimedOut, _) => {
+                write!(f, "the {side}'s cluster does not respond; check the link, and `dfs status` there")
+            }
+            (Error::Io, Side::Source) => f.write_str("the source cannot read it; see `dfs damaged` there"),
+            (Error::Io, Side::Target) => f.write_str(
+                "input/output error at the target; if `dfs damaged` lists it there, run the mirror with --repair",
+            ),
+            (Error::NotEmpty, _) => {
+                write!(f, "the {side}'s directory has snapshots of its own, or entries of another writer")
+            }
+            _ => write!(f, "{error} at the {side}"),
+        }
+    }
+}
+
+impl std::error::Error for Failure {}

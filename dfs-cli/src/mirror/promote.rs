@@ -1,0 +1,48 @@
+//! `dfs mirror promote`: turns a target into an ordinary directory with the contents of its last copy.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use dfs_proto::protect::{MirrorPhase, MirrorState};
+
+use super::TargetArgs;
+use super::changes::{self, Changes};
+use super::driver::Driver;
+use super::lock::Lock;
+use super::site::Site;
+use crate::connect::Target;
+use crate::output::{date, print_json, say};
+
+pub(super) fn run(driver: &Driver, options: &Target, args: &TargetArgs) -> anyhow::Result<ExitCode> {
+    let target = Site::target(driver, options, args, false)?;
+    target.required_state()?;
+    let lock = Lock::take(&target)?;
+    let (state, copies) = (target.required_state()?, target.copies(&target.snapshots()?)?);
+    let (mut contents, mut saved) = (state.next.clone(), None);
+    if state.phase != MirrorPhase::Done && !copies.iter().any(|copy| copy.completes(&state)) {
+        let last = copies.iter().rfind(|copy| copy.state.source.id == state.source.id).with_context(|| {
+            format!("{} has no complete copy; its files are those of an unfinished run, and some may be incomplete", target.name)
+        })?;
+        let changes = Changes::since(&target, &last.snapshot)?;
+        // The unfinished run may have files that exist nowhere else now.
+        saved = (!changes.paths.is_empty()).then(|| changes::save(&target)).transpose()?;
+        let is_restored = changes.undo(&target, &lock, &last.snapshot)?;
+        if !is_restored {
+            target.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, ..state }))?;
+        }
+        ensure!(
+            is_restored,
+            "some entries of {} cannot be restored; see `dfs snapshot restore`",
+            target.name
+        );
+        contents = last.state.next.clone();
+    }
+    target.set_state(None)?;
+    let taken = date(contents.taken.sec);
+    if options.json {
+        print_json(&serde_json::json!({ "snapshot": contents.name, "taken": taken, "saved": saved }))?;
+    } else {
+        say!("{} is no longer a mirror. Its last copy is {}, taken {taken}.", target.name, contents.name);
+    }
+    Ok(ExitCode::SUCCESS)
+}

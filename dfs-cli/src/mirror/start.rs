@@ -1,0 +1,122 @@
+//! Decides from the target's state how a run begins, and refuses a target whose contents it would destroy.
+
+use std::path::PathBuf;
+
+use anyhow::bail;
+use dfs_proto::protect::{MirrorPhase, MirrorState, SnapshotReport};
+
+use super::changes::{self, Changes, examples, shown_name};
+use super::lock::Lock;
+use super::site::{Site, find_snapshot};
+use super::state::Copy;
+
+/// What the live target is equal to.
+pub(super) enum Start {
+    /// Nothing is known, or it is empty.
+    Unknown,
+    /// A run has not completed.
+    Unfinished(Box<MirrorState>),
+    /// The last copy, whose source snapshot may be gone. With the baseline of [`Changes`].
+    Copy(Box<Copy>, Option<u64>),
+    /// A snapshot of the source, to which the target has been returned.
+    Common(SnapshotReport, Option<u64>),
+}
+
+/// Both ends of a run, while it has the lock.
+pub(super) struct Ends<'a> {
+    pub(super) source: &'a Site<'a>,
+    pub(super) target: &'a Site<'a>,
+    pub(super) lock: &'a Lock<'a>,
+    /// The source's snapshots.
+    pub(super) snapshots: &'a [SnapshotReport],
+}
+
+impl Ends<'_> {
+    /// Returns the start, and the name of the snapshot in which overwritten contents were saved.
+    pub(super) fn start(&self, overwrite: bool) -> anyhow::Result<(Start, Option<String>)> {
+        let own = self.target.snapshots()?;
+        let copies = self.target.copies(&own)?;
+        match self.examine(&copies)? {
+            Ok(start) => Ok((start, None)),
+            Err(_) if overwrite => self.overwrite(&own, &copies),
+            Err(obstacle) => bail!(
+                "{obstacle}. Nothing was changed; to save its contents in a snapshot and replace them, add --overwrite"
+            ),
+        }
+    }
+
+    /// Returns the start, or why the target must not be changed.
+    fn examine(&self, copies: &[Copy]) -> anyhow::Result<Result<Start, String>> {
+        let (target, name) = (self.target, &self.target.name);
+        let Some(state) = target.state()? else {
+            let is_empty = target.driver.run(target.fs.list(target.root))?.is_empty();
+            return Ok(if is_empty {
+                Ok(Start::Unknown)
+            } else {
+                Err(format!("{name} is not empty, and is not the target of a mirror"))
+            });
+        };
+        let (old, new) = (state.source.id, self.source.id());
+        if old != new {
+            let what = if old.cluster == new.cluster { "directory" } else { "cluster" };
+            return Ok(Err(format!(
+                "{name} is a mirror of another {what}, which was at {}",
+                state.source.address
+            )));
+        }
+        Ok(match (copies.iter().rfind(|copy| copy.completes(&state)), state.phase) {
+            (Some(copy), _) => match Changes::since(target, &copy.snapshot)? {
+                Changes { paths, baseline, .. } if paths.is_empty() => {
+                    Ok(Start::Copy(copy.clone().into(), baseline))
+                }
+                Changes { paths, .. } => Err(changed_since(name, &copy.snapshot, &paths)),
+            },
+            (None, MirrorPhase::Done) => Err(format!(
+                "{name} cannot be checked for changes, because its last copy {} was deleted",
+                state.next.name
+            )),
+            (None, MirrorPhase::Diverged) => {
+                Err(format!("{name} was changed by another writer during the last run"))
+            }
+            (None, _) => Ok(Start::Unfinished(state.into())),
+        })
+    }
+
+    /// Saves the target's contents, and returns it to the newest snapshot that both ends have.
+    fn overwrite(&self, own: &[SnapshotReport], copies: &[Copy]) -> anyhow::Result<(Start, Option<String>)> {
+        let Some((theirs, ours)) = self.common_snapshot(own, copies)? else {
+            return Ok((Start::Unknown, Some(changes::save(self.target)?)));
+        };
+        let changes = Changes::since(self.target, &ours)?;
+        if changes.paths.is_empty() {
+            return Ok((Start::Common(theirs, changes.baseline), None));
+        }
+        let saved = changes::save(self.target)?;
+        let is_restored = changes.undo(self.target, self.lock, &ours)?;
+        Ok((if is_restored { Start::Common(theirs, None) } else { Start::Unknown }, Some(saved)))
+    }
+
+    /// Returns a snapshot of the source and one of the target, of which either is a copy of the other.
+    fn common_snapshot(
+        &self,
+        own: &[SnapshotReport],
+        copies: &[Copy],
+    ) -> anyhow::Result<Option<(SnapshotReport, SnapshotReport)>> {
+        let origin = |copy: &Copy, site: &Site, snapshots| {
+            find_snapshot(snapshots, copy.state.snapshot)
+                .filter(|_| copy.state.source.id == site.id())
+                .cloned()
+        };
+        let forward = copies
+            .iter()
+            .filter_map(|copy| Some((origin(copy, self.source, self.snapshots)?, copy.snapshot.clone())));
+        let reverse = self.source.copies(self.snapshots)?;
+        let reverse =
+            reverse.iter().filter_map(|copy| Some((copy.snapshot.clone(), origin(copy, self.target, own)?)));
+        Ok(forward.chain(reverse).max_by_key(|(_, ours)| ours.id))
+    }
+}
+
+fn changed_since(name: &str, copy: &SnapshotReport, paths: &[PathBuf]) -> String {
+    format!("{name} was changed after its last copy {} ({})", shown_name(copy), examples(paths))
+}

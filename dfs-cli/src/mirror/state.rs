@@ -1,0 +1,92 @@
+//! Reads and writes the state on a mirror's target, and finds the snapshots that are complete copies.
+
+use anyhow::{Context, ensure};
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{MIRROR_VERSION, MIRROR_XATTR, MirrorPhase, MirrorState, SnapshotReport};
+use futures_util::future::join_all;
+use serde::Deserialize;
+
+use super::failure;
+use super::site::Site;
+
+/// A snapshot that a run has taken.
+#[derive(Clone, Debug)]
+pub(super) struct Copy {
+    pub(super) snapshot: SnapshotReport,
+    /// The state inside it.
+    pub(super) state: MirrorState,
+}
+
+impl Copy {
+    /// Returns whether it is the result of the run that `live` describes.
+    pub(super) fn completes(&self, live: &MirrorState) -> bool {
+        matches!(live.phase, MirrorPhase::Copied | MirrorPhase::Done)
+            && (self.state.token, &self.state.next) == (live.token, &live.next)
+    }
+}
+
+/// The part of the state that every version has.
+#[derive(Deserialize)]
+struct Versioned {
+    version: u32,
+}
+
+impl Site<'_> {
+    fn parse(&self, value: Option<Vec<u8>>) -> anyhow::Result<Option<MirrorState>> {
+        let Some(value) = value else { return Ok(None) };
+        let invalid =
+            || format!("the attribute {MIRROR_XATTR} of {} is invalid; remove it with setfattr", self.name);
+        let Versioned { version } = serde_json::from_slice(&value).with_context(invalid)?;
+        ensure!(version <= MIRROR_VERSION, "a later release has mirrored to {}; upgrade dfs", self.name);
+        let state: MirrorState = serde_json::from_slice(&value).with_context(invalid)?;
+        Ok((state.target == self.id()).then_some(state))
+    }
+
+    /// Returns the live directory's state, if it is the target of a mirror.
+    pub(super) fn state(&self) -> anyhow::Result<Option<MirrorState>> {
+        self.parse(self.driver.run(self.fs.xattr(self.root, MIRROR_XATTR.as_bytes()))?)
+    }
+
+    /// Like [`Site::state`], but fails if there is none.
+    pub(super) fn required_state(&self) -> anyhow::Result<MirrorState> {
+        self.state()?.with_context(|| {
+            format!("{} is not the target of a mirror; see `dfs help mirror run`", self.name)
+        })
+    }
+
+    /// Returns those of the snapshots that are copies, in the same order.
+    pub(super) fn copies(&self, snapshots: &[SnapshotReport]) -> anyhow::Result<Vec<Copy>> {
+        let read = |ino: Ino| async move {
+            match self.fs.xattr(ino, MIRROR_XATTR.as_bytes()).await {
+                // It was deleted meanwhile.
+                Err(failure) if failure.error == dfs_client::Error::Stale => Ok(None),
+                result => result,
+            }
+        };
+        let all = async { join_all(snapshots.iter().map(|it| read(it.ino))).await.into_iter().collect() };
+        let values: Vec<_> = self.driver.run::<_, failure::Failure>(all)?;
+        let copies = snapshots.iter().zip(values).filter_map(|(snapshot, value)| {
+            let state = self.parse(value).ok()??;
+            let is_copy =
+                state.phase == MirrorPhase::Copied && state.next.name.as_bytes() == &snapshot.name[..];
+            is_copy.then(|| Copy { snapshot: snapshot.clone(), state })
+        });
+        Ok(copies.collect())
+    }
+
+    /// Stores the state durably, or removes it.
+    pub(super) fn set_state(&self, state: Option<&MirrorState>) -> anyhow::Result<()> {
+        let (fs, name, value) =
+            (&self.fs, MIRROR_XATTR.as_bytes(), state.map(serde_json::to_vec).transpose()?);
+        let change = async {
+            match &value {
+                Some(value) => fs.set_xattr(self.root, name, value).await,
+                None => fs.remove_xattr(self.root, name).await,
+            }
+        };
+        self.driver.run(async {
+            fs.unprotected(self.root, change).await?;
+            fs.sync(self.root).await
+        })
+    }
+}

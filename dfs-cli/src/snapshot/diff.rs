@@ -1,0 +1,185 @@
+//! `dfs snapshot diff`: lists the changes between two snapshots.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ffi::{OsStr, OsString};
+use std::io::{BufWriter, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, anyhow, ensure};
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, FileKind};
+use dfs_proto::protect::{Differences, Naming, Pairing};
+use serde::Serialize;
+
+use super::{find, with_temporary};
+use crate::connect::{Target, TooOld};
+use crate::diff::Diff;
+use crate::location::Location;
+use crate::output::{print_json, shown, warn};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// A directory on a dfs mount
+    pub(super) dir: PathBuf,
+    /// The name of the earlier snapshot
+    from: OsString,
+    /// The name of the later snapshot (default: the live directory)
+    to: Option<OsString>,
+    /// Print only paths, each followed by a NUL, for rsync, tar and backup tools. A rename counts as a removal and as the
+    /// addition of everything under the new name. A removed directory stands for its contents
+    #[arg(long, short = '0')]
+    null: bool,
+    /// List only these changes
+    #[arg(long, value_name = "CHANGE", value_delimiter = ',')]
+    only: Vec<Kind>,
+}
+
+/// In the order in which the changes of one path are listed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Kind {
+    Removed,
+    Renamed,
+    Added,
+    Modified,
+}
+
+#[derive(Debug)]
+struct Change {
+    kind: Kind,
+    path: PathBuf,
+    /// The earlier path of a renamed entry.
+    from: Option<PathBuf>,
+    attr: Attr,
+    differences: Differences,
+}
+
+impl Change {
+    fn new(kind: Kind, path: PathBuf, attr: Attr) -> Change {
+        Change { kind, path, from: None, attr, differences: Differences::default() }
+    }
+}
+
+pub(super) fn run(target: &Target, dir: &Location, args: &Args) -> anyhow::Result<()> {
+    ensure!(!(args.null && target.json), "use either --null or --json");
+    let diff = fetch(dir, args)?;
+    let mut changes = if args.null { by_path(&diff) } else { by_inode(&diff) };
+    changes.retain(|change| args.only.is_empty() || args.only.contains(&change.kind));
+    changes.sort_by(|a, b| (&a.path, a.kind).cmp(&(&b.path, b.kind)));
+    if diff.is_partial {
+        warn("dfs: directories that you may not list are left out");
+    }
+    if target.json {
+        let changes = Vec::from_iter(changes.iter().map(json));
+        return print_json(&serde_json::json!({ "changes": changes, "complete": !diff.is_partial }));
+    }
+    let mut out = BufWriter::new(std::io::stdout().lock());
+    if args.null {
+        changes.dedup_by(|a, b| a.path == b.path);
+        changes.iter().try_for_each(|it| out.write_all(&[it.path.as_os_str().as_bytes(), b"\0"].concat()))?;
+    } else {
+        changes.iter().try_for_each(|change| writeln!(out, "{}", line(change)))?;
+    }
+    out.flush().context("cannot write the list")
+}
+
+fn fetch(dir: &Location, args: &Args) -> anyhow::Result<Diff> {
+    let (ino, from) = (dir.directory()?, find(dir, &args.from)?.id);
+    let pairing = if args.null { Pairing::Path } else { Pairing::Inode };
+    let compare = |to| Diff::fetch(&dir.conn, ino, [from, to], pairing, usize::MAX);
+    let diff = match &args.to {
+        Some(name) => compare(find(dir, name)?.id),
+        None => with_temporary(&dir.conn, ino, |live| compare(live.id)),
+    };
+    let too_old = || anyhow!("this master cannot compare snapshots; upgrade dfs-master");
+    let diff = diff.map_err(|error| if error.is::<TooOld>() { too_old() } else { error });
+    let to = args.to.as_deref().unwrap_or(OsStr::new("the live directory"));
+    diff.with_context(|| {
+        format!("cannot compare snapshot {} of {} with {}", shown(&args.from), dir.name(), shown(to))
+    })
+}
+
+/// Lists every path that a copy has to update. That includes all names of a file with a new hard link.
+fn by_path(diff: &Diff) -> Vec<Change> {
+    let changes = [&diff.old, &diff.new].into_iter().flat_map(|tree| {
+        tree.changes().map(|(index, entry)| {
+            let kind = match entry.naming {
+                Naming::Removed => Kind::Removed,
+                Naming::Added => Kind::Added,
+                Naming::Kept => Kind::Modified,
+            };
+            Change::new(kind, tree.path(index), entry.attr)
+        })
+    });
+    changes.collect()
+}
+
+/// Joins the removed and added names of one inode to renames, and those of one path to replacements.
+fn by_inode(diff: &Diff) -> Vec<Change> {
+    let mut removed = BTreeMap::<Ino, VecDeque<Change>>::new();
+    for (index, entry) in diff.old.changes() {
+        let change = Change::new(Kind::Removed, diff.old.path(index), entry.attr);
+        removed.entry(entry.attr.ino.live()).or_default().push_back(change);
+    }
+    let mut changes = Vec::new();
+    for (index, entry) in diff.new.changes() {
+        let (path, differences) = (diff.new.path(index), entry.differences.unwrap_or_default());
+        if entry.naming == Naming::Added {
+            let from =
+                removed.get_mut(&entry.attr.ino.live()).and_then(VecDeque::pop_front).map(|it| it.path);
+            if from.is_none() {
+                changes.push(Change::new(Kind::Added, path, entry.attr));
+                continue;
+            }
+            changes.push(Change { from, ..Change::new(Kind::Renamed, path.clone(), entry.attr) });
+        }
+        if differences.is_modified() {
+            changes.push(Change { differences, ..Change::new(Kind::Modified, path, entry.attr) });
+        }
+    }
+    let mut removed = BTreeMap::from_iter(removed.into_values().flatten().map(|it| (it.path.clone(), it)));
+    for change in changes.iter_mut().filter(|change| change.kind == Kind::Added) {
+        if removed.get(&change.path).is_some_and(|old| old.attr.kind == change.attr.kind) {
+            removed.remove(&change.path);
+            (change.kind, change.differences.inode) = (Kind::Modified, true);
+        }
+    }
+    changes.extend(removed.into_values());
+    let explained = directories_with_changed_names(diff);
+    let only_mtime = |it: Differences| !(it.data || it.attributes || it.inode);
+    changes.retain(|it| {
+        !(it.kind == Kind::Modified && only_mtime(it.differences) && explained.contains(&it.attr.ino.live()))
+    });
+    changes
+}
+
+/// Returns the directories whose new mtime needs no mention, because their added or removed names explain it.
+fn directories_with_changed_names(diff: &Diff) -> BTreeSet<Ino> {
+    let dirs = [&diff.old, &diff.new].into_iter().flat_map(|tree| {
+        tree.nodes
+            .iter()
+            .filter(|dir| dir.children.iter().any(|at| tree.nodes[*at].entry.naming != Naming::Kept))
+    });
+    dirs.map(|dir| dir.entry.attr.ino.live()).collect()
+}
+
+fn line(change: &Change) -> String {
+    let slash = if change.attr.kind == FileKind::Dir { "/" } else { "" };
+    let from = change.from.as_ref().map(|from| format!("{}{slash} -> ", shown(from))).unwrap_or_default();
+    format!("{:8}  {from}{}{slash}", format!("{:?}", change.kind).to_lowercase(), shown(&change.path))
+}
+
+fn json(change: &Change) -> serde_json::Value {
+    let Differences { data, attributes, mtime, inode, .. } = change.differences;
+    let all = [(data, "data"), (attributes, "attributes"), (mtime, "mtime"), (inode, "replaced")];
+    serde_json::json!({
+        "change": change.kind,
+        "path": shown(&change.path),
+        "from": change.from.as_deref().map(shown),
+        "kind": change.attr.kind,
+        "inode": change.attr.ino.live(),
+        "size": change.attr.size,
+        "differences": Vec::from_iter(all.into_iter().filter_map(|(differs, name)| differs.then_some(name))),
+    })
+}

@@ -1,0 +1,47 @@
+//! A run loses nothing at a target that is not what it expects.
+
+use super::Sites;
+use super::interruptions::TRIGGER;
+
+#[test]
+fn unsuitable_arguments_and_changed_targets_are_refused() {
+    let sites = Sites::new(&[], &[]);
+    _ = sites.source.join("squashed", &["--role", "client", "--path", "/project"]);
+    _ = sites.target.join("reader", &["--role", "client", "--ro"]);
+    sites.run(&format!(
+        r#"{TRIGGER}
+        fails 'has no snapshot' mirror; test ! -e "$T"; mkdir dir; put dir/f one; put g one; snap one
+        fails 'squash none' dfs mirror run "$SOURCE" "$T" --source-credential "$LOCAL/squashed.credential"
+        fails 'read-only' mirror --credential "$BACKUP/reader.credential"
+        fails "starts at the credential's export" dfs mirror run "${{SOURCE}}project" "$T" --source-credential "$LOCAL/reader.credential"
+        fails overlap dfs mirror run "$S" "$S/dir" --overwrite; fails overlap dfs mirror run "$S" "$MNT" --overwrite
+        fails 'not on a dfs mount' dfs mirror run "$S" "$LOCAL"; exits 2 'unit' mirror --bwlimit 5
+
+        # saved FILE: prints a file from the last snapshot of overwritten contents.
+        saved() {{ cat "$T/.snapshots/$(json '[.snapshots[].name | select(startswith("overwritten"))][-1]' snapshot list "$T")/$1"; }}
+        mkdir "$T"; put "$T/mine" 1; fails 'is not empty' mirror; mirror --overwrite; is 1 saved mine; agrees one
+
+        # Each kind of change stops the next run, and restoring the copy by hand lets it go on.
+        put g two; snap two
+        for change in 'put dir/f other' 'rm g' 'mv dir d' 'chmod 700 .' 'setfattr -n user.a -v b g' 'touch dir'; do
+          (cd "$T"; $change); fails 'was changed after its last copy one' mirror; dfs snapshot restore "$T" one
+          touch -r "$T/.snapshots/one/dir" "$T/dir"
+        done
+        mirror; agrees two
+        put "$T/dir/new" 2; chattr +i "$T/dir/new"; fails '(dir/new' mirror; is 0 copied '.bytes_read' --overwrite; is 2 saved dir/new
+        same "$S/.snapshots/two" "$T"
+
+        # A second run is locked out, and a change during a run stays out of the copies.
+        put g three; snap three; export T; export -f fails exits put; printf -v AGAIN '%q ' "${{RUN[@]}}"
+        fails 'another writer has changed the target (dir/late' \
+          at copying 0 "fails 'is in use by process' $AGAIN; dfs mirror status $T | grep running; put $T/dir/late 3"
+        is diverged json .state mirror status "$T"; fails 'during the last run' mirror
+        mirror --overwrite; is 3 saved dir/late; agrees three
+
+        # Another directory, another cluster, and a copy that is gone.
+        mkdir "$MNT/other" "$BACKUP/mnt/other"; dfs snapshot create "$MNT/other" s; dfs snapshot create "$BACKUP/mnt/other" s
+        fails 'mirror of another directory' dfs mirror run "$MNT/other" "$T"
+        fails 'mirror of another cluster' dfs mirror run "$BACKUP/mnt/other" "$T"
+        dfs snapshot remove "$T" three; fails 'last copy three was deleted' mirror; mirror --overwrite; agrees three; agrees one"#
+    ));
+}
