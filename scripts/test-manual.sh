@@ -14,7 +14,7 @@ need_packages python3
 runner=$root/scripts/test-manual.py
 [ "${1:-}" != check ] || exec python3 "$runner"
 [ "$(id -u)" = 0 ] || die "run as root: the test boots containers"
-need_packages acl curl jq openssl e2fsprogs util-linux
+need_packages acl curl jq openssl e2fsprogs util-linux rsync restic
 need_fuse
 build_daemons -p dfs-gateway
 make_tree
@@ -44,12 +44,20 @@ add_disk chunk2 /dev/sdc1
 add_disk laptop /dev/sdb1
 on laptop mount /dev/sdb1 /var/tmp
 install -t "$work/laptop/root/usr/bin" "$bin"/dfs{,-master,-chunkserver,-fuse,-gateway}
+install -m 644 -t "$work/laptop/root/usr/lib/systemd/system" "$root"/packaging/systemd/dfs-mirror@.*
 
-# The minimal Debian tree lacks curl, jq, openssl, setfacl and the name localhost.
-mapfile -t libraries < <(ldd /usr/bin/{curl,jq,openssl,setfacl} | awk '$2 == "=>" { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u)
+# add_programs HOST PATH...: copies programs and their libraries from this machine.
+add_programs() {
+  local libraries
+  mapfile -t libraries < <(ldd "${@:2}" | awk '$2 == "=>" { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u)
+  tar -chP "${@:2}" /usr/lib/ssl/openssl.cnf "${libraries[@]}" | on "$1" tar -xP --skip-old-files
+}
+
+# The minimal Debian tree lacks these programs and the name localhost.
+add_programs laptop /usr/bin/{rsync,restic}
 hosts=()
 for host in "${machines[@]}"; do
-  tar -chP /usr/bin/{curl,jq,openssl,setfacl} /usr/lib/ssl/openssl.cnf "${libraries[@]}" | on "$host" tar -xP --skip-old-files
+  add_programs "$host" /usr/bin/{curl,jq,openssl,setfacl}
   echo "127.0.0.1 localhost" >>"$work/$host/root/etc/hosts"
   hosts+=("$host=${leader[$host]}")
 done

@@ -150,6 +150,16 @@ tests:
       - {expr: *firing, eval_time: 75m, exp_samples: [{labels: '{alertname="DfsTrashPurgedEarly"}', value: 1}]}
       - {expr: *firing, eval_time: 135m, exp_samples: []}
 
+  - name: a snapshot mirror falls behind, and catches up
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x60}
+      - {series: 'dfs_master_directory_mirror_age_seconds{instance="a", source="m:/p"}', values: 93000+60x39 100+60x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="DfsMirrorStale"}', value: 1}]}
+      - {expr: *firing, eval_time: 45m, exp_samples: []}
+
   - name: a storage class spills for half an hour, and then erasure coding lacks hosts
     interval: 1m
     input_series:

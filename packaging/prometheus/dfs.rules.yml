@@ -244,6 +244,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} dfs snapshot schedules have been failing for 15 minutes"
+      - alert: DfsMirrorStale
+        expr: max without (instance) (last_over_time(dfs_master_directory_mirror_age_seconds[3m])) > 26 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last copy of {{ $labels.source }} is {{ $value | humanizeDuration }} old"
       - alert: DfsGatewayWithoutSession
         expr: dfs_gateway_session_left_seconds == 0
         for: 1m
