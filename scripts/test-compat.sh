@@ -1,21 +1,25 @@
 #!/usr/bin/env bash
 # Checks that the stored data and the commands of every release in tests/fixtures still work. Needs root and /dev/fuse.
 # See docs/reference/compatibility.md.
-# Usage: scripts/test-compat.sh [mounts]    `mounts` instead builds the releases' clients, and runs them beside current ones.
+# Usage: scripts/test-compat.sh [mounts | mirror]
+#   `mounts` instead builds the releases' clients, and runs them beside current ones. `mirror` mirrors to and from a cluster of 0.3.0.
 # DFS_BIN names the dfs programs; without it they are built.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
-[[ $* =~ ^(|mounts)$ ]] || die "usage: scripts/test-compat.sh [mounts]"
+[[ $* =~ ^(|mounts|mirror)$ ]] || die "usage: scripts/test-compat.sh [mounts | mirror]"
 need_fuse
 [ -n "${DFS_BIN:-}" ] || build_for_tests
 DFS_BIN=$(realpath "$bin")
-if [ $# = 1 ]; then
+if [ "$*" = mirror ]; then
+  old=$("$root/scripts/compat/build-release.sh" 15f6ad7 dfs dfs-master dfs-chunkserver dfs-fuse)
+  exec "$root/scripts/compat/mirror.sh" "$old"
+elif [ "$*" = mounts ]; then
   say "a mount of 0.2.0, which supports neither groups of masters nor TLS"
-  client=$("$root/scripts/compat/build-client.sh" 27d7229)
-  "$root/scripts/compat/mounts.sh" "$client"
+  old=$("$root/scripts/compat/build-release.sh" 27d7229 dfs-fuse)
+  "$root/scripts/compat/mounts.sh" "$old/dfs-fuse"
   say "a mount of 0.3.0"
-  client=$("$root/scripts/compat/build-client.sh" 15f6ad7)
-  "$root/scripts/compat/mounts.sh" "$client" --masters 3 --secure --tcp
+  old=$("$root/scripts/compat/build-release.sh" 15f6ad7 dfs-fuse)
+  "$root/scripts/compat/mounts.sh" "$old/dfs-fuse" --masters 3 --secure --tcp
   exit
 fi
 releases=("$root"/tests/fixtures/[0-9]*)

@@ -28,6 +28,9 @@ MOUNT_OPTIONS=writebehind scripts/posix.sh
 "$bin/differential" --writebehind --files --seed 2 --steps 2000
 "$bin/differential" --writebehind --data --defaults --steps 800
 scripts/test-compat.sh mounts
+say "snapshot mirrors: long histories, many kills, and a cluster of 0.3.0"
+test_cargo test --profile dev --workspace --locked --quiet --test protection -- --ignored --test-threads 2 mirror::
+scripts/test-compat.sh mirror
 say "the oldest kernel"
 scripts/test-kernel.sh
 say "stress tools"
