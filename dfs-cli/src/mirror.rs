@@ -17,7 +17,9 @@ mod site;
 mod start;
 mod state;
 mod status;
+mod step;
 mod tasks;
+mod trail;
 mod transfer;
 mod verify;
 

@@ -48,14 +48,12 @@ impl Changes {
         let diff = diff_live(site, snapshot.id, Pairing::Path)?;
         let (mut paths, mut baseline) = (Vec::new(), None);
         if let Some(diff) = &diff {
-            let mut changed = Vec::from_iter([&diff.old, &diff.new].into_iter().flat_map(|tree| {
-                tree.visible_changes().map(|(at, it)| {
-                    (it.naming == Naming::Kept && it.attr.kind == FileKind::Dir, tree.path(at))
-                })
-            }));
+            let trees = [&diff.old, &diff.new].into_iter();
+            let mut changed =
+                Vec::from_iter(trees.flat_map(|tree| tree.visible_changes().map(move |it| (tree, it))));
             // A directory's new mtime says less than the entry that has caused it.
-            changed.sort_by_key(|(is_kept_dir, _)| *is_kept_dir);
-            paths.extend(changed.into_iter().map(|(_, path)| path));
+            changed.sort_by_key(|(_, (_, it))| it.naming == Naming::Kept && it.attr.kind == FileKind::Dir);
+            paths.extend(changed.into_iter().take(EXAMPLES + 1).map(|(tree, (at, _))| tree.path(at)));
             paths.extend((diff.is_truncated && paths.is_empty()).then(|| ".".into()));
             let is_restored = diff.new.changes().any(|(_, it)| it.differences.is_some_and(|it| it.inode));
             baseline = (!is_restored).then_some(snapshot.id);
@@ -103,9 +101,11 @@ impl Changes {
     }
 }
 
-/// Returns the paths that have changed since the baseline, although the plan does not change them.
+/// Returns some paths that have changed since the baseline, although the plan does not change them.
 pub(super) fn beside_plan(site: &Site, baseline: u64, plan: &Plan) -> anyhow::Result<Vec<PathBuf>> {
-    Ok(diff_live(site, baseline, Pairing::Inode)?.map(|diff| plan.unexplained(&diff)).unwrap_or_default())
+    Ok(diff_live(site, baseline, Pairing::Inode)?
+        .map(|diff| plan.unexplained(&diff).take(EXAMPLES + 1).collect())
+        .unwrap_or_default())
 }
 
 /// Saves the live target in a snapshot that no retention deletes, and returns its name.

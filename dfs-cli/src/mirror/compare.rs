@@ -2,19 +2,20 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 
 use dfs_client::Error;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, Name};
+use dfs_proto::protect::SNAPSHOTS_DIR;
 use tokio::task::JoinSet;
 
-use super::copy::child_path;
 use super::failure::{Result, Side};
 use super::fs::Fs;
 use super::metadata::{Metadata, PROGRESS_XATTR};
 use super::tasks::{Tasks, Work, joined};
+use super::trail::Trail;
 use super::transfer::{Piece, Pieces, Transfer};
 
 /// The most differences whose paths are kept.
@@ -51,42 +52,49 @@ impl Comparison {
         (listed, self.count.get())
     }
 
-    fn record(&self, path: &Path, what: &'static str) {
+    fn record(&self, path: &Trail, what: &'static str) {
         self.count.update(|count| count + 1);
         if self.listed.borrow().len() < LISTED_MAX {
-            self.listed.borrow_mut().push((path.to_owned(), what));
+            self.listed.borrow_mut().push((path.to_path(), what));
         }
     }
 
     pub(super) async fn trees(self: &Rc<Self>, roots: [Ino; 2]) -> Result<()> {
         let (source, target) =
             tokio::join!(Metadata::of_root(&self.fs[0], roots[0]), Metadata::of_root(&self.fs[1], roots[1]));
-        source?.difference(&target?).into_iter().for_each(|what| self.record(Path::new("."), what));
+        source?.difference(&target?).into_iter().for_each(|what| self.record(&Trail::default(), what));
         self.below(roots).await
     }
 
     /// Like [`Comparison::trees`], but without the roots' own metadata.
     pub(super) async fn below(self: &Rc<Self>, roots: [Ino; 2]) -> Result<()> {
-        self.directories(roots, Path::new("")).await
+        self.directories(roots, &Trail::default()).await
     }
 
-    async fn directories(self: &Rc<Self>, dirs: [Ino; 2], path: &Path) -> Result<()> {
+    async fn directories(self: &Rc<Self>, dirs: [Ino; 2], path: &Trail) -> Result<()> {
         let (source, target) = tokio::join!(self.fs[0].list(dirs[0]), self.fs[1].list(dirs[1]));
         let (mut source, mut target) = (source?, HashMap::<Name, Attr>::from_iter(target?));
+        if path.is_root()
+            && source.iter().any(|(name, _)| &name[..] == SNAPSHOTS_DIR)
+            && !target.contains_key(&Name::from(SNAPSHOTS_DIR))
+        {
+            source.retain(|(name, _)| &name[..] != SNAPSHOTS_DIR);
+            self.record(&path.child(&SNAPSHOTS_DIR.into()), "never copied; rename it at the source");
+        }
         source.sort_by_key(|(_, attr)| attr.kind == FileKind::Dir);
         let pairs = source.into_iter().filter_map(|(name, attr)| {
-            let (path, other) = (child_path(path, &name), target.remove(&name));
+            let (path, other) = (path.child(&name), target.remove(&name));
             if other.is_none() {
                 self.record(&path, "missing at the target");
             }
             Some((attr, self.work([attr, other?], path)))
         });
         self.tasks.run(pairs).await?;
-        target.keys().for_each(|name| self.record(&child_path(path, name), "only at the target"));
+        target.keys().for_each(|name| self.record(&path.child(name), "only at the target"));
         Ok(())
     }
 
-    fn work(self: &Rc<Self>, attrs: [Attr; 2], path: PathBuf) -> Work {
+    fn work(self: &Rc<Self>, attrs: [Attr; 2], path: Trail) -> Work {
         let this = Rc::clone(self);
         Box::pin(async move {
             match this.entries(attrs, &path).await {
@@ -94,7 +102,7 @@ impl Comparison {
                 Err(it) if (it.side, it.error) == (Side::Target, Error::Io) => {
                     this.record(&path, "unreadable at the target")
                 }
-                Err(failure) => return Err(failure.at(&path)),
+                Err(failure) => return Err(failure.at(|| path.to_path())),
             }
             this.transfer.advance(1, 0);
             Ok(())
@@ -102,7 +110,7 @@ impl Comparison {
     }
 
     /// Names the first difference between two entries. Records those below a directory.
-    async fn entries(self: &Rc<Self>, [a, b]: [Attr; 2], path: &Path) -> Result<Option<&'static str>> {
+    async fn entries(self: &Rc<Self>, [a, b]: [Attr; 2], path: &Trail) -> Result<Option<&'static str>> {
         if a.kind != b.kind {
             return Ok(Some("type"));
         }

@@ -10,14 +10,12 @@ mod removal;
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use dfs_client::Error;
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::meta::{Attr, FileKind, Name};
+use dfs_proto::protect::{DiffEntry, SNAPSHOTS_DIR};
 use tokio::sync::Mutex;
 
 pub(super) use self::plan::{PLAN_MAX, Plan};
@@ -25,6 +23,7 @@ use super::failure::Result;
 use super::fs::Fs;
 use super::metadata::{Metadata, PROGRESS_XATTR};
 use super::tasks::{Tasks, Work};
+use super::trail::Trail;
 use super::transfer::Transfer;
 
 pub(super) struct Copier {
@@ -34,7 +33,8 @@ pub(super) struct Copier {
     /// The target's directory.
     root: Ino,
     plan: Option<Plan>,
-    /// Trust nothing that earlier runs have left.
+    salt: u64,
+    /// Rewrite the files that the target cannot read.
     repairs: bool,
     pub(super) transfer: Transfer,
     tasks: Tasks,
@@ -69,17 +69,13 @@ struct Entry {
 struct Directory {
     source: Attr,
     target: Ino,
-    path: PathBuf,
+    path: Trail,
 }
 
 impl Entry {
-    fn path(&self) -> PathBuf {
-        child_path(&self.dir.path, &self.name)
+    fn path(&self) -> Trail {
+        self.dir.path.child(&self.name)
     }
-}
-
-pub(super) fn child_path(dir: &Path, name: &[u8]) -> PathBuf {
-    dir.join(OsStr::from_bytes(name))
 }
 
 /// The inputs of a [`Copier`].
@@ -90,13 +86,14 @@ pub(super) struct Job {
     pub(super) root: Ino,
     pub(super) token: u64,
     pub(super) plan: Option<Plan>,
+    pub(super) salt: u64,
     pub(super) repairs: bool,
     pub(super) transfer: Transfer,
 }
 
 impl Copier {
     pub(super) fn new(job: Job) -> Rc<Copier> {
-        let Job { source, target, source_cluster, root, token, plan, repairs, transfer } = job;
+        let Job { source, target, source_cluster, root, token, plan, salt, repairs, transfer } = job;
         let (ino, entries, links, claimed, late_links, flags) = Default::default();
         let (holding, tasks) =
             (Holding { name: format!(".dfs-mirror-{token:016x}"), ino, entries }, Tasks::new());
@@ -106,6 +103,7 @@ impl Copier {
             source_cluster,
             root,
             plan,
+            salt,
             repairs,
             transfer,
             tasks,
@@ -127,7 +125,7 @@ impl Copier {
         let root = Directory {
             source: self.source.getattr(snapshot).await?,
             target: self.root,
-            path: PathBuf::new(),
+            path: Trail::default(),
         };
         self.fill(Rc::new(root), self.plan.as_ref().map(|_| 0), false).await?;
         self.link_late().await?;
@@ -144,8 +142,10 @@ impl Copier {
         let present = async { if is_new { Ok(Vec::new()) } else { self.target.list(dir.target).await } };
         let (wanted, present) = tokio::join!(self.source.list(dir.source.ino), present);
         let (mut wanted, mut present) = (wanted?, HashMap::<Name, Attr>::from_iter(present?));
-        if dir.target == self.root {
-            present.remove(&Name::from(self.holding.name.as_bytes()));
+        if dir.path.is_root() {
+            // An entry of that name would hide the copies, and could pose as them.
+            wanted.retain(|(name, _)| &name[..] != SNAPSHOTS_DIR);
+            present.retain(|name, _| ![SNAPSHOTS_DIR, self.holding.name.as_bytes()].contains(&&name[..]));
         }
         wanted.sort_by_key(|(_, attr)| attr.kind == FileKind::Dir);
         let mut take = |name: &Name, kind| {
@@ -162,7 +162,7 @@ impl Copier {
         let (this, source) = (Rc::clone(self), entry.source);
         let work = async move {
             let path = entry.path();
-            this.copy_entry(entry, listed).await.map_err(|failure| failure.at(&path))?;
+            this.copy_entry(entry, listed).await.map_err(|failure| failure.at(|| path.to_path()))?;
             this.transfer.advance(1, 0);
             Ok(())
         };
@@ -205,7 +205,7 @@ impl Copier {
         self.change_of(entry).is_some_and(|change| change.differences.is_some())
     }
 
-    fn change_of(&self, entry: &Entry) -> Option<&dfs_proto::protect::DiffEntry> {
+    fn change_of(&self, entry: &Entry) -> Option<&DiffEntry> {
         Some(self.plan.as_ref()?.entry(entry.node?))
     }
 

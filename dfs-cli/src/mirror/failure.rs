@@ -1,7 +1,7 @@
 //! The failure of a file operation, with the cluster and the path that it concerns.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use dfs_client::Error;
 
@@ -35,8 +35,8 @@ impl Failure {
     }
 
     /// Adds the path, unless a deeper one is known.
-    pub(super) fn at(self, path: &Path) -> Failure {
-        Failure { path: self.path.or_else(|| Some(path.to_owned())), ..self }
+    pub(super) fn at(self, path: impl FnOnce() -> PathBuf) -> Failure {
+        Failure { path: self.path.or_else(|| Some(path())), ..self }
     }
 
     /// Returns whether the target has an entry that it should lack, or the reverse.

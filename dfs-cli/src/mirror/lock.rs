@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::failure::{Failure, Result};
 use super::fs::File;
 use super::site::Site;
+use crate::output::warn;
 
 /// The start of the attributes' names. The file's inode number follows.
 const PREFIX: &str = "trusted.dfs.mirror-lock.";
@@ -57,7 +58,7 @@ impl Holder {
     }
 }
 
-/// Returns the names of the lock attributes, each with its holder if that is running.
+/// Returns the names of the lock attributes, each with its holder if that still has a session.
 async fn attributes(site: &Site<'_>) -> Result<Vec<(Vec<u8>, Option<Holder>)>> {
     let mut found = Vec::new();
     for name in site.fs.xattr_names(site.root).await? {
@@ -65,7 +66,7 @@ async fn attributes(site: &Site<'_>) -> Result<Vec<(Vec<u8>, Option<Holder>)>> {
         let Some(ino) = number.map(Ino) else { continue };
         let value = site.fs.xattr(site.root, &name).await?;
         let holder = match value.and_then(|value| serde_json::from_slice::<Holder>(&value).ok()) {
-            Some(holder) if !holder.has_exited() && holder.is_alive(site, ino).await? => Some(holder),
+            Some(holder) if holder.is_alive(site, ino).await? => Some(holder),
             _ => None,
         };
         found.push((name, holder));
@@ -75,7 +76,11 @@ async fn attributes(site: &Site<'_>) -> Result<Vec<(Vec<u8>, Option<Holder>)>> {
 
 /// Returns the command that has the lock, if any.
 pub(super) fn holder(site: &Site) -> anyhow::Result<Option<Holder>> {
-    Ok(site.driver.run(attributes(site))?.into_iter().find_map(|(_, holder)| holder))
+    Ok(site
+        .driver
+        .run(attributes(site))?
+        .into_iter()
+        .find_map(|(_, holder)| holder.filter(|it| !it.has_exited())))
 }
 
 pub(super) struct Lock<'s> {
@@ -109,9 +114,13 @@ impl<'s> Lock<'s> {
             site.fs.set_xattr(site.root, &own, &value).await?;
             for (name, holder) in attributes(site).await?.into_iter().filter(|(name, _)| *name != own) {
                 match holder {
-                    Some(holder) => return Ok(Some(holder)),
-                    None => site.fs.remove_xattr(site.root, &name).await?,
+                    Some(holder) if !holder.has_exited() => return Ok(Some(holder)),
+                    Some(_) => warn(
+                        "An earlier run was killed. Its files can stay blocked until its session expires.",
+                    ),
+                    None => {}
                 }
+                site.fs.remove_xattr(site.root, &name).await?;
             }
             Ok(None)
         };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use dfs_client::SetAttrs;
+use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, InodeFlags, SetTime};
 use dfs_proto::protect::MIRROR_XATTR;
 use dfs_proto::units::Timespec;
@@ -35,7 +36,7 @@ impl Metadata {
     }
 
     /// Reads a mirrored directory or its snapshot, without the mirror's own attributes.
-    pub(super) async fn of_root(fs: &Fs, ino: dfs_proto::ids::Ino) -> Result<Metadata> {
+    pub(super) async fn of_root(fs: &Fs, ino: Ino) -> Result<Metadata> {
         let mut read = Metadata::read(fs, fs.getattr(ino).await?).await?;
         read.xattrs.retain(|name, _| !name.starts_with(MIRROR_XATTR.as_bytes()));
         Ok(read)
@@ -74,7 +75,12 @@ impl Metadata {
                 old.xattrs.remove(dfs_client::CAPABILITY);
             }
         }
-        for name in old.xattrs.keys().filter(|name| !self.xattrs.contains_key(*name)) {
+        // The values that shrink go first too, or those that grow could exceed the inode's limit.
+        for (name, _) in old
+            .xattrs
+            .iter()
+            .filter(|(name, value)| self.xattrs.get(*name).is_none_or(|new| new.len() < value.len()))
+        {
             fs.remove_xattr(ino, name).await?;
         }
         for (name, value) in self.xattrs.iter().filter(|(name, value)| old.xattrs.get(*name) != Some(value)) {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
-use dfs_proto::protect::{MirrorPhase, MirrorState};
+use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState};
 
 use super::TargetArgs;
 use super::changes::{self, Changes};
@@ -14,19 +14,27 @@ use crate::connect::Target;
 use crate::output::{date, print_json, say};
 
 pub(super) fn run(driver: &Driver, options: &Target, args: &TargetArgs) -> anyhow::Result<ExitCode> {
-    let target = Site::target(driver, options, args, false)?;
+    let target = Site::target(driver, options, args, None)?;
     target.required_state()?;
     let lock = Lock::take(&target)?;
-    let (state, copies) = (target.required_state()?, target.copies(&target.snapshots()?)?);
-    let (mut contents, mut saved) = (state.next.clone(), None);
+    let (state, snapshots) = (target.required_state()?, target.snapshots()?);
+    let (mut contents, mut saved, copies) = (state.next.clone(), None, target.copies(&snapshots)?);
     if state.phase != MirrorPhase::Done && !copies.iter().any(|copy| copy.completes(&state)) {
-        let last = copies.iter().rfind(|copy| copy.state.source.id == state.source.id).with_context(|| {
+        let earlier = copies
+            .into_iter()
+            .rev()
+            .filter(|copy| copy.state.source.id == state.source.id)
+            .map(|copy| copy.state.next);
+        let existing = |copy: MirrorCopy| {
+            Some((snapshots.iter().find(|it| &it.name[..] == copy.name.as_bytes())?, copy))
+        };
+        let (snapshot, last) = state.last.clone().into_iter().chain(earlier).find_map(existing).with_context(|| {
             format!("{} has no complete copy; its files are those of an unfinished run, and some may be incomplete", target.name)
         })?;
-        let changes = Changes::since(&target, &last.snapshot)?;
+        let changes = Changes::since(&target, snapshot)?;
         // The unfinished run may have files that exist nowhere else now.
         saved = (!changes.paths.is_empty()).then(|| changes::save(&target)).transpose()?;
-        let is_restored = changes.undo(&target, &lock, &last.snapshot)?;
+        let is_restored = changes.undo(&target, &lock, snapshot)?;
         if !is_restored {
             target.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, ..state }))?;
         }
@@ -35,7 +43,7 @@ pub(super) fn run(driver: &Driver, options: &Target, args: &TargetArgs) -> anyho
             "some entries of {} cannot be restored; see `dfs snapshot restore`",
             target.name
         );
-        contents = last.state.next.clone();
+        contents = last;
     }
     target.set_state(None)?;
     let taken = date(contents.taken.sec);

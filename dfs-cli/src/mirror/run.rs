@@ -5,9 +5,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, anyhow, ensure};
 use dfs_proto::meta::Name;
-use dfs_proto::protect::{
-    MIRROR_VERSION, MirrorCopy, MirrorPhase, MirrorSource, MirrorState, Pairing, SnapshotId, SnapshotReport,
-};
+use dfs_proto::protect::{MirrorPhase, MirrorState, Pairing, SNAPSHOTS_DIR, SnapshotReport};
 use dfs_proto::words::in_words;
 use serde::Serialize;
 
@@ -15,23 +13,21 @@ use super::RunArgs;
 use super::changes::{self, examples, free_name, shown_name};
 use super::copy::{Copier, Job, PLAN_MAX, Plan};
 use super::driver::Driver;
-use super::failure::{Failure, Side};
+use super::failure::Failure;
 use super::lock::Lock;
 use super::metadata::Metadata;
 use super::site::{Site, find_snapshot, id_of};
-use super::start::{Ends, Start};
+use super::start::Ends;
+use super::step::{Step, Wishes};
 use super::transfer::Transfer;
-use crate::clock::{self, Stopwatch};
-use crate::connect::{Target, TooOld};
-use crate::copy_tree::new_token;
+use crate::clock::Stopwatch;
+use crate::connect::{Target, TooOld, status_of};
 use crate::diff::Diff;
 use crate::output::{bytes, counted, print_json, say, span, warn};
 use crate::snapshot::take;
 
-/// How often a run starts again after the source has deleted the snapshot that it was copying.
+/// How often a run starts again with a newer snapshot.
 const RESTARTS_MAX: usize = 3;
-/// A copy's name leaves room for a number.
-const NAME_MAX: usize = 240;
 
 /// The result, and the schema of `--json`.
 #[derive(Default, Serialize)]
@@ -57,13 +53,14 @@ struct Copied {
 
 pub(super) fn run(driver: &Driver, options: &Target, args: &RunArgs) -> anyhow::Result<ExitCode> {
     let mut report = Report::default();
-    let mut restarts = 0..RESTARTS_MAX;
-    while let Some(deleted) = attempt(driver, options, args, &mut report)? {
+    let (mut restarts, mut wishes) = (0..RESTARTS_MAX, Wishes { repair: args.repair, abandons: false });
+    while let Some(Restart(why)) = attempt(driver, options, args, wishes, &mut report)? {
         ensure!(
             restarts.next().is_some(),
-            "the source keeps deleting the snapshots that are being copied, most recently {deleted}; keep more of them there"
+            "{why}, and the run has already started again {RESTARTS_MAX} times"
         );
-        warn(&format!("The source has deleted snapshot {deleted}. Continuing with its newest one."));
+        warn(&format!("dfs: {why}; continuing with the newest snapshot"));
+        wishes.abandons = true;
     }
     if options.json {
         print_json(&report)?;
@@ -86,13 +83,17 @@ pub(super) fn run(driver: &Driver, options: &Target, args: &RunArgs) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs with one session at each end. Returns the name of the snapshot if the source has deleted it meanwhile.
+/// Why a run has to start again with the source's newest snapshot.
+struct Restart(String);
+
+/// Runs with one session at each end.
 fn attempt(
     driver: &Driver,
     options: &Target,
     args: &RunArgs,
+    mut wishes: Wishes,
     report: &mut Report,
-) -> anyhow::Result<Option<String>> {
+) -> anyhow::Result<Option<Restart>> {
     let source = Site::source(driver, (&args.source, None), &args.reading, args.target.timeout)?;
     let snapshots = source.snapshots()?;
     let newest = snapshots.last().with_context(|| {
@@ -101,30 +102,40 @@ fn attempt(
             source.name
         )
     })?;
-    let target = Site::target(driver, options, &args.target, true)?;
-    ensure!(
-        !source.contains(&target)? && !target.contains(&source)?,
-        "{} and {} overlap; choose a target outside the source",
-        source.name,
-        target.name
-    );
+    let target = Site::target(driver, options, &args.target, Some(&source))?;
     let lock = Lock::take(&target)?;
-    let run =
-        Run { ends: Ends { source: &source, target: &target, lock: &lock, snapshots: &snapshots }, args };
+    let run = Run {
+        ends: Ends { source: &source, target: &target, lock: &lock, snapshots: &snapshots, newest },
+        args,
+    };
     log::info!("step: checking the target");
+    if args.repair {
+        run.ends.require_current()?;
+    }
     let (mut start, saved) = run.ends.start(args.overwrite)?;
     report.saved = saved.or(report.saved.take());
-    while let Some((snapshot, mut state)) = run.next(start, newest, report)? {
+    loop {
+        let (snapshot, mut state) = match run.ends.next_step(start, wishes)? {
+            Step::Copy(snapshot, state) => (snapshot, state),
+            Step::None(state) => {
+                report.snapshot = state.next.name.clone();
+                break run.complete(state)?;
+            }
+        };
         match run.copy(snapshot, &mut state) {
             Ok(copied) => report.copied.push(copied),
-            Err(error) if run.is_deleted(snapshot, &error) => return Ok(Some(shown_name(snapshot))),
-            Err(error) => return Err(run.explain(snapshot, state, &error)),
+            Err(error) => {
+                return run
+                    .restart(snapshot, &state, &error)
+                    .map(Some)
+                    .ok_or_else(|| run.explain(snapshot, state, &error));
+            }
         }
         report.snapshot = state.next.name;
         if snapshot.id == newest.id {
             break;
         }
-        start = run.ends.start(false)?.0;
+        (start, wishes.repair) = (run.ends.start(false)?.0, wishes.repair && !state.is_repair);
     }
     report.deleted = args.retention.apply(&target, source.id())?;
     Ok(None)
@@ -135,88 +146,7 @@ struct Run<'a> {
     args: &'a RunArgs,
 }
 
-impl<'a> Run<'a> {
-    /// Returns the snapshot to copy and the state to begin with, or `None` if the target is up to date.
-    fn next(
-        &self,
-        start: Start,
-        newest: &'a SnapshotReport,
-        report: &mut Report,
-    ) -> anyhow::Result<Option<(&'a SnapshotReport, MirrorState)>> {
-        let (base, baseline, token) = match start {
-            Start::Unknown => (None, None, self.ends.target.state()?.map(|it| it.token)),
-            Start::Common(theirs, baseline) => (Some(id_of(&theirs)), baseline, None),
-            Start::Unfinished(state) => match find_snapshot(self.ends.snapshots, state.snapshot) {
-                Some(snapshot) if !self.args.repair => {
-                    warn(&format!("Continuing the unfinished copy of {}.", shown_name(snapshot)));
-                    return Ok(Some((snapshot, *state)));
-                }
-                Some(_) => (None, None, Some(state.token)),
-                None => {
-                    warn(&format!(
-                        "The source no longer has snapshot {}. Comparing the whole trees.",
-                        state.next.name
-                    ));
-                    (None, None, Some(state.token))
-                }
-            },
-            Start::Copy(copy, baseline) => {
-                let last = copy.state.snapshot;
-                // The source may have deleted its newest snapshot. An older one must not replace it.
-                let is_older = newest.id < last.id && newest.created < last.created;
-                if is_older || (id_of(newest) == last && !self.args.repair) {
-                    report.snapshot = copy.state.next.name.clone();
-                    return self
-                        .complete(MirrorState { source: self.source(newest), ..copy.state })
-                        .map(|()| None);
-                }
-                (Some(last), baseline, None)
-            }
-        };
-        let base = base.filter(|_| !self.args.repair);
-        Ok(Some((newest, self.new_state(newest, base, baseline, token)?)))
-    }
-
-    fn source(&self, snapshot: &SnapshotReport) -> MirrorSource {
-        let source = self.ends.source;
-        let credential = source.conn.route().map(|(_, credential)| match credential.path {
-            Some(path) => std::path::absolute(&path).unwrap_or(path).to_string_lossy().into_owned(),
-            None => dfs_auth::NONE.to_owned(),
-        });
-        MirrorSource { id: source.id(), address: source.address(snapshot), credential }
-    }
-
-    fn new_state(
-        &self,
-        snapshot: &SnapshotReport,
-        base: Option<SnapshotId>,
-        baseline: Option<u64>,
-        token: Option<u64>,
-    ) -> anyhow::Result<MirrorState> {
-        let Ends { source, target, .. } = self.ends;
-        // If the source is a mirror too, its snapshot is newer than its contents.
-        let upstream = source.copies(std::slice::from_ref(snapshot))?.pop();
-        let taken = upstream.map_or(snapshot.created, |copy| copy.state.next.taken).min(clock::now());
-        let name = String::from_utf8_lossy(&snapshot.name);
-        let name = name[..name.floor_char_boundary(NAME_MAX)].to_owned();
-        let copies = target.copies(&target.snapshots()?)?;
-        Ok(MirrorState {
-            version: MIRROR_VERSION,
-            target: target.id(),
-            source: self.source(snapshot),
-            snapshot: id_of(snapshot),
-            phase: MirrorPhase::Removing,
-            base,
-            baseline,
-            token: token.map_or_else(new_token, Ok)?,
-            next: MirrorCopy { name, taken },
-            last: copies
-                .into_iter()
-                .rfind(|copy| copy.state.source.id == source.id())
-                .map(|copy| copy.state.next),
-        })
-    }
-
+impl Run<'_> {
     /// Returns the changes from the state's base to its snapshot, if they can be had.
     fn plan(&self, state: &MirrorState) -> anyhow::Result<Option<Plan>> {
         let (source, Some(base)) = (self.ends.source, state.base) else { return Ok(None) };
@@ -226,7 +156,9 @@ impl<'a> Run<'a> {
         let reason = match find_snapshot(self.ends.snapshots, base).map(|_| fetch()) {
             Some(Ok(diff)) => match Plan::new(diff, source.fs.client.chunk_size()) {
                 Some(plan) => return Ok(Some(plan)),
-                None => "The changes are too many, or include a hard link from outside the directory",
+                None => {
+                    "The changes are too many, or involve a hard link from outside or an entry named .snapshots"
+                }
             },
             Some(Err(error)) if error.is::<TooOld>() => "The source's master is too old to list changes",
             Some(Err(error)) if is_kept().unwrap_or(true) => {
@@ -241,6 +173,11 @@ impl<'a> Run<'a> {
     /// Takes the state through the remaining phases.
     fn copy(&self, snapshot: &SnapshotReport, state: &mut MirrorState) -> anyhow::Result<Copied> {
         let (Ends { source, target, lock, .. }, clock) = (&self.ends, Stopwatch::start());
+        if source.driver.run(source.fs.lookup(snapshot.ino, SNAPSHOTS_DIR))?.is_some() {
+            warn(
+                "dfs: the source's entry named .snapshots is not copied, because it would hide the copies; rename it",
+            );
+        }
         let plan = self.plan(state)?;
         if plan.is_none() {
             (state.base, state.baseline, state.phase) = (None, None, MirrorPhase::Copying);
@@ -256,7 +193,8 @@ impl<'a> Run<'a> {
                 plan.as_ref().map_or(snapshot.bytes, Plan::bytes),
             ),
             plan,
-            repairs: self.args.repair,
+            salt: state.salt,
+            repairs: state.is_repair,
         });
         if state.phase == MirrorPhase::Removing {
             target.set_state(Some(state))?;
@@ -325,14 +263,25 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Returns whether the source has deleted the snapshot, which then explains the error.
-    fn is_deleted(&self, snapshot: &SnapshotReport, error: &anyhow::Error) -> bool {
-        let failure = error.downcast_ref::<Failure>();
-        let may_be = failure.map_or_else(
-            || crate::connect::status_of(error).is_some(),
-            |it| it.side == Side::Source && it.error != dfs_client::Error::TimedOut,
-        );
-        may_be && self.ends.source.snapshots().is_ok_and(|all| find_snapshot(&all, id_of(snapshot)).is_none())
+    /// Returns why the run should go on with a newer snapshot after this error, if it should.
+    fn restart(
+        &self,
+        snapshot: &SnapshotReport,
+        state: &MirrorState,
+        error: &anyhow::Error,
+    ) -> Option<Restart> {
+        let (failure, name) = (error.downcast_ref::<Failure>(), shown_name(snapshot));
+        if failure.map_or_else(|| status_of(error).is_none(), |it| it.error == dfs_client::Error::TimedOut) {
+            return None;
+        }
+        if self.ends.source.snapshots().is_ok_and(|all| find_snapshot(&all, id_of(snapshot)).is_none()) {
+            return Some(Restart(format!("the source has deleted snapshot {name} during its copy")));
+        }
+        // The file that is unreadable or too large may be gone by now.
+        let is_stuck = snapshot.id != self.ends.newest.id && !is_diverged(state, error);
+        failure
+            .filter(|_| is_stuck)
+            .map(|failure| Restart(format!("cannot finish the copy of {name}: {failure}")))
     }
 
     /// Describes a failed copy. Records it if a repeat would fail in the same way.
@@ -342,9 +291,7 @@ impl<'a> Run<'a> {
         mut state: MirrorState,
         error: &anyhow::Error,
     ) -> anyhow::Error {
-        let is_unexpected =
-            state.base.is_some() && error.downcast_ref().is_some_and(Failure::is_unexpected_entry);
-        let advice = if is_unexpected || state.phase == MirrorPhase::Diverged {
+        let advice = if is_diverged(&state, error) {
             state.phase = MirrorPhase::Diverged;
             // Otherwise the next run finds the change again.
             _ = self.ends.target.set_state(Some(&state));
@@ -358,4 +305,10 @@ impl<'a> Run<'a> {
             self.ends.target.name
         )
     }
+}
+
+/// Returns whether a run has failed because of another writer, in a way that a repeat would too.
+fn is_diverged(state: &MirrorState, error: &anyhow::Error) -> bool {
+    state.phase == MirrorPhase::Diverged
+        || (state.base.is_some() && error.downcast_ref().is_some_and(Failure::is_unexpected_entry))
 }

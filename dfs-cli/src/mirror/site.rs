@@ -12,15 +12,15 @@ use dfs_client::fs::common::{client_setup, explain};
 use dfs_client::{Client, NoUpcalls, Patience};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::{DirectoryId, ListSnapshots, SnapshotId, SnapshotReport};
+use dfs_proto::protect::{DirectoryId, ListSnapshots, SNAPSHOTS_DIR, SnapshotId, SnapshotReport};
 use dfs_proto::security::Squash;
-use dfs_proto::words::path_in_words;
+use dfs_proto::words::{in_words, path_in_words};
 
 use super::driver::{CLEAN_UP, Driver};
 use super::failure::Side;
 use super::fs::Fs;
 use super::{SourceArgs, TargetArgs};
-use crate::connect::{Connection, Needs, Refused, Target};
+use crate::connect::{Connection, Needs, Target};
 use crate::location::Resolver;
 use crate::output::shown;
 use crate::snapshot;
@@ -50,6 +50,12 @@ struct Place {
 impl Place {
     fn find(options: &Target, text: &OsStr) -> anyhow::Result<Place> {
         let Some((masters, path)) = split(text) else {
+            let lacks_slash =
+                text.as_bytes().split(|byte| *byte == b'/').next().is_some_and(|first| first.contains(&b':'));
+            ensure!(
+                !lacks_slash,
+                "write MASTERS:/PATH with a slash after the colon, or begin a local path with ./"
+            );
             let options = options.needing(Needs::Root);
             let location = Resolver::new(&options).follow(Path::new(text))?;
             location.require_live()?;
@@ -70,17 +76,25 @@ pub(super) fn split(text: &OsStr) -> Option<(&str, &Path)> {
 }
 
 impl<'d> Site<'d> {
-    /// Opens the target. With `creates`, the last component of its path may be missing.
+    /// Opens the target. For a run from `source`, creates the last component of its path if that is missing.
     pub(super) fn target(
         driver: &'d Driver,
         options: &Target,
         args: &TargetArgs,
-        creates: bool,
+        source: Option<&Site>,
     ) -> anyhow::Result<Site<'d>> {
         let open = || {
             let place = Place::find(options, &args.target)?;
             let mut site = Site::connect(driver, &place, (Side::Target, &args.target), args.timeout)?;
-            site.descend(&place.rest, creates)?;
+            let missing = site.descend(&place.rest, source.is_some())?;
+            if let Some(source) = source {
+                let overlaps = source.contains(&site)? || (missing.is_none() && site.contains(source)?);
+                ensure!(!overlaps, "it overlaps with the source; choose a directory outside that");
+            }
+            if let Some(name) = missing {
+                site.require_writable()?;
+                site.root = driver.run(site.fs.mkdir(site.root, name.as_bytes()))?.ino;
+            }
             anyhow::Ok(site)
         };
         open().with_context(|| format!("cannot use the target {}", shown(&args.target)))
@@ -98,15 +112,14 @@ impl<'d> Site<'d> {
             let mut site = Site::connect(driver, &place, (Side::Source, text), timeout)?;
             match ino {
                 Some(ino) => site.root = ino,
-                None => site.descend(&place.rest, false)?,
+                None => _ = site.descend(&place.rest, false)?,
             }
             anyhow::Ok(site)
         };
-        open().map_err(|error| {
-            let needs_hint = error.is::<Refused>() && args.source_credential.is_none();
-            let hint = if needs_hint { " without --source-credential" } else { "" };
-            error.context(format!("cannot use the source {}{hint}", shown(text)))
-        })
+        // The explanations of a refusal name the option of every other command.
+        let explain =
+            |error: anyhow::Error| in_words(error.as_ref()).replace("--credential", "--source-credential");
+        open().map_err(|error| anyhow!("cannot use the source {}: {}", shown(text), explain(error)))
     }
 
     fn connect(
@@ -115,16 +128,16 @@ impl<'d> Site<'d> {
         (side, text): (Side, &OsStr),
         timeout: Duration,
     ) -> anyhow::Result<Site<'d>> {
-        let option = if side == Side::Source { "--source-credential" } else { "--credential" };
         let (masters, credential) =
-            place.conn.route().with_context(|| format!("run the command as root, or use {option}"))?;
+            place.conn.route().context("run the command as root, or use --credential")?;
         ensure!(place.conn.supports_groups(), "its master has no snapshots; upgrade dfs-master");
         let is_entitled = credential.path.is_some() || rustix::process::geteuid().is_root();
         ensure!(is_entitled, "without a credential, only root may use a mirror");
         let export = credential.keyring.export();
         ensure!(
             export.squash == Squash::None,
-            "the credential maps root to another user; create one with `dfs token create client --squash none`, and use {option}"
+            "the credential maps root to another user; join with a token from `dfs token create --role client {}--squash none`, and name the result with --credential",
+            if side == Side::Source { "--ro " } else { "" }
         );
         let addresses = Vec::from_iter(masters.endpoints().iter().map(ToString::to_string));
         let (mut config, net) = client_setup(addresses.clone(), "dfs mirror", true, credential.keyring)?;
@@ -147,17 +160,18 @@ impl<'d> Site<'d> {
         })
     }
 
-    fn descend(&mut self, path: &Path, creates: bool) -> anyhow::Result<()> {
+    /// Moves the root down a path. If the last name is missing and `may_lack` it, stays above it and returns it.
+    fn descend<'p>(&mut self, path: &'p Path, may_lack: bool) -> anyhow::Result<Option<&'p OsStr>> {
         let mut names =
             path.components().filter(|it| !matches!(it, Component::RootDir | Component::CurDir)).peekable();
         while let Some(component) = names.next() {
             let Component::Normal(name) = component else { bail!("its path must not contain `..`") };
             let found = match self.driver.run(self.fs.lookup(self.root, name.as_bytes()))? {
                 Some(found) => found,
-                None if creates && names.peek().is_none() => {
-                    self.require_writable()?;
-                    self.driver.run(self.fs.mkdir(self.root, name.as_bytes()))?
+                None if name.as_bytes() == SNAPSHOTS_DIR => {
+                    bail!("name the live directory, not one of its snapshots")
                 }
+                None if may_lack && names.peek().is_none() => return Ok(Some(name)),
                 None if self.mounted_from.is_none() && self.fs.client.export().root != Ino::ROOT => {
                     bail!("there is no directory {}; the path starts at the credential's export", shown(name))
                 }
@@ -166,7 +180,7 @@ impl<'d> Site<'d> {
             ensure!(found.kind == FileKind::Dir, "{} is not a directory", shown(name));
             self.root = found.ino;
         }
-        Ok(())
+        Ok(None)
     }
 
     pub(super) fn require_writable(&self) -> anyhow::Result<()> {
@@ -196,7 +210,7 @@ impl<'d> Site<'d> {
     }
 
     /// Returns whether the other directory is this one or is below it.
-    pub(super) fn contains(&self, other: &Site) -> anyhow::Result<bool> {
+    fn contains(&self, other: &Site) -> anyhow::Result<bool> {
         // A restored copy of a cluster shares its ID, so compare the leading processes.
         let is_same = self.conn.cluster() == other.conn.cluster() && self.conn.boot() == other.conn.boot();
         Ok(is_same && self.driver.run(self.fs.contains(self.root, other.root))?)

@@ -18,8 +18,8 @@ pub(super) enum Start {
     Unfinished(Box<MirrorState>),
     /// The last copy, whose source snapshot may be gone. With the baseline of [`Changes`].
     Copy(Box<Copy>, Option<u64>),
-    /// A snapshot of the source, to which the target has been returned.
-    Common(SnapshotReport, Option<u64>),
+    /// A snapshot that both ends have, to which the target has been returned.
+    Common { theirs: Box<SnapshotReport>, ours: Box<SnapshotReport>, baseline: Option<u64> },
 }
 
 /// Both ends of a run, while it has the lock.
@@ -29,6 +29,7 @@ pub(super) struct Ends<'a> {
     pub(super) lock: &'a Lock<'a>,
     /// The source's snapshots.
     pub(super) snapshots: &'a [SnapshotReport],
+    pub(super) newest: &'a SnapshotReport,
 }
 
 impl Ends<'_> {
@@ -39,9 +40,9 @@ impl Ends<'_> {
         match self.examine(&copies)? {
             Ok(start) => Ok((start, None)),
             Err(_) if overwrite => self.overwrite(&own, &copies),
-            Err(obstacle) => bail!(
-                "{obstacle}. Nothing was changed; to save its contents in a snapshot and replace them, add --overwrite"
-            ),
+            Err(obstacle) => {
+                bail!("{obstacle}. To save its contents in a snapshot and replace them, add --overwrite")
+            }
         }
     }
 
@@ -84,16 +85,21 @@ impl Ends<'_> {
 
     /// Saves the target's contents, and returns it to the newest snapshot that both ends have.
     fn overwrite(&self, own: &[SnapshotReport], copies: &[Copy]) -> anyhow::Result<(Start, Option<String>)> {
+        self.require_current()?;
         let Some((theirs, ours)) = self.common_snapshot(own, copies)? else {
             return Ok((Start::Unknown, Some(changes::save(self.target)?)));
         };
         let changes = Changes::since(self.target, &ours)?;
         if changes.paths.is_empty() {
-            return Ok((Start::Common(theirs, changes.baseline), None));
+            return Ok((
+                Start::Common { theirs: theirs.into(), ours: ours.into(), baseline: changes.baseline },
+                None,
+            ));
         }
         let saved = changes::save(self.target)?;
         let is_restored = changes.undo(self.target, self.lock, &ours)?;
-        Ok((if is_restored { Start::Common(theirs, None) } else { Start::Unknown }, Some(saved)))
+        let common = Start::Common { theirs: theirs.into(), ours: ours.into(), baseline: None };
+        Ok((if is_restored { common } else { Start::Unknown }, Some(saved)))
     }
 
     /// Returns a snapshot of the source and one of the target, of which either is a copy of the other.

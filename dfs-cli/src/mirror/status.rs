@@ -19,7 +19,7 @@ pub(super) fn run(
     args: &TargetArgs,
     max_age: Duration,
 ) -> anyhow::Result<ExitCode> {
-    let target = Site::target(driver, options, args, false)?;
+    let target = Site::target(driver, options, args, None)?;
     let (state, holder) = (target.required_state()?, lock::holder(&target)?);
     let mut copies = target.copies(&target.snapshots()?)?;
     copies.retain(|copy| copy.state.source.id == state.source.id);

@@ -19,7 +19,12 @@ use crate::output::{bytes, counted, warn};
 use crate::progress::Progress;
 
 /// The most bytes in flight, which fill a link of 10 Gbit/s with a round trip of 50 ms.
-const WINDOW: usize = 64 << 20;
+const WINDOW_MAX: usize = 64 << 20;
+/// The window starts here, and doubles with each round trip while the reads are fast.
+const WINDOW_MIN: usize = 2 << 20;
+/// A read that is faster than the first widens the window. One that is slower than the second narrows it, long before reads time out.
+const FAST_READ: Duration = Duration::from_secs(1);
+const SLOW_READ: Duration = Duration::from_secs(4);
 /// The client reads this much with one request.
 const PIECE_MAX: u64 = 1 << 20;
 /// A smaller piece counts as this much of the window, which bounds the number of requests.
@@ -34,6 +39,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The reads of one command, and its progress.
 pub(super) struct Transfer {
     window: Arc<Semaphore>,
+    /// The semaphore's permits in all, and the number that it should have.
+    permits: Cell<usize>,
+    wanted: Cell<usize>,
     rate: Option<u64>,
     clock: Stopwatch,
     /// When the rate allows the next read.
@@ -51,9 +59,10 @@ impl Transfer {
     /// `total` is the expected amount of file data.
     pub(super) fn new(rate: Option<u64>, total: u64) -> Transfer {
         let (window, clock, progress) =
-            (Semaphore::new(WINDOW).into(), Stopwatch::start(), Progress::of_bytes("", total));
+            (Semaphore::new(WINDOW_MIN).into(), Stopwatch::start(), Progress::of_bytes("", total));
         let (next, logged, done, entries, read) = Default::default();
-        Transfer { window, rate, clock, next, progress, total, logged, done, entries, read }
+        let (permits, wanted) = (WINDOW_MIN.into(), WINDOW_MIN.into());
+        Transfer { window, permits, wanted, rate, clock, next, progress, total, logged, done, entries, read }
     }
 
     pub(super) fn piece_size(&self) -> u64 {
@@ -64,8 +73,17 @@ impl Transfer {
     /// Waits until a piece may be read. The permit must be kept until its data is dropped.
     pub(super) async fn admit(&self, piece: &Range<u64>) -> OwnedSemaphorePermit {
         let len = piece.end - piece.start;
-        let share = u32::try_from(len.max(PIECE_MIN)).expect("a piece is small");
-        let permit = Arc::clone(&self.window).acquire_many_owned(share).await.expect("it is never closed");
+        let share = share_of(piece);
+        let permit = loop {
+            let acquired =
+                Arc::clone(&self.window).acquire_many_owned(share.try_into().expect("a piece is small"));
+            let permit = acquired.await.expect("it is never closed");
+            if self.permits.get() < self.wanted.get() + share {
+                break permit;
+            }
+            permit.forget();
+            self.permits.update(|permits| permits - share);
+        };
         if let Some(rate) = self.rate {
             let now = self.clock.elapsed();
             let turn = self.next.get().max(now.saturating_sub(CATCH_UP));
@@ -79,13 +97,26 @@ impl Transfer {
 
     /// Reads an admitted piece from the source.
     pub(super) async fn fetch(&self, source: &File, piece: &Range<u64>) -> Result<Bytes> {
+        let began = Stopwatch::start();
         let (data, len) = (source.read(piece).await?, piece.end - piece.start);
+        self.resize_window(share_of(piece), began.elapsed());
         if data.len() as u64 != len {
             return Err(source.fs.failure(Error::Io));
         }
         self.read.update(|read| read + len);
         self.advance(0, len);
         Ok(data)
+    }
+
+    fn resize_window(&self, share: usize, latency: Duration) {
+        if latency < FAST_READ {
+            self.wanted.update(|wanted| WINDOW_MAX.min(wanted + share));
+        } else if latency > SLOW_READ {
+            self.wanted.update(|wanted| WINDOW_MIN.max(wanted - share / 2));
+        }
+        let more = self.wanted.get().saturating_sub(self.permits.get());
+        self.window.add_permits(more);
+        self.permits.update(|permits| permits + more);
     }
 
     pub(super) fn advance(&self, entries: u64, data: u64) {
@@ -100,6 +131,10 @@ impl Transfer {
             warn(&format!("{} and {} of {} done", count(), bytes(self.done.get()), bytes(self.total)));
         }
     }
+}
+
+fn share_of(piece: &Range<u64>) -> usize {
+    (piece.end - piece.start).max(PIECE_MIN).try_into().expect("a piece is small")
 }
 
 /// Returns the bytes of a file that are not holes.
@@ -189,6 +224,18 @@ fn without(mut range: Range<u64>, others: &[Range<u64>]) -> Vec<Range<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn window_follows_the_latency_within_its_bounds() {
+        let (transfer, piece) = (Transfer::new(None, 0), 0..PIECE_MAX);
+        for (latency, expected) in
+            [(Duration::ZERO, WINDOW_MAX), (SLOW_READ, WINDOW_MAX), (2 * SLOW_READ, WINDOW_MIN)]
+        {
+            (0..200).for_each(|_| transfer.resize_window(share_of(&piece), latency));
+            drop(transfer.admit(&piece).await);
+            assert_eq!(transfer.window.available_permits(), expected);
+        }
+    }
 
     #[test]
     fn subtraction_agrees_with_membership() {

@@ -15,10 +15,10 @@ use super::state::Copy;
 use super::transfer::Transfer;
 use super::{SourceArgs, VerifyArgs};
 use crate::connect::Target;
-use crate::output::{bytes, counted, print_json, say, shown};
+use crate::output::{bytes, counted, print_json, say, shown, warn};
 
 pub(super) fn run(driver: &Driver, options: &Target, args: &VerifyArgs) -> anyhow::Result<ExitCode> {
-    let target = Site::target(driver, options, &args.target, false)?;
+    let target = Site::target(driver, options, &args.target, None)?;
     let mut copies = target.copies(&target.snapshots()?)?;
     copies
         .retain(|copy| args.snapshot.as_ref().is_none_or(|name| name.as_bytes() == &copy.snapshot.name[..]));
@@ -45,6 +45,13 @@ pub(super) fn run(driver: &Driver, options: &Target, args: &VerifyArgs) -> anyho
     let (snapshot, copy) = pair.with_context(|| {
         format!("the source has deleted the snapshot of every {wanted}; run the mirror first")
     })?;
+
+    if let Some(last) = copies.last().filter(|last| last.snapshot.id != copy.snapshot.id) {
+        warn(&format!(
+            "dfs: the source no longer has the snapshot of the last copy {}; comparing an earlier one",
+            last.state.next.name
+        ));
+    }
 
     let depth = if args.metadata_only { Depth::Metadata } else { Depth::Data };
     let comparison = Comparison::new(
@@ -85,8 +92,9 @@ fn report(
 ) -> anyhow::Result<()> {
     let name = &copy.state.next.name;
     if json {
-        let listed =
-            listed.iter().map(|(path, what)| serde_json::json!({ "path": shown(path), "difference": what }));
+        let listed = listed
+            .iter()
+            .map(|(path, what)| serde_json::json!({ "path": path.to_string_lossy(), "difference": what }));
         return print_json(&serde_json::json!({
             "snapshot": name,
             "equal": count == 0,

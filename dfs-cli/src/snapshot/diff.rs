@@ -16,7 +16,7 @@ use super::{find, with_temporary};
 use crate::connect::{Target, TooOld};
 use crate::diff::Diff;
 use crate::location::Location;
-use crate::output::{print_json, shown, warn};
+use crate::output::{print_json, shown};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -67,15 +67,19 @@ pub(super) fn run(target: &Target, dir: &Location, args: &Args) -> anyhow::Resul
     let mut changes = if args.null { by_path(&diff) } else { by_inode(&diff) };
     changes.retain(|change| args.only.is_empty() || args.only.contains(&change.kind));
     changes.sort_by(|a, b| (&a.path, a.kind).cmp(&(&b.path, b.kind)));
-    if diff.is_partial {
-        warn("dfs: directories that you may not list are left out");
-    }
-    if target.json {
+    print(&mut changes, args.null, target.json.then_some(!diff.is_partial))?;
+    ensure!(!diff.is_partial, "the list is incomplete: it leaves out directories that you may not list");
+    Ok(())
+}
+
+/// With `complete`, prints JSON.
+fn print(changes: &mut Vec<Change>, null: bool, complete: Option<bool>) -> anyhow::Result<()> {
+    if let Some(complete) = complete {
         let changes = Vec::from_iter(changes.iter().map(json));
-        return print_json(&serde_json::json!({ "changes": changes, "complete": !diff.is_partial }));
+        return print_json(&serde_json::json!({ "changes": changes, "complete": complete }));
     }
     let mut out = BufWriter::new(std::io::stdout().lock());
-    if args.null {
+    if null {
         changes.dedup_by(|a, b| a.path == b.path);
         changes.iter().try_for_each(|it| out.write_all(&[it.path.as_os_str().as_bytes(), b"\0"].concat()))?;
     } else {
@@ -100,10 +104,11 @@ fn fetch(dir: &Location, args: &Args) -> anyhow::Result<Diff> {
     })
 }
 
-/// Lists every path that a copy has to update. That includes all names of a file with a new hard link.
+/// Lists every path that a copy has to update. That includes all names of a file with a new hard link. It omits the root,
+/// for which rsync and tar would read all of its entries.
 fn by_path(diff: &Diff) -> Vec<Change> {
     let changes = [&diff.old, &diff.new].into_iter().flat_map(|tree| {
-        tree.changes().map(|(index, entry)| {
+        tree.changes().filter(|(index, _)| *index != 0).map(|(index, entry)| {
             let kind = match entry.naming {
                 Naming::Removed => Kind::Removed,
                 Naming::Added => Kind::Added,
@@ -117,17 +122,28 @@ fn by_path(diff: &Diff) -> Vec<Change> {
 
 /// Joins the removed and added names of one inode to renames, and those of one path to replacements.
 fn by_inode(diff: &Diff) -> Vec<Change> {
-    let mut removed = BTreeMap::<Ino, VecDeque<Change>>::new();
+    // A name can move into a new directory of the same path.
+    let added: BTreeSet<_> = diff
+        .new
+        .changes()
+        .filter(|(_, it)| it.naming == Naming::Added)
+        .map(|(at, it)| (it.attr.ino.live(), diff.new.path(at)))
+        .collect();
+    let (mut removed, mut in_place) = (BTreeMap::<Ino, VecDeque<Change>>::new(), BTreeSet::new());
     for (index, entry) in diff.old.changes() {
-        let change = Change::new(Kind::Removed, diff.old.path(index), entry.attr);
-        removed.entry(entry.attr.ino.live()).or_default().push_back(change);
+        let name = (entry.attr.ino.live(), diff.old.path(index));
+        if added.contains(&name) {
+            in_place.insert(name);
+        } else {
+            removed.entry(name.0).or_default().push_back(Change::new(Kind::Removed, name.1, entry.attr));
+        }
     }
     let mut changes = Vec::new();
     for (index, entry) in diff.new.changes() {
-        let (path, differences) = (diff.new.path(index), entry.differences.unwrap_or_default());
-        if entry.naming == Naming::Added {
-            let from =
-                removed.get_mut(&entry.attr.ino.live()).and_then(VecDeque::pop_front).map(|it| it.path);
+        let (ino, path, differences) =
+            (entry.attr.ino.live(), diff.new.path(index), entry.differences.unwrap_or_default());
+        if entry.naming == Naming::Added && !in_place.contains(&(ino, path.clone())) {
+            let from = removed.get_mut(&ino).and_then(VecDeque::pop_front).map(|it| it.path);
             if from.is_none() {
                 changes.push(Change::new(Kind::Added, path, entry.attr));
                 continue;
@@ -175,8 +191,7 @@ fn json(change: &Change) -> serde_json::Value {
     let all = [(data, "data"), (attributes, "attributes"), (mtime, "mtime"), (inode, "replaced")];
     serde_json::json!({
         "change": change.kind,
-        "path": shown(&change.path),
-        "from": change.from.as_deref().map(shown),
+        "path": change.path.to_string_lossy(), "from": change.from.as_ref().map(|from| from.to_string_lossy()),
         "kind": change.attr.kind,
         "inode": change.attr.ino.live(),
         "size": change.attr.size,

@@ -25,9 +25,12 @@ pub struct MirrorState {
     pub baseline: Option<u64>,
     /// A random number that names the holding directory. It stays until a run is complete.
     pub token: u64,
+    /// Part of each file's stamp. A repair changes it, so that no file counts as complete.
+    pub salt: u64,
+    pub is_repair: bool,
     /// The copy that the run produces.
     pub next: MirrorCopy,
-    /// The last complete copy.
+    /// The last complete copy, or the snapshot that both ends had when the mirror began.
     pub last: Option<MirrorCopy>,
 }
 
@@ -83,4 +86,27 @@ pub struct MirrorReport {
     pub source: String,
     /// The age of the last copy's contents.
     pub age_s: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stored data: never change it.
+    const VERSION_1: &str = concat!(
+        r#"{"version":1,"target":{"cluster":"0000000000000000000000000000000b","ino":7},"#,
+        r#""source":{"id":{"cluster":"0000000000000000000000000000000a","ino":5},"address":"m:/p","credential":"/c"},"#,
+        r#""snapshot":{"id":9,"created":{"sec":200,"nsec":1}},"phase":"copied","base":{"id":8,"created":{"sec":100,"nsec":2}},"#,
+        r#""baseline":3,"token":18446744073709551615,"salt":4,"is_repair":true,"#,
+        r#""next":{"name":"two","taken":{"sec":200,"nsec":1}},"last":{"name":"one","taken":{"sec":100,"nsec":2}}}"#
+    );
+
+    #[test]
+    fn state_of_version_1_is_read_and_written_unchanged() {
+        let state: MirrorState = serde_json::from_str(VERSION_1).unwrap();
+        assert_eq!((state.phase, state.source.id.cluster), (MirrorPhase::Copied, ClusterId(10)));
+        assert_eq!(serde_json::to_string(&state).unwrap(), VERSION_1);
+        let phases = [MirrorPhase::Removing, MirrorPhase::Copying, MirrorPhase::Diverged, MirrorPhase::Done];
+        assert_eq!(serde_json::to_string(&phases).unwrap(), r#"["removing","copying","diverged","done"]"#);
+    }
 }

@@ -55,8 +55,13 @@ impl Copier {
     /// Returns the stamp for the copy of an inode, if that has data.
     pub(super) fn stamp(&self, source: &Attr) -> Option<Timespec> {
         let (ino, Timespec { sec, nsec }) = (source.ino.live().0, source.ctime);
-        let identity =
-            [&self.source_cluster.0.to_le_bytes()[..], &ino.to_le_bytes(), &nsec.to_le_bytes()].concat();
+        let identity = [
+            &self.source_cluster.0.to_le_bytes()[..],
+            &self.salt.to_le_bytes(),
+            &ino.to_le_bytes(),
+            &nsec.to_le_bytes(),
+        ]
+        .concat();
         let nsec = u32::try_from(xxh3_64(&identity) % 1_000_000_000).expect("the remainder fits");
         (source.kind == FileKind::File && source.size > 0).then_some(Timespec { sec, nsec })
     }
@@ -76,7 +81,7 @@ impl Copier {
         let (source, stamp) = (&entry.source, self.stamp(&entry.source));
         let change = self.change_of(entry).filter(|change| change.differences.is_some());
         // A writer that crashed before its commit has changed the data, but not the ctime.
-        let trusts_stamp = !self.repairs && change.and_then(|it| it.differences).is_none_or(|it| it.ctime);
+        let trusts_stamp = change.and_then(|it| it.differences).is_none_or(|it| it.ctime);
         let mut ranges = match self.plan.as_ref().zip(change) {
             Some((plan, change)) => plan.ranges(change),
             None => vec![Range { start: 0, end: source.size }],
@@ -90,9 +95,7 @@ impl Copier {
         if target.xattrs {
             let value = self.target.xattr(target.ino, PROGRESS_XATTR).await?;
             let checkpoint = value.and_then(|value| serde_json::from_slice::<Checkpoint>(&value).ok());
-            if let Some(Checkpoint { offset, .. }) =
-                checkpoint.filter(|it| !self.repairs && Some(it.stamp) == stamp)
-            {
+            if let Some(Checkpoint { offset, .. }) = checkpoint.filter(|it| Some(it.stamp) == stamp) {
                 let before = total(&ranges);
                 ranges.iter_mut().for_each(|range| range.start = offset.clamp(range.start, range.end));
                 self.transfer.advance(0, (before - total(&ranges)).min(allocated(source)));

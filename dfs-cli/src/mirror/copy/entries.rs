@@ -106,11 +106,11 @@ impl Copier {
                     Some(ino) => self.link(entry, None, ino).await,
                     None => Err(self.target.failure(Error::NotFound)),
                 };
-                linked.map_err(|failure| failure.at(&entry.path()))?;
+                linked.map_err(|failure| failure.at(|| entry.path().to_path()))?;
             }
             let dir = &siblings[0].dir;
-            if dir.target != self.root {
-                self.finish_directory(dir).await.map_err(|failure| failure.at(&dir.path))?;
+            if !dir.path.is_root() {
+                self.finish_directory(dir).await.map_err(|failure| failure.at(|| dir.path.to_path()))?;
             }
         }
         Ok(())

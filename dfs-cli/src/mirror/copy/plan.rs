@@ -1,12 +1,12 @@
 //! The changes between the snapshot that the target equals and the one to copy.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::PathBuf;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::{DiffEntry, Naming};
+use dfs_proto::protect::{DiffEntry, Naming, SNAPSHOTS_DIR};
 
 use crate::diff::{Diff, Tree};
 use crate::mirror::transfer::allocated;
@@ -32,7 +32,13 @@ impl Plan {
         let (removed, kept) = (inos(&diff.old, Naming::Removed), inos(&diff.new, Naming::Kept));
         // A directory that enters the tree can bring a hard link to an unchanged file, whose other names the diff omits.
         let is_located = |ino| removed.contains(ino) || kept.contains(ino);
-        let is_usable = !diff.is_truncated && !diff.is_partial && moved.iter().all(is_located);
+        // The target lacks that entry.
+        let has_hiding_name = |tree| children(tree, 0).any(|(_, entry)| &entry.name[..] == SNAPSHOTS_DIR);
+        let is_usable = !has_hiding_name(&diff.old)
+            && !has_hiding_name(&diff.new)
+            && !diff.is_truncated
+            && !diff.is_partial
+            && moved.iter().all(is_located);
         is_usable.then_some(Plan { diff, moved, chunk_size })
     }
 
@@ -80,17 +86,28 @@ impl Plan {
     }
 
     /// Returns the paths in a diff of the target, from before this plan to after it, that the plan does not explain.
-    pub(in crate::mirror) fn unexplained(&self, target: &Diff) -> Vec<PathBuf> {
-        let mut found = Vec::new();
-        for (planned, seen) in [(&self.diff.old, &target.old), (&self.diff.new, &target.new)] {
-            let all = planned.nodes.iter().enumerate();
-            let expected: HashSet<_> =
-                all.map(|(at, it)| (planned.path(at), it.entry.naming == Naming::Kept)).collect();
-            let changes =
-                seen.visible_changes().map(|(at, entry)| (seen.path(at), entry.naming == Naming::Kept));
-            found.extend(changes.filter(|change| !expected.contains(change)).map(|(path, _)| path));
-        }
-        found
+    pub(in crate::mirror) fn unexplained<'a>(&'a self, target: &'a Diff) -> impl Iterator<Item = PathBuf> {
+        [(&self.diff.old, &target.old), (&self.diff.new, &target.new)].into_iter().flat_map(
+            |(planned, seen)| {
+                // For each node of `seen`, the planned one at its path.
+                let mut twins = vec![None; seen.nodes.len()];
+                twins.iter_mut().take(1).for_each(|root| *root = Some(0));
+                for dir in 0..twins.len() {
+                    let by_name: HashMap<_, _> = twins[dir]
+                        .into_iter()
+                        .flat_map(|twin| children(planned, twin))
+                        .map(|(at, it)| (&it.name, at))
+                        .collect();
+                    children(seen, dir).for_each(|(at, entry)| twins[at] = by_name.get(&entry.name).copied());
+                }
+                let is_planned = move |at: usize, naming| {
+                    twins[at].is_some_and(|twin| planned.nodes[twin].entry.naming == naming)
+                };
+                seen.visible_changes()
+                    .filter(move |(at, it)| !is_planned(*at, it.naming))
+                    .map(|(at, _)| seen.path(at))
+            },
+        )
     }
 }
 

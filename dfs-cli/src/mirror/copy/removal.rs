@@ -1,6 +1,5 @@
 //! Removes names from the target, and keeps renamed entries in the holding directory meanwhile.
 
-use std::path::Path;
 use std::rc::Rc;
 
 use dfs_client::Error;
@@ -8,10 +7,11 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, Name};
 use dfs_proto::protect::Naming;
 
+use super::Copier;
 use super::plan::{Plan, children};
-use super::{Copier, child_path};
 use crate::mirror::failure::Result;
 use crate::mirror::tasks::Work;
+use crate::mirror::trail::Trail;
 
 impl Copier {
     /// Takes away every name that the plan removes, the deepest first. No name is added, so after an interruption each one that is
@@ -35,7 +35,7 @@ impl Copier {
             let this = Rc::clone(self);
             let work = async move {
                 let removed = this.remove_planned(child, dir).await;
-                removed.map_err(|failure| failure.at(&this.required_plan().old_tree().path(child)))
+                removed.map_err(|failure| failure.at(|| this.required_plan().old_tree().path(child)))
             };
             (Attr { size: 0, ..entry.attr }, Box::pin(work) as Work)
         });
@@ -99,7 +99,7 @@ impl Copier {
     pub(super) async fn remove_all(
         self: &Rc<Self>,
         dir: Ino,
-        path: &Path,
+        path: &Trail,
         entries: impl Iterator<Item = (Name, Attr)>,
     ) -> Result<()> {
         self.tasks
@@ -107,8 +107,8 @@ impl Copier {
             .await
     }
 
-    fn removal(self: &Rc<Self>, dir: Ino, path: &Path, name: Name, attr: Attr) -> Work {
-        let (this, path) = (Rc::clone(self), child_path(path, &name));
+    fn removal(self: &Rc<Self>, dir: Ino, path: &Trail, name: Name, attr: Attr) -> Work {
+        let (this, path) = (Rc::clone(self), path.child(&name));
         Box::pin(async move {
             let removed = async {
                 if attr.kind == FileKind::Dir {
@@ -117,7 +117,7 @@ impl Copier {
                 this.transfer.advance(1, 0);
                 this.remove_name(dir, &name, &attr).await
             };
-            removed.await.map_err(|failure| failure.at(&path))
+            removed.await.map_err(|failure| failure.at(|| path.to_path()))
         })
     }
 
@@ -138,6 +138,6 @@ impl Copier {
     pub(super) async fn remove_holding(self: &Rc<Self>) -> Result<()> {
         let name = self.holding.name.as_bytes();
         let found = self.target.lookup(self.root, name).await?.map(|attr| (name.into(), attr));
-        self.remove_all(self.root, Path::new(""), found.into_iter()).await
+        self.remove_all(self.root, &Trail::default(), found.into_iter()).await
     }
 }

@@ -1,6 +1,7 @@
 //! What a run copies, how little it reads, and a failover to the second site and back.
 
 use super::Sites;
+use super::interruptions::TRIGGER;
 
 /// A limited export would refuse moves into the tree, so these tests read with the source's admin credential.
 const UNCONFINED: &str = r#"
@@ -73,8 +74,7 @@ fn run_reads_only_what_has_changed() {
 #[test]
 fn failover_and_failback_copy_only_the_changes() {
     let sites = Sites::new(&[], &[]);
-    sites.run(
-        r#"sample tree; snap one; mirror; put unsent lost; chattr +i unsent; mkdir "$T.other"
+    sites.run(&[TRIGGER, r#"sample tree; snap one; mirror; put unsent lost; chattr +i unsent; mkdir "$T.other"
         says 'Its last copy is one' dfs mirror promote "$T"; is 0 json '.mirrors | length' --master "$TARGET" status
         fails 'not the target of a mirror' mirror
 
@@ -84,7 +84,10 @@ fn failover_and_failback_copy_only_the_changes() {
         is '[true,5]' jq -c '.copied[0] | [.incremental, .bytes_read]' "$LOCAL/report"
         is lost cat "$S/.snapshots/$(jq -r .saved "$LOCAL/report")/unsent"; same "$T/.snapshots/back" "$S"
 
-        dfs mirror promote "$S"; put newer work; snap two; mirror --overwrite --json > "$LOCAL/report"
+        dfs mirror promote "$S"; put newer work; snap two
+        # If site 1 is lost again now, site 2 returns to the work of the failover.
+        fails interrupted at copying 0 'kill -TERM $PPID; sleep 0.2' --overwrite; says 'last copy is back' dfs mirror promote "$T"; is work cat "$T/new"
+        mirror --overwrite --json > "$LOCAL/report"
         is '[null,true,5]' jq -c '[.saved, .copied[0].incremental, .copied[0].bytes_read]' "$LOCAL/report"; agrees two
 
         # A user who is not root needs only the two credentials.
@@ -92,6 +95,5 @@ fn failover_and_failback_copy_only_the_changes() {
         dfs join --token-file "$LOCAL/token" --credential "$LOCAL/keys/target"; cp "$LOCAL/reader.credential" "$LOCAL/keys/source"
         chown 5001 "$LOCAL"/keys/*; user() { as 5001 dfs --credential "$LOCAL/keys/target" mirror "$@"; }
         user run "$SOURCE" "$TARGET:/copy.other" --source-credential "$LOCAL/keys/source"; same "$S/.snapshots/two" "$T.other"
-        says equals user verify "$TARGET:/copy.other"; says 'last copy  two' user status "$TARGET:/copy.other""#,
-    );
+        says equals user verify "$TARGET:/copy.other"; says 'last copy  two' user status "$TARGET:/copy.other""#].concat());
 }

@@ -4,6 +4,7 @@ use dfs_tests::cluster::Cluster;
 use dfs_tests::rot::{DATA_AT, chunk_file, chunks_of, flip};
 
 use super::Sites;
+use super::interruptions::{SHORT_SESSIONS, TRIGGER};
 
 /// Corrupts the first block of a file on that many of its replicas.
 fn corrupt(cluster: &Cluster, path: &str, replicas: usize) {
@@ -15,7 +16,9 @@ fn corrupt(cluster: &Cluster, path: &str, replicas: usize) {
 
 #[test]
 fn full_target_and_damaged_replicas_lose_no_copy() {
-    let sites = Sites::of(Cluster::production(&[]), Cluster::production_on_empty_disk(&[])).with_reader();
+    let sites =
+        Sites::of(Cluster::production(SHORT_SESSIONS), Cluster::production_on_empty_disk(SHORT_SESSIONS))
+            .with_reader();
     sites.run(
         r#"fill kept 2; snap one; mirror; fill new 3; fill other 2; snap two
         dfs quota set "$T" --bytes 4M; fails 'a quota at the target is full' mirror; dfs quota remove "$T"
@@ -26,18 +29,18 @@ fn full_target_and_damaged_replicas_lose_no_copy() {
     );
     corrupt(&sites.source, "project/more", 1);
     sites.run(
-        r#"at_target kill cs1; mirror; is 'one two three' copies; at_target start cs1; agrees two; agrees three
+        r#"at_target kill cs1; mirror; is 'one three' copies; at_target start cs1; agrees three
         at_source kill cs2; says equals dfs mirror verify "$T"; at_source start cs2"#,
     );
     sites.target.wait_for("the goals", |status| status["chunks_below_goal"] == 0);
     corrupt(&sites.target, "copy/kept", usize::MAX);
-    sites.run(
-        r#"fails 'kept: unreadable at the target' dfs mirror verify "$T"; says equals dfs mirror verify "$T" --metadata-only
-        mirror --repair; says 'three.2 equals' dfs mirror verify "$T"; agrees three three.2; fill lost 2; snap four"#,
-    );
+    sites.run(&[TRIGGER, r#"fails 'kept: unreadable at the target' dfs mirror verify "$T"; says equals dfs mirror verify "$T" --metadata-only
+        # A plain run continues an interrupted repair.
+        exits 137 '' at copying 0 'kill -9 $PPID' --repair; mirror; says 'three.2 equals' dfs mirror verify "$T"; agrees three three.2; fill lost 2; snap four"#].concat());
     corrupt(&sites.source, "project/lost", usize::MAX);
     sites.run(
-        r#"fails 'lost: the source cannot read it' mirror; is three.2 json .last.name mirror status "$T""#,
+        r#"fails 'lost: the source cannot read it' mirror; is three.2 json .last.name mirror status "$T"
+        rm lost; snap five; says 'cannot finish the copy of four' mirror; agrees five"#,
     );
 }
 

@@ -16,7 +16,7 @@ churn() {
 "#;
 
 /// The sessions of a killed command hold its files until they expire.
-const SHORT_SESSIONS: &[&str] = &["--", "master", "--session-lease-ms", "4s"];
+pub(super) const SHORT_SESSIONS: &[&str] = &["--", "master", "--session-lease-ms", "4s"];
 
 fn kill_at(points: &str) {
     let sites = Sites::new(SHORT_SESSIONS, SHORT_SESSIONS);

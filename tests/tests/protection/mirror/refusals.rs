@@ -14,7 +14,9 @@ fn unsuitable_arguments_and_changed_targets_are_refused() {
         fails 'squash none' dfs mirror run "$SOURCE" "$T" --source-credential "$LOCAL/squashed.credential"
         fails 'read-only' mirror --credential "$BACKUP/reader.credential"
         fails "starts at the credential's export" dfs mirror run "${{SOURCE}}project" "$T" --source-credential "$LOCAL/reader.credential"
-        fails overlap dfs mirror run "$S" "$S/dir" --overwrite; fails overlap dfs mirror run "$S" "$MNT" --overwrite
+        fails overlap dfs mirror run "$S" "$S/new"; test ! -e new; fails overlap dfs mirror run "$S" "$MNT" --overwrite
+        fails 'file with --source-credential' dfs mirror run "$SOURCE" "$T" --source-credential none
+        fails 'slash after the colon' dfs mirror run master1:project "$T"; fails 'live directory' dfs mirror run "${{SOURCE}}.snapshots/one" "$T" "${{RUN[@]:5}}"
         fails 'not on a dfs mount' dfs mirror run "$S" "$LOCAL"; exits 2 'unit' mirror --bwlimit 5
 
         # saved FILE: prints a file from the last snapshot of overwritten contents.
@@ -33,7 +35,7 @@ fn unsuitable_arguments_and_changed_targets_are_refused() {
 
         # A second run is locked out, and a change during a run stays out of the copies.
         put g three; snap three; export T; export -f fails exits put; printf -v AGAIN '%q ' "${{RUN[@]}}"
-        fails 'another writer has changed the target (dir/late' \
+        fails 'another writer has changed the target (dir, dir/late)' \
           at copying 0 "fails 'is in use by process' $AGAIN; dfs mirror status $T | grep running; put $T/dir/late 3"
         is diverged json .state mirror status "$T"; fails 'during the last run' mirror
         mirror --overwrite; is 3 saved dir/late; agrees three
@@ -42,6 +44,14 @@ fn unsuitable_arguments_and_changed_targets_are_refused() {
         mkdir "$MNT/other" "$BACKUP/mnt/other"; dfs snapshot create "$MNT/other" s; dfs snapshot create "$BACKUP/mnt/other" s
         fails 'mirror of another directory' dfs mirror run "$MNT/other" "$T"
         fails 'mirror of another cluster' dfs mirror run "$BACKUP/mnt/other" "$T"
-        dfs snapshot remove "$T" three; fails 'last copy three was deleted' mirror; mirror --overwrite; agrees three; agrees one"#
+        dfs snapshot remove "$T" three; fails 'last copy three was deleted' mirror; mirror --overwrite; agrees three; agrees one
+        dfs snapshot remove "$S" three; fails 'older than the last copy' mirror --repair; put "$T/mine" 4; fails 'older than' mirror --overwrite
+
+        # An entry that would hide the copies stays out of them. Attributes may be at their limit before and after a change.
+        mkdir -p .hidden/one; put .hidden/one/g forged; attributes() {{ python3 -c "import os; [os.setxattr('g', 'user.' + n, b'x' * s) for n, s in $1]"; }}
+        attributes "[('a', 0)] + [(n, 65536) for n in 'bcdefghijklmnopq']"; snap four; mirror --overwrite
+        attributes "[('q', 0), ('a', 65536)]"; mv -T .hidden .snapshots 2>/dev/null || {{ for name in one two four; do dfs snapshot remove . $name; done; mv -T .hidden .snapshots; }}
+        snap five; says 'is not copied' mirror; is one cat "$T/.snapshots/one/g"; fails '.snapshots: never copied' dfs mirror verify "$T"
+        mv .snapshots shown; snap six; mirror; agrees six"#
     ));
 }

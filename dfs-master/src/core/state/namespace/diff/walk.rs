@@ -149,13 +149,23 @@ impl<'a> Walk<'a> {
         if ino.0 >= other.next_ino {
             return None;
         }
-        // The test for membership walks the live ancestors.
-        self.budget.spend(INODE_COST * ns.inodes.get(ino).map_or(0, |live| ns.depth(live.parent) as u64));
-        ns.inode(other.number_of(ino)).ok()?;
+        if !ns.stored_as(other, ino).is_in_snapshot() {
+            // The test for membership walks the live ancestors of every name.
+            let live = ns.inodes.get(ino)?;
+            let mut dirs = ns.parents(ino, &live);
+            while let Some(dir) = dirs.next().filter(|_| !self.budget.is_spent()) {
+                self.budget.spend(INODE_COST * (1 + ns.depth(dir) as u64));
+            }
+        }
+        let inode = ns.inode(other.number_of(ino)).ok()?;
+        // Only one directory of a hard-linked file is known, and that may be outside the tree.
+        if self.user.is_root() || (inode.kind != FileKind::Dir && inode.nlink > 1) {
+            return Some(ino);
+        }
         let mut at = ino;
         for _ in 0..=DEPTH_MAX {
-            if at == other.root || self.user.is_root() {
-                return Some(ino);
+            if at == other.root || at == Ino::ROOT {
+                break;
             }
             self.budget.spend(INODE_COST);
             at = ns
@@ -163,7 +173,7 @@ impl<'a> Walk<'a> {
                 .map(|inode| inode.parent)
                 .filter(|dir| self.may(other, *dir, SEARCH))?;
         }
-        None
+        (at == other.root).then_some(ino)
     }
 
     fn open(&mut self, dir: Ino, peer: Option<Ino>, from: u64) -> [Slots<'a>; 2] {
