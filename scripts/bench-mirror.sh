@@ -27,7 +27,7 @@ start_cluster "${production[@]}" --base-port $source_port
 backup=$work/backup
 trap 'code=$?; set +e; dfs dev down --dir "$work/second" >/dev/null; (exit $code); stop_cluster' EXIT
 dfs dev up --dir "$work/second" --mount "$backup" "${production[@]}" --base-port $((source_port + 256)) >/dev/null
-dfs --master "$master" token create --role client --ro --squash none --output "$work/token" >/dev/null
+dfs --master "$master" token create --role client --ro --squash none --output "$work/token" &>/dev/null
 dfs --master "$master" join --token-file "$work/token" --credential "$work/reader" >/dev/null
 mkdir "$mnt/tree"
 

@@ -22,6 +22,7 @@ mod tasks;
 mod trail;
 mod transfer;
 mod verify;
+mod window;
 
 use std::ffi::OsString;
 use std::path::PathBuf;

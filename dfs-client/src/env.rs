@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dfs_proto::units::Micros;
 
@@ -23,6 +23,8 @@ pub(crate) struct Env<N: Net> {
     pub(crate) memory: Memory,
     pub(crate) rng: Mutex<Rng>,
     pub(crate) counts: Counters,
+    /// See [`Client::read_in_bulk`](crate::Client::read_in_bulk).
+    pub(crate) reads_in_bulk: AtomicBool,
     counter: AtomicU64,
 }
 
@@ -34,11 +36,16 @@ impl<N: Net> Env<N> {
             memory: Memory::new(config.memory_bytes),
             rng: Mutex::new(Rng::new(config.seed)),
             counts: Counters::default(),
+            reads_in_bulk: AtomicBool::new(false),
             counter: AtomicU64::new(0),
             config,
             net,
             upcalls,
         }
+    }
+
+    pub(crate) fn reads_in_bulk(&self) -> bool {
+        self.reads_in_bulk.load(Ordering::Relaxed)
     }
 
     /// Returns the deadline of an operation that starts now.

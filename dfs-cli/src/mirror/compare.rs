@@ -148,18 +148,16 @@ impl Comparison {
 
     async fn has_equal_data(self: &Rc<Self>, source: &Attr, target: &Attr) -> Result<bool> {
         let files = [self.fs[0].open(source.ino).await?, self.fs[1].open(target.ino).await?];
-        let mut pieces =
-            Pieces::new(files.clone(), source, target.size, 0..source.size, self.transfer.piece_size());
+        let mut pieces = Pieces::new(files.clone(), source, target.size, 0..source.size);
         let (mut running, mut outcome) = (JoinSet::new(), Ok(true));
-        while let Some(piece) = pieces.next().await?.filter(|_| matches!(outcome, Ok(true))) {
+        while let Some(piece) = pieces.next(&self.transfer).await?.filter(|_| matches!(outcome, Ok(true))) {
             let (Piece::Data(range) | Piece::Hole(range)) = &piece;
-            let (this, [source, target], permit) =
+            let (this, [source, target], share) =
                 (Rc::clone(self), files.clone(), self.transfer.admit(range).await);
             running.spawn_local(async move {
-                let _permit = permit;
                 match piece {
                     Piece::Data(range) => {
-                        Ok(this.transfer.fetch(&source, &range).await? == target.read(&range).await?)
+                        Ok(this.transfer.fetch(&source, &range, &share).await? == target.read(&range).await?)
                     }
                     Piece::Hole(range) => Ok(target.read(&range).await?.iter().all(|byte| *byte == 0)),
                 }

@@ -143,17 +143,18 @@ impl<'d> Site<'d> {
         let (mut config, net) = client_setup(addresses.clone(), "dfs mirror", true, credential.keyring)?;
         config.patience = Patience::Soft(timeout);
         if side == Side::Source {
-            // The mirror has its own window of reads. Read-ahead would pass the ends of changed ranges, and the rate limit.
-            (config.memory_bytes, config.chunk_deadline) = (0, SOURCE_DEADLINE);
+            config.chunk_deadline = SOURCE_DEADLINE;
         }
         let connect = async {
             let connected = Client::connect(config, net, Arc::new(NoUpcalls)).await;
             connected.map_err(|error| anyhow!(explain(&addresses, "connection", &error)))
         };
+        let client = driver.run(connect)?;
+        client.read_in_bulk();
         Ok(Site {
             driver,
             conn: Rc::clone(&place.conn),
-            fs: Fs { client: driver.run(connect)?, side },
+            fs: Fs { client, side },
             root: place.start.unwrap_or(export.root),
             name: shown(text),
             mounted_from: place.start.map(|_| masters.to_string()),

@@ -34,7 +34,7 @@ impl<N: Net> Io<N> {
     /// Records a read in the handle's access pattern, and starts the read-ahead that it suggests.
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
         let plan = lock(&open.stream).read(offset, len, state.size.visible());
-        if let Some(plan) = plan {
+        if let Some(plan) = plan.filter(|_| !self.env.reads_in_bulk()) {
             self.run_ahead(&open.inode, state, (offset, len), (open.id, plan));
         }
     }

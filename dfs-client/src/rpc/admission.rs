@@ -48,7 +48,8 @@ impl<'a, N: Net> Admission<'a, N> {
     /// Chooses one of `members` that is not in `tried`, or waits briefly for a window.
     pub(crate) async fn assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Assignment {
         let rpc = self.rpc;
-        if self.bytes < LARGE_BYTES || members.iter().all(|member| tried.contains(&member.server)) {
+        let has_window = self.bytes >= LARGE_BYTES && !rpc.env.reads_in_bulk();
+        if !has_window || members.iter().all(|member| tried.contains(&member.server)) {
             self.release(None);
             return rpc.choose(members, tried).map_or(Assignment::Exhausted, Assignment::Member);
         }

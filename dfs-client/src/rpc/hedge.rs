@@ -66,7 +66,11 @@ impl<N: Net> Rpc<N> {
             members.iter().any(is_open).then(|| lock(&self.servers).hedges.begin_read(bytes)).flatten();
         // On saturated links every read is slow, and duplicates would slow them further.
         let overdue = is_slow_after.map_or(OVERDUE_MIN, |after| (2 * after).clamp(OVERDUE_MIN, OVERDUE_MAX));
-        let hedge_after = is_slow_after.filter(|after| *after < overdue);
+        let (hedge_after, overdue) = if self.env.reads_in_bulk() {
+            (None, deadline / 4)
+        } else {
+            (is_slow_after.filter(|after| *after < overdue), overdue)
+        };
         let wait = hedge_after.unwrap_or(overdue);
         let mut slow = pin!(self.call_server(first.server, message(first.server), deadline));
         let reply = tokio::select! {

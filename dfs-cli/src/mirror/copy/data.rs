@@ -159,22 +159,16 @@ impl Copier {
     async fn start_pieces(self: &Rc<Self>, contents: &mut Contents, ranges: Vec<Range<u64>>) -> Result<u64> {
         let (old_size, mut end) = (contents.target.size, 0);
         for range in ranges {
-            let mut pieces = Pieces::new(
-                contents.files.clone(),
-                &contents.source,
-                old_size,
-                range,
-                self.transfer.piece_size(),
-            );
-            while let Some(piece) = pieces.next().await? {
+            let mut pieces = Pieces::new(contents.files.clone(), &contents.source, old_size, range);
+            while let Some(piece) = pieces.next(&self.transfer).await? {
                 match piece {
                     Piece::Hole(range) => contents.files[1].punch(&range).await?,
                     Piece::Data(range) => {
-                        let permit = self.transfer.admit(&range).await;
+                        let share = self.transfer.admit(&range).await;
                         let (this, [source, target]) = (Rc::clone(self), contents.files.clone());
                         end = range.end;
                         let task = tokio::task::spawn_local(async move {
-                            let (data, _permit) = (this.transfer.fetch(&source, &range).await?, permit);
+                            let data = this.transfer.fetch(&source, &range, &share).await?;
                             // Unchanged data stays shared with the target's earlier snapshots.
                             if range.end > old_size || target.read(&range).await? != data {
                                 target.write(range.start, data).await?;

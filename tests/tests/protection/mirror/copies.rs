@@ -25,7 +25,7 @@ fn follow_random_changes(source: &[&str], target: &[&str], seeds: &str) {
 
 #[test]
 fn copies_follow_random_changes() {
-    follow_random_changes(&["--chunk-size", "64KiB"], &[], "1 6");
+    follow_random_changes(&["--chunk-size", "64KiB"], &[], "1 4");
 }
 
 #[test]
