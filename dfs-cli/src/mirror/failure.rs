@@ -58,9 +58,7 @@ impl fmt::Display for Failure {
                 "the {side}'s cluster is full; add space there, or remove old copies with `dfs snapshot remove`"
             ),
             (Error::Quota, _) => write!(f, "a quota at the {side} is full; see `dfs quota list` there"),
-            (Error::TimedOut, _) => {
-                write!(f, "the {side}'s cluster does not respond; check the link, and `dfs status` there")
-            }
+            (Error::TimedOut, _) => write!(f, "the {side}'s cluster does not respond; check the link, and `dfs status` and `dfs damaged` there"),
             (Error::Io, Side::Source) => f.write_str("the source cannot read it; see `dfs damaged` there"),
             (Error::Io, Side::Target) => f.write_str(
                 "input/output error at the target; if `dfs damaged` lists it there, run the mirror with --repair",

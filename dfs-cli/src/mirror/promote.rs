@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
-use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState};
+use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState, SnapshotReport};
 
 use super::TargetArgs;
 use super::changes::{self, Changes};
@@ -25,8 +25,12 @@ pub(super) fn run(driver: &Driver, options: &Target, args: &TargetArgs) -> anyho
             .rev()
             .filter(|copy| copy.state.source.id == state.source.id)
             .map(|copy| copy.state.next);
+        // A snapshot that was taken during the unfinished run may have reused the name.
+        let is_earlier = |it: &&SnapshotReport| {
+            target.state_in(it.ino).is_ok_and(|inner| inner.is_none_or(|inner| inner.token != state.token))
+        };
         let existing = |copy: MirrorCopy| {
-            Some((snapshots.iter().find(|it| &it.name[..] == copy.name.as_bytes())?, copy))
+            Some((snapshots.iter().find(|it| &it.name[..] == copy.name.as_bytes()).filter(is_earlier)?, copy))
         };
         let (snapshot, last) = state.last.clone().into_iter().chain(earlier).find_map(existing).with_context(|| {
             format!("{} has no complete copy; its files are those of an unfinished run, and some may be incomplete", target.name)

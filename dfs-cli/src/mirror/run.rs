@@ -13,7 +13,7 @@ use super::RunArgs;
 use super::changes::{self, examples, free_name, shown_name};
 use super::copy::{Copier, Job, PLAN_MAX, Plan};
 use super::driver::Driver;
-use super::failure::Failure;
+use super::failure::{Failure, Side};
 use super::lock::Lock;
 use super::metadata::Metadata;
 use super::site::{Site, find_snapshot, id_of};
@@ -247,8 +247,12 @@ impl Run<'_> {
             (free_name(&target.snapshots()?, &state.next.name), MirrorPhase::Copied);
         target.set_state(Some(state))?;
         log::info!("step: taking the snapshot");
-        take(&target.conn, target.root, Some(Name::from(state.next.name.as_bytes())))
-            .context("cannot take the target's snapshot")?;
+        let created = take(&target.conn, target.root, Some(Name::from(state.next.name.as_bytes())));
+        if created.context("cannot take the target's snapshot")?.is_hidden {
+            warn(
+                "dfs: the target's entry named .snapshots hides the copies; move it away, and run the mirror with --overwrite",
+            );
+        }
         log::info!("step: recording the copy");
         self.complete(state.clone())
     }
@@ -271,17 +275,19 @@ impl Run<'_> {
         error: &anyhow::Error,
     ) -> Option<Restart> {
         let (failure, name) = (error.downcast_ref::<Failure>(), shown_name(snapshot));
-        if failure.map_or_else(|| status_of(error).is_none(), |it| it.error == dfs_client::Error::TimedOut) {
+        let has_newer = snapshot.id != self.ends.newest.id;
+        // A lost chunk at the source is a timeout too. Unlike with a lost link, its master then responds.
+        let is_outage =
+            |it: &Failure| it.error == dfs_client::Error::TimedOut && !(has_newer && it.side == Side::Source);
+        if failure.map_or_else(|| status_of(error).is_none(), is_outage) {
             return None;
         }
-        if self.ends.source.snapshots().is_ok_and(|all| find_snapshot(&all, id_of(snapshot)).is_none()) {
+        if find_snapshot(&self.ends.source.snapshots().ok()?, id_of(snapshot)).is_none() {
             return Some(Restart(format!("the source has deleted snapshot {name} during its copy")));
         }
         // The file that is unreadable or too large may be gone by now.
-        let is_stuck = snapshot.id != self.ends.newest.id && !is_diverged(state, error);
-        failure
-            .filter(|_| is_stuck)
-            .map(|failure| Restart(format!("cannot finish the copy of {name}: {failure}")))
+        let stuck = failure.filter(|_| has_newer && !is_diverged(state, error));
+        stuck.map(|failure| Restart(format!("cannot finish the copy of {name}: {failure}")))
     }
 
     /// Describes a failed copy. Records it if a repeat would fail in the same way.

@@ -3,17 +3,18 @@
 use std::path::PathBuf;
 
 use anyhow::bail;
-use dfs_proto::protect::{MirrorPhase, MirrorState, SnapshotReport};
+use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState, SnapshotReport};
 
 use super::changes::{self, Changes, examples, shown_name};
 use super::lock::Lock;
 use super::site::{Site, find_snapshot};
 use super::state::Copy;
+use crate::clock;
 
 /// What the live target is equal to.
 pub(super) enum Start {
-    /// Nothing is known, or it is empty.
-    Unknown,
+    /// Nothing is known, or it is empty. With the snapshot in which its contents were saved.
+    Unknown(Option<MirrorCopy>),
     /// A run has not completed.
     Unfinished(Box<MirrorState>),
     /// The last copy, whose source snapshot may be gone. With the baseline of [`Changes`].
@@ -52,7 +53,7 @@ impl Ends<'_> {
         let Some(state) = target.state()? else {
             let is_empty = target.driver.run(target.fs.list(target.root))?.is_empty();
             return Ok(if is_empty {
-                Ok(Start::Unknown)
+                Ok(Start::Unknown(None))
             } else {
                 Err(format!("{name} is not empty, and is not the target of a mirror"))
             });
@@ -86,8 +87,11 @@ impl Ends<'_> {
     /// Saves the target's contents, and returns it to the newest snapshot that both ends have.
     fn overwrite(&self, own: &[SnapshotReport], copies: &[Copy]) -> anyhow::Result<(Start, Option<String>)> {
         self.require_current()?;
+        let unknown = |name: String| {
+            (Start::Unknown(Some(MirrorCopy { name: name.clone(), taken: clock::now() })), Some(name))
+        };
         let Some((theirs, ours)) = self.common_snapshot(own, copies)? else {
-            return Ok((Start::Unknown, Some(changes::save(self.target)?)));
+            return changes::save(self.target).map(unknown);
         };
         let changes = Changes::since(self.target, &ours)?;
         if changes.paths.is_empty() {
@@ -99,7 +103,7 @@ impl Ends<'_> {
         let saved = changes::save(self.target)?;
         let is_restored = changes.undo(self.target, self.lock, &ours)?;
         let common = Start::Common { theirs: theirs.into(), ours: ours.into(), baseline: None };
-        Ok((if is_restored { common } else { Start::Unknown }, Some(saved)))
+        Ok(if is_restored { (common, Some(saved)) } else { unknown(saved) })
     }
 
     /// Returns a snapshot of the source and one of the target, of which either is a copy of the other.

@@ -44,7 +44,12 @@ impl Site<'_> {
 
     /// Returns the live directory's state, if it is the target of a mirror.
     pub(super) fn state(&self) -> anyhow::Result<Option<MirrorState>> {
-        self.parse(self.driver.run(self.fs.xattr(self.root, MIRROR_XATTR.as_bytes()))?)
+        self.state_in(self.root)
+    }
+
+    /// Returns the state of the directory or of one of its snapshots.
+    pub(super) fn state_in(&self, dir: Ino) -> anyhow::Result<Option<MirrorState>> {
+        self.parse(self.driver.run(self.fs.xattr(dir, MIRROR_XATTR.as_bytes()))?)
     }
 
     /// Like [`Site::state`], but fails if there is none.

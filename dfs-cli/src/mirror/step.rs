@@ -54,8 +54,8 @@ impl<'a> Ends<'a> {
 
     pub(super) fn next_step(&self, start: Start, wishes: Wishes) -> anyhow::Result<Step<'a>> {
         let mut state = match start {
-            Start::Unknown => {
-                let last = self.last_copy()?.map(|copy| copy.state.next);
+            Start::Unknown(saved) => {
+                let last = saved.or(self.last_copy()?.map(|copy| copy.state.next));
                 MirrorState { last, ..self.new_state()? }
             }
             Start::Common { theirs, ours, baseline } => {

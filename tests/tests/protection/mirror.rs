@@ -30,12 +30,10 @@ rest() (
   find . -printf '%p %T@\n' | sort
   find . \( -type f -o -type d \) -print0 | sort -z | xargs -0 lsattr -d
 )
-blocks() { (cd "$1"; find . -type f -print0 | sort -z | xargs -0r stat -c %b); }
 same() {
   is '' rsync -naHAXci --delete --numeric-ids --filter='-x trusted.dfs.mirror*' "$1/" "$2/"
   diff <(rest "$1") <(rest "$2")
-  # Every hole stays one. Zeros that replace a hole need not be written.
-  is '' awk '$2 > $1' <(paste <(blocks "$1") <(blocks "$2"))
+  is '' python3 "$SCRIPTS/holes.py" "$1" "$2"
   is '' bash -c 'cd "$0"; getfattr -hRP -m ^trusted.dfs.mirror-progress .' "$2"
 }
 # agrees NAME [COPY]: the target's snapshot equals the source's.

@@ -8,9 +8,10 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use dfs_client::{Error, SetAttrs};
 use dfs_proto::meta::{Attr, FileKind, SetTime};
-use dfs_proto::units::Timespec;
+use dfs_proto::units::{BLOCK_SIZE, Timespec};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::xxh3_64;
@@ -41,7 +42,9 @@ struct Contents {
     /// The source's file and the target's.
     files: [Rc<File>; 2],
     /// The pieces in flight, with their end offsets, in ascending order.
-    pending: VecDeque<(u64, JoinHandle<Result<()>>)>,
+    pending: VecDeque<(u64, JoinHandle<Result<u64>>)>,
+    /// The target's size after the pieces that have ended.
+    size: u64,
     checkpointed: Stopwatch,
 }
 
@@ -143,21 +146,22 @@ impl Copier {
             target,
             files,
             pending: VecDeque::new(),
+            size: target.size,
             checkpointed: Stopwatch::start(),
         };
         let started = self.start_pieces(&mut contents, ranges).await;
         let ended = self.reap(&mut contents, true).await;
-        let end = started.and_then(|end| ended.map(|()| end))?;
-        if end.max(target.size) < source.size {
+        started.and(ended)?;
+        if contents.size < source.size {
             file.set_len(source.size).await?;
         }
         file.sync().await?;
         Ok(contents.target)
     }
 
-    /// Starts the copy of each piece as the window allows. Returns the end of the data that lies beyond the target's size.
-    async fn start_pieces(self: &Rc<Self>, contents: &mut Contents, ranges: Vec<Range<u64>>) -> Result<u64> {
-        let (old_size, mut end) = (contents.target.size, 0);
+    /// Starts the copy of each piece as the window allows.
+    async fn start_pieces(self: &Rc<Self>, contents: &mut Contents, ranges: Vec<Range<u64>>) -> Result<()> {
+        let old_size = contents.target.size;
         for range in ranges {
             let mut pieces = Pieces::new(contents.files.clone(), &contents.source, old_size, range);
             while let Some(piece) = pieces.next(&self.transfer).await? {
@@ -166,14 +170,20 @@ impl Copier {
                     Piece::Data(range) => {
                         let share = self.transfer.admit(&range).await;
                         let (this, [source, target]) = (Rc::clone(self), contents.files.clone());
-                        end = range.end;
+                        let end = range.end;
                         let task = tokio::task::spawn_local(async move {
                             let data = this.transfer.fetch(&source, &range, &share).await?;
-                            // Unchanged data stays shared with the target's earlier snapshots.
-                            if range.end > old_size || target.read(&range).await? != data {
-                                target.write(range.start, data).await?;
+                            let old = if range.start < old_size {
+                                target.read(&range).await?
+                            } else {
+                                Bytes::new()
+                            };
+                            let mut end = 0;
+                            for changed in changed_blocks(&old, &data) {
+                                end = range.start + changed.end as u64;
+                                target.write(range.start + changed.start as u64, data.slice(changed)).await?;
                             }
-                            Ok(())
+                            Ok(end)
                         });
                         contents.pending.push_back((end, task));
                     }
@@ -181,14 +191,14 @@ impl Copier {
                 self.reap(contents, false).await?;
             }
         }
-        Ok(end)
+        Ok(())
     }
 
     /// Collects the pieces that have ended, or waits for `all`. Records the progress from time to time.
     async fn reap(&self, contents: &mut Contents, all: bool) -> Result<()> {
         while let Some((offset, task)) = contents.pending.pop_front_if(|(_, task)| all || task.is_finished())
         {
-            if let Err(failure) = joined(task.await) {
+            if let Err(failure) = joined(task.await).map(|end| contents.size = contents.size.max(end)) {
                 // A repair goes on to use the file, so no write may be abandoned.
                 while let Some((_, task)) = contents.pending.pop_front().filter(|_| self.repairs) {
                     drop(task.await);
@@ -215,6 +225,44 @@ impl Copier {
     }
 }
 
+/// Returns the runs of blocks in which `new` differs from `old`, which counts as zeros beyond its end.
+///
+/// Unchanged data thus stays shared with the target's earlier snapshots. Holes stay holes, also if the source's block count has hidden them.
+fn changed_blocks(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
+    const BLOCK: usize = BLOCK_SIZE as usize;
+    static ZEROS: [u8; BLOCK] = [0; BLOCK];
+    let (mut runs, mut old_blocks) = (Vec::<Range<usize>>::new(), old.chunks(BLOCK));
+    for (start, block) in (0..).step_by(BLOCK).zip(new.chunks(BLOCK)) {
+        let rest = block.strip_prefix(old_blocks.next().unwrap_or_default());
+        if rest.is_some_and(|rest| *rest == ZEROS[..rest.len()]) {
+            continue;
+        }
+        match runs.last_mut() {
+            Some(run) if run.end == start => run.end += block.len(),
+            _ => runs.push(start..start + block.len()),
+        }
+    }
+    runs
+}
+
 fn total(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).fold(0, u64::saturating_add)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_differing_blocks_are_written() {
+        let blocks =
+            |values: &[u8], len| Vec::from_iter(values.iter().flat_map(|value| [*value; 4096]).take(len));
+        let new = blocks(&[1, 0, 2, 3, 0, 4], 5 * 4096 + 1);
+        assert_eq!(changed_blocks(&[], &new), [0..4096, 2 * 4096..4 * 4096, 5 * 4096..new.len()]);
+        assert_eq!(
+            changed_blocks(&blocks(&[1, 9, 2, 3], 4 * 4096 - 1), &new),
+            [4096..2 * 4096, 3 * 4096..4 * 4096, 5 * 4096..new.len()]
+        );
+        assert!(changed_blocks(&new, &new).is_empty());
+    }
 }

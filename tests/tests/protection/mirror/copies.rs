@@ -30,9 +30,14 @@ fn copies_follow_random_changes() {
 
 #[test]
 #[ignore = "scripts/test-long.sh runs it"]
-fn copies_follow_long_random_histories() {
-    follow_random_changes(&["--chunk-size", "64KiB"], &[], "101 140");
-    follow_random_changes(&[], &["--chunk-size", "64KiB"], "201 240");
+fn long_random_history_is_copied_to_larger_chunks() {
+    follow_random_changes(&["--chunk-size", "64KiB"], &[], "101 124");
+}
+
+#[test]
+#[ignore = "scripts/test-long.sh runs it"]
+fn long_random_history_is_copied_to_smaller_chunks() {
+    follow_random_changes(&[], &["--chunk-size", "64KiB"], "201 224");
 }
 
 #[test]

@@ -40,7 +40,12 @@ fn full_target_and_damaged_replicas_lose_no_copy() {
     corrupt(&sites.source, "project/lost", usize::MAX);
     sites.run(
         r#"fails 'lost: the source cannot read it' mirror; is three.2 json .last.name mirror status "$T"
-        rm lost; snap five; says 'cannot finish the copy of four' mirror; agrees five"#,
+        rm lost; snap five; says 'cannot finish the copy of four' mirror; agrees five
+
+        # The same if the file's only server is gone.
+        mkdir single; dfs goal set single 1; fill single/f 1; snap six; server=$(json '.chunks[0].members[0].name' file info single/f)
+        at_source kill $server; fails 'single/f: the source' mirror --timeout 2s
+        rm -r single; snap seven; says 'cannot finish the copy of six' mirror --timeout 2s; is seven json .last.name mirror status "$T""#,
     );
 }
 

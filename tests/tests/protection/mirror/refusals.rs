@@ -21,7 +21,9 @@ fn unsuitable_arguments_and_changed_targets_are_refused() {
 
         # saved FILE: prints a file from the last snapshot of overwritten contents.
         saved() {{ cat "$T/.snapshots/$(json '[.snapshots[].name | select(startswith("overwritten"))][-1]' snapshot list "$T")/$1"; }}
-        mkdir "$T"; put "$T/mine" 1; fails 'is not empty' mirror; mirror --overwrite; is 1 saved mine; agrees one
+        mkdir "$T"; put "$T/mine" 1; fails 'is not empty' mirror
+        fails interrupted at copying 0 'kill -TERM $PPID; sleep 0.2' --overwrite; says 'last copy is overwritten-' dfs mirror promote "$T"
+        mirror --overwrite; is 1 saved mine; agrees one
 
         # Each kind of change stops the next run, and restoring the copy by hand lets it go on.
         put g two; snap two
