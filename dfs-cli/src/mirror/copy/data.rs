@@ -110,10 +110,18 @@ impl Copier {
         }
         // The old stamp must go before the old data does.
         let unstamp = SetAttrs { atime: Some(SetTime::At(Timespec::default())), ..SetAttrs::default() };
-        let target =
+        let mut target =
             self.target.force(&[target.ino], async || self.target.setattr(target.ino, unstamp).await).await?;
         let file = self.target.open(target.ino).await?;
-        match self.write_ranges(source, target, Rc::clone(&file), ranges).await {
+        let written = async {
+            if target.size != source.size {
+                // A file that grows is truncated too: a killed run may have left data beyond its committed size.
+                target.size = target.size.min(source.size);
+                file.set_len(target.size).await?;
+            }
+            self.write_ranges(source, target, Rc::clone(&file), ranges).await
+        };
+        match written.await {
             Err(it)
                 if self.repairs
                     && it.side == Side::Target
@@ -128,18 +136,14 @@ impl Copier {
         self.target.getattr(target.ino).await
     }
 
-    /// Makes the ranges and the size equal to the source's, and syncs the file.
+    /// Makes the ranges equal to the source's, extends the file to its size, and syncs it.
     async fn write_ranges(
         self: &Rc<Self>,
         source: &Attr,
-        mut target: Attr,
+        target: Attr,
         file: Rc<File>,
         ranges: Vec<Range<u64>>,
     ) -> Result<Attr> {
-        if target.size > source.size {
-            file.set_len(source.size).await?;
-            target.size = source.size;
-        }
         let files = [self.source.open(source.ino).await?, Rc::clone(&file)];
         let mut contents = Contents {
             source: *source,

@@ -90,3 +90,16 @@ fn large_file_is_continued_after_a_lost_link_and_a_deleted_snapshot() {
         is '["three",true]' jq -c '.copied[-1] | [.snapshot, .bytes_read < 38 * 1048576]' "$LOCAL/report"; agrees three; is 'one three' copies"#
     ));
 }
+
+#[test]
+fn uncommitted_data_of_a_killed_run_stays_out_of_later_holes() {
+    let sites = Sites::new(&[], SHORT_SESSIONS);
+    sites.run(
+        r#"leader=$(json '.masters[] | select(.role == "leader").name' --master "$TARGET" master list)
+        fill f 48; snap full; "${RUN[@]}" --bwlimit 8MiB/s & run=$!
+        # Without its masters, the run can still write to the chunk. The commit of the size is lost with the leader.
+        eventually is 1 json '.chunks | length' file info "$T/f"; masters=$(awk 1 "$BACKUP"/cluster/run/master?.pid)
+        kill -STOP $masters; sleep 2.5; kill -9 $run $(<"$BACKUP/cluster/run/$leader.pid"); kill -CONT $masters || true; wait $run || true
+        truncate -s 0 f; truncate -s 48M f; dfs snapshot remove . full; snap holes; mirror; agrees holes"#,
+    );
+}
