@@ -112,7 +112,7 @@ impl<N: Net> Client<N> {
     }
 
     /// Leaves the pacing of reads to a caller that keeps many in flight over a slow or distant link. The client then reads nothing
-    /// ahead, holds no read back, and asks a second replica only after a quarter of [`Config::chunk_deadline`].
+    /// ahead, holds no read back, and asks other servers only after a quarter of [`Config::chunk_deadline`].
     pub fn read_in_bulk(&self) {
         self.shared.env.reads_in_bulk.store(true, std::sync::atomic::Ordering::Relaxed);
     }

@@ -119,7 +119,7 @@ impl<N: Net> ChunkOps<N> {
                 let either = (place.chunk(), &members[..], &tried[..]);
                 let mut direct = pin!(self.rpc.call_either(either, first, part.range.len, message, deadline));
                 let when_overdue = async {
-                    self.rpc.becomes_overdue(first.server).await;
+                    self.rpc.becomes_overdue(first.server, deadline).await;
                     reconstruct().await
                 };
                 tokio::select! {

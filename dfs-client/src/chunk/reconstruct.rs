@@ -50,7 +50,7 @@ impl<N: Net> ChunkOps<N> {
             }
             let oldest = awaited.first().copied().filter(|_| others.len() > 0);
             let overdue = async {
-                self.rpc.becomes_overdue(oldest?).await;
+                self.rpc.becomes_overdue(oldest?, until.cap(self.env.config.chunk_deadline)).await;
                 Some(())
             };
             tokio::select! {

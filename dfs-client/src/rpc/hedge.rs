@@ -64,13 +64,7 @@ impl<N: Net> Rpc<N> {
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
             members.iter().any(is_open).then(|| lock(&self.servers).hedges.begin_read(bytes)).flatten();
-        // On saturated links every read is slow, and duplicates would slow them further.
-        let overdue = is_slow_after.map_or(OVERDUE_MIN, |after| (2 * after).clamp(OVERDUE_MIN, OVERDUE_MAX));
-        let (hedge_after, overdue) = if self.env.reads_in_bulk() {
-            (None, deadline / 4)
-        } else {
-            (is_slow_after.filter(|after| *after < overdue), overdue)
-        };
+        let (hedge_after, overdue) = self.delays(is_slow_after, deadline);
         let wait = hedge_after.unwrap_or(overdue);
         let mut slow = pin!(self.call_server(first.server, message(first.server), deadline));
         let reply = tokio::select! {
@@ -137,11 +131,22 @@ impl<N: Net> Rpc<N> {
     }
 
     /// Returns once a server that was just sent a read counts as unresponsive, and records that.
-    pub(crate) async fn becomes_overdue(self: &Arc<Self>, server: ServerNum) {
+    pub(crate) async fn becomes_overdue(self: &Arc<Self>, server: ServerNum, deadline: Duration) {
         let sent = self.env.now();
-        self.becomes_slow(OVERDUE_MIN).await;
+        let (_, overdue) = self.delays(None, deadline);
+        self.becomes_slow(overdue).await;
         self.until_unresponsive(server, &[], sent, Instant::now()).await;
         lock(&self.servers).routes.unresponsive(server, self.env.now());
+    }
+
+    /// Returns the delay after which a read is hedged, if it is, and the one after which its server counts as unresponsive.
+    fn delays(&self, is_slow_after: Option<Duration>, deadline: Duration) -> (Option<Duration>, Duration) {
+        if self.env.reads_in_bulk() {
+            return (None, deadline / 4);
+        }
+        // On saturated links every read is slow, and duplicates would slow them further.
+        let overdue = is_slow_after.map_or(OVERDUE_MIN, |after| (2 * after).clamp(OVERDUE_MIN, OVERDUE_MAX));
+        (is_slow_after.filter(|after| *after < overdue), overdue)
     }
 
     /// Returns whether the server has failed a request in the last seconds, and has served none since.

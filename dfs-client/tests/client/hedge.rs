@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::{Client, FileHandle};
+use dfs_proto::coding::Shape;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::meta::LocationsChanged;
 use dfs_proto::request::Op;
@@ -11,7 +12,7 @@ use dfs_proto::status::Status;
 use tokio::time::Instant;
 
 use crate::fake::{FakeNet, Fault, pattern};
-use crate::{get, make, put};
+use crate::{CALLER, RW, get, make, put};
 
 const FILE: usize = 2 << 20;
 /// A fast read takes two trips, and the hedge threshold is precise to a quarter.
@@ -199,4 +200,20 @@ async fn windows_of_one_file_go_to_all_members() {
     let requests = rig.net.world().servers.requests.clone();
     // 32 windows, many of them in flight at once.
     assert!(requests.len() == 4 && requests.values().all(|n| (5..=12).contains(n)), "{requests:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_read_asks_other_servers_only_after_a_quarter_of_its_deadline() {
+    for shape in [None, Some(Shape { code: "2+1".parse().unwrap(), blocks: 16 })] {
+        for (delay_ms, asks_others) in [(1200, false), (1300, true)] {
+            let mut rig = Rig::new(3).await;
+            rig.net.world().master.shape = shape;
+            rig.client = rig.net.client().await;
+            rig.client.read_in_bulk();
+            rig.file = rig.client.open(rig.file.ino(), RW, false, CALLER).await.unwrap();
+            rig.net.fault(Op::Read, Fault::Slow(Duration::from_millis(delay_ms)));
+            rig.read().await;
+            assert_eq!(rig.requests() > 1, asks_others, "{shape:?}, {delay_ms} ms");
+        }
+    }
 }

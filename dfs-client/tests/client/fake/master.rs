@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use dfs_client::net::LinkId;
 use dfs_proto::acl::Acl;
 use dfs_proto::chunk::{Capability, Member, Rights};
+use dfs_proto::coding::{FragmentPlace, Shape, StripePlace};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::*;
@@ -76,6 +77,8 @@ pub(crate) struct Master {
     pub(crate) dropped: Vec<ChunkId>,
     /// The number of servers, which are all members of each chunk.
     pub(crate) members: u16,
+    /// Presents the members as the fragments of a stripe. Only the first fragment has the right data.
+    pub(crate) shape: Option<Shape>,
     pub(crate) protection: Protection,
     chunk_size: u32,
     next: u64,
@@ -103,6 +106,7 @@ impl Master {
             sessions: BTreeMap::new(),
             reply_cache: BTreeMap::new(),
             shared: false,
+            shape: None,
             unsynced: Vec::new(),
             tail_lost: false,
             cache_ms: 0,
@@ -427,19 +431,16 @@ impl Master {
             key: KeyId(0),
             mac: [0; 16],
         };
-        let members = (1..=self.members).map(|n| Member { server: ServerNum(n), boot: BootId(1) }).collect();
+        let mut members =
+            Vec::from_iter((1..=self.members).map(|n| Member { server: ServerNum(n), boot: BootId(1) }));
+        let stripe = self.shape.map(|shape| {
+            let fragments =
+                members.drain(..).map(|member| Some(FragmentPlace { member, capability })).collect();
+            StripePlace { shape, fragments, is_lost: false }.into()
+        });
         let new = !self.written.contains(&chunk);
         let under_quota = self.protection.quota.is_some();
-        ChunkPlace {
-            stripe: None,
-            index,
-            members,
-            capability,
-            seals: Vec::new(),
-            new,
-            note: None,
-            under_quota,
-        }
+        ChunkPlace { stripe, index, members, capability, seals: Vec::new(), new, note: None, under_quota }
     }
 
     fn map_read(&mut self, session: SessionId, map: MapRead) -> Result<ReadMap, Status> {
