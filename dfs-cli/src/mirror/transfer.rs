@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +19,6 @@ use crate::progress::Progress;
 
 /// The client reads this much with one request.
 const PIECE_MAX: u64 = 1 << 20;
-/// A smaller piece counts as this much of the window, which bounds the number of requests.
 const PIECE_MIN: u64 = 64 << 10;
 /// A piece is at most this fraction of the window.
 const PIECES_PER_WINDOW: u64 = 8;
@@ -50,7 +48,8 @@ pub(super) struct Transfer {
 impl Transfer {
     /// `total` is the expected amount of file data.
     pub(super) fn new(rate: Option<u64>, total: u64) -> Transfer {
-        let (window, clock, progress) = (Window::new(), Stopwatch::start(), Progress::of_bytes("", total));
+        let progress = if total == 0 { Progress::show("") } else { Progress::of_bytes("", total) };
+        let (window, clock) = (Window::new(), Stopwatch::start());
         let (next, logged, done, entries, read) = Default::default();
 
         Transfer { window, rate, clock, next, progress, total, logged, done, entries, read }
@@ -64,7 +63,7 @@ impl Transfer {
     /// Waits until a piece may be read. The share must be kept until its data is dropped.
     pub(super) async fn admit(&self, piece: &Range<u64>) -> Share {
         let len = piece.end - piece.start;
-        let share = self.window.take(len.max(PIECE_MIN)).await;
+        let share = self.window.take(len).await;
         if let Some(rate) = self.rate {
             let now = self.clock.elapsed();
             let turn = self.next.get().max(now.saturating_sub(CATCH_UP));
@@ -98,7 +97,8 @@ impl Transfer {
             self.progress.at(self.done.get());
         } else if self.clock.elapsed() >= self.logged.get() + LOG_INTERVAL {
             self.logged.set(self.clock.elapsed());
-            warn(&format!("{} and {} of {} done", count(), bytes(self.done.get()), bytes(self.total)));
+            let data = format!(" and {} of {}", bytes(self.done.get()), bytes(self.total));
+            warn(&format!("{}{} done", count(), if self.total == 0 { "" } else { &data }));
         }
     }
 }
