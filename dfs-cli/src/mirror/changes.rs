@@ -7,7 +7,7 @@ use anyhow::Context;
 use dfs_proto::meta::{FileKind, Name};
 use dfs_proto::protect::{CopyProgress, CopyTree, MirrorPhase, MirrorState, Naming, Pairing, SnapshotReport};
 
-use super::compare::{Comparison, Depth};
+use super::compare::{Comparison, Depth, NEVER_COPIED};
 use super::copy::{PLAN_MAX, Plan};
 use super::failure::Failure;
 use super::lock::Lock;
@@ -106,6 +106,19 @@ pub(super) fn beside_plan(site: &Site, baseline: u64, plan: &Plan) -> anyhow::Re
     Ok(diff_live(site, baseline, Pairing::Inode)?
         .map(|diff| plan.unexplained(&diff).take(EXAMPLES + 1).collect())
         .unwrap_or_default())
+}
+
+/// Returns some paths at which the live target's listings differ from those of the source's snapshot. It walks both trees.
+pub(super) fn beside_source(
+    [source, target]: [&Site; 2],
+    lock: &Lock,
+    snapshot: &SnapshotReport,
+) -> anyhow::Result<Vec<PathBuf>> {
+    let comparison =
+        Comparison::new([source.fs.clone(), target.fs.clone()], Depth::Listing, Transfer::new(None, 0));
+    lock.guard(comparison.below([snapshot.ino, target.root]))?;
+    let differences = comparison.differences().0.into_iter();
+    Ok(differences.filter(|(_, what)| *what != NEVER_COPIED).map(|(path, _)| path).collect())
 }
 
 /// Saves the live target in a snapshot that no retention deletes, and returns its name.

@@ -20,9 +20,13 @@ use super::transfer::{Piece, Pieces, Transfer};
 
 /// The most differences whose paths are kept.
 const LISTED_MAX: usize = 1000;
+/// The difference of a source entry whose name would hide the copies.
+pub(super) const NEVER_COPIED: &str = "never copied; rename it at the source";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Depth {
+    /// Only what a directory listing returns, so that files cost no requests.
+    Listing,
     Metadata,
     Data,
 }
@@ -79,7 +83,7 @@ impl Comparison {
             && !target.contains_key(&Name::from(SNAPSHOTS_DIR))
         {
             source.retain(|(name, _)| &name[..] != SNAPSHOTS_DIR);
-            self.record(&path.child(&SNAPSHOTS_DIR.into()), "never copied; rename it at the source");
+            self.record(&path.child(&SNAPSHOTS_DIR.into()), NEVER_COPIED);
         }
         source.sort_by_key(|(_, attr)| attr.kind == FileKind::Dir);
         let pairs = source.into_iter().filter_map(|(name, attr)| {
@@ -87,7 +91,8 @@ impl Comparison {
             if other.is_none() {
                 self.record(&path, "missing at the target");
             }
-            Some((attr, self.work([attr, other?], path)))
+            let size = if self.depth == Depth::Data { attr.size } else { 0 };
+            Some((Attr { size, ..attr }, self.work([attr, other?], path)))
         });
         self.tasks.run(pairs).await?;
         target.keys().for_each(|name| self.record(&path.child(name), "only at the target"));
@@ -135,11 +140,13 @@ impl Comparison {
                 (!self.has_equal_data(&a, &b).await?).then_some("data")
             }
             FileKind::File | FileKind::Dir => None,
+            FileKind::Symlink if self.depth == Depth::Listing => None,
             FileKind::Symlink => {
                 (source.readlink(a.ino).await? != target.readlink(b.ino).await?).then_some("link target")
             }
             _ => (a.rdev != b.rdev).then_some("device number"),
         };
+        let [a, b] = [a, b].map(|attr| Attr { xattrs: attr.xattrs && self.depth != Depth::Listing, ..attr });
         let (a, b) = tokio::join!(Metadata::read(source, a), Metadata::read(target, b));
         let mut a = a?;
         a.xattrs.remove(PROGRESS_XATTR);

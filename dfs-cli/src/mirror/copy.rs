@@ -32,7 +32,7 @@ pub(super) struct Copier {
     source_cluster: ClusterId,
     /// The target's directory.
     root: Ino,
-    plan: Option<Plan>,
+    plan: Option<Rc<Plan>>,
     salt: u64,
     /// Rewrite the files that the target cannot read.
     repairs: bool,
@@ -85,7 +85,7 @@ pub(super) struct Job {
     pub(super) source_cluster: ClusterId,
     pub(super) root: Ino,
     pub(super) token: u64,
-    pub(super) plan: Option<Plan>,
+    pub(super) plan: Option<Rc<Plan>>,
     pub(super) salt: u64,
     pub(super) repairs: bool,
     pub(super) transfer: Transfer,
@@ -113,10 +113,6 @@ impl Copier {
             late_links,
             flags,
         })
-    }
-
-    pub(super) fn plan(&self) -> Option<&Plan> {
-        self.plan.as_ref()
     }
 
     /// Copies everything but the metadata of the root. With a plan, [`Copier::remove_names`] must have completed.
@@ -218,10 +214,12 @@ impl Copier {
             return Ok(found);
         };
         let (name, to) = (number.to_string(), (entry.dir.target, &entry.name[..]));
-        self.target
-            .force(&[to.0, held.ino], async || self.target.rename((holding, name.as_bytes()), to).await)
-            .await?;
-        Ok(Some(held))
+        let rename = async || self.target.rename((holding, name.as_bytes()), to).await;
+        match self.target.force(&[to.0, held.ino], rename).await {
+            // Without a plan, the entry can be copied instead.
+            Err(failure) if failure.crosses_export() && self.plan.is_none() => Ok(None),
+            result => result.map(|()| Some(held)),
+        }
     }
 
     async fn copy_metadata(&self, source: Attr, target: Attr) -> Result<()> {

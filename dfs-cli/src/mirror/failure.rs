@@ -39,6 +39,11 @@ impl Failure {
         Failure { path: self.path.or_else(|| Some(path())), ..self }
     }
 
+    /// Returns whether the target has refused a rename or link at the boundary of an export.
+    pub(super) fn crosses_export(&self) -> bool {
+        (self.side, self.error) == (Side::Target, Error::CROSS_EXPORT)
+    }
+
     /// Returns whether the target has an entry that it should lack, or the reverse.
     pub(super) fn is_unexpected_entry(&self) -> bool {
         use Error::{Exists, IsDir, NotDir, NotEmpty, NotFound};
@@ -62,6 +67,9 @@ impl fmt::Display for Failure {
             (Error::Io, Side::Source) => f.write_str("the source cannot read it; see `dfs damaged` there"),
             (Error::Io, Side::Target) => f.write_str(
                 "input/output error at the target; if `dfs damaged` lists it there, run the mirror with --repair",
+            ),
+            _ if self.crosses_export() => f.write_str(
+                "its hard links would cross the boundary of an export at the target; revoke that export's credentials and tokens, or remove the link at the source",
             ),
             (Error::NotEmpty, _) => {
                 write!(f, "the {side}'s directory has snapshots of its own, or entries of another writer")

@@ -178,7 +178,7 @@ impl Run<'_> {
                 "dfs: the source's entry named .snapshots is not copied, because it would hide the copies; rename it",
             );
         }
-        let plan = self.plan(state)?;
+        let plan = self.plan(state)?.map(Rc::new);
         if plan.is_none() {
             (state.base, state.baseline, state.phase) = (None, None, MirrorPhase::Copying);
         }
@@ -190,9 +190,9 @@ impl Run<'_> {
             token: state.token,
             transfer: Transfer::new(
                 self.args.reading.bwlimit,
-                plan.as_ref().map_or(snapshot.bytes, Plan::bytes),
+                plan.as_deref().map_or(snapshot.bytes, Plan::bytes),
             ),
-            plan,
+            plan: plan.clone(),
             salt: state.salt,
             repairs: state.is_repair,
         });
@@ -205,10 +205,10 @@ impl Run<'_> {
         target.set_state(Some(state))?;
         log::info!("step: copying");
         lock.guard(copier.copy(snapshot.ino))?;
-        log::info!("step: checking for other writers");
-        self.check_for_other_writers(&copier, state)?;
         let (entries, bytes_read) = (copier.transfer.entries.get(), copier.transfer.read.get());
         drop(copier);
+        log::info!("step: checking for other writers");
+        self.check_for_other_writers(snapshot, plan.as_deref(), state)?;
         self.take_snapshot(snapshot, state)?;
         let elapsed_ms = clock.elapsed().as_millis().try_into()?;
         Ok(Copied {
@@ -220,13 +220,20 @@ impl Run<'_> {
         })
     }
 
-    fn check_for_other_writers(&self, copier: &Rc<Copier>, state: &mut MirrorState) -> anyhow::Result<()> {
-        let target = self.ends.target;
-        let Some((baseline, plan)) = state.baseline.zip(copier.plan()) else { return Ok(()) };
-        if target.snapshots()?.iter().all(|snapshot| snapshot.id != baseline) {
-            return Ok(());
-        }
-        let paths = changes::beside_plan(target, baseline, plan)?;
+    /// Fails if the target has changes that are not the run's. Every later copy would inherit them.
+    fn check_for_other_writers(
+        &self,
+        snapshot: &SnapshotReport,
+        plan: Option<&Plan>,
+        state: &mut MirrorState,
+    ) -> anyhow::Result<()> {
+        let Ends { source, target, lock, .. } = self.ends;
+        let paths = match state.baseline.zip(plan) {
+            Some((baseline, plan)) if target.snapshots()?.iter().any(|it| it.id == baseline) => {
+                changes::beside_plan(target, baseline, plan)?
+            }
+            _ => changes::beside_source([source, target], lock, snapshot)?,
+        };
         if !paths.is_empty() {
             state.phase = MirrorPhase::Diverged;
         }
@@ -275,6 +282,10 @@ impl Run<'_> {
         error: &anyhow::Error,
     ) -> Option<Restart> {
         let (failure, name) = (error.downcast_ref::<Failure>(), shown_name(snapshot));
+        if state.base.is_some() && failure.is_some_and(Failure::crosses_export) {
+            let why = "an export at the target prevents a rename or link, so the whole trees are compared";
+            return Some(Restart(why.to_owned()));
+        }
         let has_newer = snapshot.id != self.ends.newest.id;
         // A lost chunk at the source is a timeout too. Unlike with a lost link, its master then responds.
         let is_outage =

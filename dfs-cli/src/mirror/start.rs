@@ -3,24 +3,33 @@
 use std::path::PathBuf;
 
 use anyhow::bail;
-use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState, SnapshotReport};
+use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState, SnapshotId, SnapshotReport};
 
 use super::changes::{self, Changes, examples, shown_name};
 use super::lock::Lock;
-use super::site::{Site, find_snapshot};
+use super::site::{Site, find_snapshot, id_of};
 use super::state::Copy;
 use crate::clock;
 
 /// What the live target is equal to.
 pub(super) enum Start {
-    /// Nothing is known, or it is empty. With the snapshot in which its contents were saved.
-    Unknown(Option<MirrorCopy>),
+    Empty,
     /// A run has not completed.
     Unfinished(Box<MirrorState>),
     /// The last copy, whose source snapshot may be gone. With the baseline of [`Changes`].
     Copy(Box<Copy>, Option<u64>),
-    /// A snapshot that both ends have, to which the target has been returned.
-    Common { theirs: Box<SnapshotReport>, ours: Box<SnapshotReport>, baseline: Option<u64> },
+    Overwritten(Overwritten),
+}
+
+/// A target whose contents are saved, and may be replaced.
+pub(super) struct Overwritten {
+    /// The source's snapshot that it now equals, if any.
+    pub(super) base: Option<SnapshotId>,
+    pub(super) baseline: Option<u64>,
+    /// The snapshot to which a promotion returns it, until the run is complete.
+    pub(super) last: Option<MirrorCopy>,
+    /// It may still have files that another writer has changed without changing their times.
+    pub(super) has_false_stamps: bool,
 }
 
 /// Both ends of a run, while it has the lock.
@@ -53,7 +62,7 @@ impl Ends<'_> {
         let Some(state) = target.state()? else {
             let is_empty = target.driver.run(target.fs.list(target.root))?.is_empty();
             return Ok(if is_empty {
-                Ok(Start::Unknown(None))
+                Ok(Start::Empty)
             } else {
                 Err(format!("{name} is not empty, and is not the target of a mirror"))
             });
@@ -84,26 +93,35 @@ impl Ends<'_> {
         })
     }
 
-    /// Saves the target's contents, and returns it to the newest snapshot that both ends have.
+    /// Saves the target's contents. Returns it to the newest snapshot that both ends have, or else to a mirror's last copy.
     fn overwrite(&self, own: &[SnapshotReport], copies: &[Copy]) -> anyhow::Result<(Start, Option<String>)> {
         self.require_current()?;
-        let unknown = |name: String| {
-            (Start::Unknown(Some(MirrorCopy { name: name.clone(), taken: clock::now() })), Some(name))
+        let state = self.target.state()?.filter(|state| state.source.id == self.source.id());
+        let (theirs, ours) = self.common_snapshot(own, copies)?.unzip();
+        let ours = ours.or(self.last_copy()?.filter(|_| state.is_some()).map(|copy| copy.snapshot));
+        let changes = ours.as_ref().map(|ours| Changes::since(self.target, ours)).transpose()?;
+        let (saved, is_restored, baseline) = match ours.as_ref().zip(changes) {
+            Some((_, changes)) if changes.paths.is_empty() => (None, true, changes.baseline),
+            Some((ours, changes)) => {
+                (Some(changes::save(self.target)?), changes.undo(self.target, self.lock, ours)?, None)
+            }
+            None => (Some(changes::save(self.target)?), false, None),
         };
-        let Some((theirs, ours)) = self.common_snapshot(own, copies)? else {
-            return changes::save(self.target).map(unknown);
+        // A first run that has met another writer keeps its progress, as after any other interruption.
+        let is_first_run =
+            ours.is_none() && state.as_ref().is_some_and(|it| it.phase == MirrorPhase::Diverged);
+        let last = match (state, saved.clone()) {
+            (Some(state), _) if copies.iter().any(|copy| copy.completes(&state)) => Some(state.next),
+            (Some(state), _) => state.last,
+            (None, Some(name)) => Some(MirrorCopy { name, taken: clock::now() }),
+            (None, None) => ours.map(|ours| MirrorCopy {
+                name: String::from_utf8_lossy(&ours.name).into_owned(),
+                taken: theirs.as_ref().map_or(ours.created, |theirs| ours.created.min(theirs.created)),
+            }),
         };
-        let changes = Changes::since(self.target, &ours)?;
-        if changes.paths.is_empty() {
-            return Ok((
-                Start::Common { theirs: theirs.into(), ours: ours.into(), baseline: changes.baseline },
-                None,
-            ));
-        }
-        let saved = changes::save(self.target)?;
-        let is_restored = changes.undo(self.target, self.lock, &ours)?;
-        let common = Start::Common { theirs: theirs.into(), ours: ours.into(), baseline: None };
-        Ok(if is_restored { (common, Some(saved)) } else { unknown(saved) })
+        let base = theirs.as_ref().filter(|_| is_restored).map(id_of);
+        let has_false_stamps = !is_restored && !is_first_run;
+        Ok((Start::Overwritten(Overwritten { base, baseline, last, has_false_stamps }), saved))
     }
 
     /// Returns a snapshot of the source and one of the target, of which either is a copy of the other.

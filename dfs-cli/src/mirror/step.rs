@@ -7,7 +7,7 @@ use dfs_proto::protect::{
 
 use super::changes::shown_name;
 use super::site::{find_snapshot, id_of};
-use super::start::{Ends, Start};
+use super::start::{Ends, Overwritten, Start};
 use super::state::Copy;
 use crate::clock;
 use crate::copy_tree::new_token;
@@ -31,7 +31,7 @@ pub(super) struct Wishes {
 }
 
 impl<'a> Ends<'a> {
-    fn last_copy(&self) -> anyhow::Result<Option<Copy>> {
+    pub(super) fn last_copy(&self) -> anyhow::Result<Option<Copy>> {
         let copies = self.target.copies(&self.target.snapshots()?)?;
         Ok(copies.into_iter().rfind(|copy| copy.state.source.id == self.source.id()))
     }
@@ -54,14 +54,13 @@ impl<'a> Ends<'a> {
 
     pub(super) fn next_step(&self, start: Start, wishes: Wishes) -> anyhow::Result<Step<'a>> {
         let mut state = match start {
-            Start::Unknown(saved) => {
-                let last = saved.or(self.last_copy()?.map(|copy| copy.state.next));
-                MirrorState { last, ..self.new_state()? }
+            Start::Empty => {
+                MirrorState { last: self.last_copy()?.map(|copy| copy.state.next), ..self.new_state()? }
             }
-            Start::Common { theirs, ours, baseline } => {
-                let name = String::from_utf8_lossy(&ours.name).into_owned();
-                let last = Some(MirrorCopy { name, taken: ours.created.min(theirs.created) });
-                MirrorState { base: Some(id_of(&theirs)), baseline, last, ..self.new_state()? }
+            Start::Overwritten(Overwritten { base, baseline, last, has_false_stamps }) => {
+                let state = self.new_state()?;
+                let salt = if has_false_stamps { new_token()? } else { state.salt };
+                MirrorState { base, baseline, last, salt, ..state }
             }
             Start::Unfinished(old) => {
                 let snapshot = find_snapshot(self.snapshots, old.snapshot);

@@ -25,12 +25,12 @@ pub struct MirrorState {
     pub baseline: Option<u64>,
     /// A random number that names the holding directory. It stays until a run is complete.
     pub token: u64,
-    /// Part of each file's stamp. A repair changes it, so that no file counts as complete.
+    /// Part of each file's stamp. With a new one, no file counts as complete.
     pub salt: u64,
     pub is_repair: bool,
     /// The copy that the run produces.
     pub next: MirrorCopy,
-    /// The last complete copy, or the snapshot that both ends had when the mirror began.
+    /// The last complete copy, or the snapshot of the target's contents when the mirror began.
     pub last: Option<MirrorCopy>,
 }
 

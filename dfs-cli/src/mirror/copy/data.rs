@@ -231,7 +231,7 @@ impl Copier {
 
 /// Returns the runs of blocks in which `new` differs from `old`, which counts as zeros beyond its end.
 ///
-/// Unchanged data thus stays shared with the target's earlier snapshots. Holes stay holes, also if the source's block count has hidden them.
+/// Unchanged data thus stays shared with the target's earlier snapshots. The target's holes stay too, also if the source's block count hides its own.
 fn changed_blocks(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
     const BLOCK: usize = BLOCK_SIZE as usize;
     static ZEROS: [u8; BLOCK] = [0; BLOCK];

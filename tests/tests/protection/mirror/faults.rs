@@ -44,8 +44,8 @@ fn full_target_and_damaged_replicas_lose_no_copy() {
 
         # The same if the file's only server is gone.
         mkdir single; dfs goal set single 1; fill single/f 1; snap six; server=$(json '.chunks[0].members[0].name' file info single/f)
-        at_source kill $server; fails 'single/f: the source' mirror --timeout 2s
-        rm -r single; snap seven; says 'cannot finish the copy of six' mirror --timeout 2s; is seven json .last.name mirror status "$T""#,
+        at_source kill $server; fails 'single/f: the source' mirror --timeout 6s
+        rm -r single; snap seven; says 'cannot finish the copy of six' mirror --timeout 6s; is seven json .last.name mirror status "$T""#,
     );
 }
 

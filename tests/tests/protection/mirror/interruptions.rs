@@ -78,9 +78,9 @@ fn large_file_is_continued_after_a_lost_link_and_a_deleted_snapshot() {
     sites.run(&format!(
         r#"{TRIGGER}
         put small one; snap one; mirror; fill large 40; snap two
-        has_progress() {{ getfattr -n trusted.dfs.mirror-progress "$T/large" >/dev/null; }}
+        has_progress() {{ getfattr --only-values -n trusted.dfs.mirror-progress "$T/large" | jq -e '.offset > 3e6' >/dev/null; }}
         members=$(echo master{{1,2,3}} cs{{1,2,3}}); cd /
-        fails "source's cluster does not respond" mirror --bwlimit 1MiB/s --timeout 3s & run=$!
+        fails "source's cluster does not respond" mirror --bwlimit 1MiB/s --timeout 6s & run=$!
         eventually has_progress; for member in $members; do at_source pause $member; done
         wait $run || lost=$?; for member in $members; do at_source resume $member; done; test -z "${{lost:-}}"
         is '["unfinished","one"]' json '[.state, .last.name]' mirror status "$T"

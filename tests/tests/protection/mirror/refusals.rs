@@ -40,7 +40,9 @@ fn unsuitable_arguments_and_changed_targets_are_refused() {
         fails 'another writer has changed the target (dir, dir/late)' \
           at copying 0 "fails 'is in use by process' $AGAIN; dfs mirror status $T | grep running; put $T/dir/late 3"
         is diverged json .state mirror status "$T"; fails 'during the last run' mirror
-        mirror --overwrite; is 3 saved dir/late; agrees three
+        # The same after a restore, which leaves no baseline for a diff.
+        fails 'another writer has changed the target (dir, dir/later)' at copying 0 "put $T/dir/later 4" --overwrite; is 3 saved dir/late
+        mirror --overwrite; is 4 saved dir/later; agrees three
 
         # Another directory, another cluster, and a copy that is gone.
         mkdir "$MNT/other" "$BACKUP/mnt/other"; dfs snapshot create "$MNT/other" s; dfs snapshot create "$BACKUP/mnt/other" s
@@ -56,4 +58,37 @@ fn unsuitable_arguments_and_changed_targets_are_refused() {
         snap five; says 'is not copied' mirror; is one cat "$T/.snapshots/one/g"; fails '.snapshots: never copied' dfs mirror verify "$T"
         mv .snapshots shown; snap six; mirror; agrees six"#
     ));
+}
+
+#[test]
+fn overwrite_without_a_common_snapshot_keeps_no_foreign_data() {
+    let sites = Sites::new(&[], &[]);
+    sites.run(&[TRIGGER, r#"put f right; put g unchanged; put h gone; snap one
+        # A first run notices another writer too, and keeps its progress.
+        fails 'another writer has changed the target (h)' at 'checking for other' 0 "rm $T/h"; is 5 copied .bytes_read --overwrite; agrees one
+
+        forge() { touch -r "$T/f" "$LOCAL/time"; put "$T/f" wrong; touch -r "$LOCAL/time" "$T/f"; }
+        forge; dfs snapshot remove . one; snap two; fails 'was changed' mirror; is true copied '.bytes_read <= 6' --overwrite; agrees two
+        # Without a copy, any file may have been changed.
+        forge; for name in one two; do dfs snapshot remove "$T" $name; done; is 21 copied .bytes_read --overwrite; agrees two
+
+        # An unfinished overwrite does not change which copy is the last, although it returns the target to an older one.
+        put f newer; snap three; mirror; dfs snapshot remove . three; snap four; forge
+        fails interrupted at copying 0 'kill -TERM $PPID; sleep 0.2' --overwrite
+        says 'last copy is three' dfs mirror promote "$T"; is newer cat "$T/f""#].concat());
+}
+
+#[test]
+fn export_inside_the_target_stops_only_hard_links_across_it() {
+    let sites = Sites::new(&[], &[]);
+    sites.run("mkdir -p team/dir outer; put team/dir/f 1; put outer/g 2; snap one; mirror");
+    _ = sites.target.join("team", &["--role", "client", "--path", "/copy/team", "--ro"]);
+    sites.run(
+        r#"n=0
+        for move in 'team/dir team/moved' 'outer team/inner' 'team/moved/f f'; do
+          mv $move; snap s$((++n)); says 'an export at the target' mirror; agrees s$n
+        done
+        ln f team/link; snap linked; fails 'would cross the boundary of an export' mirror; agrees s3
+        rm team/link; snap last; mirror; agrees last"#,
+    );
 }

@@ -34,6 +34,8 @@ static void count(long reset) {
   if (is_inside) return;
   is_inside = 1;
   pthread_mutex_lock(&turn);
+  /* The previous step has ended with fewer sends. */
+  if (reset >= 0 && remaining >= 0) run();
   if (reset >= 0) remaining = reset;
   if (remaining >= 0 && remaining-- == 0) run();
   pthread_mutex_unlock(&turn);
