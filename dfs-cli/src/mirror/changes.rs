@@ -7,7 +7,7 @@ use anyhow::Context;
 use dfs_proto::meta::{FileKind, Name};
 use dfs_proto::protect::{CopyProgress, CopyTree, MirrorPhase, MirrorState, Naming, Pairing, SnapshotReport};
 
-use super::compare::{Comparison, Depth, NEVER_COPIED};
+use super::compare::{Comparison, Depth};
 use super::copy::{PLAN_MAX, Plan};
 use super::failure::Failure;
 use super::lock::Lock;
@@ -117,8 +117,7 @@ pub(super) fn beside_source(
     let comparison =
         Comparison::new([source.fs.clone(), target.fs.clone()], Depth::Listing, Transfer::new(None, 0));
     lock.guard(comparison.below([snapshot.ino, target.root]))?;
-    let differences = comparison.differences().0.into_iter();
-    Ok(differences.filter(|(_, what)| *what != NEVER_COPIED).map(|(path, _)| path).collect())
+    Ok(comparison.differences().0.into_iter().map(|(path, _)| path).collect())
 }
 
 /// Saves the live target in a snapshot that no retention deletes, and returns its name.

@@ -20,12 +20,10 @@ use super::transfer::{Piece, Pieces, Transfer};
 
 /// The most differences whose paths are kept.
 const LISTED_MAX: usize = 1000;
-/// The difference of a source entry whose name would hide the copies.
-pub(super) const NEVER_COPIED: &str = "never copied; rename it at the source";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Depth {
-    /// Only what a directory listing returns, so that files cost no requests.
+    /// Only what a directory listing returns, so that files cost no requests. Like a run, it skips `.snapshots` in the roots.
     Listing,
     Metadata,
     Data,
@@ -78,12 +76,16 @@ impl Comparison {
     async fn directories(self: &Rc<Self>, dirs: [Ino; 2], path: &Trail) -> Result<()> {
         let (source, target) = tokio::join!(self.fs[0].list(dirs[0]), self.fs[1].list(dirs[1]));
         let (mut source, mut target) = (source?, HashMap::<Name, Attr>::from_iter(target?));
-        if path.is_root()
-            && source.iter().any(|(name, _)| &name[..] == SNAPSHOTS_DIR)
-            && !target.contains_key(&Name::from(SNAPSHOTS_DIR))
-        {
-            source.retain(|(name, _)| &name[..] != SNAPSHOTS_DIR);
-            self.record(&path.child(&SNAPSHOTS_DIR.into()), NEVER_COPIED);
+        if path.is_root() {
+            let hiding = Name::from(SNAPSHOTS_DIR);
+            if self.depth == Depth::Listing {
+                source.retain(|(name, _)| *name != hiding);
+                target.remove(&hiding);
+            } else if !target.contains_key(&hiding) {
+                for (name, _) in source.extract_if(.., |(name, _)| *name == hiding) {
+                    self.record(&path.child(&name), "never copied; rename it at the source");
+                }
+            }
         }
         source.sort_by_key(|(_, attr)| attr.kind == FileKind::Dir);
         let pairs = source.into_iter().filter_map(|(name, attr)| {

@@ -25,9 +25,15 @@ pub(super) fn run(driver: &Driver, options: &Target, args: &TargetArgs) -> anyho
             .rev()
             .filter(|copy| copy.state.source.id == state.source.id)
             .map(|copy| copy.state.next);
-        // A snapshot that was taken during the unfinished run may have reused the name.
+        // A snapshot that was taken during the unfinished run may have reused the name. An interrupted overwrite still has the
+        // token of the last complete run.
         let is_earlier = |it: &&SnapshotReport| {
-            target.state_in(it.ino).is_ok_and(|inner| inner.is_none_or(|inner| inner.token != state.token))
+            target.state_in(it.ino).is_ok_and(|inner| {
+                inner.is_none_or(|inner| {
+                    inner.token != state.token
+                        || matches!(inner.phase, MirrorPhase::Copied | MirrorPhase::Done)
+                })
+            })
         };
         let existing = |copy: MirrorCopy| {
             Some((snapshots.iter().find(|it| &it.name[..] == copy.name.as_bytes()).filter(is_earlier)?, copy))

@@ -107,11 +107,12 @@ impl Ends<'_> {
             }
             None => (Some(changes::save(self.target)?), false, None),
         };
-        // A first run that has met another writer keeps its progress, as after any other interruption.
-        let is_first_run =
-            ours.is_none() && state.as_ref().is_some_and(|it| it.phase == MirrorPhase::Diverged);
-        let last = match (state, saved.clone()) {
+        let last = match (state.clone(), saved.clone()) {
             (Some(state), _) if copies.iter().any(|copy| copy.completes(&state)) => Some(state.next),
+            // The last copy was deleted.
+            (Some(state), Some(name)) if state.phase == MirrorPhase::Done => {
+                Some(MirrorCopy { name, ..state.next })
+            }
             (Some(state), _) => state.last,
             (None, Some(name)) => Some(MirrorCopy { name, taken: clock::now() }),
             (None, None) => ours.map(|ours| MirrorCopy {
@@ -119,8 +120,20 @@ impl Ends<'_> {
                 taken: theirs.as_ref().map_or(ours.created, |theirs| ours.created.min(theirs.created)),
             }),
         };
-        let base = theirs.as_ref().filter(|_| is_restored).map(id_of);
-        let has_false_stamps = !is_restored && !is_first_run;
+        let diverged = state.as_ref().filter(|state| state.phase == MirrorPhase::Diverged);
+        // A plan that has failed the comparison of the listings would fail again if the common snapshots differ.
+        let has_failed_plan = diverged.is_some_and(|it| it.base.is_some() && it.baseline.is_none());
+        let base = theirs.as_ref().filter(|_| is_restored && !has_failed_plan).map(id_of);
+        // A first run that has met another writer keeps its progress, as after any other interruption.
+        let has_false_stamps = !is_restored && diverged.is_none_or(|it| it.last.is_some());
+        if let Some(state) = state.filter(|_| saved.is_some()) {
+            // A restore brings back the state of an older copy, which a promotion would take for the last one.
+            self.target.set_state(Some(&MirrorState {
+                phase: MirrorPhase::Diverged,
+                last: last.clone(),
+                ..state
+            }))?;
+        }
         Ok((Start::Overwritten(Overwritten { base, baseline, last, has_false_stamps }), saved))
     }
 

@@ -63,19 +63,33 @@ fn unsuitable_arguments_and_changed_targets_are_refused() {
 #[test]
 fn overwrite_without_a_common_snapshot_keeps_no_foreign_data() {
     let sites = Sites::new(&[], &[]);
-    sites.run(&[TRIGGER, r#"put f right; put g unchanged; put h gone; snap one
-        # A first run notices another writer too, and keeps its progress.
-        fails 'another writer has changed the target (h)' at 'checking for other' 0 "rm $T/h"; is 5 copied .bytes_read --overwrite; agrees one
+    sites.run(&[TRIGGER, r#"put f right; put g unchanged; mkfifo h; snap one
+        # A first run notices another writer too, and keeps its progress. Removing a regular file could wait for the stopped run.
+        fails 'another writer has changed the target (h)' at 'checking for other' 0 "rm $T/h"; is 0 copied .bytes_read --overwrite; agrees one
 
         forge() { touch -r "$T/f" "$LOCAL/time"; put "$T/f" wrong; touch -r "$LOCAL/time" "$T/f"; }
         forge; dfs snapshot remove . one; snap two; fails 'was changed' mirror; is true copied '.bytes_read <= 6' --overwrite; agrees two
         # Without a copy, any file may have been changed.
-        forge; for name in one two; do dfs snapshot remove "$T" $name; done; is 21 copied .bytes_read --overwrite; agrees two
+        forge; for name in one two; do dfs snapshot remove "$T" $name; done; is 16 copied .bytes_read --overwrite; agrees two
 
         # An unfinished overwrite does not change which copy is the last, although it returns the target to an older one.
         put f newer; snap three; mirror; dfs snapshot remove . three; snap four; forge
         fails interrupted at copying 0 'kill -TERM $PPID; sleep 0.2' --overwrite
         says 'last copy is three' dfs mirror promote "$T"; is newer cat "$T/f""#].concat());
+}
+
+#[test]
+fn overwrite_recovers_from_a_wrong_copy_and_from_a_deleted_one() {
+    let sites = Sites::new(&[], &[]);
+    sites.run(&[TRIGGER, r#"put f right; snap one; at taking 0 "mkdir $T/foreign"; put "$T/stray" 1; put g new; snap two
+        fails 'another writer has changed the target (foreign)' mirror --overwrite; mirror --overwrite --keep 1; agrees two
+
+        put "$T/stray" 2; exits 137 '' at restoring 0 'kill -9 $PPID' --overwrite; says 'last copy is two' dfs mirror promote "$T"
+        mirror --overwrite --keep 1; dfs snapshot remove "$T" two.2; fails interrupted at copying 0 'kill -TERM $PPID; sleep 0.2' --overwrite
+        says 'last copy is overwritten-' dfs mirror promote "$T"; is new cat "$T/g"
+
+        # An entry that every run leaves alone is not another writer's.
+        mkdir -p "$T.seeded/.snapshots/old"; RUN[4]=$T.seeded; says 'hides the copies' mirror --overwrite"#].concat());
 }
 
 #[test]
