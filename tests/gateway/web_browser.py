@@ -71,6 +71,8 @@ class Tab:
         """Chooses an action from a row's menu."""
         self.row(name).get_by_role("button").click()
         self.page.get_by_role("menuitem", name=action, exact=True).click()
+        # The action starts only when the menu is removed, so keys that are typed earlier miss its dialog.
+        expect(self.page.locator("dialog.menu")).to_have_count(0)
 
     def confirm(self, label):
         self.dialog.get_by_role("button", name=label, exact=True).click()
