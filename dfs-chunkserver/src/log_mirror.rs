@@ -1,16 +1,17 @@
 //! Mirrors the master's last two verified checkpoints and the log since the older one, for recovery if the master's
 //! directory is lost.
 //!
-//! Owns `master-copy/` on the disks. Uses only `clock` and the store's space reserve. Serving does not depend on it: a
+//! Owns `master-copy/` and `log-mirrors.txt` on the disks. Uses only `clock` and the store's space reserve. Serving does not depend on it: a
 //! full or failed disk stops only the mirroring. On disk and in the protocol, a checkpoint is called a snapshot.
 //!
 //! Invariants:
 //! - Data from different logs is never mixed, so a master that returns with the wrong log destroys no mirror.
 //! - In a group of masters, a mirror holds the files of one member.
-//! - A file is deleted only after the log and a later checkpoint were stored and read back.
+//! - A file is deleted only after the log and a later checkpoint were stored and read back, or on the leader's order.
 //! - Reported progress is on disk.
 
 mod task;
+pub(crate) mod list;
 mod source;
 mod plan;
 mod mirror_set;
@@ -21,9 +22,12 @@ mod tests;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dfs_proto::control::{CopyReport, LogListing};
+use dfs_proto::control::{
+    CopyReport, HeartbeatReply, LogListing, MirrorGap, MirrorOrder, mirror_list_digest,
+};
 use dfs_proto::ids::{Generation, LogIndex, NodeId, Term};
 use dfs_proto::units::Micros;
+use tokio::sync::watch;
 
 pub(crate) use mirror_set::{MirrorSet, files, is_file, name, survey};
 pub(crate) use source::Sources;
@@ -54,33 +58,63 @@ fn source_of(listing: &LogListing) -> NodeId {
     listing.source.map_or(FIRST_MASTER, |source| source.id)
 }
 
-/// The mirror's status, which heartbeats report.
+/// The mirror's status, which heartbeats report, and the leader's orders from their replies.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MirrorStatus(Arc<Mutex<StatusFields>>);
+pub(crate) struct MirrorStatus {
+    fields: Arc<Mutex<StatusFields>>,
+    /// The order, and the generation of the leader that gave it. `None` before the first heartbeat of a registration.
+    order: watch::Sender<Option<(MirrorOrder, Generation)>>,
+    list: watch::Sender<Option<Vec<String>>>,
+}
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 struct StatusFields {
     generation: Generation,
     index: LogIndex,
     caught_up_at: Option<Micros>,
     trouble: Option<String>,
+    gap: Option<MirrorGap>,
+}
+
+impl Default for StatusFields {
+    fn default() -> StatusFields {
+        let (generation, index) = Default::default();
+        StatusFields { generation, index, caught_up_at: None, trouble: None, gap: Some(MirrorGap::Files) }
+    }
 }
 
 impl MirrorStatus {
     pub(crate) fn report(&self, now: Micros) -> CopyReport {
-        let StatusFields { generation, index, caught_up_at, trouble } = self.with(|fields| fields.clone());
+        let StatusFields { generation, index, caught_up_at, trouble, gap } =
+            self.with(|fields| fields.clone());
         let whole_ms = caught_up_at.map(|at| now.0.saturating_sub(at.0) / 1000);
-        CopyReport { generation, index, whole_ms, trouble }
+        let listed = self.list.borrow().as_deref().map(mirror_list_digest);
+        CopyReport { generation, index, whole_ms, trouble, gap, listed }
+    }
+
+    /// Takes the orders out of a heartbeat's reply.
+    pub(crate) fn obey(&self, reply: &mut HeartbeatReply, generation: Generation) {
+        let order = reply.granted.then_some((reply.mirror, generation));
+        self.order.send_if_modified(|known| std::mem::replace(known, order) != order);
+        if let Some(list) = reply.mirror_list.take().filter(|_| reply.granted) {
+            self.list.send_replace(Some(list));
+        }
+    }
+
+    /// Drops the order of the previous registration.
+    pub(crate) fn await_order(&self) {
+        self.order.send_replace(None);
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut StatusFields) -> T) -> T {
-        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.fields.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Records that the mirror has caught up with the master.
     fn caught_up(&self, generation: Generation, index: LogIndex, now: Micros) {
         self.with(|fields| {
-            *fields = StatusFields { generation, index, caught_up_at: Some(now), trouble: None }
+            *fields =
+                StatusFields { generation, index, caught_up_at: Some(now), trouble: None, gap: fields.gap }
         });
     }
 

@@ -34,7 +34,7 @@ use crate::driver::startup::{
     Ids, OpenedStore, Ready, StartError, disk_ix, open_disks, open_keyring, public_addr,
 };
 use crate::exec;
-use crate::log_mirror::{MirrorHost, MirrorSet, MirrorStatus, Sources, run_mirroring};
+use crate::log_mirror::{MirrorHost, MirrorSet, MirrorStatus, Sources, list, run_mirroring};
 use crate::store::{Mhwm, SHORT_RESERVES};
 
 /// The time limit of a graceful stop. Init systems kill after 10 s at the earliest.
@@ -76,7 +76,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
     let sources = Sources::new(masters.learned(), hello.clone(), usize::from(ids.server.0.to_le_bytes()[0]));
     server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
-    start_background_tasks(&server, cluster, &masters);
+    let copy = MirrorStatus::default();
+    start_background_tasks(&server, cluster, &masters, &copy);
     let (is_ready, mut wait_ready) = watch::channel(false);
     let (conn, master) = watch::channel(None);
     tokio::spawn(probe::run(Arc::clone(&server), public_addr(&config, &addr), master.clone()));
@@ -91,7 +92,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         ready: is_ready,
         conn,
         cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64),
-        copy: MirrorStatus::default(),
+        copy,
         missing: missing.clone(),
     };
     let host = Arc::new(MirrorEnv { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
@@ -140,9 +141,15 @@ pub fn needs_credential(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(StartError::BadCredential(_) | StartError::Denied { .. }))
 }
 
-fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Masters) {
+fn start_background_tasks(
+    server: &Arc<Server>,
+    cluster: ClusterId,
+    masters: &Masters,
+    mirror: &MirrorStatus,
+) {
     for (at, disk) in server.disks.iter().enumerate() {
         tokio::spawn(saved_masters::keep_current(disk.path.clone(), cluster, masters.learned()));
+        tokio::spawn(list::keep_current(disk.path.clone(), mirror.clone()));
         tokio::spawn(maintenance::run(Arc::clone(server), Arc::clone(disk)));
         measure(server, at);
     }

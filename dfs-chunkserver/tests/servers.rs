@@ -93,6 +93,8 @@ impl Handler for StubMaster {
                     durable: LogIndex(1),
                     events: Vec::new(),
                     key: None,
+                    mirror: dfs_proto::control::MirrorOrder::Update,
+                    mirror_list: None,
                 };
                 reply.send(Outgoing::reply(header, &granted));
             }

@@ -3,12 +3,16 @@
 //! `dfs-chunkserver` finds the mirrors of stopped servers, and those of running servers are fetched. `dfs-master` reads
 //! them and writes the directory.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use anyhow::Context;
+use dfs_proto::control::MIRROR_LIST_FILE;
+use dfs_proto::words::printable;
 
 use crate::connect::Target;
-use crate::output::ended;
+use crate::output::{ended, warn};
 use crate::recover::Args;
 use crate::{offline, online};
 
@@ -20,6 +24,7 @@ fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     let writer = crate::dev::find("dfs-master")?;
     let master = master(target, args, Command::new(writer));
     if args.servers.is_empty() {
+        name_chosen_mirrors(&args.disks);
         return offline::pipe(&args.disks, &["--copies"], master);
     }
     let scratch = tempfile::Builder::new().prefix("dfs-copies-").tempdir_in(&args.scratch);
@@ -27,6 +32,17 @@ fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     let keyring = online::keyring(target, args.ca.as_deref())?;
     let lines = online::mirrors(&args.disks, &args.servers, &keyring, &offline::utf8_alias(scratch.path())?)?;
     offline::feed(&lines, master)
+}
+
+/// Tells the operator which servers' disks to bring, if not every server kept a mirror.
+fn name_chosen_mirrors(disks: &[PathBuf]) {
+    let lists = disks.iter().filter_map(|disk| std::fs::read_to_string(disk.join(MIRROR_LIST_FILE)).ok());
+    let lists: Vec<String> = lists.collect();
+    let addresses: BTreeSet<&str> = lists.iter().flat_map(|list| list.lines()).collect();
+    if !addresses.is_empty() {
+        let addresses = Vec::from_iter(addresses).join(", ");
+        warn(&format!("note: the log mirrors were last on {}; include these servers", printable(&addresses)));
+    }
 }
 
 fn master(target: &Target, args: &Args, mut master: Command) -> Command {

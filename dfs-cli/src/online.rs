@@ -9,7 +9,8 @@ use dfs_auth::{Authority, secret_file};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::Keyring;
 use dfs_proto::control::{
-    CopyFile, CopyFiles, CopyPart, HeaderPart, LOG_READ_MAX, ListCopies, ListHeaders, ReadCopy,
+    CopyFile, CopyFiles, CopyPart, HeaderPart, LOG_MIRRORS_MAX, LOG_READ_MAX, ListCopies, ListHeaders,
+    ReadCopy,
 };
 use dfs_proto::ids::{ChunkId, ClusterId, PrincipalId};
 use dfs_proto::listing::{Line, ListedCopy, ListedDisk};
@@ -89,8 +90,8 @@ pub(crate) fn cluster_of(lines: &[Line]) -> Option<ClusterId> {
     })
 }
 
-/// Returns the combined listing of the log mirrors on these disks and servers. The servers' mirrors are fetched into
-/// `dir`.
+/// Returns the combined listing of the log mirrors on these disks and servers, and on the servers that those list as
+/// the chosen mirrors. The servers' mirrors are fetched into `dir`.
 ///
 /// # Errors
 /// Names the first server that does not respond, or belongs to another cluster than the previous one. Also fails if
@@ -101,31 +102,66 @@ pub(crate) fn mirrors(
     keyring: &Keyring,
     dir: &Path,
 ) -> anyhow::Result<Vec<Line>> {
-    let mut lines = offline::lines(disks, &["--copies"])?;
-    let mut cluster = cluster_of(&lines);
-    for server in servers {
-        let more = fetch_mirrors(server, keyring, &mut cluster, &dir.join(server));
-        lines.extend(
-            more.map_err(|error| anyhow!("{error:#}; omit this server to continue without its log mirror"))?,
-        );
+    let lines = offline::lines(disks, &["--copies"])?;
+    let mut search = Search { cluster: cluster_of(&lines), lines, servers: servers.to_vec() };
+    let mut next = 0;
+    while let Some(server) = search.servers.get(next).cloned() {
+        match fetch_mirrors(&server, keyring, &mut search, &dir.join(&server)) {
+            Ok(more) => search.lines.extend(more),
+            Err(error) if next < servers.len() => {
+                bail!("{error:#}; omit this server to continue without its log mirror")
+            }
+            Err(error) => warn(&format!("dfs: log mirror skipped: {error:#}")),
+        }
+        next += 1;
     }
+    let mut lines = search.lines;
     let disks = lines.iter().filter(|line| matches!(line, Line::End { .. })).count() as u64;
     lines.push(Line::Done { disks });
     Ok(lines)
 }
 
+/// The progress of a search for log mirrors.
+struct Search {
+    cluster: Option<ClusterId>,
+    lines: Vec<Line>,
+    /// The operator's servers, and then those that any server has listed.
+    servers: Vec<String>,
+}
+
+impl Search {
+    fn add_listed(&mut self, addresses: Vec<String>) {
+        for address in addresses.into_iter().take(LOG_MIRRORS_MAX) {
+            // The address also names a directory.
+            let is_tcp = address.contains(':') && !address.contains('/') && !address.starts_with("unix:");
+            if is_tcp && !self.servers.contains(&address) {
+                self.servers.push(address);
+            }
+        }
+    }
+
+    /// Returns whether the disk was already read, under another address of its server.
+    fn has(&self, disk: &ListedDisk) -> bool {
+        self.lines.iter().any(|line| matches!(line, Line::Disk(known) if known.disk == disk.disk))
+    }
+}
+
 fn fetch_mirrors(
     server: &str,
     keyring: &Keyring,
-    cluster: &mut Option<ClusterId>,
+    search: &mut Search,
     dir: &Path,
 ) -> anyhow::Result<Vec<Line>> {
-    let conn = dial(server, keyring, cluster)?;
+    let conn = dial(server, keyring, &mut search.cluster)?;
     let mut lines = Vec::new();
     let progress = Progress::show(format!("fetching log mirrors from {server}"));
     for disk in 0.. {
         let part: CopyPart = conn.call(&ListCopies { disk }).with_context(|| server.to_owned())?;
         let Some(of) = part.disk else { break };
+        search.add_listed(part.mirror_list);
+        if search.has(&of) {
+            continue;
+        }
         let dir = dir.join(disk.to_string());
         std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
         lines.push(Line::Disk(ListedDisk { path: dir.display().to_string(), ..of }));

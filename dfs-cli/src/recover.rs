@@ -24,10 +24,10 @@ pub(crate) struct Args {
     /// Disk directory of a stopped chunk server. Repeat for every disk
     #[arg(long = "disk", value_name = "DIR", requires = "from_servers", group = "sources")]
     pub(crate) disks: Vec<PathBuf>,
-    /// Running chunk server to fetch log mirrors from. Repeat for every server not covered by --disk
+    /// Running chunk server to fetch log mirrors from. The chosen mirrors that it lists are fetched too. Repeatable
     #[arg(long = "server", value_name = "HOST[:PORT]", requires = "from_servers", group = "sources")]
     pub(crate) servers: Vec<String>,
-    /// Temporary directory for fetched mirrors. It needs the size of the master's data directory per server
+    /// Temporary directory for fetched mirrors. It needs the size of the master's data directory per mirror
     #[arg(long, value_name = "DIR", requires = "servers", default_value = "/var/tmp")]
     pub(crate) scratch: PathBuf,
     /// Restore the best mirror into this empty directory. Without this option, only list the mirrors

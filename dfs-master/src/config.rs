@@ -285,6 +285,9 @@ pub(crate) struct Run {
     /// Delay before the chunks of an offline server are re-replicated, such as 5m (bare number: seconds)
     #[arg(long = "repair-delay", value_name = "DURATION", default_value = "25", value_parser = parse::delay_ms)]
     pub(crate) repair_delay_ms: u64,
+    /// Number of chunk servers that keep a copy of the metadata for disaster recovery, from 1 to 32
+    #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = parse::log_mirrors)]
+    pub(crate) log_mirrors: usize,
     /// Idle time before a written chunk is finalized, such as 90s (bare number: seconds). Finalizing syncs and
     /// compares the replicas and logs their digest
     #[arg(long = "close-after", value_name = "DURATION", default_value = "30", value_parser = parse::delay_ms)]

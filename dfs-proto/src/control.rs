@@ -258,6 +258,12 @@ pub struct HeartbeatReply {
     pub events: Vec<(u64, ServerEvent)>,
     /// A newer key than the server's. The master uses it for capabilities once a heartbeat confirms it.
     pub key: Option<IssuedKey>,
+    #[serde(default)]
+    pub mirror: MirrorOrder,
+    /// The addresses of the chosen log mirrors, if they differ from [`CopyReport::listed`]. The list is empty while every
+    /// server keeps a mirror.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror_list: Option<Vec<String>>,
 }
 
 /// Master to chunk server: pushes events as they occur. The reply has the number of the last applied event.

@@ -98,9 +98,11 @@ fn this_disk(server: &Server, disk: &DiskHandle) -> ListedDisk {
 }
 
 fn list_copies(server: &Server, disk: Option<&DiskHandle>, _: &ListCopies) -> Outcome<ListCopies> {
-    let Some(disk) = disk else { return Ok((CopyPart { disk: None, copies: Vec::new() }, Bytes::new())) };
+    let Some(disk) = disk else { return Ok((CopyPart::default(), Bytes::new())) };
     let copies = copies_on(disk).map_err(|error| failed(disk, &error))?;
-    Ok((CopyPart { disk: Some(this_disk(server, disk)), copies }, Bytes::new()))
+    let mirror_list =
+        log_mirror::list::read(&RealDisk::new(&disk.path).map_err(|error| failed(disk, &error))?);
+    Ok((CopyPart { disk: Some(this_disk(server, disk)), copies, mirror_list }, Bytes::new()))
 }
 
 fn copies_on(disk: &DiskHandle) -> std::io::Result<Vec<CopyFiles>> {

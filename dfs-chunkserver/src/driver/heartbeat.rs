@@ -13,7 +13,7 @@ use dfs_proto::control::{
     COMMAND_BATCH, DiskReport, GracefulStop, Heartbeat, Inventory, LearnerReady, PACED_INVENTORY_PART,
     Register, Registered, ServerLoad,
 };
-use dfs_proto::ids::{ChunkId, ClusterId};
+use dfs_proto::ids::{ChunkId, ClusterId, Generation};
 use dfs_proto::meta::GetServers;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -140,6 +140,7 @@ impl Link {
 
     async fn register(&self, conn: &Conn) -> Result<Registered, CallError> {
         self.server.input(Input::MasterLost);
+        self.copy.await_order();
         self.server.reregister.store(false, Ordering::Relaxed);
         let (generation, term, index) = self.server.with_core(|core| core.high_water());
         let register = Register {
@@ -220,7 +221,7 @@ impl Link {
             tokio::select! {
                 () = conn.wait_closed() => return Err(CallError::Closed),
                 _ = ticks.tick() => {
-                    if self.beat(conn).await? == Events::MoreWaiting {
+                    if self.beat(conn, registered.generation).await? == Events::MoreWaiting {
                         ticks.reset_immediately();
                     }
                     if self.server.reregister.load(Ordering::Relaxed) {
@@ -251,7 +252,7 @@ impl Link {
         }
     }
 
-    async fn beat(&self, conn: &Conn) -> Result<Events, CallError> {
+    async fn beat(&self, conn: &Conn, generation: Generation) -> Result<Events, CallError> {
         self.server.check_disk_health();
         let t_send = clock::now();
         let load = self.load(t_send);
@@ -271,7 +272,8 @@ impl Link {
             copy: self.copy.report(t_send),
         });
         match conn.call(&heartbeat, BEAT_LIMIT).await {
-            Ok(reply) => {
+            Ok(mut reply) => {
+                self.copy.obey(&mut reply.body, generation);
                 let is_full = reply.body.events.len() >= COMMAND_BATCH;
                 self.server.input(Input::Heartbeat(reply.body));
                 // A stopping server applies no events, and would receive the same ones again.

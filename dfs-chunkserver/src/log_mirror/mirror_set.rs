@@ -9,11 +9,12 @@
 //! another member does displace an earlier one, since it has more of the same history.
 
 use std::io;
+use std::ops::RangeInclusive;
 
 use dfs_disk::{Disk, Space};
 use dfs_proto::checksum::crc32c;
-use dfs_proto::control::{CopyFile, CopyName, LogBytes, LogListing, ReadLog};
-use dfs_proto::ids::{ClusterId, NodeId};
+use dfs_proto::control::{CopyFile, CopyName, LogBytes, LogListing, MirrorGap, ReadLog};
+use dfs_proto::ids::{ClusterId, Generation, NodeId};
 use dfs_proto::listing::CopyAbout;
 
 use super::plan::{Fetch, Step};
@@ -215,6 +216,34 @@ impl<D: Disk> MirrorSet<D> {
                 Err(MirrorError::ReadBack { dir: slot.dir.clone(), what: error.to_string() })
             }
         }
+    }
+
+    /// Returns what the current mirror lacks.
+    pub(super) fn gap(&self) -> Option<MirrorGap> {
+        match self.current_slot().filter(|slot| slot.about.whole) {
+            Some(slot) => (!slot.has_own_checkpoints()).then_some(MirrorGap::Age),
+            None => Some(MirrorGap::Files),
+        }
+    }
+
+    /// Deletes the mirrors of these generations, and the remains of an interrupted deletion.
+    pub(super) fn delete(&mut self, generations: &RangeInclusive<Generation>) -> io::Result<()> {
+        let mut result = Ok(());
+        for (disk, _) in self.disks.iter().zip(&self.failed).filter(|(_, has_failed)| !**has_failed) {
+            for dir in SLOT_NAMES.map(dir_of) {
+                if let Ok(Some(about)) = read_about(disk, &dir) {
+                    if about.cluster != self.cluster || !generations.contains(&about.generation) {
+                        continue;
+                    }
+                    log::info!(
+                        "removing the metadata log mirror in {dir}, because other servers keep the mirrors"
+                    );
+                }
+                result = result.and(clear(disk, &dir));
+            }
+        }
+        self.reopen();
+        result
     }
 
     /// Stops using a failed disk until the server restarts.

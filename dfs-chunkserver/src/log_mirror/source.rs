@@ -117,7 +117,7 @@ impl Sources {
         self.health = Health::default();
     }
 
-    fn disconnect(&mut self) {
+    pub(super) fn disconnect(&mut self) {
         if let Some((_, conn)) = self.follower.take() {
             conn.close();
         }

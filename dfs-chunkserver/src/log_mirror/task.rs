@@ -9,21 +9,23 @@ use std::time::Duration;
 use dfs_disk::Disk;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::{CallError, Conn};
-use dfs_proto::control::{ListLog, LogListing};
-use dfs_proto::ids::Term;
+use dfs_proto::control::{ListLog, LogListing, MirrorOrder};
+use dfs_proto::ids::{Generation, Term};
 use dfs_proto::status::Status;
 use tokio::sync::watch;
 
 use super::mirror_set::{MirrorError, MirrorSet, Next};
 use super::source::Sources;
 use super::verify::Pass;
-use super::{MirrorHost, MirrorStatus};
+use super::{MirrorHost, MirrorStatus, StatusFields};
 use crate::clock;
 
 /// The pause between two listings while nothing is missing. This is the lag of a healthy mirror.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a mirror error. It is longer, because disks seldom recover within a second.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// The pause after a failed deletion.
+const DELETE_PAUSE: Duration = Duration::from_secs(600);
 const CALL_LIMIT: Duration = Duration::from_secs(10);
 /// The most pieces fetched for one listing. The log grows meanwhile, and takes priority over checkpoints.
 const PIECES: usize = 16;
@@ -39,7 +41,7 @@ enum Stopped {
     Mirror(#[from] MirrorError),
 }
 
-/// Keeps the mirror up to date, using each registered connection to the master in turn.
+/// Follows the leader's orders for the mirror, using each registered connection to the master in turn.
 pub(crate) async fn run_mirroring<D: Disk, A: MirrorHost>(
     mirrors: MirrorSet<D>,
     mut master: watch::Receiver<Option<Conn>>,
@@ -49,7 +51,23 @@ pub(crate) async fn run_mirroring<D: Disk, A: MirrorHost>(
 ) {
     let mirrors = Arc::new(Mutex::new(mirrors));
     let mut pass = Pass::new(host.scrub_period_ms(), clock::now());
+    let mut orders = mirror_status.order.subscribe();
     loop {
+        let order = *orders.borrow_and_update();
+        if !matches!(order, Some((MirrorOrder::Update, _))) {
+            sources.leader_lost();
+            if let Some((order, generation)) = order {
+                sources.disconnect();
+                mirror_status.with(|fields| *fields = StatusFields::default());
+                if let Err(error) = retire(&mirrors, order, generation).await {
+                    log::warn!("cannot remove the metadata log mirror: {error}");
+                    _ = tokio::time::timeout(DELETE_PAUSE, orders.changed()).await;
+                    continue;
+                }
+            }
+            _ = orders.changed().await;
+            continue;
+        }
         if master.borrow().is_none() {
             sources.leader_lost();
         }
@@ -78,6 +96,22 @@ pub(crate) async fn run_mirroring<D: Disk, A: MirrorHost>(
         };
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Carries out the order for a server that is not chosen, from a leader of `generation`.
+async fn retire<D: Disk>(
+    mirrors: &Shared<D>,
+    order: MirrorOrder,
+    generation: Generation,
+) -> std::io::Result<()> {
+    let generations = match order {
+        MirrorOrder::Update | MirrorOrder::Keep => return Ok(()),
+        MirrorOrder::Delete => generation..=generation,
+        MirrorOrder::DeleteAll => Generation(0)..=generation,
+    };
+    let mirrors = Arc::clone(mirrors);
+    let delete = move || mirrors.lock().unwrap_or_else(PoisonError::into_inner).delete(&generations);
+    tokio::task::spawn_blocking(delete).await?
 }
 
 /// Runs one round with the mirror's source, given the leader's listing. Returns the pause before the next round.
@@ -123,9 +157,10 @@ async fn round<D: Disk, A: MirrorHost>(
                 let term = listing.source.map_or(Term(0), |source| source.term);
                 host.record_durable(disk_index, listing.generation, term, listing.durable);
             }
-            Ok((has_log, next))
+            Ok((has_log, next, mirrors.gap()))
         };
-        let (has_log, next) = on_disk(mirrors, listing, plan_next).await?;
+        let (has_log, next, gap) = on_disk(mirrors, listing, plan_next).await?;
+        mirror_status.with(|fields| fields.gap = gap);
         if has_log {
             mirror_status.caught_up(listing.generation, listing.durable, started);
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dfs_proto::conn::{Endpoint, port};
+use dfs_proto::control::LOG_MIRRORS_MAX;
 use dfs_proto::units::ChunkSize;
 use dfs_proto::values;
 
@@ -74,6 +75,11 @@ pub(super) fn snapshot_records(text: &str) -> Result<u64> {
 
 pub(super) fn replicas(text: &str) -> Result<u8> {
     text.parse().ok().filter(|count| (1..=16).contains(count)).context("use 1 to 16 replicas, such as 3")
+}
+
+pub(super) fn log_mirrors(text: &str) -> Result<usize> {
+    let count = text.parse().ok().filter(|count| (1..=LOG_MIRRORS_MAX).contains(count));
+    count.with_context(|| format!("use 1 to {LOG_MIRRORS_MAX} log mirrors, such as 5"))
 }
 
 /// Parses an address that other machines can dial.

@@ -13,6 +13,7 @@ pub(crate) mod calls;
 mod status;
 pub(crate) mod census;
 mod latency;
+mod log_mirrors;
 pub(crate) mod heartbeat;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use dfs_proto::units::Micros;
 
 use self::census::Census;
 use self::liveness::LiveServers;
+use self::log_mirrors::LogMirrors;
 use self::maintenance::Until;
 use crate::core::config::CoreConfig;
 use crate::core::placement::{Candidate, Rng};
@@ -40,6 +42,7 @@ pub(crate) struct Cluster {
     removals: BTreeSet<ServerNum>,
     latency: BTreeMap<ServerNum, Baseline>,
     census: Census,
+    log_mirrors: LogMirrors,
 }
 
 impl Cluster {
@@ -57,6 +60,7 @@ impl Cluster {
             removals: BTreeSet::new(),
             latency: BTreeMap::new(),
             census: Census::default(),
+            log_mirrors: LogMirrors::default(),
         }
     }
 

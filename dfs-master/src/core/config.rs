@@ -62,6 +62,8 @@ pub struct CoreConfig {
     pub directory_grants: bool,
     /// How long a dead server stays in the configs of idle chunks.
     pub repair_delay_ms: u64,
+    /// The number of chunk servers that keep a log mirror.
+    pub log_mirrors: usize,
     /// How long a chunk must be idle before it is finalized.
     pub close_after_ms: u64,
     /// The least data in a chunk that is erasure-coded, unless half a chunk is less.
@@ -125,6 +127,7 @@ impl CoreConfig {
             metadata_lease_ms: 8_000,
             directory_grants: true,
             repair_delay_ms: 25_000,
+            log_mirrors: 5,
             close_after_ms: 30_000,
             cold_min_bytes: 4 << 20,
             // About two milliseconds.

@@ -134,6 +134,7 @@ impl Core {
         self.observe_outages();
         self.update_removals();
         self.maintenance_tick();
+        self.log_mirrors_tick();
         self.scan_slice();
         self.recovery_tick();
         self.load_tick();

@@ -5,6 +5,7 @@
 //! replicas well without herding.
 
 mod fragments;
+mod log_mirrors;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use std::collections::BTreeSet;
 use dfs_proto::ids::ServerNum;
 
 pub use self::fragments::{FragmentRule, choose_fragments, survives_a_rack};
+pub use self::log_mirrors::{MirrorHost, choose_log_mirrors};
 
 /// A server that can take replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]

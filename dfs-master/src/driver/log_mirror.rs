@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use dfs_master::core::Copyable;
+use dfs_master::core::{ConnId, Copyable};
 use dfs_master::wal::SegmentOffset;
 use dfs_master::wal::files::{self, Part, ReadError};
 use dfs_proto::checksum::crc32c;
@@ -73,6 +73,9 @@ impl Driver {
         if !matches!(hello.role, Role::ChunkServer | Role::Tool | Role::Master) {
             reply.fail(Status::WrongRole, "only masters, chunk servers and tools may read the log");
             return;
+        }
+        if !self.lock().core.may_read_log(ConnId(conn.id())) {
+            return reply.fail(Status::Access, "this server is not one of the chosen log mirrors");
         }
         let header = frame.header;
         if header.op == Op::ListLog {

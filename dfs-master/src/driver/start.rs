@@ -233,6 +233,7 @@ fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::
         session_lease_ms: run.session_lease_ms,
         directory_grants: run.directory_grants == crate::config::Switch::On,
         repair_delay_ms: run.repair_delay_ms,
+        log_mirrors: run.log_mirrors,
         close_after_ms: run.close_after_ms,
         gc_delay_ms: run.gc_delay_ms,
         metadata_sync: match run.metadata_sync {

@@ -67,7 +67,7 @@ pub struct ClusterReport {
     pub replicas_failed: u64,
     #[serde(default)]
     pub replicas_failed_total: u64,
-    /// The log mirror of each server.
+    /// The log mirrors of the servers that are chosen to keep one.
     #[serde(default)]
     pub copies: Vec<LogCopy>,
     /// Servers in maintenance, whether or not they have stopped yet.

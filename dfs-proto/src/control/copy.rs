@@ -1,11 +1,11 @@
 //! Requests with which a chunk server maintains a log mirror: a file-by-file copy of the master's snapshots and log.
 //!
 //! The master serves its files verbatim, and only the durable part of the log. The server pulls the data, so a slow
-//! mirror delays nothing and the master keeps no state for it.
+//! mirror delays nothing. The leader chooses the servers that keep a mirror, and tells them in heartbeat replies.
 
 use serde::{Deserialize, Serialize};
 
-use crate::checksum::Crc;
+use crate::checksum::{Crc, crc32c};
 use crate::ids::{Generation, LogIndex, NodeId, Term};
 use crate::meta::request;
 use crate::request::{Op, Request};
@@ -112,4 +112,44 @@ pub struct CopyReport {
     pub whole_ms: Option<u64>,
     /// Why the mirror makes no progress.
     pub trouble: Option<String>,
+    /// What the mirror lacks, besides the newest records. `None` also from servers up to release 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gap: Option<MirrorGap>,
+    /// The [`mirror_list_digest`] of the addresses that the server knows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listed: Option<Crc>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MirrorGap {
+    /// It cannot replace a master's directory yet.
+    Files,
+    /// It is complete, but the master has not written two checkpoints since it began.
+    Age,
+}
+
+/// What a server must do with its log mirror.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum MirrorOrder {
+    /// Keep it up to date. This is the only order of masters up to release 0.3.0.
+    #[default]
+    Update,
+    /// Leave it as it is, because not all chosen mirrors are complete.
+    Keep,
+    /// Delete it. A mirror of an earlier generation stays, so that a mistaken restore can be undone.
+    Delete,
+    /// Delete the mirrors of earlier generations too.
+    DeleteAll,
+}
+
+/// The most servers that can be chosen as log mirrors.
+pub const LOG_MIRRORS_MAX: usize = 32;
+
+/// The file on each disk of a chunk server that lists the addresses of the chosen log mirrors, one per line.
+pub const MIRROR_LIST_FILE: &str = "log-mirrors.txt";
+
+/// Identifies a list of addresses of log mirrors.
+#[must_use]
+pub fn mirror_list_digest(addresses: &[String]) -> Crc {
+    crc32c(addresses.join("\n").as_bytes())
 }

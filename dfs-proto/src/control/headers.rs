@@ -40,11 +40,14 @@ pub struct ListCopies {
 }
 request!(ListCopies => CopyPart);
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CopyPart {
     /// `None` if the position is past the server's last disk.
     pub disk: Option<ListedDisk>,
     pub copies: Vec<CopyFiles>,
+    /// The addresses of the chosen log mirrors, as this disk lists them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mirror_list: Vec<String>,
 }
 
 /// A log mirror, with those of its files that a master reads.

@@ -114,6 +114,8 @@ mod tests {
             durable: LogIndex(0),
             events: Vec::new(),
             key: None,
+            mirror: dfs_proto::control::MirrorOrder::Update,
+            mirror_list: None,
         }
     }
 

@@ -238,6 +238,8 @@ impl Bench {
             durable: LogIndex(1),
             events: Vec::new(),
             key: None,
+            mirror: dfs_proto::control::MirrorOrder::Update,
+            mirror_list: None,
         };
         self.step(server, Input::Heartbeat(body));
     }

@@ -1,10 +1,10 @@
 //! Read-only reports on the cluster, its servers, sessions and files.
 
 use dfs_proto::admin::{
-    ChunkReport, ClusterReport, FileReport, LogCopy, ReplicaReport, ServerReport, ServerReports,
-    SessionReport, SessionReports, Traffic,
+    ChunkReport, ClusterReport, FileReport, ReplicaReport, ServerReport, ServerReports, SessionReport,
+    SessionReports, Traffic,
 };
-use dfs_proto::ids::{Ino, LogIndex};
+use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
@@ -13,8 +13,6 @@ use crate::core::state::servers::{Server, address};
 
 /// The most chunks in one file report.
 const FILE_CHUNKS_MAX: usize = 1_000;
-/// The lag of a log mirror that works, also on a busy machine.
-const MIRROR_LAG_MS: u64 = 10_000;
 
 impl Core {
     pub(crate) fn cluster_report(&self) -> ClusterReport {
@@ -58,7 +56,11 @@ impl Core {
             blocks_hopeless,
             replicas_failed: self.replication.failures().unrepaired(),
             replicas_failed_total: self.replication.failures().total(),
-            copies: known.into_iter().map(|server| self.log_copy(server)).collect(),
+            copies: known
+                .into_iter()
+                .filter(|server| self.state.servers.is_log_mirror(server.num))
+                .map(|server| self.log_copy(server))
+                .collect(),
             maintained: self.maintained_servers(),
             moving: self.balancing.rebalance().moving(),
             goals_own: self.state.ns.goals.len(),
@@ -73,21 +75,6 @@ impl Core {
             storage: Some(self.storage_report()),
             mirrors: self.mirror_reports(),
         }
-    }
-
-    fn log_copy(&self, server: &Server) -> LogCopy {
-        let live = self.cluster.servers().get(server.num);
-        let reported = live.map(|live| &live.copy);
-        let up = self.cluster.servers().is_up(server.num, self.now.mono);
-        // The report of a server that is down keeps ageing.
-        let report_age_ms = live.filter(|_| !up).map_or(0, |live| self.now.mono.ms_since(live.heard));
-        let ours = reported.filter(|copy| copy.generation == self.generation());
-        let index = ours.map_or(LogIndex(0), |copy| copy.index);
-        let behind = self.engine.log().durable.0.saturating_sub(index.0);
-        let whole_ms = ours.and_then(|copy| copy.whole_ms).map(|ms| ms.saturating_add(report_age_ms));
-        let trouble = reported.and_then(|copy| copy.trouble.clone());
-        let is_current = trouble.is_none() && (behind == 0 || whole_ms.is_some_and(|ms| ms <= MIRROR_LAG_MS));
-        LogCopy { server: server.info.name.clone(), up, index, behind, whole_ms, trouble, is_current }
     }
 
     pub(crate) fn server_reports(&self) -> ServerReports {

@@ -79,6 +79,7 @@ impl Core {
         let (now, clock, term) = (self.now.mono, self.clock(), self.term());
         let (lease_ms, durable) = (self.config.server_lease_ms, self.engine.log().durable);
         let key = self.key_of(server);
+        let (mirror, mirror_list) = self.mirror_order(server, request.copy.listed);
         let live = self.cluster.servers.get_mut(server).ok_or(Status::NotServing)?;
         let granted = live.boot == Some(request.boot) && !live.dead_boots.contains(&request.boot);
         let mut reply = HeartbeatReply {
@@ -89,6 +90,8 @@ impl Core {
             durable,
             events: Vec::new(),
             key: None,
+            mirror,
+            mirror_list,
         };
         let (mut index, mut came_up) = (LogIndex(0), false);
         if granted {

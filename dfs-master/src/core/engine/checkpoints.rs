@@ -10,7 +10,7 @@ use crate::core::io::Effect;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::wal::entry::EntryId;
 
-/// An early checkpoint, which frees space, waits one millisecond after the last for this many inodes. Every server
+/// An early checkpoint, which frees space, waits one millisecond after the last for this many inodes. Every log mirror
 /// copies every checkpoint.
 const INODES_PER_MS: u64 = 100;
 /// That pause is this many times shorter while a writer needs the space.

@@ -54,6 +54,19 @@ impl Core {
         }
     }
 
+    /// Returns whether a peer whose role may read the log is not a chunk server, or is a chosen log mirror (S7).
+    #[must_use]
+    pub fn may_read_log(&self, conn: ConnId) -> bool {
+        let (registry, authn) = (&self.state.servers, self.authn(conn));
+        if let Some(server) = self.engine.link(conn).and_then(|link| link.server) {
+            return registry.is_log_mirror(server);
+        }
+        let mut chosen = registry.log_mirrors().iter().filter_map(|num| registry.get(*num));
+        authn.role() != Some(PrincipalRole::ChunkServer)
+            || registry.log_mirrors().is_empty()
+            || chosen.any(|server| self.state.security.owner_of(server.info.id) == authn.principal())
+    }
+
     /// Returns whether the peer may resume the session (S3). In the mixed mode, an unlimited client may take over a
     /// plaintext session, so that a mount can join without a restart.
     pub(crate) fn may_resume(&self, conn: ConnId, session: SessionId, limits: Limits) -> bool {

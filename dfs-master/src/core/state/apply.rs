@@ -196,6 +196,10 @@ impl State {
                 self.servers.set_removed(*server, *removed);
                 Outcome::of(CommandResult::Done)
             }
+            Command::SetLogMirrors { servers } => {
+                self.servers.set_log_mirrors(servers.clone());
+                Outcome::of(CommandResult::Done)
+            }
             Command::LogEvents { events } => {
                 events.iter().for_each(|event| self.add_event(event.clone()));
                 Outcome::of(CommandResult::Done)

@@ -64,6 +64,8 @@ const DIR_GRANTS: u16 = 20;
 const STORAGE: u16 = 21;
 /// Says that inodes can have data versions. Declared only then.
 const DATA_VERSIONS: u16 = 22;
+/// The chosen log mirrors. Declared only while there are any.
+const LOG_MIRRORS: u16 = 23;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -198,6 +200,7 @@ impl StateCheckpoint {
             .chain(self.state.dir_grants.is_used().then_some(DIR_GRANTS))
             .chain(self.state.uses_storage().then_some(STORAGE))
             .chain(self.state.ns.keeps_data_versions.then_some(DATA_VERSIONS))
+            .chain(self.state.servers.log_mirrors().first().map(|_| LOG_MIRRORS))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -307,6 +310,11 @@ impl State {
         self.servers.removed().try_for_each(|entry| removed.put(&entry))?;
         removed.end()?;
         self.write_group(sink)?;
+        self.write_features(sink)
+    }
+
+    /// Writes the sections that are declared only once their feature is in use.
+    fn write_features<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
         let mut security = Blocks::new(SECURITY, sink);
         self.security_entries().try_for_each(|entry| security.put(&entry))?;
         security.end()?;
@@ -319,7 +327,14 @@ impl State {
         let mut storage = Blocks::new(STORAGE, sink);
         self.storage_entries().try_for_each(|entry| storage.put(&entry))?;
         storage.end()?;
-        if self.ns.keeps_data_versions { sink(DATA_VERSIONS, &[1]) } else { Ok(()) }
+        if self.ns.keeps_data_versions {
+            sink(DATA_VERSIONS, &[1])?;
+        }
+        let mut log_mirrors = Blocks::new(LOG_MIRRORS, sink);
+        if !self.servers.log_mirrors().is_empty() {
+            log_mirrors.put(&self.servers.log_mirrors())?;
+        }
+        log_mirrors.end()
     }
 
     fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -480,7 +495,10 @@ impl CheckpointDecoder {
             if *version != VERSION
                 || !(ALL.contains(id)
                     || OF_GROUPS.contains(id)
-                    || matches!(*id, SECURITY | PROTECTION | DIR_GRANTS | STORAGE | DATA_VERSIONS))
+                    || matches!(
+                        *id,
+                        SECURITY | PROTECTION | DIR_GRANTS | STORAGE | DATA_VERSIONS | LOG_MIRRORS
+                    ))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
             }
@@ -565,6 +583,7 @@ impl CheckpointDecoder {
                 is_valid.then_some(()).ok_or(CheckpointDecodeError::Invalid(STORAGE))
             }
             DATA_VERSIONS => each(section, bytes, |keeps| state.ns.keeps_data_versions = keeps),
+            LOG_MIRRORS => each(section, bytes, |servers| state.servers.set_log_mirrors(servers)),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }

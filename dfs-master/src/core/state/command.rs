@@ -27,7 +27,9 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 11;
+pub const VERSION: u8 = 12;
+/// The version that introduced the choice of log mirrors.
+pub const LOG_MIRROR_VERSION: u8 = 12;
 /// The version that introduced data versions, the changes that depend on them, and uploads in parts.
 pub const GATEWAY_VERSION: u8 = 11;
 /// The version that introduced storage classes and erasure coding.
@@ -247,6 +249,10 @@ pub enum Command {
     Storage(StorageCommand),
     /// A change of an upload in parts.
     Upload(UploadCommand),
+    /// Chooses the servers that may copy the log. If none is listed, all may.
+    SetLogMirrors {
+        servers: Vec<ServerNum>,
+    },
 }
 
 impl Command {
@@ -255,6 +261,7 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::SetLogMirrors { .. } => LOG_MIRROR_VERSION,
             Command::Upload(_) => GATEWAY_VERSION,
             Command::Protect(ProtectCommand::KeepDataVersions) | Command::Ns(NsCommand::UnlinkIf(..)) => {
                 GATEWAY_VERSION

@@ -82,6 +82,7 @@ pub struct Registry {
     maintained: BTreeMap<ServerNum, Maintenance>,
     /// Removed servers, and whether each stays drained if it returns. All of them are draining.
     removed: BTreeMap<ServerNum, bool>,
+    log_mirrors: Vec<ServerNum>,
     last: ServerNum,
     /// Incremented by every registration.
     epoch: u64,
@@ -214,6 +215,21 @@ impl Registry {
 
     pub fn maintained(&self) -> impl Iterator<Item = (ServerNum, Maintenance)> + '_ {
         self.maintained.iter().map(|(num, maintenance)| (*num, *maintenance))
+    }
+
+    /// Returns the chosen log mirrors. If there are none, every server keeps a mirror.
+    #[must_use]
+    pub fn log_mirrors(&self) -> &[ServerNum] {
+        &self.log_mirrors
+    }
+
+    #[must_use]
+    pub fn is_log_mirror(&self, num: ServerNum) -> bool {
+        self.log_mirrors.is_empty() || self.log_mirrors.contains(&num)
+    }
+
+    pub(crate) fn set_log_mirrors(&mut self, servers: Vec<ServerNum>) {
+        self.log_mirrors = servers;
     }
 
     /// Returns the server directory for clients.

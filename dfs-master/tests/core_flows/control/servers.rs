@@ -433,11 +433,18 @@ fn mirror_lag_is_reported_and_a_hold_suspends_mirroring() {
     let tool = cluster.connect(Role::Tool);
     let durable = cluster.call(tool, &ClusterStatus {}).unwrap().durable_index;
     let generation = cluster.core.copyable().unwrap().generation;
-    cluster.servers[0].copy = CopyReport { generation, index: durable, whole_ms: Some(7), trouble: None };
+    cluster.servers[0].copy =
+        CopyReport { generation, index: durable, whole_ms: Some(7), trouble: None, gap: None, listed: None };
     // A mirror of another generation does not count for this log.
     let trouble = Some("full".to_owned());
-    cluster.servers[1].copy =
-        CopyReport { generation: Generation(9), index: durable, whole_ms: Some(7), trouble };
+    cluster.servers[1].copy = CopyReport {
+        generation: Generation(9),
+        index: durable,
+        whole_ms: Some(7),
+        trouble,
+        gap: None,
+        listed: None,
+    };
     (0..2).for_each(|at| drop(cluster.heartbeat(at)));
     let status = cluster.call(tool, &ClusterStatus {}).unwrap();
     let [up_to_date, other] = &status.copies[..] else { panic!("{status:?}") };

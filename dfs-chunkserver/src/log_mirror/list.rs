@@ -1,0 +1,52 @@
+//! `log-mirrors.txt`: the addresses of the chosen log mirrors, saved on every disk of every server.
+//!
+//! With it, a disaster recovery finds the mirrors through any server. The file is only a hint, and does not exist while
+//! every server keeps a mirror.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use dfs_disk::real::RealDisk;
+use dfs_disk::{Disk, read_file, replace_file};
+use dfs_proto::control::{LOG_MIRRORS_MAX, MIRROR_LIST_FILE};
+
+use super::MirrorStatus;
+
+/// Enough for host names of the maximum length.
+const LEN_MAX: usize = LOG_MIRRORS_MAX * 512;
+/// The pause after a failed write.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// Returns the addresses, or none if the file is missing or unreadable.
+pub(crate) fn read<D: Disk>(disk: &D) -> Vec<String> {
+    let bytes = read_file(disk, MIRROR_LIST_FILE, LEN_MAX).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).lines().take(LOG_MIRRORS_MAX).map(str::to_owned).collect()
+}
+
+fn store<D: Disk>(disk: &D, list: &[String]) -> io::Result<()> {
+    if read(disk) == list {
+        Ok(())
+    } else if list.is_empty() {
+        disk.remove(MIRROR_LIST_FILE)
+    } else {
+        replace_file(disk, MIRROR_LIST_FILE, (list.join("\n") + "\n").as_bytes())
+    }
+}
+
+/// Saves every change of the list on one disk. Each disk has its own task, so a hung disk delays no other.
+pub(crate) async fn keep_current(path: PathBuf, status: MirrorStatus) {
+    let mut lists = status.list.subscribe();
+    loop {
+        let (list, root) = (lists.borrow_and_update().clone(), path.clone());
+        let write = move || list.map_or(Ok(()), |list| store(&RealDisk::new(&root)?, &list));
+        let Ok(written) = tokio::task::spawn_blocking(write).await else { return };
+        if let Err(error) = &written {
+            log::warn!(disk:% = path.display(); "cannot save the addresses of the log mirrors: {error}");
+        }
+        tokio::select! {
+            _ = lists.changed() => {}
+            () = tokio::time::sleep(RETRY), if written.is_err() => {}
+        }
+    }
+}
