@@ -70,6 +70,10 @@ impl<N: Net> Rpc<N> {
         lock(&self.servers).epoch()
     }
 
+    pub(crate) fn servers_digest(&self) -> Option<u64> {
+        lock(&self.servers).digest
+    }
+
     pub(crate) fn replace_servers(&self, servers: Servers) {
         lock(&self.servers).replace(servers);
     }

@@ -48,6 +48,7 @@ use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
 
+use self::stats::StepCause;
 use crate::driver::held::Held;
 use crate::driver::peers::Peers;
 use crate::driver::start::{Keys, Started};
@@ -194,9 +195,11 @@ impl Driver {
             if inner.failed.is_some() {
                 return;
             }
-            inner.core.step(now.take().unwrap_or_else(clock::now), input, &mut effects);
+            let (began, cause) = (now.take().unwrap_or_else(clock::now), StepCause::of(&input));
+            inner.core.step(began, input, &mut effects);
             self.publish_trust(inner);
             self.perform_all(inner, &mut effects);
+            self.stats.stepped(cause, began.mono);
         }
     }
 
@@ -311,7 +314,7 @@ impl Driver {
                 self.runtime.spawn(trace::carry(async move {
                     let result = conn.call_frame(out, deadline).await;
                     let result = result.map(|frame| frame.meta).map_err(|error| error.status());
-                    driver.input(Input::CallResult { call, result });
+                    driver.input_corked(&mut driver.lock(), Input::CallResult { call, result }, clock::now());
                 }));
             }
             Send::Notify { out } => {

@@ -110,6 +110,7 @@ fn abort_on_panic() {
 
 fn serve(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     dfs_daemon::descriptors::init();
+    dfs_proto::conn::favour_connections();
     // One thread suffices: a step takes microseconds, which is less than waking another thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(serve_on(run, settings))

@@ -51,7 +51,7 @@ pub use hello::{
 };
 pub use keyring::{Configured, CredentialStore, Keyring};
 pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
-pub use listen::{Listener, evict_idle_connection};
+pub use listen::{Listener, evict_idle_connection, favour_connections};
 pub use masters::{LeaderDial, MasterList, Masters, endpoint_of};
 pub use pool::Pool;
 pub use resolver::Resolver;

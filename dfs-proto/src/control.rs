@@ -18,6 +18,8 @@ pub use look::*;
 pub use probe::*;
 pub use scrub::*;
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::chunk::Member;
@@ -54,8 +56,29 @@ pub struct Register {
     pub max_term: Term,
     pub max_meta_index: LogIndex,
     pub max_chunk: Option<ChunkId>,
+    #[serde(default)]
+    pub features: ServerFeatures,
 }
 request!(Register => Registered);
+
+/// The optional parts of this protocol that a server supports, one bit each. Releases up to 0.3.0 support none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ServerFeatures(u32);
+
+impl ServerFeatures {
+    /// [`Inventory::turn`].
+    pub const INVENTORY_TURNS: ServerFeatures = ServerFeatures(1);
+    /// [`ServerEvent::SessionsEnded`].
+    pub const SESSION_BATCHES: ServerFeatures = ServerFeatures(2);
+    /// Those of this build.
+    pub const ALL: ServerFeatures = ServerFeatures(3);
+
+    #[must_use]
+    pub fn has(self, feature: ServerFeatures) -> bool {
+        self.0 & feature.0 == feature.0
+    }
+}
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DiskReport {
@@ -108,6 +131,15 @@ pub struct Inventory {
     pub last: bool,
 }
 request!(Inventory => Done);
+
+impl Inventory {
+    /// Returns the empty part with which a server asks for its turn. The master lets only a few servers send their
+    /// inventories at once, and delays this reply until then.
+    #[must_use]
+    pub fn turn(boot: BootId) -> Inventory {
+        Inventory { boot, replicas: Vec::new(), last: false }
+    }
+}
 
 /// The most replicas in one inventory part.
 pub const INVENTORY_PART: usize = 4096;
@@ -289,6 +321,8 @@ pub enum ServerEvent {
     NotMember { chunk: ChunkId, version: ChunkVersion, config: ConfigNum },
     /// A session has ended. Its capabilities are invalid, and its operation IDs can be dropped.
     SessionEnded { session: SessionId },
+    /// The same for several sessions.
+    SessionsEnded { sessions: Arc<[SessionId]> },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

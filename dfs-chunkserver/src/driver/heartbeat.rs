@@ -11,10 +11,9 @@ use dfs_daemon::notify;
 use dfs_proto::conn::{CallError, Conn, DialError, Hello, Keyring, LeaderDial, Masters, PeerAddr, Role};
 use dfs_proto::control::{
     COMMAND_BATCH, DiskReport, GracefulStop, Heartbeat, Inventory, LearnerReady, PACED_INVENTORY_PART,
-    Register, Registered, ServerLoad,
+    Register, Registered, ServerFeatures, ServerLoad,
 };
 use dfs_proto::ids::{ChunkId, ClusterId, Generation};
-use dfs_proto::meta::GetServers;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::{mpsc, watch};
@@ -40,6 +39,8 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 const SERVERS_EVERY: u32 = 10;
 /// The pause between the parts of a continued registration's inventory, which leaves the new leader time for clients.
 const INVENTORY_PAUSE: Duration = Duration::from_millis(1);
+/// The longest wait for the turn to send the inventory. Heartbeats detect a lost master meanwhile.
+const TURN_LIMIT: Duration = Duration::from_hours(12);
 /// Busiest chunks named in a heartbeat.
 const HOT_MAX: usize = 64;
 
@@ -159,6 +160,7 @@ impl Link {
             max_term: term,
             max_meta_index: index,
             max_chunk: self.server.with_core(|core| core.newest_chunk()),
+            features: ServerFeatures::ALL,
         };
         let registered = conn.call(&register, CALL_LIMIT).await?.body;
         log::info!("registered as {} in term {}", registered.num, registered.term);
@@ -185,6 +187,9 @@ impl Link {
         mut next: Option<ChunkId>,
         paced: bool,
     ) -> Result<(), CallError> {
+        if next.is_some() {
+            conn.call(&Inventory::turn(self.ids.boot), TURN_LIMIT).await?;
+        }
         while let Some(upto) = next {
             if paced {
                 tokio::time::sleep(INVENTORY_PAUSE).await;
@@ -301,9 +306,8 @@ impl Link {
     }
 
     async fn fetch_servers(&self, conn: &Conn) -> Result<(), CallError> {
-        let servers = conn.call(&GetServers {}, CALL_LIMIT).await?.body;
         if let Some(peers) = self.server.peers() {
-            peers.set_servers(&servers);
+            peers.set_servers(&conn.call(&peers.request(), CALL_LIMIT).await?.body);
         }
         Ok(())
     }

@@ -3,8 +3,8 @@
 //! The master supplies the addresses. They are fetched again when a server is unknown or unreachable at its address.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Resolver}
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::{BootId, OsBootId, ServerNum};
-use dfs_proto::meta::Servers;
+use dfs_proto::meta::{GetServers, Servers};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use tokio::sync::{Notify, watch};
@@ -44,6 +44,7 @@ pub(crate) struct Peers {
     resolver: Resolver,
     os_boot: OsBootId,
     addrs: watch::Sender<BTreeMap<ServerNum, Addrs>>,
+    digest: Mutex<Option<u64>>,
     /// Requests a new table, because a server was unknown or unreachable.
     pub(crate) stale: Notify,
     /// When a reply last caused such a request.
@@ -83,6 +84,7 @@ impl Peers {
             resolver: Resolver::default(),
             os_boot,
             addrs: watch::Sender::default(),
+            digest: Mutex::default(),
             stale: Notify::new(),
             suspected: AtomicU64::new(0),
         }
@@ -93,7 +95,12 @@ impl Peers {
         self.pool.set_hello(hello);
     }
 
-    /// Replaces the table with the master's.
+    /// Returns the request for the changes of the master's table.
+    pub(crate) fn request(&self) -> GetServers {
+        GetServers { known: *self.digest.lock().unwrap_or_else(PoisonError::into_inner) }
+    }
+
+    /// Applies the reply to the last [`Peers::request`].
     pub(crate) fn set_servers(&self, servers: &Servers) {
         let table = servers.list.iter().map(|server| {
             let same_kernel = server.os_boot == self.os_boot;
@@ -102,7 +109,13 @@ impl Peers {
                 Addrs { unix: unix.map(|path| PeerAddr::Unix(path.into())), tcp: server.tcp.as_str().into() };
             (server.num, addrs)
         });
-        self.addrs.send_replace(table.collect());
+        self.addrs.send_modify(|addrs| {
+            if servers.base.is_none() {
+                addrs.clear();
+            }
+            addrs.extend(table);
+        });
+        *self.digest.lock().unwrap_or_else(PoisonError::into_inner) = servers.digest;
     }
 
     fn addrs(&self, server: ServerNum) -> Option<Addrs> {
@@ -307,7 +320,7 @@ mod tests {
         let peers = Peers::new(Hello::new(Role::ChunkServer, "cs", None), Arc::new(CallsOnly), os_boot);
         let master = async {
             peers.stale.notified().await;
-            peers.set_servers(&Servers { epoch: 2, list });
+            peers.set_servers(&Servers { epoch: 2, list, base: None, digest: None });
             listener.accept().await.unwrap()
         };
         tokio::select! {

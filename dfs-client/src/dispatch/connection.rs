@@ -96,7 +96,8 @@ impl<N: Net> Shared<N> {
         let timeout = PROBE.min(self.keepalive());
         let probed = match self.call_on(link, &KeepAlive { servers_epoch }, timeout).await {
             Ok((alive, _sent)) if alive.servers_changed => {
-                let servers = self.call_on(link, &GetServers {}, timeout).await;
+                let servers =
+                    self.call_on(link, &GetServers { known: self.rpc.servers_digest() }, timeout).await;
                 servers.map(|(servers, _sent)| self.rpc.replace_servers(servers))
             }
             other => other.map(|_alive| ()),
@@ -225,6 +226,7 @@ impl<N: Net> Shared<N> {
             seen_index,
             opens,
             locks,
+            known_servers: self.rpc.servers_digest(),
             recover: *recover,
             promises: true,
             cache_lease: true,

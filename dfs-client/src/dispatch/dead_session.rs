@@ -40,6 +40,7 @@ impl<N: Net> Shared<N> {
             cache_lease: false,
             name: self.env.config.name.clone(),
             os_boot: self.env.config.os_boot,
+            known_servers: None,
         };
         let out = Outgoing::request(&resume).map_err(|_| NetError::Malformed)?;
         net.call(&Peer::Master(link), out, deadline).await?;

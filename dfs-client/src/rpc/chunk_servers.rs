@@ -31,6 +31,7 @@ const RECHECK_US: u64 = 1_000_000;
 #[derive(Debug)]
 pub(super) struct Directory {
     epoch: u64,
+    pub(super) digest: Option<u64>,
     list: BTreeMap<ServerNum, Arc<ServerAddr>>,
     pub(super) routes: Routes,
     pub(super) hedges: Hedges,
@@ -47,6 +48,7 @@ impl Directory {
     pub(super) fn new(os_boot: OsBootId, hedging: Hedging) -> Directory {
         Directory {
             epoch: 0,
+            digest: None,
             list: BTreeMap::new(),
             routes: Routes::default(),
             hedges: Hedges::new(hedging),
@@ -63,8 +65,13 @@ impl Directory {
     }
 
     pub(super) fn replace(&mut self, servers: Servers) {
-        self.epoch = servers.epoch;
-        self.list = servers.list.into_iter().map(|server| (server.num, Arc::new(server))).collect();
+        if servers.base.is_none() {
+            self.list.clear();
+        }
+        // After overlapping fetches, the list can be a mix of two. The next keepalive then replaces it.
+        let fits = servers.base.is_none() || [servers.base, servers.digest].contains(&self.digest);
+        (self.epoch, self.digest) = if fits { (servers.epoch, servers.digest) } else { (0, None) };
+        self.list.extend(servers.list.into_iter().map(|server| (server.num, Arc::new(server))));
     }
 
     fn get(&self, num: ServerNum) -> Option<Arc<ServerAddr>> {
@@ -122,7 +129,7 @@ impl<N: Net> Drop for Running<'_, N> {
 
 impl<N: Net> Rpc<N> {
     async fn refresh_servers(&self) {
-        match self.call(&GetServers {}).await {
+        match self.call(&GetServers { known: self.servers_digest() }).await {
             Ok(servers) => self.replace_servers(servers),
             Err(error) => {
                 self.warn_unless_closed(format_args!("cannot fetch the chunk server list: {error}"))

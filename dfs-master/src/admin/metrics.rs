@@ -100,6 +100,11 @@ fn process(page: &mut Page<'_>, driver: &Driver, uptime_ms: u64) -> fmt::Result 
     )?;
     page.gauge("dfs_master_queue_requests", "Requests in flight", number(driver.queue() as u64))?;
     page.times(
+        "dfs_master_step_seconds",
+        "Time for which one request or background job occupied the master",
+        [(Vec::new(), &stats.steps)],
+    )?;
+    page.times(
         "dfs_master_log_sync_seconds",
         "Latency of metadata log syncs",
         [(Vec::new(), &stats.log_syncs)],

@@ -14,6 +14,8 @@ mod status;
 pub(crate) mod census;
 mod latency;
 mod log_mirrors;
+mod session_ends;
+mod memo;
 pub(crate) mod heartbeat;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,20 +24,30 @@ use dfs_proto::ids::{LogIndex, ServerNum, Term};
 use dfs_proto::units::Micros;
 
 use self::census::Census;
-use self::liveness::LiveServers;
+use self::liveness::{LiveServers, Liveness};
 use self::log_mirrors::LogMirrors;
 use self::maintenance::Until;
+use self::memo::Memos;
+use self::session_ends::SessionEnds;
 use crate::core::config::CoreConfig;
-use crate::core::placement::{Candidate, Rng};
+use crate::core::placement::{Candidate, Rng, Topology};
 use crate::core::policy::Baseline;
 use crate::core::state::State;
+
+/// With more servers than this, requests no longer visit all of them.
+const LARGE_ABOVE: usize = 64;
 
 /// The leader's view of the chunk servers.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     servers: LiveServers,
-    /// Servers that accept new replicas.
+    /// Servers that accept new replicas, in ascending order.
     candidates: Vec<Candidate>,
+    topology: Topology,
+    /// The registry's epoch from which the labels in both are.
+    labels_epoch: Option<u64>,
+    memos: Memos,
+    session_ends: SessionEnds,
     rng: Rng,
     maintenance: BTreeMap<ServerNum, Until>,
     /// Servers whose replacement or readmission is proposed and not applied.
@@ -55,6 +67,10 @@ impl Cluster {
         Cluster {
             servers,
             candidates: Vec::new(),
+            topology: Topology::default(),
+            labels_epoch: None,
+            memos: Memos::default(),
+            session_ends: SessionEnds::default(),
             rng: Rng(config.seed ^ term.0),
             maintenance: BTreeMap::new(),
             removals: BTreeSet::new(),
@@ -70,6 +86,15 @@ impl Cluster {
 
     pub(crate) fn candidates(&self) -> &[Candidate] {
         &self.candidates
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        self.servers.registered() > LARGE_ABOVE
+    }
+
+    /// Returns whether many events wait for a server that is up, or that passes `matters`.
+    pub(crate) fn is_backlogged(&mut self, now: Micros, matters: impl Fn(ServerNum) -> bool) -> bool {
+        self.servers.backlogged().any(|(server, live)| live.liveness(now) == Liveness::Up || matters(server))
     }
 
     pub(crate) fn census(&self) -> &Census {

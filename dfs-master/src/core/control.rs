@@ -9,6 +9,7 @@ mod unknown;
 mod server_events;
 mod heartbeat;
 mod inventory;
+mod turns;
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ use dfs_proto::ids::ServerNum;
 
 use self::inventory::HeldReply;
 use self::server_events::Observed;
+use self::turns::Turns;
 use self::unknown::Unknown;
 
 /// Observations from registrations, heartbeats and inventories.
@@ -24,6 +26,7 @@ pub(crate) struct Control {
     /// The last state of each server that the event log reported.
     observed: BTreeMap<ServerNum, Observed>,
     unknown: Unknown,
+    turns: Turns,
     /// At most one inventory reply per server, delayed until the events have drained.
     held: BTreeMap<ServerNum, HeldReply>,
 }

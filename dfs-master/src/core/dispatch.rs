@@ -122,6 +122,7 @@ impl Core {
             self.coherence.extend_leases(stall_ms);
         }
         self.expire_sessions();
+        self.cluster.queue_session_ends(self.now.mono);
         self.coherence.expire_grant_waits(self.now.mono);
         self.metadata_leases_tick();
         self.claims_tick();
@@ -131,8 +132,9 @@ impl Core {
         self.closing_locks_tick();
         self.refresh_candidates();
         self.reset_lost_servers();
+        self.pass_inventory_turns();
         self.observe_outages();
-        self.update_removals();
+        self.update_removals(None);
         self.maintenance_tick();
         self.log_mirrors_tick();
         self.scan_slice();

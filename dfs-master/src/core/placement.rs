@@ -6,6 +6,7 @@
 
 mod fragments;
 mod log_mirrors;
+mod sample;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,6 +15,7 @@ use dfs_proto::ids::ServerNum;
 
 pub use self::fragments::{FragmentRule, choose_fragments, survives_a_rack};
 pub use self::log_mirrors::{MirrorHost, choose_log_mirrors};
+pub use self::sample::Topology;
 
 /// A server that can take replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -124,6 +126,12 @@ impl<'a> Site<'a> {
     }
 }
 
+/// Looks a server up. Here and below, `cluster` is ordered by server.
+#[must_use]
+pub fn find(cluster: &[Candidate], server: ServerNum) -> Option<&Candidate> {
+    cluster.binary_search_by_key(&server, |candidate| candidate.server).ok().map(|at| &cluster[at])
+}
+
 /// Returns the number of servers with space for replicas, and the number of their hosts.
 #[must_use]
 pub fn takers(cluster: &[Candidate]) -> (usize, usize) {
@@ -171,7 +179,7 @@ pub fn choose(
     least: usize,
     rng: &mut Rng,
 ) -> Result<Vec<ServerNum>, NoTarget> {
-    choose_after(cluster, holders, &[], None, want, least, rng)
+    choose_after(cluster.iter(), holders, &[], None, want, least, rng)
 }
 
 /// Like [`choose`], for a chunk whose predecessors in the file are on the servers `before`, nearest first. It prefers the
@@ -180,8 +188,8 @@ pub fn choose(
 ///
 /// # Errors
 /// If fewer than `least` servers are available.
-pub fn choose_after(
-    cluster: &[Candidate],
+pub fn choose_after<'a>(
+    cluster: impl Iterator<Item = &'a Candidate> + Clone,
     holders: &[ServerNum],
     before: &[ServerNum],
     class: Option<&str>,
@@ -189,11 +197,11 @@ pub fn choose_after(
     least: usize,
     rng: &mut Rng,
 ) -> Result<Vec<ServerNum>, NoTarget> {
-    let up = cluster.iter().filter(|candidate| !holders.contains(&candidate.server));
+    let up = cluster.clone().filter(|candidate| !holders.contains(&candidate.server));
     let mut taken: Vec<&Candidate> =
-        cluster.iter().filter(|candidate| holders.contains(&candidate.server)).collect();
+        cluster.clone().filter(|candidate| holders.contains(&candidate.server)).collect();
     let mut left: Vec<&Candidate> =
-        cluster.iter().filter(|c| c.has_space() && !holders.contains(&c.server)).collect();
+        cluster.clone().filter(|c| c.has_space() && !holders.contains(&c.server)).collect();
     if left.iter().filter(|candidate| !candidate.stalled).count() >= least.max(1) {
         left.retain(|candidate| !candidate.stalled);
     }
@@ -278,7 +286,7 @@ fn keep_least_recent(
 }
 
 fn why_none<'a>(up: impl Iterator<Item = &'a Candidate> + Clone, least: usize) -> NoTarget {
-    if up.clone().count() < least.max(1) {
+    if up.clone().nth(least.saturating_sub(1)).is_none() {
         NoTarget::Servers
     } else if up.clone().all(|candidate| candidate.total_bytes == 0) {
         NoTarget::Disks
@@ -299,14 +307,14 @@ pub fn check_target(cluster: &[Candidate], holders: &[ServerNum]) -> Result<(), 
 /// Returns a server of `preferred` whose failure domains and class are as good as those of the best candidate, if there
 /// is one. This favours a server that already has most of the replica.
 #[must_use]
-pub fn prefer(
-    cluster: &[Candidate],
+pub fn prefer<'a>(
+    cluster: impl Iterator<Item = &'a Candidate> + Clone,
     holders: &[ServerNum],
     preferred: &[ServerNum],
     class: Option<&str>,
 ) -> Option<ServerNum> {
-    let taken: Vec<&Candidate> = cluster.iter().filter(|c| holders.contains(&c.server)).collect();
-    let left = || cluster.iter().filter(|c| c.has_space() && !holders.contains(&c.server));
+    let taken: Vec<&Candidate> = cluster.clone().filter(|c| holders.contains(&c.server)).collect();
+    let left = || cluster.clone().filter(|c| c.has_space() && !holders.contains(&c.server));
     let best = left().map(|candidate| candidate.rank(&taken, class)).min()?;
     let fit = left().filter(|c| c.rank(&taken, class) == best && !c.stalled && preferred.contains(&c.server));
     fit.max_by_key(|candidate| candidate.score()).map(|candidate| candidate.server)
@@ -316,7 +324,8 @@ pub fn prefer(
 /// fullest and busiest.
 #[must_use]
 pub fn least_useful(cluster: &[Candidate], members: &[ServerNum]) -> Option<ServerNum> {
-    let known: Vec<&Candidate> = cluster.iter().filter(|c| members.contains(&c.server)).collect();
+    let mut known: Vec<&Candidate> = members.iter().filter_map(|member| find(cluster, *member)).collect();
+    known.sort_unstable_by_key(|candidate| candidate.server);
     let usefulness = |candidate: &&&Candidate| {
         let others: Vec<&Candidate> =
             known.iter().filter(|c| c.server != candidate.server).copied().collect();
@@ -403,8 +412,9 @@ mod tests {
     fn preference_never_reduces_failure_domain_spread() {
         let mut cluster =
             [server(1, "a", "h1"), server(2, "a", "h2"), server(3, "b", "h3"), server(4, "b", "h4")];
-        let prefer =
-            |cluster: &[Candidate], num: u16| prefer(cluster, &[ServerNum(1)], &[ServerNum(num)], None);
+        let prefer = |cluster: &[Candidate], num: u16| {
+            prefer(cluster.iter(), &[ServerNum(1)], &[ServerNum(num)], None)
+        };
         assert_eq!(prefer(&cluster, 3), Some(ServerNum(3)));
         assert_eq!(prefer(&cluster, 4), Some(ServerNum(4)));
         assert_eq!(prefer(&cluster, 2), None, "same rack as a holder");
@@ -456,8 +466,9 @@ mod tests {
         for seed in 0..50 {
             let mut before = vec![ServerNum(1), ServerNum(2)];
             for _ in 0..12 {
-                before = [choose_after(&cluster, &[], &before, None, 2, 2, &mut Rng(seed)).unwrap(), before]
-                    .concat();
+                before =
+                    [choose_after(cluster.iter(), &[], &before, None, 2, 2, &mut Rng(seed)).unwrap(), before]
+                        .concat();
             }
             let used =
                 |servers: &[ServerNum]| servers.iter().map(|server| server.0).collect::<BTreeSet<u16>>();

@@ -187,6 +187,11 @@ impl Replication {
         self.backfills.begin(chunk, source, target, now);
     }
 
+    /// Like [`Self::track_backfill`], for a raise.
+    pub(crate) fn track_raise(&mut self, chunk: ChunkId, source: ServerNum, target: ServerNum, now: Micros) {
+        self.backfills.begin_for_load(chunk, source, target, now);
+    }
+
     /// Counts a coding job's builds on these servers towards the limits of backfills.
     pub(crate) fn begin_builds(&mut self, chunk: ChunkId, servers: Vec<ServerNum>) {
         self.backfills.begin_builds(chunk, servers);

@@ -213,7 +213,8 @@ impl Core {
             return self.examine_coded(chunk, meta, stripe, scan);
         }
         let goal = self.state.goal_of(meta);
-        let Attendance { serving, unconfirmed, gone, needs_recovery } = self.attendance(chunk, meta);
+        let Attendance { serving, unconfirmed, gone, is_unreported, needs_recovery } =
+            self.attendance(chunk, meta);
         scan.unconfirmed.extend(unconfirmed.iter());
         let bytes = self.chunk_bytes(meta);
         self.note_impacts(meta, bytes, serving.as_slice(), scan);
@@ -222,7 +223,8 @@ impl Core {
         self.count_layout(meta, stored, (meta.layout.replicas().len() - gone).checked_sub(1), scan);
         let serving = serving.len();
         scan.counts.below_goal += u64::from(meta.layout.replicas().len() - gone < goal);
-        scan.counts.unavailable += u64::from(serving == 0 || self.is_failed_everywhere(chunk, meta));
+        scan.counts.unavailable +=
+            u64::from((serving == 0 && !is_unreported) || self.is_failed_everywhere(chunk, meta));
         self.examine_goal(chunk, meta, scan);
         if needs_recovery {
             return Some(Need::Recovery);

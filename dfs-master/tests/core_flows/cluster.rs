@@ -128,6 +128,7 @@ pub(crate) fn resume_of(session: SessionId) -> ResumeSession {
         cache_lease: false,
         name: String::new(),
         os_boot: OsBootId(0),
+        known_servers: None,
     }
 }
 

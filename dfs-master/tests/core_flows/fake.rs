@@ -207,6 +207,7 @@ impl FakeServer {
             max_term: self.max_term,
             max_meta_index: self.max_meta_index,
             max_chunk: self.replicas.keys().max().copied(),
+            features: dfs_proto::control::ServerFeatures::ALL,
         }
     }
 
@@ -475,6 +476,7 @@ impl FakeServer {
                 }
             }
             ServerEvent::SessionEnded { .. } => self.ended_sessions += 1,
+            ServerEvent::SessionsEnded { sessions } => sessions.iter().for_each(|_| self.ended_sessions += 1),
         }
     }
 

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
@@ -22,8 +22,10 @@ use crate::frame::Outgoing;
 use crate::request::Op;
 use crate::status::Status;
 
-/// Accepted RPC connections per process. They also get at most a quarter of its descriptors.
+/// Accepted RPC connections per process.
 const CONNECTIONS_MAX: usize = 16_384;
+/// By default, they also get at most one in this many of its descriptors.
+const DESCRIPTOR_PARTS: usize = 4;
 /// Protection from eviction after a request. It exceeds the heartbeat and keepalive intervals.
 const KEEP_USED: Duration = Duration::from_secs(15);
 /// Idle time after which a peer must reply to a ping. Closing unconditionally would race with its next write.
@@ -35,12 +37,23 @@ const PING_TIMEOUT: Duration = Duration::from_secs(30);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Shared by all listeners, as the descriptors are.
-static ACCEPTED: LazyLock<Arc<ConnLimit>> =
-    LazyLock::new(|| ConnLimit::new("RPC", (descriptor_limit() / 4).clamp(1, CONNECTIONS_MAX), KEEP_USED));
+static ACCEPTED: OnceLock<Arc<ConnLimit>> = OnceLock::new();
+
+/// Returns the table of connections. The first call gives it one in `parts` of the descriptors.
+fn accepted(parts: usize) -> &'static Arc<ConnLimit> {
+    ACCEPTED.get_or_init(|| {
+        ConnLimit::new("RPC", (descriptor_limit() / parts).clamp(1, CONNECTIONS_MAX), KEEP_USED)
+    })
+}
+
+/// Gives connections half of the descriptors, in a process that opens few files. Call it before the first listener serves.
+pub fn favour_connections() {
+    accepted(2);
+}
 
 /// Closes one idle RPC connection, if there is one, to free its descriptor.
 pub fn evict_idle_connection() {
-    ACCEPTED.evict_one();
+    accepted(DESCRIPTOR_PARTS).evict_one();
 }
 
 /// A bound address.
@@ -131,7 +144,9 @@ impl Listener {
                 }
             };
             failing = false;
-            tokio::spawn(supervise(stream, Arc::clone(&acceptor), ACCEPTED.admit().await));
+            tokio::spawn(supervise(stream, Arc::clone(&acceptor), accepted(DESCRIPTOR_PARTS).admit().await));
+            // A TLS handshake takes milliseconds. Thousands in a row would starve the established connections.
+            tokio::task::yield_now().await;
         }
     }
 

@@ -7,6 +7,7 @@
 mod probe;
 mod renewal;
 mod search;
+mod standby;
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,15 +17,18 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 
 use self::probe::Probe;
+use self::standby::{LatestStandby, Standby};
 use crate::conn::{
     BadEndpoint, CallsOnly, Configured, Conn, DialError, Endpoint, Handler, Hello, Role, Welcome, port,
 };
 use crate::group::{GroupView, MasterAddr};
-use crate::ids::Term;
+use crate::ids::{NodeId, Term};
 use crate::security::Authn;
 
 /// The pause before a follower is dialled again.
 const REDIAL: Duration = Duration::from_millis(500);
+/// How long the connections to the followers wait for the next search, after the leader's has closed.
+const STANDBY_LINGER: Duration = Duration::from_secs(2);
 
 /// The addresses of one or more masters, as an operator writes them: separated by commas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -97,12 +101,17 @@ impl fmt::Debug for LeaderDial {
 pub struct Masters {
     configured: MasterList,
     learned: Arc<watch::Sender<Vec<MasterAddr>>>,
+    standby: LatestStandby,
 }
 
 impl Masters {
     #[must_use]
     pub fn new(configured: MasterList) -> Masters {
-        Masters { configured, learned: Arc::new(watch::Sender::new(Vec::new())) }
+        Masters {
+            configured,
+            standby: LatestStandby::default(),
+            learned: Arc::new(watch::Sender::new(Vec::new())),
+        }
     }
 
     #[must_use]
@@ -133,7 +142,9 @@ impl Masters {
         let mut endpoints = self.configured.0.clone();
         endpoints.extend(self.learned.borrow().iter().filter_map(|master| endpoint_of(&master.address)));
         endpoints.extend(dial.hello.keyring.other_masters(&self.configured));
-        let mut leader = search::find_leader(endpoints, dial).await?;
+        let standby = Arc::default();
+        let idle = if dial.follow { self.standby.replace(&standby) } else { Vec::new() };
+        let mut leader = search::find_leader(endpoints, dial, idle, &standby).await?;
         let hello = Hello { cluster: Some(leader.welcome().cluster), ..dial.hello.clone() };
         let pause =
             renewal::check(leader.conn(), &hello, dial.limit).await.map_err(|error| leader.failed(error))?;
@@ -144,19 +155,24 @@ impl Masters {
         if let Some(view) = leader.view() {
             self.learn_from(&leader, &view, &hello);
             if dial.follow {
-                tokio::spawn(self.clone().follow(leader, view, LeaderDial::calls_only(hello, dial.limit)));
+                tokio::spawn(self.clone().follow(
+                    leader,
+                    view,
+                    LeaderDial { hello, ..dial.clone() },
+                    standby,
+                ));
             }
         }
         Ok(connected)
     }
 
     /// Tracks the group's members until the leader's connection closes, and closes it if the leader is replaced.
-    async fn follow(self, mut leader: Probe, mut view: GroupView, dial: LeaderDial) {
+    async fn follow(self, mut leader: Probe, mut view: GroupView, dial: LeaderDial, standby: Arc<Standby>) {
         loop {
             let others = view.masters.iter().filter(|master| master.id != view.me);
             let mut watchers: FuturesUnordered<_> = others
-                .filter_map(|master| endpoint_of(&master.address))
-                .map(|follower| newer_leader(follower, view.term, &dial))
+                .filter_map(|master| Some((master.id, endpoint_of(&master.address)?)))
+                .map(|follower| newer_leader(follower, view.term, &dial, &standby))
                 .collect();
             tokio::select! {
                 changed = leader.changed() => match changed {
@@ -171,6 +187,8 @@ impl Masters {
             self.learn_from(&leader, &view, &dial.hello);
         }
         leader.conn().close();
+        drop((leader, dial));
+        tokio::time::sleep(STANDBY_LINGER).await;
     }
 
     fn learn_from(&self, leader: &Probe, view: &GroupView, hello: &Hello) {
@@ -189,9 +207,21 @@ pub fn endpoint_of(address: &str) -> Option<Endpoint> {
 }
 
 /// Returns once `follower` reports a leader of a term after `term`.
-async fn newer_leader(follower: Endpoint, term: Term, dial: &LeaderDial) -> Term {
+async fn newer_leader(
+    (id, follower): (NodeId, Endpoint),
+    term: Term,
+    dial: &LeaderDial,
+    standby: &Standby,
+) -> Term {
     loop {
-        if let Ok(mut probe) = follower.dial(|addr| Probe::connect(addr, dial.clone())).await {
+        let probe = match standby.get(id) {
+            Some(probe) => Ok(probe),
+            None => follower.dial(|addr| Probe::connect(addr, dial.clone())).await,
+        };
+        if let Ok(mut probe) = probe {
+            if probe.master() == Some(id) {
+                standby.insert(&probe);
+            }
             let mut next = probe.view();
             while let Some(view) = next {
                 if view.term > term && view.leader.is_some() {

@@ -95,6 +95,9 @@ pub struct ResumeSession {
     /// See [`OpenSession::cache_lease`].
     #[serde(default)]
     pub cache_lease: bool,
+    /// See [`GetServers::known`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known_servers: Option<u64>,
 }
 request!(ResumeSession => SessionResumed);
 
@@ -160,8 +163,12 @@ pub struct Alive {
 }
 
 /// Requests the list of chunk servers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct GetServers {}
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct GetServers {
+    /// The [`Servers::digest`] of the caller's list. The reply may then have only the changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known: Option<u64>,
+}
 impl Request for GetServers {
     const OP: Op = Op::Servers;
     type Reply = Servers;
@@ -173,6 +180,12 @@ pub struct Servers {
     /// Increases with every change.
     pub epoch: u64,
     pub list: Vec<ServerAddr>,
+    /// Identifies the contents of the whole list, also across restores of the log. `None` from older masters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<u64>,
+    /// If set, `list` has only the servers that differ from the list with this digest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

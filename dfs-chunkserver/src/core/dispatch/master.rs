@@ -88,6 +88,9 @@ impl Core {
                 self.become_removed(*chunk, *version, *config, out);
             }
             ServerEvent::SessionEnded { session } => self.end_session(now, *session),
+            ServerEvent::SessionsEnded { sessions } => {
+                sessions.iter().for_each(|session| self.end_session(now, *session))
+            }
         }
     }
 

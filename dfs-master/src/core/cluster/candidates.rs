@@ -1,18 +1,75 @@
 //! Tracks the servers that accept new replicas, and selects among them. Resets servers that have been down
 //! for too long.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::ids::ServerNum;
 use dfs_proto::status::Status;
 
 use super::Cluster;
-use super::liveness::{Incarnation, Inventory, Liveness};
+use super::liveness::{Incarnation, Inventory, LiveServer, Liveness};
+use super::memo::Memos;
 use crate::core::Core;
-use crate::core::placement::{self, Candidate, NoTarget};
+use crate::core::placement::{self, Candidate, FragmentRule, NoTarget, Topology};
+use crate::core::state::servers::Server;
 
 /// A new leader waits at most this long for servers' inventories before it tells a writer that there is no space.
 const INVENTORY_WAIT_MS: u64 = 30_000;
 
 impl Cluster {
+    /// Returns the server if it accepts new replicas.
+    pub(crate) fn candidate(&self, server: ServerNum) -> Option<&Candidate> {
+        placement::find(&self.candidates, server)
+    }
+
+    pub(super) fn candidate_index(&self, server: ServerNum) -> Option<usize> {
+        self.candidates.binary_search_by_key(&server, |candidate| candidate.server).ok()
+    }
+
+    /// Returns a generator for one choice.
+    pub(crate) fn fork_rng(&mut self) -> placement::Rng {
+        placement::Rng(self.rng.draw())
+    }
+
+    /// Returns the `holders`, and the servers to consider for `want` more replicas: all that pass `is_fit`, or a sample of
+    /// them in a large cluster.
+    pub(crate) fn shortlist(
+        &self,
+        is_fit: impl Fn(&Candidate) -> bool,
+        holders: &[ServerNum],
+        class: Option<&str>,
+        want: usize,
+        rng: &mut placement::Rng,
+    ) -> Vec<&Candidate> {
+        // Some callers exclude servers by listing them as holders.
+        if self.is_large() && holders.len() <= placement::MEMBERS_MAX {
+            let is_good = |it: &&Candidate| {
+                it.has_space() && !it.stalled && !holders.contains(&it.server) && is_fit(it)
+            };
+            let fit = |server| self.candidate(server).filter(is_good);
+            let mut sample = self.topology.sample(class, holders.len() + want, fit, rng);
+            if sample.len() >= want {
+                sample.extend(holders.iter().filter_map(|holder| self.candidate(*holder)));
+                return sample;
+            }
+        }
+        self.candidates.iter().filter(|it| holders.contains(&it.server) || is_fit(it)).collect()
+    }
+
+    /// Returns the servers to consider for fragments. A sample serves only if it has a rack for each fragment.
+    pub(crate) fn shortlist_for_stripe(
+        &self,
+        is_fit: impl Fn(&Candidate) -> bool,
+        rule: FragmentRule<'_>,
+        rng: &mut placement::Rng,
+    ) -> Vec<&Candidate> {
+        let width = usize::from(rule.code.width());
+        let sample = self.shortlist(is_fit, &[], rule.class, width, rng);
+        let in_class = sample.iter().filter(|it| rule.class.is_none() || it.class.as_deref() == rule.class);
+        let racks: BTreeSet<&String> = in_class.map(|it| it.rack.as_ref().unwrap_or(&it.host)).collect();
+        if racks.len() >= width { sample } else { self.candidates.iter().collect() }
+    }
+
     /// Chooses servers for `want` more replicas, and at least `least`, besides `holders`.
     pub(crate) fn choose(
         &mut self,
@@ -32,8 +89,8 @@ impl Cluster {
         (want, least): (usize, usize),
         mut rng: placement::Rng,
     ) -> Option<Vec<ServerNum>> {
-        let fit: Vec<Candidate> = self.candidates.iter().filter(|it| is_fit(it)).cloned().collect();
-        placement::choose_after(&fit, holders, &[], class, want, least, &mut rng).ok()
+        let fit = self.shortlist(is_fit, holders, class, want, &mut rng);
+        placement::choose_after(fit.iter().copied(), holders, &[], class, want, least, &mut rng).ok()
     }
 
     /// Chooses servers for a chunk whose predecessors in the file are on `before`, nearest first. It prefers those of `class`.
@@ -45,13 +102,16 @@ impl Cluster {
         want: usize,
         least: usize,
     ) -> Result<Vec<ServerNum>, Status> {
-        placement::choose_after(&self.candidates, holders, before, class, want, least, &mut self.rng).map_err(
-            |why| match why {
-                NoTarget::Servers => Status::NoServers,
-                NoTarget::Space => Status::NoSpace,
-                NoTarget::Disks => Status::DiskFailed,
-            },
-        )
+        let mut rng = self.rng;
+        let fit = self.shortlist(|_| true, holders, class, want, &mut rng);
+        let chosen =
+            placement::choose_after(fit.iter().copied(), holders, before, class, want, least, &mut rng);
+        self.rng = rng;
+        chosen.map_err(|why| match why {
+            NoTarget::Servers => Status::NoServers,
+            NoTarget::Space => Status::NoSpace,
+            NoTarget::Disks => Status::DiskFailed,
+        })
     }
 }
 
@@ -64,7 +124,7 @@ impl Core {
     /// Returns whether a new leader still lacks the free space of a server that may be running.
     pub(crate) fn is_space_unknown(&self) -> bool {
         let (now, Cluster { servers, candidates, .. }) = (self.now.mono, &self.cluster);
-        let is_expected = |server: &crate::core::state::servers::Server| {
+        let is_expected = |server: &Server| {
             !server.draining
                 && !self.is_in_maintenance(server.num)
                 && servers.get(server.num).is_some_and(|live| live.liveness(now) != Liveness::Gone)
@@ -75,28 +135,52 @@ impl Core {
 
     /// Recomputes the servers that accept new replicas.
     pub(crate) fn refresh_candidates(&mut self) {
-        let now = self.now.mono;
-        let candidate = |server: &crate::core::state::servers::Server| {
-            let live = self.cluster.servers.get(server.num)?;
-            // A single master's log may have been rolled back. An inventory can show that, and then no id may be issued.
-            let is_eligible = (live.inventory == Inventory::Complete || live.continued) && !server.draining;
-            let is_eligible = is_eligible && !self.is_in_maintenance(server.num);
-            if live.liveness(now) != Liveness::Up || !live.is_reachable() || !is_eligible {
-                return None;
-            }
+        let (registry, count) = (&self.state.servers, self.cluster.candidates.len());
+        if self.cluster.labels_epoch.replace(registry.epoch()) != Some(registry.epoch()) {
+            self.cluster.candidates.clear();
+            self.cluster.topology = Topology::new(registry.iter().map(|it| (it.num, it.site(), it.class())));
+        }
+        let mut known = std::mem::take(&mut self.cluster.candidates).into_iter().peekable();
+        let mut candidates = Vec::with_capacity(count);
+        for server in registry.iter() {
+            let old = known.next_if(|candidate| candidate.server == server.num);
+            let live =
+                self.cluster.servers.get(server.num).filter(|live| self.accepts_replicas(server, live));
+            let Some(live) = live else { continue };
+            let (rack, host, class) = match old {
+                Some(Candidate { rack, host, class, .. }) => (rack, host, class),
+                None => (
+                    server.label("rack").map(str::to_owned),
+                    server.host(),
+                    server.class().map(str::to_owned),
+                ),
+            };
             let (total_bytes, free_bytes) = live.space();
-            Some(Candidate {
+            candidates.push(Candidate {
                 server: server.num,
-                rack: server.label("rack").map(str::to_owned),
-                host: server.host(),
-                class: server.class().map(str::to_owned),
+                rack,
+                host,
+                class,
                 total_bytes,
                 free_bytes,
                 utilisation_permille: live.load.utilisation_permille,
                 stalled: live.disks.iter().filter(|disk| disk.failed.is_none()).all(|disk| disk.stalled),
-            })
-        };
-        self.cluster.candidates = self.state.servers.iter().filter_map(candidate).collect();
+            });
+        }
+        if candidates.len() != count {
+            self.cluster.memos = Memos::default();
+        }
+        self.cluster.candidates = candidates;
+    }
+
+    fn accepts_replicas(&self, server: &Server, live: &LiveServer) -> bool {
+        // A single master's log may have been rolled back, and then no id may be issued. The newest replicas show that, and
+        // a server lists those before its first heartbeat.
+        (live.inventory == Inventory::Complete || live.reports_on_demand)
+            && live.liveness(self.now.mono) == Liveness::Up
+            && live.is_reachable()
+            && !server.draining
+            && !self.is_in_maintenance(server.num)
     }
 
     /// Resets the servers that have been down for longer than the repair delay, so that their event queues stop

@@ -73,7 +73,9 @@ impl EventQueue {
     /// server's inventory produces current ones. Keeps the events for ended sessions.
     pub(super) fn renumber(&mut self) {
         (self.last, self.pushed) = (0, 0);
-        self.waiting.retain(|waiting| matches!(waiting.event, ServerEvent::SessionEnded { .. }));
+        self.waiting.retain(|waiting| {
+            matches!(waiting.event, ServerEvent::SessionEnded { .. } | ServerEvent::SessionsEnded { .. })
+        });
         for waiting in &mut self.waiting {
             self.last += 1;
             waiting.number = self.last;

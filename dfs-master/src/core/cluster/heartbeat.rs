@@ -3,7 +3,7 @@
 
 use std::mem::take;
 
-use dfs_proto::control::{DiskReport, Heartbeat, HeartbeatReply};
+use dfs_proto::control::{DiskReport, Heartbeat, HeartbeatReply, ServerFeatures};
 use dfs_proto::ids::{BootId, KeyId, LogIndex, ServerNum};
 use dfs_proto::key::{IssuedKey, KEY_TURN_BITS};
 use dfs_proto::status::Status;
@@ -32,6 +32,7 @@ pub(crate) struct ServerProcess {
     /// Its disks were restored from an older image.
     pub(crate) is_restored: bool,
     pub(crate) disks: Vec<DiskReport>,
+    pub(crate) features: ServerFeatures,
 }
 
 impl Cluster {
@@ -79,6 +80,7 @@ impl Core {
         let (now, clock, term) = (self.now.mono, self.clock(), self.term());
         let (lease_ms, durable) = (self.config.server_lease_ms, self.engine.log().durable);
         let key = self.key_of(server);
+        let candidate = self.cluster.candidate_index(server);
         let (mirror, mirror_list) = self.mirror_order(server, request.copy.listed);
         let live = self.cluster.servers.get_mut(server).ok_or(Status::NotServing)?;
         let granted = live.boot == Some(request.boot) && !live.dead_boots.contains(&request.boot);
@@ -104,7 +106,7 @@ impl Core {
                 (request.load, take(&mut request.disks), take(&mut request.scrub));
             live.copy = take(&mut request.copy);
             // Placement must see freed space as soon as writers stop waiting for it, not only at the next tick.
-            if let Some(candidate) = self.cluster.candidates.iter_mut().find(|known| known.server == server) {
+            if let Some(candidate) = candidate.map(|at| &mut self.cluster.candidates[at]) {
                 (candidate.total_bytes, candidate.free_bytes) = live.space();
             }
             if request.key == key.id {
@@ -127,7 +129,7 @@ impl Core {
         server: ServerNum,
         process: ServerProcess,
     ) -> bool {
-        let ServerProcess { boot, boot_is_new, is_restored, disks } = process;
+        let ServerProcess { boot, boot_is_new, is_restored, disks, features } = process;
         let key = self.key_of(server);
         let live = self.cluster.servers.expect(server);
         live.continued = self.state.group.is_replicated() && !boot_is_new;
@@ -140,7 +142,7 @@ impl Core {
             live.boot_registered = self.now.mono;
         }
         live.heard = self.now.mono;
-        live.disks = disks;
+        (live.disks, live.features) = (disks, features);
         self.cluster.servers.push_soon(server);
         self.cluster.request_scan();
         same
@@ -152,7 +154,9 @@ impl Core {
         {
             live.conn = None;
             self.cluster.request_scan();
-            self.refresh_candidates();
+            if let Some(at) = self.cluster.candidate_index(server) {
+                self.cluster.candidates.remove(at);
+            }
         }
     }
 

@@ -1,8 +1,10 @@
 //! The leader's record of each chunk server: incarnation, lease, load and undelivered events.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use dfs_proto::control::{CopyReport, DiskReport, ScrubReport, ServerLoad};
+use dfs_proto::control::{
+    CopyReport, DiskReport, PACED_INVENTORY_PART, ScrubReport, ServerFeatures, ServerLoad,
+};
 use dfs_proto::ids::{BootId, LogIndex, ServerNum};
 use dfs_proto::key::IssuedKey;
 use dfs_proto::units::Micros;
@@ -48,6 +50,7 @@ pub(crate) struct LiveServer {
     /// From its last heartbeat.
     pub(crate) scrub: ScrubReport,
     pub(crate) copy: CopyReport,
+    pub(crate) features: ServerFeatures,
     pub(crate) inventory: Inventory,
     /// It serves before its inventory is complete; see [`dfs_proto::control::Registered::continued`].
     pub(crate) continued: bool,
@@ -65,6 +68,8 @@ pub(crate) struct LiveServer {
 
 /// Most dead boots kept per server. Late messages arrive within seconds, not many restarts later.
 const DEAD_BOOTS_MAX: usize = 16;
+/// Most waiting events of a server with which inventories continue.
+const BACKLOG_MAX: usize = PACED_INVENTORY_PART;
 
 /// Whether a server can serve.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,6 +100,7 @@ impl LiveServer {
             disks: Vec::new(),
             scrub: ScrubReport::default(),
             copy: CopyReport::default(),
+            features: ServerFeatures::default(),
             inventory: Inventory::Awaited,
             continued: false,
             reports_on_demand: false,
@@ -181,7 +187,10 @@ impl LiveServer {
 /// The soft state of all servers of the registry.
 #[derive(Clone, Debug)]
 pub(crate) struct LiveServers {
-    table: BTreeMap<ServerNum, LiveServer>,
+    /// Indexed by server number.
+    table: Vec<Option<LiveServer>>,
+    /// Servers that may have more than [`BACKLOG_MAX`] waiting events.
+    backlogged: BTreeSet<ServerNum>,
     /// Servers that may have events to be pushed.
     unpushed: BTreeSet<ServerNum>,
     elected: Micros,
@@ -192,7 +201,13 @@ impl LiveServers {
     /// Returns a new leader's table: no server has registered, and each may still hold a lease.
     #[must_use]
     pub(crate) fn new(elected: Micros, lease_ms: u64) -> LiveServers {
-        LiveServers { table: BTreeMap::new(), unpushed: BTreeSet::new(), elected, lease_ms }
+        LiveServers {
+            table: Vec::new(),
+            backlogged: BTreeSet::new(),
+            unpushed: BTreeSet::new(),
+            elected,
+            lease_ms,
+        }
     }
 
     pub(super) fn elected(&self) -> Micros {
@@ -202,24 +217,28 @@ impl LiveServers {
     /// Returns a server's entry, and creates it if needed.
     pub(crate) fn expect(&mut self, server: ServerNum) -> &mut LiveServer {
         let (elected, lease_ms) = (self.elected, self.lease_ms);
-        self.table.entry(server).or_insert_with(|| LiveServer::new(elected, lease_ms))
+        let at = usize::from(server.0);
+        if self.table.len() <= at {
+            self.table.resize(at + 1, None);
+        }
+        self.table[at].get_or_insert_with(|| LiveServer::new(elected, lease_ms))
     }
 
     #[must_use]
     pub(crate) fn get(&self, server: ServerNum) -> Option<&LiveServer> {
-        self.table.get(&server)
+        self.table.get(usize::from(server.0))?.as_ref()
     }
 
     pub(crate) fn get_mut(&mut self, server: ServerNum) -> Option<&mut LiveServer> {
-        self.table.get_mut(&server)
+        self.table.get_mut(usize::from(server.0))?.as_mut()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ServerNum, &LiveServer)> {
-        self.table.iter().map(|(server, live)| (*server, live))
+        (0..=u16::MAX).zip(&self.table).filter_map(|(num, live)| Some((ServerNum(num), live.as_ref()?)))
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (ServerNum, &mut LiveServer)> {
-        self.table.iter_mut().map(|(server, live)| (*server, live))
+        (0..=u16::MAX).zip(&mut self.table).filter_map(|(num, live)| Some((ServerNum(num), live.as_mut()?)))
     }
 
     #[must_use]
@@ -229,7 +248,7 @@ impl LiveServers {
 
     #[must_use]
     pub(crate) fn up(&self, now: Micros) -> usize {
-        self.table.values().filter(|live| live.liveness(now) == Liveness::Up).count()
+        self.table.iter().flatten().filter(|live| live.liveness(now) == Liveness::Up).count()
     }
 
     /// Queues an event for a server, if it has a registered process.
@@ -239,10 +258,26 @@ impl LiveServers {
         index: LogIndex,
         event: dfs_proto::control::ServerEvent,
     ) {
-        if let Some(live) = self.table.get_mut(&server).filter(|live| live.boot.is_some()) {
+        if let Some(live) = self.get_mut(server).filter(|live| live.boot.is_some()) {
             live.events.add(index, event);
+            if live.events.backlog() > BACKLOG_MAX {
+                self.backlogged.insert(server);
+            }
             self.unpushed.insert(server);
         }
+    }
+
+    /// Returns the number of servers that have ever registered.
+    pub(super) fn registered(&self) -> usize {
+        self.table.len().saturating_sub(1)
+    }
+
+    /// Returns the servers that have many waiting events.
+    pub(super) fn backlogged(&mut self) -> impl Iterator<Item = (ServerNum, &LiveServer)> {
+        let live = |server: ServerNum| self.table[usize::from(server.0)].as_ref();
+        self.backlogged
+            .retain(|server| live(*server).is_some_and(|live| live.events.backlog() > BACKLOG_MAX));
+        self.backlogged.iter().filter_map(move |server| Some((*server, live(*server)?)))
     }
 
     /// Schedules a push of the server's events.

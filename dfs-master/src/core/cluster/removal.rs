@@ -13,15 +13,21 @@ use crate::core::state::servers::Server;
 
 impl Core {
     /// Removes servers that were replaced, and readmits removed servers that are up.
-    pub(crate) fn update_removals(&mut self) {
+    /// With `namesakes_of`, examines only the servers of that one's name.
+    pub(crate) fn update_removals(&mut self, namesakes_of: Option<ServerNum>) {
         let registry = &self.state.servers;
         let is_up = |server: &Server| self.cluster.servers.is_up(server.num, self.now.mono);
+        let examined: Vec<&Server> = match namesakes_of.and_then(|server| registry.get(server)) {
+            Some(server) => registry.named(&server.info.name).collect(),
+            None => registry.iter().collect(),
+        };
         let mut changes = Vec::new();
-        for old in registry.iter().filter(|server| !self.cluster.removals.contains(&server.num)) {
+        for old in examined.into_iter().filter(|server| !self.cluster.removals.contains(&server.num)) {
             match (is_up(old), registry.is_removed(old.num)) {
                 (true, true) => changes.push((old.num, None)),
                 (false, false) => {
-                    let new = registry.iter().find(|new| self.replaces(new, old) && is_up(new));
+                    let new =
+                        registry.named(&old.info.name).find(|new| is_up(new) && self.replaces(new, old));
                     changes.extend(new.map(|new| (old.num, Some(new.num))));
                 }
                 _ => {}
@@ -47,11 +53,8 @@ impl Core {
         }
     }
 
-    /// Returns whether `new` runs in the place of `old`. The name is not enough: it defaults to the host name.
+    /// Returns whether `new` runs in the place of its namesake `old`. The name is not enough: it defaults to the host name.
     fn replaces(&self, new: &Server, old: &Server) -> bool {
-        if new.info.name != old.info.name {
-            return false;
-        }
         let (Some(new_live), Some(old_live)) =
             (self.cluster.servers.get(new.num), self.cluster.servers.get(old.num))
         else {

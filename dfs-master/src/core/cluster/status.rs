@@ -69,6 +69,10 @@ impl Core {
 
     /// Returns the total and free bytes of the servers that are up. A shared filesystem counts once.
     pub(crate) fn space(&self) -> (u64, u64) {
+        self.memoized(|memos| &memos.space, || self.sum_space())
+    }
+
+    fn sum_space(&self) -> (u64, u64) {
         let (mut total, mut free, mut seen) = (0, 0, BTreeSet::new());
         for server in self.state.servers.iter() {
             let live = self
@@ -92,7 +96,7 @@ impl Core {
 
     /// Returns whether the server has writable disks, and all of them are full.
     pub(crate) fn is_full(&self, server: ServerNum) -> bool {
-        let candidate = self.cluster.candidates.iter().find(|candidate| candidate.server == server);
+        let candidate = self.cluster.candidate(server);
         candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.usable_bytes() == 0)
     }
 }

@@ -82,8 +82,9 @@ impl Core {
         kind: Kind,
         is_fit: impl Fn(&Candidate) -> bool,
     ) -> Result<Vec<ServerNum>, Start> {
-        let (cluster, mut rng) = (self.cluster.candidates(), self.rng_for(chunk));
+        let mut rng = self.rng_for(chunk);
         let mut choose = |is_fit: &dyn Fn(&Candidate) -> bool| {
+            let cluster = self.cluster.shortlist_for_stripe(is_fit, rule, &mut rng);
             placement::choose_fragments(cluster, is_fit, taken.to_vec(), rule, want, &mut rng)
         };
         let failed = self.coding.failures.get(&chunk).and_then(|failure| failure.server);

@@ -1,7 +1,6 @@
 //! The session life cycle: open, resume, renew, close, evict and expire. Also releases handles and grants.
 
 use dfs_proto::admin::EvictSession;
-use dfs_proto::control::ServerEvent;
 use dfs_proto::ids::{Ino, LogIndex, SessionId, Term};
 use dfs_proto::meta::{
     Alive, CloseSession, Done, Grant, GrantBack, GrantKind, KeepAlive, OpenSession, Release, ResumeSession,
@@ -81,7 +80,7 @@ impl Core {
             tail_kept: false,
             local_locks: true,
             cache_ms: 0,
-            servers: self.state.servers.directory(),
+            servers: self.state.servers.directory(None),
             directory_leases: true,
             format_11: true,
         }
@@ -124,7 +123,7 @@ impl Core {
             local_locks: !self.may_share_locks_under_grant(session),
             cache_ms: self.cache_lease_ms(caller.conn),
             server_lease_ms: self.config.server_lease_ms,
-            servers: self.state.servers.directory(),
+            servers: self.state.servers.directory(request.known_servers),
             directory_leases: true,
             format_11: true,
         };
@@ -273,10 +272,7 @@ impl Core {
         self.coherence.locks.end_session(session, &mut granted);
         self.notify_lock_waiters(granted);
         self.engine.unbind_session(session);
-        let servers: Vec<_> = self.cluster.servers().iter().map(|(server, _)| server).collect();
-        for server in servers {
-            self.cluster.queue_event(server, index, ServerEvent::SessionEnded { session });
-        }
+        self.cluster.announce_session_end(session, index);
         live.map(|live| live.unwritten.into_values().collect()).unwrap_or_default()
     }
 

@@ -23,7 +23,7 @@ impl Core {
         if came_up {
             self.cluster.request_scan();
             // Do not wait for the tick: the server's name must be unambiguous once it reports that it is ready.
-            self.update_removals();
+            self.update_removals(Some(server));
         }
         self.reply_at(caller, &reply, index, self.after_durable(index));
         if reply.granted {

@@ -4,7 +4,7 @@
 //! only if its reply can carry all waiting events (L5). The reply to a part, which lets the server send the next one,
 //! therefore waits until the queues are short.
 
-use dfs_proto::control::{Inventory, PACED_INVENTORY_PART, ReplicaInfo};
+use dfs_proto::control::{Inventory, ReplicaInfo};
 use dfs_proto::ids::ServerNum;
 use dfs_proto::meta::Done;
 use dfs_proto::planted;
@@ -14,8 +14,6 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::engine::request::Caller;
 
-/// Most waiting events of a server with which an inventory continues.
-const BACKLOG_MAX: usize = PACED_INVENTORY_PART;
 /// Longest delay of a reply, well below the server's deadline for it.
 const HOLD_MAX_MS: u64 = 1_000;
 
@@ -35,6 +33,10 @@ impl Core {
     ) -> Result<(), Status> {
         let live = self.cluster.servers().get(server).filter(|live| live.boot == Some(request.boot));
         live.ok_or(Status::NotServing)?;
+        if *request == Inventory::turn(request.boot) && self.await_inventory_turn(caller, server) {
+            return Ok(());
+        }
+        self.note_inventory_part(server, request.last);
         for replica in &request.replicas {
             match self.state.chunks.get(replica.chunk) {
                 Some(meta) => self.inventoried(server, replica, &meta),
@@ -58,11 +60,8 @@ impl Core {
         if self.control.held.is_empty() {
             return;
         }
-        let (now, servers) = (self.now.mono, self.cluster.servers());
-        let is_backlogged = servers.iter().any(|(server, live)| {
-            let matters = servers.is_up(server, now) || self.control.held.contains_key(&server);
-            live.events.backlog() > BACKLOG_MAX && matters
-        });
+        let now = self.now.mono;
+        let is_backlogged = self.cluster.is_backlogged(now, |server| self.control.held.contains_key(&server));
         let is_due =
             |_: &ServerNum, held: &mut HeldReply| !is_backlogged || now.ms_since(held.since) >= HOLD_MAX_MS;
         for (_, held) in self.control.held.extract_if(.., is_due).collect::<Vec<_>>() {

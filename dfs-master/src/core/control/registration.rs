@@ -85,7 +85,7 @@ impl Core {
         let Register { server: id, boot, os_boot, hb_ctr, name, version, tcp, unix, labels, disks, .. } =
             request;
         let info = ServerInfo { id, boot, os_boot, hb_ctr, name, tcp, unix, labels, version };
-        let process = ServerProcess { boot, boot_is_new, is_restored, disks };
+        let process = ServerProcess { boot, boot_is_new, is_restored, disks, features: request.features };
         let registration = Registration { caller, server: id, process };
         match known.filter(|server| server.info == info).map(|server| server.num) {
             Some(num) => self.server_logged(registration, &CommandResult::Server(num), self.state.applied),
@@ -154,6 +154,7 @@ impl Core {
         if !self.engine.bind_server(caller.conn, num) {
             return;
         }
+        self.cancel_inventory_turn(num);
         self.control.unknown.clear_server(num);
         self.replication.clear_reports(num);
         if !self.server_registered(caller.conn, num, process) {

@@ -38,11 +38,8 @@ impl Core {
         let result = match caller.op.row().route {
             Route::Other => Err(Status::UnknownOp),
             // Peers of every role may read the server directory.
-            _ if caller.op == Op::Servers => {
-                let directory = self.state.servers.directory();
-                self.reply(caller, &directory);
-                Ok(())
-            }
+            _ if caller.op == Op::Servers => decode(body)
+                .map(|meta::GetServers { known }| self.reply(caller, &self.state.servers.directory(known))),
             Route::Tool => {
                 let read_only = limits.read_only || relayed.is_some_and(|relayed| relayed.read_only);
                 self.tool_request(caller, Limits { read_only, ..limits }, body)

@@ -45,14 +45,14 @@ fn in_rack(site: Site<'_>, taken: &[Site<'_>]) -> usize {
 /// Chooses `want` servers that pass `is_fit`, for a stripe whose other fragments are at the sites `taken`.
 #[must_use]
 pub fn choose_fragments<'a>(
-    cluster: &'a [Candidate],
+    cluster: impl IntoIterator<Item = &'a Candidate>,
     is_fit: impl Fn(&Candidate) -> bool,
     mut taken: Vec<Site<'a>>,
     rule: FragmentRule<'_>,
     want: usize,
     rng: &mut Rng,
 ) -> Option<Vec<ServerNum>> {
-    let mut left: Vec<&Candidate> = cluster.iter().filter(|c| c.has_space() && is_fit(c)).collect();
+    let mut left: Vec<&Candidate> = cluster.into_iter().filter(|c| c.has_space() && is_fit(c)).collect();
     let mut chosen = Vec::with_capacity(want);
     while chosen.len() < want {
         left.retain(|c| taken.iter().all(|other| other.host != c.host) || planted!(FragmentsShareHost));

@@ -1,5 +1,7 @@
 //! The bandwidth budget for copies: a token bucket, and a throttle that slows copies when they disturb other traffic.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::units::{CHUNK_SIZE_MAX, Micros};
 
 use super::{ChunkView, Limits, ServerView, UnderWay};
@@ -108,9 +110,8 @@ fn are_disturbed(chunks: &[ChunkView], servers: &[ServerView]) -> bool {
     if !chunks.iter().any(|chunk| raised(&chunk)) {
         return false;
     }
-    let holds = |server: &ServerView| {
-        chunks.iter().filter(raised).any(|chunk| chunk.replicas.contains(&server.server))
-    };
+    let holders: BTreeSet<_> = chunks.iter().filter(raised).flat_map(|chunk| &chunk.replicas).collect();
+    let holds = |server: &ServerView| holders.contains(&server.server);
     let known = |server: &&ServerView| server.is_serving() && server.p99_us > 0 && server.usual_p99_us > 0;
     let unrelated: Vec<&ServerView> = servers.iter().filter(known).filter(|server| !holds(server)).collect();
     let slow = unrelated.iter().filter(|server| is_disturbed(server.p99_us, server.usual_p99_us));

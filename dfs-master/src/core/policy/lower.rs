@@ -1,6 +1,6 @@
 //! Chooses surplus replicas to remove: those on full disks, those above an upper bound, and those no longer needed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
@@ -13,9 +13,14 @@ pub(super) fn for_space(planner: &mut Planner<'_>, chunks: &[&ChunkView]) -> BTr
     let mut freed = BTreeSet::new();
     let short: Vec<&ServerView> =
         planner.servers.values().map(|plan| plan.view).filter(|view| view.short_bytes() > 0).collect();
+    let mut held: BTreeMap<ServerNum, Vec<&ChunkView>> =
+        short.iter().map(|view| (view.server, Vec::new())).collect();
+    for chunk in chunks.iter().rev().filter(|chunk| chunk.replicas.len() > chunk.goal) {
+        chunk.replicas.iter().for_each(|server| _ = held.entry(*server).and_modify(|held| held.push(chunk)));
+    }
     for view in short {
         let mut wanted = view.short_bytes();
-        for chunk in chunks.iter().rev() {
+        for chunk in &held[&view.server] {
             if wanted == 0 {
                 break;
             }
@@ -23,7 +28,7 @@ pub(super) fn for_space(planner: &mut Planner<'_>, chunks: &[&ChunkView]) -> BTr
             let free_to_change = planner.change_blocker(chunk).is_none()
                 && planner.cooldown(chunk, Direction::Down).is_none()
                 && !freed.contains(&chunk.chunk);
-            if replicas <= goal || !free_to_change || !may_remove(planner, chunk, view.server) {
+            if !free_to_change || !may_remove(planner, chunk, view.server) {
                 continue;
             }
             wanted = wanted.saturating_sub(chunk.bytes);

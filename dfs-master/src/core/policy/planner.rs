@@ -1,6 +1,7 @@
 //! Tracks the remaining capacity during one policy step. Each decision is accounted for before the next, so that hot
 //! chunks do not all go to the same idle server.
 
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +16,14 @@ use super::{
 
 /// Servers whose utilisation differs by less are equally busy.
 const NOISE_PERMILLE: u64 = 50;
+
+/// Most servers that one step visits in search of targets, and most copies that it plans. Further chunks wait for the next
+/// step, so that thousands of hot chunks do not pause the master.
+const VISITS_MAX: usize = 100_000;
+const COPIES_MAX: usize = 512;
+
+/// Orders the targets within equally good failure domains: the hot class first, and then the least busy.
+type TargetOrder = (bool, u64, usize, u64, u16, ServerNum);
 
 /// A server's state, including the effects of this step's decisions.
 pub(super) struct ServerPlan<'a> {
@@ -59,6 +68,13 @@ impl<'a> ServerPlan<'a> {
         self.copies_in < COPIES_IN
     }
 
+    /// Returns the server's position among the targets, if it is one.
+    fn order(&self) -> Option<TargetOrder> {
+        let ServerView { is_hot_class, queue, server, .. } = *self.view;
+        let order = (!is_hot_class, self.busy(), self.copies_in, self.used_permille(), queue, server);
+        (self.view.is_serving() && self.takes_copies()).then_some(order)
+    }
+
     pub(super) fn gives_copies(&self, wave: usize) -> bool {
         self.copies_out(wave) < COPIES_OUT
     }
@@ -85,6 +101,11 @@ pub(super) struct Planner<'a> {
     pub(super) limits: Limits,
     pub(super) now: Micros,
     pub(super) servers: BTreeMap<ServerNum, ServerPlan<'a>>,
+    targets: BTreeSet<TargetOrder>,
+    /// The racks of the serving servers.
+    pub(super) racks: BTreeSet<Option<&'a str>>,
+    visits: Cell<usize>,
+    copies: usize,
     budget_bytes: u64,
     surplus_used: u64,
     surplus_allowed: u64,
@@ -99,12 +120,16 @@ impl<'a> Planner<'a> {
             view.chunks.iter().fold(0, |sum: u64, chunk| sum.saturating_add(surplus_of(chunk)));
         let serving = view.servers.iter().filter(|server| server.is_serving());
         // The space that would be free without surplus replicas.
-        let free = serving.fold(surplus_used, |sum, server| sum.saturating_add(server.free_bytes));
+        let free = serving.clone().fold(surplus_used, |sum, server| sum.saturating_add(server.free_bytes));
         let surplus_allowed = permille_of(free, limits.surplus_permille);
         let budget_bytes = view.budget_bytes;
         Planner {
             limits,
             now,
+            targets: servers.values().filter_map(ServerPlan::order).collect(),
+            racks: serving.map(|server| server.rack.as_deref()).collect(),
+            visits: Cell::new(0),
+            copies: 0,
             servers,
             budget_bytes,
             surplus_used,
@@ -165,6 +190,37 @@ impl<'a> Planner<'a> {
         (usize::try_from(by_budget.min(by_space)).unwrap_or(usize::MAX), lack)
     }
 
+    /// Returns the servers that can take another copy, best first.
+    pub(super) fn targets(&self) -> impl Iterator<Item = &ServerPlan<'a>> {
+        self.targets
+            .iter()
+            .filter_map(|(.., server)| self.servers.get(server))
+            .inspect(|_| self.count_visit())
+    }
+
+    pub(super) fn serving(&self) -> impl Iterator<Item = &ServerPlan<'a>> {
+        self.servers.values().inspect(|_| self.count_visit()).filter(|plan| plan.view.is_serving())
+    }
+
+    fn count_visit(&self) {
+        self.visits.set(self.visits.get() + 1);
+    }
+
+    /// Returns whether this step may plan no further raise.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.visits.get() >= VISITS_MAX || self.copies >= COPIES_MAX
+    }
+
+    /// Changes a server's state, and keeps the targets in order.
+    fn update(&mut self, server: ServerNum, change: impl FnOnce(&mut ServerPlan<'a>)) {
+        let Some(plan) = self.servers.get_mut(&server) else { return };
+        if let Some(order) = plan.order() {
+            self.targets.remove(&order);
+        }
+        change(plan);
+        self.targets.extend(plan.order());
+    }
+
     /// Accounts for one more copy of the chunk.
     pub(super) fn begin_copy(&mut self, chunk: &ChunkView, step: super::CopyStep) {
         self.budget_bytes = self.budget_bytes.saturating_sub(chunk.bytes);
@@ -173,10 +229,11 @@ impl<'a> Planner<'a> {
         if let Some(source) = self.servers.get_mut(&step.source) {
             source.gives(step.wave);
         }
-        if let Some(target) = self.servers.get_mut(&step.target) {
+        self.copies += 1;
+        self.update(step.target, |target| {
             target.copies_in += 1;
             target.free_bytes = target.free_bytes.saturating_sub(chunk.bytes);
-        }
+        });
     }
 
     /// Moves the chunk's read load from the servers `before` to the servers `after`.
@@ -184,13 +241,14 @@ impl<'a> Planner<'a> {
         let (old, new) = (read.spread_over(before.len()), read.spread_over(after.len()));
         let all: BTreeSet<ServerNum> = before.iter().chain(after).copied().collect();
         for server in all {
-            let Some(plan) = self.servers.get_mut(&server) else { continue };
-            if before.contains(&server) {
-                plan.permille = plan.permille.saturating_sub(plan.permille_of_load(old));
-            }
-            if after.contains(&server) {
-                plan.permille = plan.permille.saturating_add(plan.permille_of_load(new));
-            }
+            self.update(server, |plan| {
+                if before.contains(&server) {
+                    plan.permille = plan.permille.saturating_sub(plan.permille_of_load(old));
+                }
+                if after.contains(&server) {
+                    plan.permille = plan.permille.saturating_add(plan.permille_of_load(new));
+                }
+            });
         }
     }
 

@@ -23,6 +23,9 @@ pub(super) fn hot(planner: &mut Planner<'_>, chunk: &ChunkView) {
         }
         return planner.hold(chunk, held);
     }
+    if planner.is_exhausted() {
+        return planner.hold(chunk, Held::Lack(Lack::Copies));
+    }
     let replicas = chunk.replicas.len();
     let (load, max) = (chunk.load(), planner.limits.for_chunk(chunk.profile).max);
 
@@ -82,10 +85,8 @@ fn hold_reason(planner: &Planner<'_>, chunk: &ChunkView) -> Option<Held> {
     }
     if hot_ms < after_ms {
         // Do not announce a raise that has no server to go to.
-        return Some(match choose_target(planner, chunk, &chunk.replicas) {
-            Err(lack @ Lack::Servers { .. }) => Held::Lack(lack),
-            _ => Held::NotHotLongEnough { read, replicas, max, hot_ms, after_ms },
-        });
+        let waiting = Held::NotHotLongEnough { read, replicas, max, hot_ms, after_ms };
+        return Some(check_servers(planner, &chunk.replicas).map_or_else(Held::Lack, |()| waiting));
     }
     if let Some(busiest) = planner.busiest(chunk).map(|plan| plan.view)
         && planner.limits.is_auto()
@@ -120,47 +121,52 @@ fn target(read: CostRate, max: CostRate) -> usize {
 fn next_copy(planner: &Planner<'_>, chunk: &ChunkView, copies: &[CopyStep]) -> Result<CopyStep, Lack> {
     let holders: Vec<ServerNum> =
         chunk.replicas.iter().copied().chain(copies.iter().map(|step| step.target)).collect();
-    let target = choose_target(planner, chunk, &holders)?;
+    check_servers(planner, &holders)?;
     let (source, wave) = source(planner, chunk, copies).ok_or(Lack::Copies)?;
+    let target = choose_target(planner, chunk, &holders)?;
     Ok(CopyStep { source, target, wave })
 }
 
 /// Chooses the server that gains a replica. Prefers an unused rack and host, then the hot class, and then the least busy server.
 fn choose_target(planner: &Planner<'_>, chunk: &ChunkView, holders: &[ServerNum]) -> Result<ServerNum, Lack> {
     let taken: Vec<&ServerPlan<'_>> = planner.holders(holders).collect();
-    let serving = planner.servers.values().filter(|plan| plan.view.is_serving()).count();
     // The measured utilisation of the holder that needs relief.
     let busiest = planner.busiest(chunk).map_or(0, |plan| plan.view.utilisation_permille);
-    let others = || {
-        let other = |plan: &&ServerPlan<'_>| plan.view.is_serving() && !holders.contains(&plan.view.server);
-        planner.servers.values().filter(other)
+    let has_space =
+        |plan: &&ServerPlan<'_>| !holders.contains(&plan.view.server) && plan.has_space(chunk.bytes);
+    let is_idle = |plan: &&ServerPlan<'_>| {
+        // One second in which its writers waited for a disk does not make a server idle.
+        let permille = plan.permille.max(u64::from(plan.view.lately_permille));
+        !planner.limits.is_auto() || permille < u64::from(busiest).min(FULL_PERMILLE)
     };
-    let with_space = || others().filter(|plan| plan.has_space(chunk.bytes));
-    // One second in which its writers waited for a disk does not make a server idle.
-    let now = |plan: &ServerPlan<'_>| plan.permille.max(u64::from(plan.view.lately_permille));
-    let idle = || {
-        with_space()
-            .filter(|plan| !planner.limits.is_auto() || now(plan) < u64::from(busiest).min(FULL_PERMILLE))
-    };
-    let order = |plan: &&ServerPlan<'_>| {
-        let num = plan.view.server;
-        (
-            shares(plan, &taken),
-            !plan.view.is_hot_class,
-            plan.busy(),
-            plan.copies_in,
-            plan.used_permille(),
-            plan.view.queue,
-            num,
-        )
-    };
-    let best = idle().filter(|plan| plan.takes_copies()).min_by_key(order);
+    let is_taken =
+        |rack: &Option<&str>| rack.is_some() && taken.iter().any(|plan| plan.view.site().rack == *rack);
+    let least_shared = u8::from(planner.racks.iter().all(is_taken));
+    let mut best: Option<(u8, ServerNum)> = None;
+    for plan in planner.targets().filter(has_space).filter(is_idle) {
+        let shared = shares(plan, &taken);
+        if shared == least_shared {
+            return Ok(plan.view.server);
+        }
+        best = best.filter(|(best, _)| *best <= shared).or(Some((shared, plan.view.server)));
+    }
+    let with_space = || planner.serving().filter(has_space);
     match best {
-        Some(plan) => Ok(plan.view.server),
-        None if others().next().is_none() => Err(Lack::Servers { serving }),
+        Some((_, server)) => Ok(server),
         None if with_space().next().is_none() => Err(Lack::Space { bytes: chunk.bytes }),
-        None if idle().next().is_none() => Err(Lack::IdleServers { busiest_permille: busiest }),
+        None if !with_space().any(|plan| is_idle(&plan)) => {
+            Err(Lack::IdleServers { busiest_permille: busiest })
+        }
         None => Err(Lack::Copies),
+    }
+}
+
+/// Checks that some server has no replica yet.
+fn check_servers(planner: &Planner<'_>, holders: &[ServerNum]) -> Result<(), Lack> {
+    if planner.serving().any(|plan| !holders.contains(&plan.view.server)) {
+        Ok(())
+    } else {
+        Err(Lack::Servers { serving: planner.serving().count() })
     }
 }
 

@@ -12,6 +12,7 @@
 
 pub(crate) mod abandoned;
 mod awaited;
+mod waves;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +23,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use self::awaited::Awaited;
+use self::waves::Idle;
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
@@ -29,19 +31,8 @@ use crate::core::io::After;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{BlockCount, Command, FinalizedChunk};
 
-/// Most idle chunks queued. A later scan finds the others. With the default delay, this allows 8,700 finalizations per
-/// second.
-const IDLE_MAX: usize = 1 << 18;
-/// Most finalizations in one wave, so that each primary gets at most one batch.
-const JOBS_MAX: usize = COMMAND_BATCH;
 /// Delay before a failed finalization is retried.
 const RETRY_MS: u64 = 10_000;
-/// Chunks that become due within this time are finalized together. Many chunks cost a disk one sync of the filesystem,
-/// while a few cost one cache flush each.
-const GATHER_MS: u64 = 1_000;
-/// While any server's utilisation is above this, waves are limited to `JOBS_WHILE_BUSY` chunks.
-const BUSY_PERMILLE: u16 = 700;
-const JOBS_WHILE_BUSY: usize = 32;
 
 /// The version and write epoch that a finalization applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,39 +75,6 @@ enum Writers {
     None,
     One(SessionId),
     Several,
-}
-
-/// Idle chunks, and when each is due for finalization.
-#[derive(Clone, Debug, Default)]
-struct Idle {
-    due: BTreeMap<ChunkId, Micros>,
-    /// The same entries ordered by due time, which every tick checks.
-    order: BTreeSet<(Micros, ChunkId)>,
-}
-
-impl Idle {
-    /// Queues a chunk, keeping its due time if it is already queued. Returns false if the queue is full.
-    fn add(&mut self, chunk: ChunkId, due: Micros) -> bool {
-        let known = self.due.contains_key(&chunk);
-        let has_capacity = self.due.len() < IDLE_MAX;
-        if has_capacity && !known {
-            self.due.insert(chunk, due);
-            self.order.insert((due, chunk));
-        }
-        known || has_capacity
-    }
-
-    fn remove(&mut self, chunk: ChunkId) {
-        if let Some(due) = self.due.remove(&chunk) {
-            self.order.remove(&(due, chunk));
-        }
-    }
-
-    fn take_due(&mut self, now: Micros) -> Option<ChunkId> {
-        let (_, chunk) = *self.order.first().filter(|(due, _)| *due <= now)?;
-        self.remove(chunk);
-        Some(chunk)
-    }
 }
 
 /// Finalizations that are queued or in progress.
@@ -297,43 +255,9 @@ impl Core {
         let durable = self.engine.log().durable;
         self.replication.finalizer.opened.retain(|_, index| *index > durable);
         self.replication.finalizer.awaited.expire(self.now.mono);
-        // Finalizations that a client waits for do not delay the next wave.
-        let is_wave_running = self
-            .replication
-            .finalizer
-            .jobs
-            .values()
-            .any(|job| matches!(job.why, FinalizeReason::Idle | FinalizeReason::BackrefUpdate));
-        if self.engine.hold().is_active() || is_wave_running {
-            return;
+        if !self.engine.hold().is_active() {
+            self.start_wave();
         }
-        let now = self.now.mono;
-        if now < self.replication.finalizer.next {
-            return;
-        }
-        let busy =
-            self.cluster.servers().iter().any(|(_, live)| live.load.utilisation_permille > BUSY_PERMILLE);
-        let most = if busy { JOBS_WHILE_BUSY } else { JOBS_MAX };
-        let idle = &mut self.replication.finalizer.idle;
-        let due: Vec<ChunkId> = std::iter::from_fn(|| idle.take_due(now)).take(most).collect();
-        if due.is_empty() {
-            return;
-        }
-        if busy || due.len() < JOBS_MAX {
-            self.replication.finalizer.next = now.plus_ms(GATHER_MS);
-        }
-        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
-        for chunk in due {
-            let Some(meta) = self.state.chunks.get(chunk) else { continue };
-            let Some(why) = self.finalize_reason(chunk, &meta) else { continue };
-            match self.begin_finalize(chunk, &meta, why) {
-                Some(primary) => by_server.entry(primary).or_default().push(chunk),
-                None => {
-                    self.replication.finalizer.schedule(chunk, now.plus_ms(RETRY_MS));
-                }
-            }
-        }
-        self.send_finalize(by_server);
     }
 
     fn finalize_reason(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<FinalizeReason> {

@@ -12,6 +12,7 @@ mod rate_limit;
 mod reclaim;
 mod trash;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::control::{COMMAND_BATCH, Delete, DeleteChunk, Deleted};
@@ -89,6 +90,8 @@ pub(crate) struct Gc {
     /// Tombstones whose replicas are not all known to be deleted, ordered by the record that created them.
     unfinished: BTreeSet<(LogIndex, ChunkId)>,
     cursor: (LogIndex, ChunkId),
+    /// Where this leader's first pass over the tombstones continues.
+    unadopted: Option<ChunkId>,
     /// The subset of `unfinished` that belongs to discarded clones.
     discarded: BTreeSet<(LogIndex, ChunkId)>,
     /// Where the search for expired tombstones continues.
@@ -100,10 +103,11 @@ pub(crate) struct Gc {
     busy: BTreeMap<ServerNum, Vec<ChunkId>>,
     /// The servers that have deleted their replica, per tombstone.
     deleted: BTreeMap<ChunkId, BTreeSet<ServerNum>>,
-    stale: BTreeMap<(ServerNum, ChunkId), Stale>,
+    stale: BTreeMap<(ChunkId, ServerNum), Stale>,
+    stale_counts: BTreeMap<ServerNum, usize>,
     /// The sum over `stale`.
     former_bytes: u64,
-    stale_cursor: (ServerNum, ChunkId),
+    stale_cursor: (ChunkId, ServerNum),
     rate_limit: DeletionLimit,
     reclaim: Reclaim,
     trash: TrashDemand,
@@ -114,12 +118,21 @@ pub(crate) struct Gc {
 impl Gc {
     /// Returns the state of a new leader.
     pub(crate) fn new(tombstones: &Tombstones) -> Gc {
-        let mut gc = Gc::default();
-        for (chunk, tombstone) in tombstones.iter_from(ChunkId(0)).filter(|(_, tombstone)| !tombstone.done) {
-            gc.unfinished.insert((tombstone.index, chunk));
-            tombstone.servers.iter().for_each(|server| gc.reclaim.add(*server, chunk, None));
-        }
+        let mut gc = Gc { unadopted: Some(ChunkId(0)), ..Gc::default() };
+        gc.adopt_tombstones(tombstones);
         gc
+    }
+
+    /// Takes over the next batch of the tombstones of earlier leaders. Millions at once would outlast the leader's lease.
+    fn adopt_tombstones(&mut self, tombstones: &Tombstones) {
+        let Some(from) = self.unadopted else { return };
+        let mut rest = tombstones.iter_from(from);
+        for (chunk, tombstone) in rest.by_ref().take(TOMBSTONES_PER_ROUND) {
+            if !tombstone.done && self.unfinished.insert((tombstone.index, chunk)) {
+                tombstone.servers.iter().for_each(|server| self.reclaim.add(*server, chunk, None));
+            }
+        }
+        self.unadopted = rest.next().map(|(chunk, _)| chunk);
     }
 
     pub(super) fn inherit_ages(&mut self, before: Gc) {
@@ -156,13 +169,11 @@ impl Gc {
 
     /// Records a replica that is in no configuration.
     pub(super) fn stale(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
-        if self.stale.len() < STALE_MAX {
-            self.stale.entry((server, chunk)).or_insert(Stale {
-                index,
-                since: now,
-                why: StaleReason::LeftBehind,
-                former_bytes: 0,
-            });
+        if self.stale.len() < STALE_MAX
+            && let Entry::Vacant(entry) = self.stale.entry((chunk, server))
+        {
+            *self.stale_counts.entry(server).or_default() += 1;
+            entry.insert(Stale { index, since: now, why: StaleReason::LeftBehind, former_bytes: 0 });
         }
     }
 
@@ -178,7 +189,7 @@ impl Gc {
     }
 
     fn set_stale_reason(&mut self, server: ServerNum, chunk: ChunkId, why: StaleReason) {
-        if let Some(stale) = self.stale.get_mut(&(server, chunk)) {
+        if let Some(stale) = self.stale.get_mut(&(chunk, server)) {
             stale.why = why;
         }
     }
@@ -191,8 +202,8 @@ impl Gc {
     /// Counts the deletions in flight that are subject to the hourly limit.
     fn limited_in_flight(&self) -> u64 {
         let named =
-            self.busy.iter().flat_map(|(server, chunks)| chunks.iter().map(|chunk| (*server, *chunk)));
-        let counts = |named: &(ServerNum, ChunkId)| {
+            self.busy.iter().flat_map(|(server, chunks)| chunks.iter().map(|chunk| (*chunk, *server)));
+        let counts = |named: &(ChunkId, ServerNum)| {
             self.stale.get(named).is_some_and(|stale| stale.why == StaleReason::LeftBehind)
         };
         named.filter(counts).count() as u64
@@ -204,14 +215,15 @@ impl Gc {
     }
 
     fn remove_stale(&mut self, server: ServerNum, chunk: ChunkId) -> Option<Stale> {
-        self.stale
-            .remove(&(server, chunk))
-            .inspect(|stale| self.former_bytes -= u64::from(stale.former_bytes))
+        let stale = self.stale.remove(&(chunk, server))?;
+        self.former_bytes -= u64::from(stale.former_bytes);
+        self.stale_counts.entry(server).and_modify(|count| *count -= 1);
+        Some(stale)
     }
 
     /// Records the size of a stale replica of a coded chunk.
     pub(super) fn count_former(&mut self, server: ServerNum, chunk: ChunkId, bytes: u64) {
-        if let Some(stale) = self.stale.get_mut(&(server, chunk)).filter(|stale| stale.former_bytes == 0) {
+        if let Some(stale) = self.stale.get_mut(&(chunk, server)).filter(|stale| stale.former_bytes == 0) {
             stale.former_bytes = bytes.try_into().unwrap_or(u32::MAX);
             self.former_bytes += u64::from(stale.former_bytes);
         }
@@ -222,24 +234,22 @@ impl Gc {
     }
 
     pub(super) fn is_surplus(&self, server: ServerNum, chunk: ChunkId) -> bool {
-        self.stale.get(&(server, chunk)).is_some_and(|stale| stale.why == StaleReason::Surplus)
+        self.stale.get(&(chunk, server)).is_some_and(|stale| stale.why == StaleReason::Surplus)
     }
 
     /// Returns whether the server has a stale replica that a backfill can start from.
     pub(crate) fn has_stale(&self, server: ServerNum, chunk: ChunkId) -> bool {
-        self.stale.contains_key(&(server, chunk))
+        self.stale.contains_key(&(chunk, server))
     }
 
     /// Returns the servers that have a stale replica of the chunk.
     pub(crate) fn stale_holders(&self, chunk: ChunkId) -> impl Iterator<Item = ServerNum> + '_ {
-        self.stale.keys().filter(move |(_, of)| *of == chunk).map(|(server, _)| *server)
+        self.stale.range((chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX))).map(|((_, server), _)| *server)
     }
 
     /// Counts the stale replicas of each server.
-    pub(crate) fn stale_counts(&self) -> BTreeMap<ServerNum, usize> {
-        let mut counts = BTreeMap::new();
-        self.stale.keys().for_each(|(server, _)| *counts.entry(*server).or_insert(0) += 1);
-        counts
+    pub(crate) fn stale_counts(&self) -> &BTreeMap<ServerNum, usize> {
+        &self.stale_counts
     }
 
     /// Returns whether a DELETE of this replica is in flight.
@@ -267,6 +277,7 @@ impl Core {
         if self.engine.hold().is_active() {
             return;
         }
+        self.replication.gc.adopt_tombstones(&self.state.tombstones);
         self.free_orphans();
         let now = self.now.mono;
         let interval_ms = if self.replication.gc.is_urgent(now) { URGENT_ROUND_MS } else { ROUND_MS };
@@ -406,8 +417,8 @@ impl Core {
         let in_flight = self.replication.gc.limited_in_flight();
         let mut allowance = self.replication.gc.rate_limit.allowance(now, all, chunk_size, in_flight);
         let (mut last, mut examined, checkpoint) = (from, 0, self.majority_checkpoint());
-        for ((server, chunk), stale) in self.replication.gc.stale.range(from..).take(STALE_PER_ROUND) {
-            (last, examined) = ((*server, ChunkId(chunk.0.saturating_add(1))), examined + 1);
+        for ((chunk, server), stale) in self.replication.gc.stale.range(from..).take(STALE_PER_ROUND) {
+            (last, examined) = ((*chunk, ServerNum(server.0.saturating_add(1))), examined + 1);
             let kept = self.state.accepted_losses.contains_key(chunk);
             let meta = self.state.chunks.get(*chunk);
             let surplus = stale.why == StaleReason::Surplus && meta.is_some();
@@ -455,7 +466,7 @@ impl Core {
             orders.entry(*server).or_default().push(order);
         }
         let ended = examined < STALE_PER_ROUND;
-        self.replication.gc.stale_cursor = if ended { (ServerNum(0), ChunkId(0)) } else { last };
+        self.replication.gc.stale_cursor = if ended { (ChunkId(0), ServerNum(0)) } else { last };
         self.replication.gc.rate_limit.defer(allowance.held, ended);
         wants_checkpoint
     }
@@ -529,7 +540,7 @@ impl Core {
         if self.replication.gc.finishing || (done.is_empty() && forget.is_empty()) {
             return;
         }
-        forget.iter().for_each(|chunk| self.replication.gc.reclaim.expire(*chunk));
+        self.replication.gc.reclaim.expire(&forget);
         let highest_expired = forget.iter().max().copied().unwrap_or_default();
         if self.propose_own(Command::Tombstones { done: done.clone(), forget }) {
             self.replication.gc.finishing = true;
@@ -570,6 +581,8 @@ mod tests {
                 .insert(ChunkId(chunk), Tombstone { index, sec: 0, version, servers: Box::default(), done });
         }
         let mut gc = Gc::new(&tombstones);
+        (0..2).for_each(|_| gc.adopt_tombstones(&tombstones));
+        assert_eq!(gc.unadopted, None);
         for _ in 0..2 {
             let turns = [gc.next_unfinished(LogIndex(all)), gc.next_unfinished(LogIndex(all))];
             assert_eq!([turns[0].len(), turns[1].len()], [TOMBSTONES_PER_ROUND, 5]);

@@ -3,8 +3,10 @@
 //!
 //! Keeps I16: learners are promoted one at a time, and never during a removal or a recovery.
 
+mod target;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 
 use dfs_proto::chunk::Member;
 use dfs_proto::control::{AddLearner, ServerEvent};
@@ -16,12 +18,12 @@ use dfs_proto::units::Micros;
 use super::ReplicaEvent;
 use super::gc::{Need, Purge};
 use super::recovery::MemberState;
+use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Command, LearnerChange};
-use crate::core::{Core, placement};
 
 /// Most concurrent backfills to and from a server that is not busy.
 pub(crate) const BACKFILLS_PER_SERVER: usize = 4;
@@ -49,6 +51,8 @@ const RETRY_MS: u64 = 500;
 pub(crate) const TRIES_IN_A_ROW: u32 = 3;
 /// Most backfills started per tick, all in one record.
 const BATCH: usize = 64;
+/// Queued chunks examined per tick, at the head of the queue and again behind it.
+const EXAMINED: usize = 4 * BATCH;
 
 #[derive(Clone, Copy, Debug)]
 struct Backfill {
@@ -61,6 +65,8 @@ struct Backfill {
     ending: bool,
     /// The target's incarnation that has received the whole chunk.
     completed: Option<Incarnation>,
+    /// It belongs to a raise.
+    is_for_load: bool,
 }
 
 impl Backfill {
@@ -72,6 +78,7 @@ impl Backfill {
             resend_at: now.plus_ms(RESEND_MS),
             ending: false,
             completed: None,
+            is_for_load: false,
         }
     }
 }
@@ -86,7 +93,11 @@ pub(crate) struct Backfills {
     /// Ordered by priority: first chunks that are unwritable or awaited, then those with the fewest members.
     wanted: BTreeSet<(usize, ChunkId)>,
     ranks: BTreeMap<ChunkId, usize>,
+    /// The last entry behind the head of `wanted` that was examined.
+    turn: (usize, ChunkId),
     running: BTreeMap<(ChunkId, ServerNum), Backfill>,
+    /// The backfills to and from each server, without those of raises.
+    counts: BTreeMap<ServerNum, usize>,
     /// For chunks below their goal or leaving a full disk: the target of the last failed backfill, and its
     /// consecutive failures.
     failed: BTreeMap<ChunkId, (ServerNum, u32)>,
@@ -131,7 +142,9 @@ impl Backfills {
 
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.dequeue(chunk);
-        self.running.extract_if(keys_of_chunk(chunk), |_, _| true).for_each(drop);
+        for target in self.targets(chunk).collect::<Vec<_>>() {
+            self.untrack(chunk, target);
+        }
         self.failed.remove(&chunk);
     }
 
@@ -142,7 +155,34 @@ impl Backfills {
 
     /// Tracks a backfill that is about to begin or that a previous leader began, so that it counts towards the limits.
     pub(super) fn begin(&mut self, chunk: ChunkId, source: ServerNum, target: ServerNum, now: Micros) {
-        self.running.insert((chunk, target), Backfill::new(source, target, now));
+        self.track(chunk, Backfill::new(source, target, now));
+    }
+
+    /// Like [`Self::begin`], for a raise.
+    pub(super) fn begin_for_load(
+        &mut self,
+        chunk: ChunkId,
+        source: ServerNum,
+        target: ServerNum,
+        now: Micros,
+    ) {
+        self.track(chunk, Backfill { is_for_load: true, ..Backfill::new(source, target, now) });
+    }
+
+    fn track(&mut self, chunk: ChunkId, backfill: Backfill) {
+        self.untrack(chunk, backfill.target);
+        for server in [backfill.source, backfill.target] {
+            *self.counts.entry(server).or_default() += usize::from(!backfill.is_for_load);
+        }
+        self.running.insert((chunk, backfill.target), backfill);
+    }
+
+    fn untrack(&mut self, chunk: ChunkId, target: ServerNum) -> Option<Backfill> {
+        let backfill = self.running.remove(&(chunk, target))?;
+        for server in [backfill.source, backfill.target] {
+            self.counts.entry(server).and_modify(|count| *count -= usize::from(!backfill.is_for_load));
+        }
+        Some(backfill)
     }
 
     /// Records the incarnation that has received the whole chunk and is about to be promoted.
@@ -165,9 +205,8 @@ impl Backfills {
 
     /// Stops tracking a backfill, and starts the pause of both servers.
     fn end(&mut self, chunk: ChunkId, target: ServerNum, now: Micros) -> Option<Backfill> {
-        let backfill = self.running.remove(&(chunk, target))?;
+        let backfill = self.untrack(chunk, target)?;
         let until = now.plus_ms(DRAIN_PAUSE_FACTOR * now.ms_since(backfill.since));
-        self.pauses.retain(|_, until| *until > now);
         self.pauses.extend([backfill.source, backfill.target].map(|server| (server, until)));
         Some(backfill)
     }
@@ -205,13 +244,9 @@ impl Backfills {
         !self.wanted.is_empty() && !self.running.is_empty()
     }
 
+    /// Counts the server's builds and backfills. Those of raises have their own limit, and must not keep repairs waiting.
     fn count_on(&self, server: ServerNum) -> usize {
-        self.builds_on(server)
-            + self
-                .running
-                .values()
-                .filter(|backfill| backfill.source == server || backfill.target == server)
-                .count()
+        self.builds_on(server) + self.counts.get(&server).unwrap_or(&0)
     }
 
     /// Counts the backfills in progress to each server.
@@ -221,8 +256,14 @@ impl Backfills {
         counts
     }
 
-    fn next(&self, skip: &BTreeSet<ChunkId>) -> Option<ChunkId> {
-        self.wanted.iter().map(|(_, chunk)| *chunk).find(|chunk| !skip.contains(chunk))
+    /// Returns the most urgent chunks of the queue, and the next of the others. The former may all wait for the same few
+    /// servers, so the latter take turns.
+    fn next_wanted(&mut self) -> Vec<ChunkId> {
+        let mut keys: Vec<_> = self.wanted.iter().take(EXAMINED).copied().collect();
+        let after = keys.last().copied().unwrap_or_default().max(self.turn);
+        keys.extend(self.wanted.range((Bound::Excluded(after), Bound::Unbounded)).take(EXAMINED));
+        self.turn = keys.get(2 * EXAMINED - 1).copied().unwrap_or_default();
+        keys.into_iter().map(|(_, chunk)| chunk).collect()
     }
 }
 
@@ -246,21 +287,13 @@ impl Core {
         self.end_dead_backfills();
         self.resend_requests();
         let mut learners = Vec::new();
-        let mut skip = BTreeSet::new();
-        while learners.len() < BATCH
-            && let Some(chunk) = self.replication.backfills.next(&skip)
-        {
+        for chunk in self.replication.backfills.next_wanted() {
             match self.repair_step(chunk) {
-                Step::Begin(server) => {
-                    learners.push(LearnerChange { chunk, server });
-                    skip.insert(chunk);
-                }
-                Step::Later => {
-                    skip.insert(chunk);
-                }
+                Step::Begin(server) => learners.push(LearnerChange { chunk, server }),
+                Step::Later => {}
                 Step::Done => self.replication.backfills.dequeue(chunk),
             }
-            if skip.len() >= 4 * BATCH {
+            if learners.len() == BATCH {
                 break;
             }
         }
@@ -291,6 +324,7 @@ impl Core {
             && !meta.layout.is_below(self.state.goal_of(&meta))
             && self.all_serve(chunk, &meta, None);
         let most = if is_drain_only { BACKFILLS_FOR_DRAIN } else { BACKFILLS_PER_SERVER };
+        let mut rng = self.cluster.fork_rng();
         let has_enough = |server| {
             // Conversions must not keep a drain from starting. They pause once it runs.
             let most = if is_drain_only { most + self.replication.backfills.builds_on(server) } else { most };
@@ -299,34 +333,9 @@ impl Core {
         if !serving || has_enough(source) {
             return Step::Later;
         }
-        let mut holders: Vec<ServerNum> = meta.layout.holders().collect();
-        let busy = self.cluster.candidates().iter().map(|candidate| candidate.server);
         // A DELETE of a stale replica that is in flight would hit the new one.
-        let unfit =
-            |server: &ServerNum| has_enough(*server) || self.replication.gc.is_deleting(*server, chunk);
-        let busy: Vec<ServerNum> = busy.filter(|server| unfit(server) && !holders.contains(server)).collect();
-        // Wait for the server that has the blocks of an interrupted attempt.
-        let interrupted =
-            self.replication.backfills.failed.get(&chunk).filter(|(_, times)| *times < TRIES_IN_A_ROW);
-        if interrupted.is_some_and(|(server, _)| busy.contains(server)) {
-            return Step::Later;
-        }
-        // A busy server of the chunk's class is better than an idle one outside it, unless the chunk is short of replicas.
-        let class = self.state.class_of(&meta).filter(|_| is_drain_only);
-        let in_class =
-            |server: &ServerNum| self.state.servers.get(*server).is_some_and(|it| it.class() == class);
-        let is_free = |it: &placement::Candidate| {
-            it.has_space()
-                && in_class(&it.server)
-                && !busy.contains(&it.server)
-                && !holders.contains(&it.server)
-        };
-        if class.is_some() && busy.iter().any(in_class) && !self.cluster.candidates().iter().any(is_free) {
-            return Step::Later;
-        }
-        holders.extend(busy);
-        holders.extend(self.discarded_holders(chunk));
-        match self.repair_target(chunk, &holders) {
+        let is_busy = |server| has_enough(server) || self.replication.gc.is_deleting(server, chunk);
+        match self.repair_target(chunk, &meta, is_drain_only, is_busy, &mut rng) {
             Some(target) => {
                 self.replication.backfills.begin(chunk, source, target, self.now.mono);
                 Step::Begin(target)
@@ -345,7 +354,7 @@ impl Core {
         let begun = learners.is_empty() || self.propose_own(command);
         if !begun {
             for learner in learners {
-                self.replication.backfills.running.remove(&(learner.chunk, learner.server));
+                self.replication.backfills.untrack(learner.chunk, learner.server);
             }
         }
         begun
@@ -354,7 +363,7 @@ impl Core {
     /// Returns whether the server can take a replica of this chunk now. A DELETE of a stale replica that is in flight
     /// would hit the new one.
     pub(crate) fn can_accept_replica(&self, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        self.cluster.candidates().iter().any(|candidate| candidate.server == server)
+        self.cluster.candidate(server).is_some()
             && !meta.layout.replicas().contains(server)
             && !self.replication.gc.is_deleting(server, chunk)
     }
@@ -380,27 +389,6 @@ impl Core {
         is_used && self.replication.backfills.pauses.get(&server).is_some_and(|until| self.now.mono < *until)
     }
 
-    /// Chooses a backfill's target. A server that keeps failing, for example because the disk of its stale replica
-    /// hangs, comes last.
-    fn repair_target(&mut self, chunk: ChunkId, holders: &[ServerNum]) -> Option<ServerNum> {
-        let failed =
-            self.replication.backfills.failed.get(&chunk).filter(|(_, times)| *times >= TRIES_IN_A_ROW);
-        let avoided: Vec<ServerNum> =
-            holders.iter().copied().chain(failed.map(|(server, _)| *server)).collect();
-        self.best_target(chunk, &avoided).or_else(|| self.best_target(chunk, holders))
-    }
-
-    /// Chooses a target, and prefers one with a stale replica, which needs only the changed blocks.
-    fn best_target(&mut self, chunk: ChunkId, holders: &[ServerNum]) -> Option<ServerNum> {
-        let candidates = self.cluster.candidates();
-        let servers = candidates.iter().map(|candidate| candidate.server);
-        let old: Vec<ServerNum> =
-            servers.filter(|server| self.replication.gc.has_stale(*server, chunk)).collect();
-        let class = self.state.chunks.get(chunk).and_then(|meta| self.state.class_of(&meta));
-        placement::prefer(candidates, holders, &old, class)
-            .or_else(|| self.cluster.choose_after(holders, &[], class, 1, 1).ok()?.first().copied())
-    }
-
     /// Asks the primaries to backfill the learners of an applied record.
     pub(crate) fn learners_applied(&mut self, index: LogIndex, learners: &[LearnerChange]) {
         for LearnerChange { chunk, server } in learners {
@@ -412,7 +400,7 @@ impl Core {
                     self.send_add_learner(index, *chunk, &meta, *server);
                 }
                 None => {
-                    self.replication.backfills.running.remove(&(*chunk, *server));
+                    self.replication.backfills.untrack(*chunk, *server);
                     self.replica_event(*chunk, ReplicaEvent::BackfillFailed { server: *server });
                 }
             }
@@ -578,7 +566,7 @@ impl Core {
             let meta = self.state.chunks.get(chunk).filter(|meta| meta.learners.contains(&target));
             match meta {
                 Some(meta) => self.send_add_learner(self.state.applied, chunk, &meta, target),
-                None => drop(self.replication.backfills.running.remove(&(chunk, target))),
+                None => drop(self.replication.backfills.untrack(chunk, target)),
             }
         }
     }

@@ -12,6 +12,8 @@ pub(super) struct Attendance {
     /// Members that may serve, or whose process runs, and that are not confirmed.
     pub(super) unconfirmed: Members,
     pub(super) gone: usize,
+    /// A member is up, and will serve once it has reported the replica.
+    pub(super) is_unreported: bool,
     pub(super) needs_recovery: bool,
 }
 
@@ -22,7 +24,10 @@ impl Core {
         for (at, server) in meta.layout.replicas().iter().enumerate() {
             match self.member_state(chunk, meta, at, server) {
                 MemberState::Serving(_) => found.serving.push(server),
-                MemberState::Waiting => found.unconfirmed.push(server),
+                MemberState::Waiting => {
+                    found.unconfirmed.push(server);
+                    found.is_unreported |= self.cluster.servers().is_up(server, self.now.mono);
+                }
                 MemberState::Unconfirmed => {
                     found.unconfirmed.push(server);
                     found.needs_recovery = true;

@@ -16,6 +16,9 @@ use crate::core::cluster::liveness::{Incarnation, Inventory, LiveServer, Livenes
 /// Entries compared in one tick, as a multiple of the full pass's slice.
 const COMPARED_SLICES: usize = 64;
 
+/// The completed laps over the chunk map, and the next chunk.
+type Position = (u64, ChunkId);
+
 /// Why a server's replicas may be lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Cause {
@@ -28,7 +31,8 @@ enum Cause {
 struct Search {
     cause: Cause,
     began: Micros,
-    cursor: Option<ChunkId>,
+    /// The position at which a running search has seen every chunk.
+    end: Option<Position>,
     /// When a finished search begins again.
     again: Option<Micros>,
 }
@@ -37,26 +41,29 @@ struct Search {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Searches {
     by_server: BTreeMap<ServerNum, Search>,
-    /// Searches take turns, one per tick.
-    last_turn: ServerNum,
+    /// All searches share one circular pass, so a rack takes no longer than a server.
+    position: Position,
 }
 
 impl Core {
     pub(super) fn scan_lost_slice(&mut self) {
         self.update_searches();
-        let Searches { by_server, last_turn } = &self.scan.lost;
-        let running = by_server.iter().filter_map(|(server, search)| Some((*server, search.cursor?)));
-        let Some((server, from)) = running.min_by_key(|(server, _)| (server <= last_turn, *server)) else {
-            return;
-        };
-        let cursor = self.recover_replicas_of(server, from);
-        let now = self.now.mono;
-        self.scan.lost.last_turn = server;
-        if let Some(search) = self.scan.lost.by_server.get_mut(&server) {
-            search.cursor = cursor;
+        let Searches { by_server, position: (lap, from) } = &self.scan.lost;
+        let (lap, from) = (*lap, *from);
+        // Indexed by server number.
+        let mut is_sought = Vec::new();
+        for (server, _) in by_server.iter().filter(|(_, search)| search.end.is_some()) {
+            is_sought.resize(server.0.into(), false);
+            is_sought.push(true);
+        }
+        let next = if is_sought.is_empty() { None } else { self.recover_replicas_of(&is_sought, from) };
+        let (now, position) = (self.now.mono, next.map_or((lap + 1, ChunkId(0)), |next| (lap, next)));
+        self.scan.lost.position = position;
+        for search in self.scan.lost.by_server.values_mut() {
             // Some chunks of a dead server can be recovered only once another member is back.
-            let repeats = cursor.is_none() && search.cause == Cause::Dead;
-            search.again = repeats.then(|| now.plus_ms(PAUSE_MS.max(2 * now.ms_since(search.began))));
+            if search.end.take_if(|end| *end <= position).is_some() && search.cause == Cause::Dead {
+                search.again = Some(now.plus_ms(PAUSE_MS.max(2 * now.ms_since(search.began))));
+            }
         }
     }
 
@@ -80,7 +87,9 @@ impl Core {
                 working.map(|disk| disk.replicas).sum::<u64>() < self.state.chunks.replicas_on(server);
             let is_needed =
                 cause == Cause::Dead || is_short || live.disks.iter().any(|disk| disk.failed.is_some());
-            let search = Search { cause, began: now, cursor: is_needed.then_some(ChunkId(0)), again: None };
+            let (lap, chunk) = self.scan.lost.position;
+            let search =
+                Search { cause, began: now, end: is_needed.then_some((lap + 1, chunk)), again: None };
             self.scan.lost.by_server.insert(server, search);
         }
     }
@@ -99,10 +108,11 @@ impl Core {
     }
 
     /// Searches one slice. Returns where to continue, which is the same chunk while too many recoveries are running.
-    fn recover_replicas_of(&mut self, server: ServerNum, from: ChunkId) -> Option<ChunkId> {
+    fn recover_replicas_of(&mut self, is_sought: &[bool], from: ChunkId) -> Option<ChunkId> {
+        let is_sought = |server: ServerNum| is_sought.get(usize::from(server.0)) == Some(&true);
         let most = self.config.scan_slice.min(self.replication.recovery().background_capacity());
         let (chunks, next) =
-            self.state.chunks.find_member(server, from, COMPARED_SLICES * self.config.scan_slice, most);
+            self.state.chunks.find_member(is_sought, from, COMPARED_SLICES * self.config.scan_slice, most);
         for chunk in chunks {
             let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.index.is_spare()) else {
                 continue;

@@ -11,12 +11,13 @@ use crate::core::Core;
 pub(super) struct OpenPass {
     cursor: Option<ChunkId>,
     next: Micros,
+    is_wanted: bool,
 }
 
 impl OpenPass {
-    /// Starts over with the next tick.
+    /// Begins the next pass without a rest. A running one ends first, or frequent requests would starve its last chunks.
     pub(super) fn restart(&mut self) {
-        *self = OpenPass::default();
+        self.is_wanted = true;
     }
 }
 
@@ -24,7 +25,9 @@ impl Core {
     pub(super) fn scan_open_slice(&mut self) {
         let now = self.now.mono;
         let pass = &self.scan.open;
-        let Some(from) = pass.cursor.or((now >= pass.next).then_some(ChunkId(0))) else { return };
+        let is_due = pass.is_wanted || now >= pass.next;
+        let Some(from) = pass.cursor.or(is_due.then_some(ChunkId(0))) else { return };
+        let mut is_wanted = pass.is_wanted && pass.cursor.is_some();
         let (slice, cursor) = {
             let mut rest = self.state.chunks.open_from(from);
             let slice: Vec<_> = rest.by_ref().take(self.config.scan_slice.div_ceil(2)).collect();
@@ -36,10 +39,14 @@ impl Core {
                 self.recover_in_background(*chunk, meta);
             } else if attendance.serving.len() == meta.layout.replicas().len() && self.is_idle(*chunk, meta) {
                 // If the queue is full, the next pass offers the chunk again.
-                self.replication.schedule_finalize(*chunk, now.plus_ms(self.config.close_after_ms));
+                is_wanted |=
+                    !self.replication.schedule_finalize(*chunk, now.plus_ms(self.config.close_after_ms));
             }
         }
-        self.scan.open =
-            OpenPass { cursor, next: now.plus_ms(CALM_PAUSE_MS.min(self.config.close_after_ms / 3)) };
+        self.scan.open = OpenPass {
+            cursor,
+            is_wanted,
+            next: now.plus_ms(CALM_PAUSE_MS.min(self.config.close_after_ms / 3)),
+        };
     }
 }

@@ -291,12 +291,12 @@ impl Chunks {
         self.open.iter_from(from.0).filter_map(|(id, ())| Some((ChunkId(id), self.get(ChunkId(id))?)))
     }
 
-    /// Finds up to `most` chunks of which `server` holds a piece, among the `compared` chunks from `from` on. Also returns
+    /// Finds up to `most` chunks with a piece on a sought server, among the `compared` chunks from `from` on. Also returns
     /// the chunk at which to continue.
     #[must_use]
     pub fn find_member(
         &self,
-        server: ServerNum,
+        is_sought: impl Fn(ServerNum) -> bool,
         from: ChunkId,
         compared: usize,
         most: usize,
@@ -306,7 +306,7 @@ impl Chunks {
             if count == compared || found.len() == most {
                 return (found, Some(ChunkId(id)));
             }
-            if packed.has_member(server, || self.rest.get(id)) {
+            if packed.has_member(&is_sought, || self.rest.get(id)) {
                 found.push(ChunkId(id));
             }
         }
@@ -452,7 +452,7 @@ mod tests {
             chunks.insert(ChunkId(id), &ChunkMeta::new(Ino(2), ChunkIndex(id), servers(members)));
         }
         let find = |compared, most| {
-            let (found, next) = chunks.find_member(ServerNum(1), ChunkId(0), compared, most);
+            let (found, next) = chunks.find_member(|it| it == ServerNum(1), ChunkId(0), compared, most);
             (found.iter().map(|chunk| chunk.0).collect::<Vec<_>>(), next.map(|chunk| chunk.0))
         };
         assert_eq!([find(5, 3), find(6, 4)], [(vec![1, 3, 5], None), (vec![1, 3, 5], None)]);

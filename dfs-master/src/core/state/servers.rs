@@ -3,7 +3,9 @@
 //!
 //! Invariant: a number belongs to one server identity forever.
 
-use std::collections::BTreeMap;
+mod changes;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dfs_proto::ids::{BootId, OsBootId, ServerId, ServerNum};
@@ -11,6 +13,7 @@ use dfs_proto::meta::{ServerAddr, Servers};
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
+use self::changes::AddressChanges;
 use crate::core::placement::Site;
 
 /// The parts of a registration that must survive a master restart.
@@ -79,6 +82,8 @@ pub struct Maintenance {
 pub struct Registry {
     list: BTreeMap<ServerNum, Arc<Server>>,
     by_id: BTreeMap<ServerId, ServerNum>,
+    by_name: BTreeMap<String, BTreeSet<ServerNum>>,
+    changes: AddressChanges,
     maintained: BTreeMap<ServerNum, Maintenance>,
     /// Removed servers, and whether each stays drained if it returns. All of them are draining.
     removed: BTreeMap<ServerNum, bool>,
@@ -136,12 +141,10 @@ impl Registry {
             Some(num) => *num,
             None => ServerNum(self.last.0.checked_add(1)?),
         };
-        self.last = self.last.max(num);
-        self.by_id.insert(info.id, num);
         let old = self.get(num);
         let reconciled = old.is_some_and(|old| old.info.boot == info.boot && old.reconciled);
         let draining = old.is_some_and(|old| old.draining);
-        self.list.insert(num, Arc::new(Server { num, info, reconciled, draining }));
+        self.restore(Server { num, info, reconciled, draining });
         self.epoch += 1;
         Some(num)
     }
@@ -232,14 +235,31 @@ impl Registry {
         self.log_mirrors = servers;
     }
 
-    /// Returns the server directory for clients.
-    #[must_use]
-    pub fn directory(&self) -> Servers {
-        Servers { epoch: self.epoch, list: self.iter().map(address).collect() }
+    /// Returns the servers with this name.
+    pub(crate) fn named(&self, name: &str) -> impl Iterator<Item = &Server> {
+        self.by_name.get(name).into_iter().flatten().filter_map(|num| self.get(*num))
     }
 
-    /// Restores a server from a checkpoint.
+    /// Returns the server directory for a peer whose list has the digest `known`.
+    #[must_use]
+    pub fn directory(&self, known: Option<u64>) -> Servers {
+        let (list, base) = match known.and_then(|digest| self.changes.since(digest)) {
+            Some(changed) => (changed.iter().filter_map(|num| self.get(*num)).map(address).collect(), known),
+            None => (self.iter().map(address).collect(), None),
+        };
+        Servers { epoch: self.epoch, list, digest: Some(self.changes.digest()), base }
+    }
+
+    /// Adds or replaces a server, without a new epoch.
     pub(crate) fn restore(&mut self, server: Server) {
+        let old = self.list.get(&server.num).map(Arc::as_ref);
+        self.changes.record(old.map(address).as_ref(), &address(&server));
+        if let Some(name) = old.map(|old| &old.info.name)
+            && self.by_name.get_mut(name).is_some_and(|nums| nums.remove(&server.num) && nums.is_empty())
+        {
+            self.by_name.remove(name);
+        }
+        self.by_name.entry(server.info.name.clone()).or_default().insert(server.num);
         self.last = self.last.max(server.num);
         self.by_id.insert(server.info.id, server.num);
         self.list.insert(server.num, Arc::new(server));

@@ -22,7 +22,7 @@ use crate::cluster::{Cluster, RW, commit, set_size};
 fn restarted_server_keeps_its_number_and_updates_its_address() {
     let mut cluster = Cluster::new(2, 2);
     let client = cluster.client();
-    let before = cluster.call(client.conn, &GetServers {}).unwrap();
+    let before = cluster.call(client.conn, &GetServers { known: None }).unwrap();
     assert_eq!(before.list.len(), 2);
     assert!(!cluster.call(client.conn, &KeepAlive { servers_epoch: before.epoch }).unwrap().servers_changed);
     let num = cluster.servers[0].num;

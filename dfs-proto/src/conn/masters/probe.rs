@@ -1,29 +1,56 @@
 //! A connection to one master, subscribed to its view of the group.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
 
 use super::LeaderDial;
-use crate::conn::{CallError, Conn, ConnError, GROUPS, Handler, Keyring, PeerAddr, Responder, Welcome};
-use crate::frame::Frame;
+use crate::conn::{
+    CallError, Conn, ConnError, GROUPS, Handler, Hello, Keyring, PeerAddr, Responder, Welcome,
+};
+use crate::frame::{Frame, Outgoing};
 use crate::group::{FindLeader, GroupChanged, GroupView};
+use crate::ids::NodeId;
 use crate::request::Op;
-use crate::security::TrustChanged;
+use crate::security::{Identity, TrustChanged};
 use crate::status::Status;
 
-/// Dropping it closes the connection, unless [`Probe::keep`] was called.
+/// Dropping the last clone closes the connection, unless [`Probe::keep`] was called.
+#[derive(Clone)]
 pub(super) struct Probe {
+    link: Arc<Link>,
+    views: watch::Receiver<Option<GroupView>>,
+}
+
+struct Link {
     conn: Conn,
     welcome: Welcome,
     filter: Arc<Filter>,
-    views: watch::Receiver<Option<GroupView>>,
+    addr: PeerAddr,
+    caller: Caller,
+}
+
+/// The parts of a dial that a connection keeps.
+#[derive(PartialEq)]
+struct Caller {
+    hello: Hello,
+    identity: Option<Identity>,
+    near: bool,
+}
+
+impl Caller {
+    fn of(dial: &LeaderDial) -> Caller {
+        // A process learns these two from its first leader.
+        let hello = Hello { cluster: None, server: None, ..dial.hello.clone() };
+        Caller { identity: hello.keyring.identity(), hello, near: dial.near }
+    }
 }
 
 /// Takes [`GroupChanged`] and [`TrustChanged`] out of the master's messages. The caller's handler sees only the connection that is kept.
 struct Filter {
-    handler: Arc<dyn Handler>,
+    /// Replaced when another search takes the connection over.
+    handler: Mutex<Arc<dyn Handler>>,
     views: watch::Sender<Option<GroupView>>,
     kept: AtomicBool,
     keyring: Keyring,
@@ -31,11 +58,12 @@ struct Filter {
 
 impl Probe {
     pub(super) async fn connect(addr: PeerAddr, dial: LeaderDial) -> Result<Probe, ConnError> {
+        let caller = Caller::of(&dial);
         let LeaderDial { mut hello, handler, limit, near, .. } = dial;
         hello.features |= GROUPS;
         let (sender, views) = watch::channel(None);
         let filter = Arc::new(Filter {
-            handler,
+            handler: Mutex::new(handler),
             views: sender,
             kept: AtomicBool::new(false),
             keyring: hello.keyring.clone(),
@@ -45,20 +73,45 @@ impl Probe {
         } else {
             Conn::connect(&addr, hello, filter.clone(), limit).await?
         };
-        let probe = Probe { conn, welcome, filter, views };
-        if probe.welcome.features & GROUPS != 0 {
-            let view = probe.conn.call(&FindLeader {}, limit).await.map_err(|error| probe.failed(error))?;
+        let probe = Probe { link: Arc::new(Link { conn, welcome, filter, addr, caller }), views };
+        if probe.link.welcome.features & GROUPS != 0 {
+            let view =
+                probe.link.conn.call(&FindLeader {}, limit).await.map_err(|error| probe.failed(error))?;
             // A notification that arrived meanwhile is newer than the reply.
-            probe.filter.views.send_modify(|known| {
+            probe.link.filter.views.send_modify(|known| {
                 known.get_or_insert(view.body);
             });
         }
         Ok(probe)
     }
 
+    /// Takes an idle connection over for `dial`, if it fits and its master still replies.
+    pub(super) async fn reuse(self, dial: &LeaderDial) -> Option<Probe> {
+        dial.hello.keyring.reload();
+        if self.link.caller != Caller::of(dial)
+            || dial.hello.cluster.is_some_and(|it| it != self.link.welcome.cluster)
+        {
+            return None;
+        }
+        // Notifications keep the view current.
+        self.link.conn.call_frame(Outgoing::new(Op::Ping), dial.limit / 2).await.ok()?;
+        *self.link.filter.handler.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&dial.handler);
+        Some(self)
+    }
+
+    /// Returns the address that was dialled.
+    pub(super) fn addr(&self) -> &PeerAddr {
+        &self.link.addr
+    }
+
+    /// Returns the master's id, if its build knows groups.
+    pub(super) fn master(&self) -> Option<NodeId> {
+        self.views.borrow().as_ref().map(|view| view.me)
+    }
+
     /// Converts the failure of a request that is part of connecting.
     pub(super) fn failed(&self, error: CallError) -> ConnError {
-        let addr = self.conn.peer().addr.clone();
+        let addr = self.link.conn.peer().addr.clone();
         match error {
             CallError::Deadline => ConnError::TimedOut { addr },
             CallError::Status(Status::NotLeader | Status::Overloaded, _) => ConnError::Closed { addr },
@@ -68,11 +121,11 @@ impl Probe {
     }
 
     pub(super) fn conn(&self) -> &Conn {
-        &self.conn
+        &self.link.conn
     }
 
     pub(super) fn welcome(&self) -> &Welcome {
-        &self.welcome
+        &self.link.welcome
     }
 
     /// Returns the newest view, or `None` if the master's build predates groups.
@@ -84,23 +137,29 @@ impl Probe {
     pub(super) async fn changed(&mut self) -> Option<GroupView> {
         tokio::select! {
             biased;
-            () = self.conn.wait_closed() => None,
+            () = self.link.conn.wait_closed() => None,
             _ = self.views.changed() => self.view(),
         }
     }
 
     /// Hands the connection to the caller.
     pub(super) fn keep(&self) -> (Conn, Welcome) {
-        self.filter.kept.store(true, Ordering::Release);
-        (self.conn.clone(), self.welcome.clone())
+        self.link.filter.kept.store(true, Ordering::Release);
+        (self.link.conn.clone(), self.link.welcome.clone())
     }
 }
 
-impl Drop for Probe {
+impl Drop for Link {
     fn drop(&mut self) {
         if !self.filter.kept.load(Ordering::Acquire) {
             self.conn.close();
         }
+    }
+}
+
+impl Filter {
+    fn handler(&self) -> Arc<dyn Handler> {
+        Arc::clone(&self.handler.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -111,7 +170,7 @@ impl Handler for Filter {
                 frame.decode().map(|GroupChanged { view }| drop(self.views.send_replace(Some(view))))
             }
             Op::TrustChanged => frame.decode().map(|TrustChanged { trust }| self.keyring.set_trust(trust)),
-            _ => return self.handler.handle(conn, frame, reply),
+            _ => return self.handler().handle(conn, frame, reply),
         };
         if let Err(error) = taken {
             log::warn!("invalid message from a master: {error}");
@@ -120,19 +179,19 @@ impl Handler for Filter {
 
     fn closed(&self, conn: &Conn) {
         if self.kept.load(Ordering::Acquire) {
-            self.handler.closed(conn);
+            self.handler().closed(conn);
         }
     }
 
     fn count_sent(&self) -> Option<Arc<AtomicU64>> {
-        self.handler.count_sent()
+        self.handler().count_sent()
     }
 
     fn blocked(&self, conn: &Conn) {
-        self.handler.blocked(conn);
+        self.handler().blocked(conn);
     }
 
     fn unblocked(&self, conn: &Conn) {
-        self.handler.unblocked(conn);
+        self.handler().unblocked(conn);
     }
 }

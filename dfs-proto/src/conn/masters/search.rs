@@ -11,6 +11,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::probe::Probe;
+use super::standby::Standby;
 use super::{LeaderDial, endpoint_of};
 use crate::conn::endpoint::is_rejection;
 use crate::conn::{ConnError, DialError, Endpoint, PeerAddr};
@@ -28,6 +29,7 @@ enum Step {
 
 struct Search {
     dial: LeaderDial,
+    idle: Vec<Probe>,
     steps: FuturesUnordered<BoxFuture<'static, Step>>,
     /// Addresses whose turn has not come.
     waiting: VecDeque<Endpoint>,
@@ -39,10 +41,17 @@ struct Search {
     follower: Option<(PeerAddr, GroupView, Instant)>,
 }
 
-/// Returns the connection of the first master that serves.
-pub(super) async fn find_leader(endpoints: Vec<Endpoint>, dial: &LeaderDial) -> Result<Probe, DialError> {
+/// Returns the connection of the first master that serves. Uses the connections in `idle` instead of dialling their
+/// addresses, and leaves those to the followers in `standby`.
+pub(super) async fn find_leader(
+    endpoints: Vec<Endpoint>,
+    dial: &LeaderDial,
+    idle: Vec<Probe>,
+    standby: &Standby,
+) -> Result<Probe, DialError> {
     let mut search = Search {
         dial: dial.clone(),
+        idle,
         steps: FuturesUnordered::new(),
         waiting: endpoints.into(),
         resolved: Vec::new(),
@@ -71,8 +80,14 @@ pub(super) async fn find_leader(endpoints: Vec<Endpoint>, dial: &LeaderDial) -> 
                 search.note_failure(error.into());
             }
             Some(Step::Viewed(addr, mut probe)) => match probe.view() {
-                Some(view) if !view.serving => search.watch(addr, probe, view),
-                Some(_) | None => return Ok(*probe),
+                Some(view) if !view.serving => {
+                    standby.insert(&probe);
+                    search.watch(addr, probe, view);
+                }
+                Some(_) | None => {
+                    standby.remove(probe.master());
+                    return Ok(*probe);
+                }
             },
             None => return Err(search.into_error()),
         }
@@ -109,7 +124,13 @@ impl Search {
         }
         self.active.push(addr.clone());
         let dial = self.dial.clone();
+        let idle = self.idle.extract_if(.., |probe| *probe.addr() == addr).next();
         self.steps.push(Box::pin(async move {
+            if let Some(idle) = idle
+                && let Some(probe) = idle.reuse(&dial).await
+            {
+                return Step::Viewed(addr, Box::new(probe));
+            }
             match Probe::connect(addr.clone(), dial).await {
                 Ok(probe) => Step::Viewed(addr, Box::new(probe)),
                 Err(error) => Step::Failed(addr, error),

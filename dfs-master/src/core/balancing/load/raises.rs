@@ -90,7 +90,7 @@ impl Core {
                 break;
             }
             if self.can_accept_replica(target, chunk, &meta) {
-                self.replication.track_backfill(chunk, source, target, now);
+                self.replication.track_raise(chunk, source, target, now);
                 learners.push(LearnerChange { chunk, server: target });
             } else {
                 self.end_copy(

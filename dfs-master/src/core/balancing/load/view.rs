@@ -176,7 +176,7 @@ impl Core {
                 capacity_assumed: live.load.capacity_assumed,
                 total_bytes,
                 free_bytes: free_bytes.saturating_sub(bytes(&coming, server.num)),
-                freeing_bytes: bytes(&leaving, server.num),
+                freeing_bytes: bytes(leaving, server.num),
                 copies_in: copies_in.get(&server.num).copied().unwrap_or(0),
                 copies_out: copies_out.get(&server.num).copied().unwrap_or(0),
                 p99_us: live.load.service_p99_us,
@@ -188,7 +188,7 @@ impl Core {
     }
 
     fn condition(&self, server: &Server) -> Condition {
-        let takes = || self.cluster.candidates().iter().any(|candidate| candidate.server == server.num);
+        let takes = || self.cluster.candidate(server.num).is_some();
         if !self.cluster.servers().is_up(server.num, self.now.mono) {
             Condition::Down
         } else if server.draining {

@@ -130,20 +130,34 @@ pub(super) fn spread(usages: &[ServerUsage]) -> u64 {
 /// Plans up to `most` moves. `active` comes from the previous plan.
 pub(super) fn plan(mut usages: Vec<ServerUsage>, movable: &[Movable], active: bool, most: usize) -> Plan {
     usages.retain(|usage| usage.total > 0);
+    usages.sort_by_key(|usage| usage.server);
     let limit = if active { END_PERMILLE } else { BEGIN_PERMILLE };
     if spread(&usages) <= limit {
         return Plan::default();
     }
+    // The moves of one plan can bring only this many further servers of a class to either end.
+    let reach = SERVERS + most;
+    let ends = |class: Vec<&ServerUsage>| {
+        let (emptiest, others) = class.split_at(reach.min(class.len()));
+        emptiest
+            .iter()
+            .chain(others.iter().rev().take(reach))
+            .map(|usage| (*usage).clone())
+            .collect::<Vec<_>>()
+    };
+    let mut ends: Vec<ServerUsage> = by_class(&usages).into_iter().flat_map(ends).collect();
+    let sources: BTreeSet<ServerNum> = ends.iter().map(|usage| usage.server).collect();
     // Move the coldest chunks first, so that readers keep their cached locations.
-    let mut movable: Vec<&Movable> = movable.iter().filter(|chunk| chunk.bytes > 0).collect();
-    movable.sort_by_key(|chunk| (chunk.read_milli, chunk.chunk));
+    let mut movable: Vec<&Movable> =
+        movable.iter().filter(|it| it.bytes > 0 && sources.contains(&it.from)).collect();
+    movable.sort_by_key(|chunk| (chunk.from, chunk.read_milli, chunk.chunk));
     let (mut moves, mut moved) = (Vec::new(), BTreeSet::new());
     while moves.len() < most
         && let Some(next) =
-            by_class(&usages).iter().find_map(|class| next_move(&usages, class, &movable, &moved))
+            by_class(&ends).iter().find_map(|class| next_move(&usages, class, &movable, &moved))
     {
         moved.insert(next.chunk);
-        for usage in &mut usages {
+        for usage in &mut ends {
             if usage.server == next.from {
                 usage.used = usage.used.saturating_sub(next.bytes);
             } else if usage.server == next.to {
@@ -171,8 +185,11 @@ fn next_move(
             if to.utilisation_permille > BUSY_PERMILLE {
                 continue;
             }
-            let of =
-                movable.iter().filter(|chunk| chunk.from == from.server && !moved.contains(&chunk.chunk));
+            let first = movable.partition_point(|chunk| chunk.from < from.server);
+            let of = movable[first..]
+                .iter()
+                .take_while(|chunk| chunk.from == from.server)
+                .filter(|chunk| !moved.contains(&chunk.chunk));
             if let Some(chunk) = of.into_iter().find(|chunk| is_better(usages, chunk, from, to)) {
                 let why = MoveReason::Usage { from_permille: from.permille(), to_permille: to.permille() };
                 let (from, to) = (from.server, to.server);
@@ -188,8 +205,9 @@ fn is_better(usages: &[ServerUsage], chunk: &Movable, from: &ServerUsage, to: &S
     if chunk.members.contains(&to.server) || !to.has_space(chunk.bytes) {
         return false;
     }
-    let stays = |usage: &&ServerUsage| chunk.members.contains(&usage.server) && usage.server != from.server;
-    let others: Vec<&ServerUsage> = usages.iter().filter(stays).collect();
+    let find = |server| usages.binary_search_by_key(server, |usage| usage.server).ok().map(|at| &usages[at]);
+    let others: Vec<&ServerUsage> =
+        chunk.members.iter().filter(|it| **it != from.server).filter_map(find).collect();
     // An unknown member may share any failure domain with the target.
     let known = others.len() + 1 == chunk.members.len();
     let after =

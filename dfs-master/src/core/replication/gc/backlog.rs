@@ -61,6 +61,15 @@ impl Backlog {
         size
     }
 
+    /// Removes the chunks of an ascending list. It visits only the replicas within the list's range.
+    pub(super) fn remove_all(&mut self, chunks: &[ChunkId]) {
+        let Some((first, last)) = chunks.first().zip(chunks.last()) else { return };
+        let within = self.replicas.range(first..=last).map(|(chunk, _)| *chunk);
+        for chunk in within.filter(|chunk| chunks.binary_search(chunk).is_ok()).collect::<Vec<_>>() {
+            self.remove(chunk);
+        }
+    }
+
     /// Records that the server deleted these replicas, at a time when it reported `free_before` free bytes.
     pub(super) fn deleted(&mut self, chunks: &[ChunkId], now: Micros, free_before: u64) {
         let size = chunks.iter().fold(Size::default(), |size, chunk| size.plus(self.remove(*chunk)));

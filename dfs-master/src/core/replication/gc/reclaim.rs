@@ -101,11 +101,9 @@ impl Reclaim {
         }
     }
 
-    /// Drops a chunk whose tombstone has expired.
-    pub(super) fn expire(&mut self, chunk: ChunkId) {
-        for state in self.servers.values_mut() {
-            state.backlog.remove(chunk);
-        }
+    /// Drops the chunks whose tombstones have expired, which must be in ascending order.
+    pub(super) fn expire(&mut self, chunks: &[ChunkId]) {
+        self.servers.values_mut().for_each(|state| state.backlog.remove_all(chunks));
     }
 
     /// Returns the servers that delete without delay.
@@ -209,9 +207,8 @@ impl Core {
     pub(super) fn add_to_backlogs(&mut self, chunk: ChunkId, bytes: u32) {
         let Some(tombstone) = self.state.tombstones.get(chunk) else { return };
         let gc = &mut self.replication.gc;
-        let may_have_stale = !gc.stale.is_empty() && !self.state.accepted_losses.contains_key(&chunk);
-        let stale = self.state.servers.iter().take_while(|_| may_have_stale).map(|server| server.num);
-        let stale = stale.filter(|server| gc.stale.contains_key(&(*server, chunk)));
+        let stale: Vec<_> =
+            gc.stale_holders(chunk).filter(|_| !self.state.accepted_losses.contains_key(&chunk)).collect();
         for server in tombstone.servers.iter().copied().chain(stale) {
             gc.reclaim.add(server, chunk, Some(bytes));
         }
@@ -259,6 +256,10 @@ impl Core {
 
     /// Returns the bytes that are free, await deletion or are in the trash, on all servers that are up.
     pub(crate) fn available_bytes(&self) -> u64 {
+        self.memoized(|memos| &memos.available_bytes, || self.sum_available_bytes())
+    }
+
+    fn sum_available_bytes(&self) -> u64 {
         let (now, orphans, none) = (self.now.mono, self.orphan_bytes(), Backlog::default());
         let chunk_size = u64::from(self.state.ns.chunk_size().bytes());
         let (mut sum, mut reported_sum) = (0_u64, 0_u64);
@@ -419,11 +420,22 @@ impl Core {
     /// `Recovering` if the chunk would lack replicas now, and deletions are about to change that.
     pub(crate) fn reclaim_for_new_chunk(&mut self, goal: usize) -> Result<(), Status> {
         let headroom = HEADROOM_CHUNKS * u64::from(self.state.ns.chunk_size().bytes());
-        let low = self.cluster.candidates().iter().filter(|candidate| candidate.usable_bytes() < headroom);
-        let low: Vec<ServerNum> = low.map(|candidate| candidate.server).collect();
+        let candidates = self.cluster.candidates().iter();
+        let find_low =
+            || candidates.clone().filter(|it| it.usable_bytes() < headroom).map(|it| it.server).collect();
+        // Servers stay expedited for longer than the count is cached.
+        let mut low: Vec<ServerNum> = Vec::new();
+        let count_takers = || {
+            low = find_low();
+            candidates.clone().filter(|candidate| candidate.has_space()).count()
+        };
+        let takers = self.memoized(|memos| &memos.takers, count_takers);
+        if takers < goal {
+            low = find_low();
+        }
         low.iter().for_each(|server| self.expedite(*server));
-        let takers = if low.is_empty() { goal } else { placement::takers(self.cluster.candidates()).0 };
-        if takers >= goal || !self.awaits_space(Need::Write, Purge::IfNeeded, |server| low.contains(&server))
+        if takers >= goal
+            || !self.awaits_space(Need::Write, Purge::IfNeeded, |server| low.binary_search(&server).is_ok())
         {
             return Ok(());
         }

@@ -112,14 +112,21 @@ impl Packed {
         (packed, (rest != Rest::default()).then_some(rest))
     }
 
-    /// Returns whether `server` holds a piece. Calls `rest` only if the holders may not all fit into the entry.
-    pub(super) fn has_member<'a>(&self, server: ServerNum, rest: impl FnOnce() -> Option<&'a Rest>) -> bool {
+    /// Returns whether a sought server holds a piece. Calls `rest` only if the holders may not all fit into the entry.
+    pub(super) fn has_member<'a>(
+        &self,
+        is_sought: impl Fn(ServerNum) -> bool,
+        rest: impl FnOnce() -> Option<&'a Rest>,
+    ) -> bool {
         let overflows = self.members[INLINE - 1].0 != 0 || self.flags & CODED != 0;
         let holds = |rest: &Rest| {
-            rest.members.contains(&server)
-                || rest.stripe.as_ref().is_some_and(|stripe| stripe.number_on(server).is_some())
+            rest.members.iter().any(|server| is_sought(*server))
+                || rest
+                    .stripe
+                    .as_ref()
+                    .is_some_and(|stripe| stripe.numbered().any(|(_, it)| is_sought(it.server)))
         };
-        self.members.contains(&server) || (overflows && rest().is_some_and(holds))
+        self.members.iter().any(|server| is_sought(*server)) || (overflows && rest().is_some_and(holds))
     }
 
     pub(super) fn unpack(&self, rest: Option<&Rest>) -> ChunkMeta {
