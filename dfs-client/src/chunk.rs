@@ -4,6 +4,7 @@
 
 mod coded;
 mod failover;
+mod lanes;
 mod locate;
 mod read;
 mod reconstruct;

@@ -18,11 +18,13 @@ mod copy;
 mod block_repair;
 mod durable;
 mod read;
+mod lane;
 
 pub use block_repair::*;
 pub use capability::*;
 pub use copy::*;
 pub use durable::*;
+pub use lane::{Lane, LanePlace};
 pub use read::*;
 
 use serde::{Deserialize, Serialize};

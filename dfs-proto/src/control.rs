@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::chunk::Member;
+use crate::chunk::{Lane, Member};
 use crate::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, Ino, KeyId, LogIndex, OpId,
     OpenNum, OsBootId, Seq, ServerId, ServerNum, SessionId, SizeEpoch, Term,
@@ -71,8 +71,10 @@ impl ServerFeatures {
     pub const INVENTORY_TURNS: ServerFeatures = ServerFeatures(1);
     /// [`ServerEvent::SessionsEnded`].
     pub const SESSION_BATCHES: ServerFeatures = ServerFeatures(2);
+    /// [`AddLearner::lane`], as a primary and as a learner.
+    pub const LANES: ServerFeatures = ServerFeatures(4);
     /// Those of this build.
-    pub const ALL: ServerFeatures = ServerFeatures(3);
+    pub const ALL: ServerFeatures = ServerFeatures(7);
 
     #[must_use]
     pub fn has(self, feature: ServerFeatures) -> bool {
@@ -464,6 +466,10 @@ pub struct AddLearner {
     /// The learner that this one fetches from instead of the members, for as long as that one makes progress.
     #[serde(default)]
     pub upstream: Option<ServerNum>,
+    /// Copy only this lane of the finalized chunk, and report nothing unless that fails. A later request without a lane
+    /// copies the rest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lane: Option<Lane>,
 }
 request!(AddLearner => Done);
 

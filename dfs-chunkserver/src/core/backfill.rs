@@ -6,3 +6,8 @@
 mod source;
 mod target;
 mod pull;
+
+use dfs_proto::ids::OpId;
+
+/// The `done` of a backfill's first FORWARD if the primary refuses further writes of its write epoch. Older learners ignore it.
+const FINALIZED: OpId = OpId(1);

@@ -56,12 +56,14 @@ pub(crate) enum DiskWork {
     /// A learner's write of a piece from the primary.
     Backfill {
         chunk: ChunkId,
+        ranges: Vec<Range>,
         version: ChunkVersion,
         call: CallToken,
     },
     /// A learner's comparison of a part.
     Compare {
         chunk: ChunkId,
+        first_block: u32,
         call: CallToken,
     },
     /// A learner's preparation of its replica.

@@ -197,5 +197,5 @@ impl<N: Net> ChunkOps<N> {
 }
 
 fn read_request((capability, range): (Capability, Range)) -> ReadRequest {
-    ReadRequest { capability, range, at_rest: false }
+    ReadRequest { capability, range, at_rest: false, is_of_lane: false }
 }

@@ -13,6 +13,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use super::lanes::LaneRead;
 use crate::chunk::ChunkOps;
 use crate::chunk::coded::{Attempt, Miss};
 use crate::chunk::locate::MapView;
@@ -130,6 +131,7 @@ impl<N: Net> ChunkOps<N> {
         let size_epoch = source.size_epoch();
         let mut backoff = Backoff::default();
         let (mut corrupt, mut corrupt_rounds) = (0, 0);
+        let (mut uses_lanes, mut lane_refused) = (wanted.op == Op::Read, None);
         let mut admission =
             Admission::new(&self.rpc, if wanted.op == Op::Read { piece.range.len } else { 0 });
         loop {
@@ -143,6 +145,16 @@ impl<N: Net> ChunkOps<N> {
                 }
                 check_recoverable(corrupt_rounds, &place, piece)?;
                 self.relocate(inode, &place, &mut source, &mut backoff, until).await?;
+                continue;
+            }
+            if uses_lanes && let Some(lane) = self.lane_of(inode, &place, piece.range) {
+                let read =
+                    self.read_lane(inode, (lane, piece.range), (&mut admission, &mut lane_refused), until);
+                match Box::pin(read).await? {
+                    LaneRead::Data(bytes) => return Ok(bytes),
+                    LaneRead::Retry => until.check()?,
+                    LaneRead::UseMembers => uses_lanes = false,
+                }
                 continue;
             }
             let first = if std::mem::take(&mut primary) {
@@ -248,7 +260,7 @@ impl<N: Net> ChunkOps<N> {
         let (range, grant) = (wanted.piece.range, self.at_rest(inode, place.index));
         let message = |server| {
             let (capability, at_rest) = (place.capability_for(server), grant.is_some());
-            ReadRequest { capability, range, at_rest }.to_message(wanted.op)
+            ReadRequest { capability, range, at_rest, is_of_lane: false }.to_message(wanted.op)
         };
         let deadline = until.cap(self.env.config.chunk_deadline);
         let (from, reply) = self
@@ -285,7 +297,7 @@ impl<N: Net> ChunkOps<N> {
     ///
     /// A secondary's pending writes are then on all members, and may be read even if the primary died before it
     /// confirmed them. A read may rely on this only if the grant is the same before and after it.
-    fn at_rest(&self, inode: &Inode, index: ChunkIndex) -> Option<GrantId> {
+    pub(super) fn at_rest(&self, inode: &Inode, index: ChunkIndex) -> Option<GrantId> {
         let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let state = inode.lock();
         let all_acked = !state.ops.has_abandoned() && state.ops.is_idle(index);

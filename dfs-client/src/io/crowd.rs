@@ -68,6 +68,14 @@ impl<N: Net> Io<N> {
                 continue;
             }
             let unused = match state.locations.get(ChunkIndex(index)) {
+                Some(Mapped::Place(place)) if !place.lanes.is_empty() => {
+                    // Consecutive windows are on different servers, so the chunk needs one in flight for each.
+                    let lanes = usize::from(place.lanes[0].lane.count.get());
+                    for at in missing.into_iter().take(lanes.saturating_sub(pending)) {
+                        self.prefetch_window(inode, state, owner, at, step);
+                    }
+                    continue;
+                }
                 Some(Mapped::Place(place)) => {
                     place.members.iter().filter(|member| servers.insert(member.server)).count()
                 }

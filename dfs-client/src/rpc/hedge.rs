@@ -149,6 +149,11 @@ impl<N: Net> Rpc<N> {
         (is_slow_after.filter(|after| *after < overdue), overdue)
     }
 
+    /// Treats the server as one that has just failed a request.
+    pub(crate) fn avoid(&self, server: ServerNum) {
+        lock(&self.servers).routes.unresponsive(server, self.env.now());
+    }
+
     /// Returns whether the server has failed a request in the last seconds, and has served none since.
     pub(crate) fn has_failed_lately(&self, server: ServerNum) -> bool {
         lock(&self.servers).routes.has_failed_lately(server, self.env.now())

@@ -288,6 +288,8 @@ pub struct Outcome {
     pub blocked: Vec<ChunkId>,
     /// The bytes that the decided copies will transfer.
     pub copied_bytes: u64,
+    /// The space that further surplus replicas may use.
+    pub surplus_left_bytes: u64,
 }
 
 /// Decides which chunks gain or lose replicas, in order of urgency: surplus replicas on full disks, hot chunks from the
@@ -310,5 +312,5 @@ pub fn decide(view: &View, thresholds: &Thresholds, now: Micros) -> Outcome {
     hot.into_iter().for_each(|chunk| raise::hot(&mut planner, chunk));
     // The coldest chunk has the most replicas to spare.
     rest.into_iter().rev().for_each(|chunk| lower::cold(&mut planner, chunk));
-    planner.outcome
+    planner.finish()
 }

@@ -28,6 +28,7 @@ mod layouts;
 
 use std::collections::BTreeMap;
 
+use dfs_proto::chunk::Lane;
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use dfs_proto::meta::FileKind;
 use dfs_proto::units::Micros;
@@ -188,8 +189,14 @@ impl Replication {
     }
 
     /// Like [`Self::track_backfill`], for a raise.
-    pub(crate) fn track_raise(&mut self, chunk: ChunkId, source: ServerNum, target: ServerNum, now: Micros) {
-        self.backfills.begin_for_load(chunk, source, target, now);
+    pub(crate) fn track_raise(
+        &mut self,
+        part: (ChunkId, Option<Lane>),
+        source: ServerNum,
+        target: ServerNum,
+        now: Micros,
+    ) {
+        self.backfills.begin_for_load(part, source, target, now);
     }
 
     /// Counts a coding job's builds on these servers towards the limits of backfills.

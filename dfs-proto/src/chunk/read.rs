@@ -12,6 +12,8 @@ use crate::units::{BLOCK_SIZE, IO_MAX, MasterMs};
 
 /// The byte that follows the capability if [`ReadRequest::at_rest`] is set.
 const AT_REST: u8 = 1;
+/// The byte for [`ReadRequest::is_of_lane`].
+const OF_LANE: u8 = 2;
 
 static ZEROS: [u8; IO_MAX as usize] = [0; IO_MAX as usize];
 
@@ -23,6 +25,8 @@ pub struct ReadRequest {
     /// The reader's grant implies that every write to the chunk was acknowledged, so a secondary may return pending
     /// data too.
     pub at_rest: bool,
+    /// The reader follows a [`LanePlace`](super::LanePlace), so a learner may reply. It excludes `at_rest`.
+    pub is_of_lane: bool,
 }
 
 impl ReadRequest {
@@ -36,7 +40,11 @@ impl ReadRequest {
             word2: self.range.offset,
             word3: self.range.len,
         };
-        let flags: &[u8] = if self.at_rest { &[AT_REST] } else { &[] };
+        let flags: &[u8] = match (self.is_of_lane, self.at_rest) {
+            (true, _) => &[OF_LANE],
+            (_, true) => &[AT_REST],
+            _ => &[],
+        };
         Outgoing::new(op).with_words(words).with_meta(Bytes::from([&cap.to_bytes(), flags].concat()))
     }
 
@@ -45,7 +53,7 @@ impl ReadRequest {
     pub fn from_frame(frame: &Frame) -> Option<ReadRequest> {
         let (capability, flags) = Capability::from_bytes(&frame.meta)?;
         let range = Range { offset: frame.header.words.word2, len: frame.header.words.word3 };
-        Some(ReadRequest { capability, range, at_rest: flags == [AT_REST] })
+        Some(ReadRequest { capability, range, at_rest: flags == [AT_REST], is_of_lane: flags == [OF_LANE] })
     }
 }
 

@@ -94,6 +94,9 @@ pub struct ChunkPlace {
     /// The fragments of a coded chunk. `members` then lists its replicas for read load, and is usually empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stripe: Option<Box<crate::coding::StripePlace>>,
+    /// The learners that serve a crowd. The members serve all other windows.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lanes: Vec<crate::chunk::LanePlace>,
 }
 
 impl ChunkPlace {

@@ -66,6 +66,7 @@ fn view() -> DirView {
         new: false,
         note: None,
         under_quota: false,
+        lanes: Vec::new(),
     };
     let entry = DirEntry { name: "f".into(), ino: attr.ino, kind: attr.kind, cookie: 9, attr: Some(attr) };
     let child = |cover| Child { entry: DirEntry { attr: None, ..entry.clone() }, cover, first: None };

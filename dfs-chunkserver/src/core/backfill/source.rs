@@ -11,6 +11,8 @@
 //! Steps 4 and 5 run for one at a time, because a report is valid
 //! for one configuration and each promotion creates the next.
 //!
+//! The backfill of a lane ends after step 2. The learner keeps serving the blocks until the master drops it.
+//!
 //! A backfill opens and closes with FORWARDs of kind Zero whose `create` names only the learner. No client write has
 //! that form.
 
@@ -25,6 +27,7 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use super::FINALIZED;
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, PeerReply, Reply, refuse, send_reply};
 use crate::core::replica::backfill::{AfterReply, Backfill};
@@ -60,6 +63,9 @@ impl Core {
                     backfill.mark_ready();
                     self.report_learner(now, body.chunk, out);
                 } else {
+                    if body.lane.is_none() {
+                        backfill.widen();
+                    }
                     let id = backfill.id(body.chunk);
                     self.bypass_stalled_upstream(now, id, out);
                 }
@@ -73,7 +79,8 @@ impl Core {
         primary.backfills.push(Backfill::new(now, body, attempt));
         let meta = base_forward(replica, None);
         let work = PeerWork::Backfill(BackfillId { chunk: body.chunk, attempt, part: None });
-        let meta = ForwardMeta { create: vec![body.learner], ..meta };
+        let done = if replica.finalized { FINALIZED } else { meta.done };
+        let meta = ForwardMeta { create: vec![body.learner], done, ..meta };
         self.work.forward(body.learner, work, meta, Bytes::new(), out);
         send_reply(call, Reply::Done, out);
     }
@@ -86,7 +93,7 @@ impl Core {
         if replica.members.iter().any(|member| member.server == body.learner.server) {
             return Err(Status::Exists);
         }
-        Ok(())
+        if body.lane.is_some() && !replica.finalized { Err(Status::Invalid) } else { Ok(()) }
     }
 
     /// Handles a learner's reply, or its timeout.

@@ -1,17 +1,21 @@
 //! The learner's side of a backfill.
 //!
 //! The learner starts from the existing replica or an empty one. It reports the blocks that it lacks, and receives them
-//! and the primary's op table. It serves nothing until a configuration names it as a member.
+//! and the primary's op table. Until a configuration names it as a member, it serves only the copied blocks of a
+//! finalized chunk (R6).
 
 use bytes::Bytes;
-use dfs_proto::chunk::{ForwardKind, ForwardMeta};
+use dfs_proto::chunk::{ForwardKind, ForwardMeta, Range};
 use dfs_proto::ids::{ChunkId, ChunkVersion};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
+use dfs_proto::units::BLOCK_SIZE;
 
+use super::FINALIZED;
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
-use crate::core::replica::pull::bits_of;
+use crate::core::replica::blocks::Blocks;
+use crate::core::replica::pull::{Copied, LearnerState, bits_of};
 use crate::core::replica::seq_window::SeqWindow;
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::{AppliedOp, DiskWork};
@@ -72,6 +76,14 @@ impl Core {
         let old = self.replicas.get(&chunk).filter(|old| old.has_file);
         let keep = old.is_some_and(|old| old.disk == disk && may_start_from(&old));
 
+        let mut learner_state = Box::<LearnerState>::default();
+        if meta.done == FINALIZED {
+            // Readers of a lane continue while the master repeats its request, or asks for the rest.
+            let epoch = (meta.version, meta.open_num);
+            let old = self.replicas.learner_state(chunk).and_then(|old| old.copied.take());
+            let old = old.filter(|old| keep && old.epoch == epoch);
+            learner_state.copied = old.or_else(|| Some(Copied::new(epoch, self.node.chunk_size())));
+        }
         self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
         self.faults.replica_replaced(chunk);
         self.damage.remove(chunk);
@@ -87,7 +99,7 @@ impl Core {
         replica.has_file = keep;
         replica.state = MemberState::Learner;
         replica.applied = SeqWindow::starting_at(meta.seq);
-        replica.learner_state = Some(Box::default());
+        replica.learner_state = Some(learner_state);
         replica.disk_ops = 1;
         let header = replica.header();
         self.replicas.insert_learner(replica);
@@ -126,7 +138,12 @@ impl Core {
         }
         replica.disk_ops += 1;
         self.disks.charge(replica.disk, &payload);
-        let work = DiskWork::Backfill { chunk: meta.chunk, version: meta.version, call };
+        let work = DiskWork::Backfill {
+            chunk: meta.chunk,
+            version: meta.version,
+            call,
+            ranges: meta.ranges.clone(),
+        };
         let op = DiskOp::Write {
             chunk: meta.chunk,
             create: (!replica.has_file).then(|| replica.header()),
@@ -151,12 +168,17 @@ impl Core {
         }
         replica.disk_ops += 1;
         let op = DiskOp::Compare { chunk, offset: range.offset, entries: meta.crcs };
-        self.work.disk(replica.disk, DiskWork::Compare { chunk, call }, op, out);
+        self.work.disk(
+            replica.disk,
+            DiskWork::Compare { chunk, call, first_block: range.offset / BLOCK_SIZE },
+            op,
+            out,
+        );
     }
 
     pub(crate) fn compared_on_disk(
         &mut self,
-        chunk: ChunkId,
+        (chunk, first_block): (ChunkId, u32),
         call: CallToken,
         done: &DiskDone,
         out: &mut Vec<Effect>,
@@ -166,6 +188,10 @@ impl Core {
                 let learner = self.replicas.get_mut(&chunk);
                 if let Some(learner) = learner.filter(|replica| replica.state == MemberState::Learner) {
                     learner.has_file = true;
+                }
+                if let Some(learner_state) = self.replicas.learner_state(chunk) {
+                    let equal = (first_block..).zip(differ).filter(|(_, differs)| !**differs);
+                    learner_state.mark_copied(equal.map(|(block, _)| block));
                 }
                 send_reply(call, Reply::Compared(bits_of(differ)), out);
             }
@@ -184,7 +210,7 @@ impl Core {
 
     pub(crate) fn backfill_on_disk(
         &mut self,
-        chunk: ChunkId,
+        (chunk, ranges): (ChunkId, &[Range]),
         version: ChunkVersion,
         call: CallToken,
         done: &DiskDone,
@@ -203,6 +229,10 @@ impl Core {
                     self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)
                 {
                     replica.has_file = true;
+                    replica
+                        .learner_state
+                        .iter_mut()
+                        .for_each(|learner| learner.mark_copied(Blocks::of(ranges).each()));
                 }
                 send_reply(call, Reply::Done, out);
             }

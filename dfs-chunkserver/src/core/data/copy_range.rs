@@ -21,7 +21,7 @@ pub const SOURCE_LIMIT_MS: u64 = 2_000;
 
 fn source(copy: &CopyRange) -> ReadRequest {
     let range = Range { offset: copy.from.offset, len: copy.range.len };
-    ReadRequest { capability: copy.from.capability, range, at_rest: false }
+    ReadRequest { capability: copy.from.capability, range, at_rest: false, is_of_lane: false }
 }
 
 /// Builds the read of the source. `client` is the verified principal of the connection that sent `copy`.

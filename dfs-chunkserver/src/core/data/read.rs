@@ -1,10 +1,10 @@
-//! Reads at any member: the checks before and after the disk read (R2, R3, I6).
+//! Reads at any member, or at the learner of a lane: the checks before and after the disk read (R2, R3, R6, I6).
 //!
 //! The read takes effect at the disk read, between the two checks.
 
 use dfs_proto::chunk::{Capability, Range, ReadRequest, Stamp};
 use dfs_proto::control::{ChunkHeat, HeatDetail};
-use dfs_proto::ids::{ChunkId, ChunkVersion};
+use dfs_proto::ids::{ChunkId, ChunkVersion, OpenNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::{IO_MAX, Micros};
@@ -15,7 +15,7 @@ use crate::core::io::{CallToken, DiskFault, DiskIx, Effect};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::map::ReplicaRef;
 use crate::core::replica::primary_state::PARKED_MAX;
-use crate::core::replica::{Replica, check_serving};
+use crate::core::replica::{MemberState, Replica, check_serving};
 
 /// The result of [`Core::begin_read`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,6 +38,8 @@ pub struct ReadTicket {
     /// Clients that are streaming the chunk from this server.
     pub readers: u16,
     version: ChunkVersion,
+    /// The finalized write epoch, if a learner serves the read.
+    lane_of: Option<OpenNum>,
     blocks: Blocks,
     begun: u64,
     pending: bool,
@@ -88,8 +90,14 @@ impl Core {
             return Err(Status::Invalid);
         }
         let me = self.node.me().ok_or(Status::NotServing)?;
-        let replica = self.readable(cap)?;
         let blocks = Blocks::of(&[request.range]);
+        let replica = match self.readable(cap) {
+            Err(Status::NotServing) if request.is_of_lane => {
+                let replica = self.replicas.get(&cap.chunk).ok_or(Status::NotServing)?;
+                check_copied(&replica, (cap.version, cap.open_num), &blocks).map(|()| replica)?
+            }
+            member => member?,
+        };
         let mut pending = false;
         if replica.is_primary(me.server) {
             if replica.primary.as_ref().is_some_and(|primary| primary.is_written(&blocks)) {
@@ -108,6 +116,7 @@ impl Core {
                 chunk: cap.chunk,
                 range: request.range,
                 version: replica.version,
+                lane_of: (replica.state == MemberState::Learner).then_some(cap.open_num),
                 blocks,
                 begun: replica.begun.count(),
                 readers: self.data.streams.record(now, cap.chunk, cap.session, request.range.len),
@@ -170,7 +179,11 @@ impl Core {
         let Some(replica) = self.replicas.get(&ticket.chunk) else {
             return ReadEnd::Refused(Status::NoChunk);
         };
-        if let Err(status) = check_serving(&replica, ticket.version) {
+        let serves = match ticket.lane_of {
+            Some(open_num) => check_copied(&replica, (ticket.version, open_num), &ticket.blocks),
+            None => check_serving(&replica, ticket.version),
+        };
+        if let Err(status) = serves {
             return ReadEnd::Refused(status);
         }
         if replica.begun.since(ticket.begun, &ticket.blocks) && !planted!(OvertakenRead) {
@@ -178,6 +191,8 @@ impl Core {
         }
         match read {
             Ok(()) => ReadEnd::Send(Stamp { pending: ticket.pending, ..stamp }),
+            // The next comparison with the primary finds the block, and replaces it.
+            Err(fault) if ticket.lane_of.is_some() => ReadEnd::Refused(fault.status()),
             Err(fault) => {
                 self.fault_found(now, ticket.chunk, fault, out);
                 ReadEnd::Refused(fault.status())
@@ -198,6 +213,16 @@ impl Core {
             return Status::WrongChunkVersion;
         }
         if self.node.lease().was_issued_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
+    }
+}
+
+/// Checks that a learner has these blocks as the write epoch was finalized. `Recovering` means that they may be coming.
+fn check_copied(replica: &Replica, epoch: (ChunkVersion, OpenNum), blocks: &Blocks) -> Result<(), Status> {
+    let learner_state = replica.learner_state.as_ref().filter(|_| replica.state == MemberState::Learner);
+    match learner_state.and_then(|state| state.copied.as_ref()).filter(|copied| copied.epoch == epoch) {
+        Some(copied) if copied.contains(blocks) => Ok(()),
+        Some(_) => Err(Status::Recovering),
+        None => Err(Status::NotServing),
     }
 }
 

@@ -52,10 +52,12 @@ impl Core {
             DiskWork::Forward { chunk, version, seq, op } => {
                 self.forward_on_disk(now, (chunk, version, seq), op, &done, out);
             }
-            DiskWork::Backfill { chunk, version, call } => {
-                self.backfill_on_disk(chunk, version, call, &done, out)
+            DiskWork::Backfill { chunk, ranges, version, call } => {
+                self.backfill_on_disk((chunk, &ranges), version, call, &done, out)
             }
-            DiskWork::Compare { chunk, call } => self.compared_on_disk(chunk, call, &done, out),
+            DiskWork::Compare { chunk, first_block, call } => {
+                self.compared_on_disk((chunk, first_block), call, &done, out)
+            }
             DiskWork::Begin { chunk, call } => self.learner_begun(call, chunk, &done, out),
             DiskWork::Sync { job, chunks } => self.sync_on_disk(job, &chunks, &done, out),
             DiskWork::ForwardSync { job, chunks } => self.forward_sync_on_disk(job, &chunks, &done, out),

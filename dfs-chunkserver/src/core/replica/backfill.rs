@@ -2,11 +2,11 @@
 
 pub(crate) mod part;
 
-use dfs_proto::chunk::{Member, Range};
+use dfs_proto::chunk::{Lane, Member, Range};
 use dfs_proto::control::AddLearner;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
-use dfs_proto::units::{BLOCK_SIZE, Micros};
+use dfs_proto::units::{BLOCK_SIZE, IO_MAX, Micros};
 
 use crate::core::io::PeerReply;
 use crate::core::replica::Replica;
@@ -22,6 +22,8 @@ const PARTS_OF_CHUNK: u32 = 16;
 const PART_MIN: u32 = 4 * BLOCK_SIZE;
 /// Parts in flight, so that no link idles while waiting for a reply.
 const PARTS: usize = 4;
+/// The same for a lane, whose readers wait for its windows in order.
+const LANE_PARTS: usize = 1;
 /// A learner leaves the chain if its upstream has delivered no part for this long.
 const STALL_MS: u64 = 8_000;
 
@@ -31,6 +33,10 @@ pub(crate) struct Backfill {
     attempt: u64,
     /// The learner that it fetches from, if not from the members.
     upstream: Option<ServerNum>,
+    /// The lane that is being copied, from the members.
+    lane: Option<Lane>,
+    /// The master wants the whole chunk.
+    is_whole: bool,
     /// When a part last began or finished.
     progressed: Micros,
     stage: Stage,
@@ -83,6 +89,8 @@ pub(crate) enum NextPart {
     Lock(Range),
     /// All parts are copied: ask the learner to sync.
     Sync,
+    /// The lane is copied, and the backfill is over.
+    End,
 }
 
 impl Backfill {
@@ -91,6 +99,8 @@ impl Backfill {
         Backfill {
             learner: body.learner,
             upstream: body.upstream,
+            lane: body.lane,
+            is_whole: body.lane.is_none(),
             progressed: now,
             attempt,
             stage: Stage::Beginning,
@@ -189,7 +199,12 @@ impl Backfill {
 
     /// Starts copying at byte `offset` of the chunk.
     pub(crate) fn start_copying(&mut self, offset: u32) {
-        (self.stage, self.next) = (Stage::Copying, offset);
+        (self.stage, self.next) = (Stage::Copying, offset.max(self.lane.map_or(0, Lane::start)));
+    }
+
+    /// Makes the backfill of a lane continue with the whole chunk.
+    pub(crate) fn widen(&mut self) {
+        self.is_whole = true;
     }
 
     /// Starts the next part, or the sync after the last one. `is_available` is [`Replica::is_next_part_available`].
@@ -201,15 +216,26 @@ impl Backfill {
             if !self.parts.is_empty() {
                 return NextPart::Wait;
             }
+            if !self.is_whole {
+                return NextPart::End;
+            }
+            if self.lane.take().is_some() {
+                self.next = 0;
+                return self.next_part(now, chunk_size, true);
+            }
             (self.stage, self.waits) = (Stage::Syncing, 1);
             self.syncs += 1;
             return NextPart::Sync;
         }
-        if self.parts.len() >= PARTS || !is_available {
+        let (parts, len, stride) = match self.lane {
+            Some(lane) => (LANE_PARTS, IO_MAX, lane.stride()),
+            None => (PARTS, part_len(chunk_size), part_len(chunk_size)),
+        };
+        if self.parts.len() >= parts || !is_available {
             return NextPart::Wait;
         }
-        let range = Range { offset: self.next, len: part_len(chunk_size).min(chunk_size - self.next) };
-        (self.next, self.progressed) = (range.end(), now);
+        let range = Range { offset: self.next, len: len.min(chunk_size - self.next) };
+        (self.next, self.progressed) = (self.next + stride, now);
         self.parts.push(Part::new(range));
         NextPart::Lock(range)
     }
@@ -285,12 +311,10 @@ impl Replica {
 
     /// Returns the backfill that `id` follows. Only an older one qualifies, so the chain has no cycles.
     fn upstream(&self, id: BackfillId) -> Option<&Backfill> {
-        let server = self.backfill(id)?.upstream?;
-        self.primary
-            .as_ref()?
-            .backfills
-            .iter()
-            .find(|backfill| backfill.learner.server == server && backfill.attempt < id.attempt)
+        let server = self.backfill(id).filter(|backfill| backfill.lane.is_none())?.upstream?;
+        self.primary.as_ref()?.backfills.iter().find(|backfill| {
+            backfill.learner.server == server && backfill.attempt < id.attempt && backfill.lane.is_none()
+        })
     }
 
     /// Returns whether the next part of the backfill can be fetched yet.

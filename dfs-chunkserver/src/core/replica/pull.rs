@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use dfs_proto::checksum::{HOLE, LOST};
 use dfs_proto::chunk::{ForwardMeta, ForwardSyncChunk, Member, Range};
+use dfs_proto::ids::{ChunkVersion, OpenNum};
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::io::{CallToken, PeerReply};
@@ -19,6 +20,8 @@ const FETCHES: usize = 4;
 /// A learner's work in progress.
 #[derive(Debug, Default)]
 pub(crate) struct LearnerState {
+    /// The blocks that it may serve. `None` unless the chunk has been finalized since the backfill began.
+    pub(crate) copied: Option<Copied>,
     /// Blocks that writes have touched since they were compared.
     written: BTreeSet<u32>,
     /// The primary's unanswered pull requests.
@@ -32,6 +35,23 @@ pub(crate) struct LearnerState {
     held: Vec<(CallToken, ForwardMeta, Bytes)>,
     /// Syncs queued behind the one in flight, and whether each wants a digest. `None` if no sync is in flight.
     syncs: Option<Vec<(CallToken, ForwardSyncChunk, bool)>>,
+}
+
+/// The blocks of a learner that equal those with which a write epoch was finalized.
+#[derive(Debug)]
+pub(crate) struct Copied {
+    pub(crate) epoch: (ChunkVersion, OpenNum),
+    blocks: Vec<bool>,
+}
+
+impl Copied {
+    pub(crate) fn new(epoch: (ChunkVersion, OpenNum), chunk_size: u32) -> Copied {
+        Copied { epoch, blocks: vec![false; (chunk_size / BLOCK_SIZE) as usize] }
+    }
+
+    pub(crate) fn contains(&self, blocks: &Blocks) -> bool {
+        blocks.each().all(|block| self.blocks.get(block as usize) == Some(&true))
+    }
 }
 
 /// One pull request.
@@ -75,6 +95,16 @@ pub(crate) enum Fetched {
 }
 
 impl LearnerState {
+    /// Records that these blocks equal the primary's.
+    pub(crate) fn mark_copied(&mut self, blocks: impl Iterator<Item = u32>) {
+        let Some(copied) = &mut self.copied else { return };
+        for block in blocks {
+            if let Some(slot) = copied.blocks.get_mut(block as usize) {
+                *slot = true;
+            }
+        }
+    }
+
     /// Returns whether the disk is writing pulled data to any of these blocks.
     pub(crate) fn is_writing(&self, blocks: &Blocks) -> bool {
         self.writing.iter().any(|(_, writing)| writing.overlaps(blocks))
@@ -88,6 +118,7 @@ impl LearnerState {
     /// Records that a write has touched these blocks.
     pub(crate) fn written(&mut self, blocks: &Blocks) {
         self.written.extend(blocks.each());
+        self.copied = None;
     }
 
     /// Clears that record for a range that is being compared again under the primary's lock.
@@ -218,6 +249,7 @@ impl LearnerState {
         let (_, blocks) = self.writing.swap_remove(at);
         if succeeded && let Some(pull) = self.pulls.get_mut(&pulled.pull) {
             pull.got.extend(blocks.each());
+            self.mark_copied(blocks.each());
         }
         true
     }

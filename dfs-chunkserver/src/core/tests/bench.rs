@@ -392,6 +392,7 @@ impl Bench {
             version: ChunkVersion(version),
             config: ConfigNum(config),
             learner: self.member(learner),
+            lane: None,
         };
         let call = self.request(at, |call| Input::AddLearner { call, body });
         assert_eq!(self.replies[&call], Reply::Done);
@@ -615,7 +616,12 @@ pub(crate) fn write_of(
 }
 
 pub(crate) fn read_of(cap: Capability, block: u32) -> ReadRequest {
-    ReadRequest { capability: sealed(cap), range: Range { offset: block * 4096, len: 4096 }, at_rest: false }
+    ReadRequest {
+        capability: sealed(cap),
+        range: Range { offset: block * 4096, len: 4096 },
+        at_rest: false,
+        is_of_lane: false,
+    }
 }
 
 fn part_crcs(range: Range, data: &[u8]) -> Vec<u32> {

@@ -8,6 +8,7 @@
 //! first write, so that writers do not pay for them.
 
 mod act;
+mod crowds;
 mod heat;
 mod history;
 mod record;
@@ -22,6 +23,7 @@ use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::{Micros, Timespec};
 
+use self::crowds::Crowds;
 use self::heat::{Heat, Reported};
 use self::history::History;
 use self::raises::Raise;
@@ -59,6 +61,9 @@ pub(crate) struct LoadPolicy {
     raises: BTreeMap<ChunkId, Raise>,
 
     history: History,
+    crowds: Crowds,
+    /// The space that further surplus replicas may use, as of the last policy step.
+    surplus_left_bytes: u64,
     /// Chunks that the last load log record showed above their goal or changing. The next record shows their outcome.
     logged: BTreeSet<ChunkId>,
     next: Micros,
@@ -124,6 +129,7 @@ impl LoadPolicy {
         details: &[HeatDetail],
         now: Micros,
     ) {
+        self.crowds.note_report(server, hot, details);
         self.heat.store_report(server, hot, details, now);
     }
 
@@ -183,6 +189,7 @@ impl Core {
             self.balancing.load.next = now.plus_ms(STEP_MS);
             self.decide_on_load();
         }
+        self.crowds_tick();
         self.advance_raises();
     }
 
@@ -211,6 +218,7 @@ impl Core {
         view.budget_bytes = bucket.bytes();
         let outcome = decide(&view, &thresholds, now);
         load.bucket = Some(bucket.spend(outcome.copied_bytes));
+        load.surplus_left_bytes = outcome.surplus_left_bytes;
         if self.config.load_log {
             let (decisions, held) = (outcome.decisions.clone(), outcome.held.clone());
             self.log_load(view, Seen { first, limits, decisions, held });

@@ -3,14 +3,16 @@
 //! Invariant (I11): a write capability is issued only for a chunk that is Active, is open in the log, and has
 //! only confirmed members.
 
-use dfs_proto::chunk::{Capability, Member, Rights};
+use dfs_proto::chunk::{Capability, LanePlace, Member, Rights};
 use dfs_proto::coding::{FragmentPlace, StripePlace};
 use dfs_proto::control::FRAGMENT_VERSION;
 use dfs_proto::ids::{
     ChunkId, ChunkVersion, Ino, KeyId, LogIndex, OpenNum, PrincipalId, ServerNum, SessionId,
 };
 use dfs_proto::key::Seal;
-use dfs_proto::meta::{ChunkPlace, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap};
+use dfs_proto::meta::{
+    ChunkPlace, GrantKind, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap,
+};
 use dfs_proto::security::Mode;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, MasterMs};
@@ -101,9 +103,7 @@ impl Core {
             self.check_needs_sync(ChunkSlot { ino, index }, chunk, since)?;
         }
         let grant = self.coherence.grants().held(ino, session);
-        if !self.coherence.grants().is_open(ino, session, true)
-            && grant.kind != dfs_proto::meta::GrantKind::Write
-        {
+        if !self.coherence.grants().is_open(ino, session, true) && grant.kind != GrantKind::Write {
             self.state.ns.getattr(ino)?;
             return Err(Status::BadHandle);
         }
@@ -296,7 +296,29 @@ impl Core {
             self.build_location(session, at, chunk, meta, members, Rights { read: true, write: false });
         place.stripe =
             meta.layout.stripe().map(|stripe| Box::new(self.stripe_location(&place, meta, stripe)));
+        if !meta.learners.is_empty() && !meta.open && meta.is_active() {
+            place.lanes = self.lane_locations(&place.capability, meta);
+        }
         place
+    }
+
+    /// Returns the lanes of a finalized chunk, if the reader's grant excludes all writers (R6).
+    fn lane_locations(&self, capability: &Capability, meta: &ChunkMeta) -> Vec<LanePlace> {
+        let grant = self.coherence.grants().held(capability.ino, capability.session);
+        let holder = self.capability_holder(capability.session);
+        let locate = |(server, lane)| {
+            let servers = self.cluster.servers();
+            let learner = Member { server, boot: servers.get(server)?.boot? };
+            let capability = capability.sealed(self.mac_for(capability, learner, holder)?);
+            let serves = meta.learners.contains(&server) && servers.is_up(server, self.now.mono);
+            (serves && grant.kind == GrantKind::Read).then_some(LanePlace {
+                lane,
+                learner,
+                capability,
+                grant: grant.id,
+            })
+        };
+        self.replication.backfills().lanes(capability.chunk).filter_map(locate).collect()
     }
 
     /// Returns the fragments that serve now, each with a capability like that of its chunk's location.
@@ -427,6 +449,7 @@ impl Core {
             note: None,
             under_quota: false,
             stripe: None,
+            lanes: Vec::new(),
         }
     }
 }

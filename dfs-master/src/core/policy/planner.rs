@@ -252,6 +252,10 @@ impl<'a> Planner<'a> {
         }
     }
 
+    pub(super) fn finish(self) -> Outcome {
+        Outcome { surplus_left_bytes: self.surplus_allowed.saturating_sub(self.surplus_used), ..self.outcome }
+    }
+
     pub(super) fn hold(&mut self, chunk: &ChunkView, held: Held) {
         self.outcome.held.push((chunk.chunk, held));
     }

@@ -8,7 +8,7 @@ mod target;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 
-use dfs_proto::chunk::Member;
+use dfs_proto::chunk::{Lane, Member};
 use dfs_proto::control::{AddLearner, ServerEvent};
 use dfs_proto::ids::{ChunkId, LogIndex, Seq, ServerNum};
 use dfs_proto::meta::Done;
@@ -67,6 +67,9 @@ struct Backfill {
     completed: Option<Incarnation>,
     /// It belongs to a raise.
     is_for_load: bool,
+    /// The part that the learner serves. It copies nothing else until the backfill is widened.
+    lane: Option<Lane>,
+    is_widened: bool,
 }
 
 impl Backfill {
@@ -79,6 +82,8 @@ impl Backfill {
             ending: false,
             completed: None,
             is_for_load: false,
+            lane: None,
+            is_widened: false,
         }
     }
 }
@@ -136,6 +141,12 @@ impl Backfills {
         self.running.range(keys_of_chunk(chunk)).map(|(_, backfill)| backfill.target)
     }
 
+    /// Returns the chunk's learners that have a lane.
+    pub(crate) fn lanes(&self, chunk: ChunkId) -> impl Iterator<Item = (ServerNum, Lane)> + '_ {
+        let running = self.running.range(keys_of_chunk(chunk)).filter(|(_, backfill)| !backfill.ending);
+        running.filter_map(|(_, backfill)| Some((backfill.target, backfill.lane?)))
+    }
+
     pub(crate) fn is_running_to(&self, chunk: ChunkId, target: ServerNum) -> bool {
         self.running.contains_key(&(chunk, target))
     }
@@ -161,12 +172,12 @@ impl Backfills {
     /// Like [`Self::begin`], for a raise.
     pub(super) fn begin_for_load(
         &mut self,
-        chunk: ChunkId,
+        (chunk, lane): (ChunkId, Option<Lane>),
         source: ServerNum,
         target: ServerNum,
         now: Micros,
     ) {
-        self.track(chunk, Backfill { is_for_load: true, ..Backfill::new(source, target, now) });
+        self.track(chunk, Backfill { is_for_load: true, lane, ..Backfill::new(source, target, now) });
     }
 
     fn track(&mut self, chunk: ChunkId, backfill: Backfill) {
@@ -407,6 +418,20 @@ impl Core {
         }
     }
 
+    /// Has the learners of the chunk's lanes copy all of it, in the order of their pipeline.
+    pub(crate) fn widen_lanes(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        self.replication
+            .backfills
+            .running
+            .range_mut(keys_of_chunk(chunk))
+            .for_each(|(_, it)| it.is_widened = true);
+        for target in &meta.learners {
+            if self.replication.backfills.lanes(chunk).any(|(server, _)| server == *target) {
+                self.send_add_learner(self.state.applied, chunk, meta, *target);
+            }
+        }
+    }
+
     fn send_add_learner(&mut self, index: LogIndex, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
         let boot = self.cluster.servers().get(target).and_then(|live| live.boot);
         let (Some(boot), Some(source)) = (boot, meta.layout.replicas().primary()) else {
@@ -415,7 +440,9 @@ impl Core {
         let learner = Member { server: target, boot };
         let (version, config) = (meta.version, meta.config);
         let upstream = meta.learners.iter().copied().take_while(|learner| *learner != target).last();
-        let request = AddLearner { term: self.term(), chunk, version, config, learner, upstream };
+        let backfill = self.replication.backfills.running.get(&(chunk, target));
+        let lane = backfill.filter(|backfill| !backfill.is_widened).and_then(|backfill| backfill.lane);
+        let request = AddLearner { term: self.term(), chunk, version, config, learner, upstream, lane };
         let pending_call = PendingCall::AddLearner { chunk, learner };
         if !self.call(source, &request, pending_call, CALL_DEADLINE_MS, index) {
             self.drop_learner(chunk, target);

@@ -147,8 +147,7 @@ impl Running {
             disks: vec![self.disk_report(fabric)],
             max_term,
             max_meta_index,
-            max_chunk: self.core.newest_chunk(),
-        };
+            max_chunk: self.core.newest_chunk(),features: dfs_proto::control::ServerFeatures::ALL};
         self.call_master(fabric, encoded(&register), MasterCall::Register);
     }
 

@@ -27,6 +27,7 @@ impl Core {
             let Some(backfill) = self.backfill_of(id) else { return };
             let range = match backfill.next_part(now, chunk_size, is_available) {
                 NextPart::Wait => return,
+                NextPart::End => return self.drop_backfill(now, id, out),
                 NextPart::Sync => return self.sync_learner(id, false, out),
                 NextPart::Lock(range) => range,
             };

@@ -4,6 +4,7 @@
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
+use super::crowds::Crowd;
 use crate::core::Core;
 use crate::core::policy::CopyStep;
 use crate::core::replication::recovery::MemberState;
@@ -22,6 +23,8 @@ pub(super) struct Raise {
     copies: Vec<PlannedCopy>,
     /// When the chunk was last able to take learners.
     unblocked: Micros,
+    /// Set while its learners copy only their lanes.
+    pub(super) crowd: Option<Crowd>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +38,7 @@ impl Raise {
     pub(super) fn new(steps: Vec<CopyStep>, now: Micros) -> Raise {
         let copies =
             steps.into_iter().map(|step| PlannedCopy { step, failures: 0, not_before: now }).collect();
-        Raise { copies, unblocked: now }
+        Raise { copies, unblocked: now, crowd: None }
     }
 
     pub(super) fn steps(&self) -> impl ExactSizeIterator<Item = CopyStep> + '_ {
@@ -80,7 +83,7 @@ impl Core {
             return Ok(());
         };
         raise.unblocked = now;
-        let copies = raise.copies.clone();
+        let (copies, crowd) = (raise.copies.clone(), raise.crowd.clone());
 
         for PlannedCopy { step: CopyStep { target, .. }, not_before, .. } in copies {
             if self.replication.backfills().is_running_to(chunk, target) {
@@ -90,7 +93,8 @@ impl Core {
                 break;
             }
             if self.can_accept_replica(target, chunk, &meta) {
-                self.replication.track_raise(chunk, source, target, now);
+                let lane = crowd.as_ref().and_then(|crowd| crowd.lane_of(target));
+                self.replication.track_raise((chunk, lane), source, target, now);
                 learners.push(LearnerChange { chunk, server: target });
             } else {
                 self.end_copy(
@@ -162,9 +166,14 @@ impl Core {
         let has_goal =
             self.state.chunks.get(chunk).is_some_and(|meta| !meta.layout.is_below(self.state.goal_of(&meta)));
         for step in raise.steps() {
-            if has_goal && self.replication.backfills().is_running_to(chunk, step.target) {
+            if (has_goal || raise.crowd.is_some())
+                && self.replication.backfills().is_running_to(chunk, step.target)
+            {
                 self.drop_learner(chunk, step.target);
             }
+        }
+        if let Some(meta) = raise.crowd.and_then(|_| self.state.chunks.get(chunk)) {
+            self.push_location(chunk, &meta);
         }
     }
 
@@ -203,7 +212,7 @@ impl Core {
         }
     }
 
-    fn end_copy(&mut self, chunk: ChunkId, target: ServerNum, what: String) {
+    pub(super) fn end_copy(&mut self, chunk: ChunkId, target: ServerNum, what: String) {
         let load = &mut self.balancing.load;
         let Some(raise) = load.raises.get_mut(&chunk) else { return };
         raise.copies.retain(|copy| copy.step.target != target);

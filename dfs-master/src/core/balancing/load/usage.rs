@@ -12,7 +12,7 @@ const DOUBLINGS_MAX: u32 = 6;
 const FORGIVEN_MS: u64 = 600_000;
 
 /// Mean lifetime of a request in the decayed rate: the half-life of 10 s divided by ln 2.
-const LIFETIME_MS: u64 = 14_427;
+pub(super) const LIFETIME_MS: u64 = 14_427;
 /// After a pause this long, reads begin a new pass.
 const PAUSE_MS: u64 = 30_000;
 
@@ -73,6 +73,11 @@ impl Pass {
     pub(super) fn remaining(&self, chunk_bytes: u64) -> Option<u64> {
         let (once, read) = (chunk_bytes * u64::from(self.readers), self.total().saturating_sub(self.earlier));
         (read < once + once / 8).then(|| once.saturating_sub(read))
+    }
+
+    /// Returns when a client last streamed the chunk.
+    pub(super) fn active(&self) -> Micros {
+        self.active
     }
 
     fn total(&self) -> u64 {

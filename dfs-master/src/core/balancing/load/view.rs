@@ -20,7 +20,7 @@ const INBOUND_NOISE_PERMILLE: u16 = 100;
 /// Returns how much of a server's ability to serve reads is in use. `median` stands in for an unknown link capacity.
 ///
 /// Links are full duplex, so a server that only receives writes can still serve readers.
-fn read_utilisation(load: &ServerLoad, median: Option<u64>) -> u16 {
+pub(super) fn read_utilisation(load: &ServerLoad, median: Option<u64>) -> u16 {
     // Queueing that may be at either end counts as saturation: a needless copy is the cheaper mistake.
     if load.congested {
         return 1000;
@@ -122,7 +122,12 @@ impl Core {
     pub(super) fn under_way(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<UnderWay> {
         let load = &self.balancing.load;
         if let Some(raise) = load.raises.get(&chunk) {
-            return Some(UnderWay::Raise { to_come: raise.steps().len() });
+            // Lanes are no decision of the policy, and take the space of one replica.
+            return Some(if raise.crowd.is_some() {
+                UnderWay::Other
+            } else {
+                UnderWay::Raise { to_come: raise.steps().len() }
+            });
         }
         if meta.leaving.is_some()
             || self.replication.intents().lowering(chunk).is_some()

@@ -1,0 +1,85 @@
+//! Reads from the learners that serve a crowd (R6). After any failure, the caller reads from the members.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use dfs_proto::chunk::{LanePlace, Range, ReadRequest};
+use dfs_proto::meta::{ChunkPlace, GrantKind};
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::chunk::ChunkOps;
+use crate::deadline::Until;
+use crate::error::Result;
+use crate::inode::Inode;
+use crate::net::{Net, NetError};
+use crate::rpc::{Admission, Assignment, Refused};
+
+/// The pause before a learner is asked again for blocks that it is still fetching.
+const POLL: Duration = Duration::from_millis(50);
+/// How long a read waits for them. A read from the members would compete with that fetch.
+const FETCH_WAIT_MS: u64 = 4_000;
+/// How long it waits for a learner whose backfill has not begun.
+const BEGIN_WAIT_MS: u64 = 1_000;
+
+/// The result of [`ChunkOps::read_lane`].
+pub(super) enum LaneRead {
+    Data(Bytes),
+    /// The read has waited. The caller looks up the location again and retries.
+    Retry,
+    UseMembers,
+}
+
+impl<N: Net> ChunkOps<N> {
+    /// Returns the lane of a range, if this client may use it now.
+    pub(super) fn lane_of(&self, inode: &Inode, place: &ChunkPlace, range: Range) -> Option<LanePlace> {
+        let lane = place.lanes.iter().find(|it| it.lane.contains(range))?;
+        (self.is_unchanged(inode, lane) && !self.rpc.has_failed_lately(lane.learner.server)).then_some(*lane)
+    }
+
+    /// Returns whether no client can have written the chunk since the master named the lane.
+    fn is_unchanged(&self, inode: &Inode, lane: &LanePlace) -> bool {
+        self.at_rest(inode, lane.capability.index) == Some(lane.grant) && {
+            let state = inode.lock();
+            state.grant.kind() == GrantKind::Read && state.size.epoch() == lane.capability.size_epoch
+        }
+    }
+
+    /// Makes one attempt at a lane. `refused` is when its learner first refused this read.
+    pub(super) async fn read_lane(
+        &self,
+        inode: &Inode,
+        (lane, range): (LanePlace, Range),
+        (admission, refused): (&mut Admission<'_, N>, &mut Option<Micros>),
+        until: Until,
+    ) -> Result<LaneRead, Refused> {
+        let server = lane.learner.server;
+        if let Assignment::Retry = admission.assign(&[lane.learner], &[]).await {
+            return Ok(LaneRead::Retry);
+        }
+        let request = ReadRequest { capability: lane.capability, range, at_rest: false, is_of_lane: true };
+        let deadline = until.cap(self.env.config.chunk_deadline);
+        let reply = self.rpc.call_server(server, request.to_message(Op::Read), deadline).await;
+        admission.release(reply.is_ok().then_some(server));
+        let now = self.env.now();
+        let wait_ms = match reply {
+            Ok(frame) => {
+                inode.lock().crowd.note_readers(frame.header.load.queue, now);
+                let bytes = self.accept(&frame, Op::Read, range, until).await?;
+                return Ok(bytes
+                    .filter(|_| self.is_unchanged(inode, &lane))
+                    .map_or(LaneRead::UseMembers, LaneRead::Data));
+            }
+            Err(NetError::Status(Status::Recovering, _)) => FETCH_WAIT_MS,
+            Err(NetError::Status(Status::NoChunk | Status::WrongChunkVersion, _)) => BEGIN_WAIT_MS,
+            Err(_) => return Ok(LaneRead::UseMembers),
+        };
+        if now.ms_since(*refused.get_or_insert(now)) >= wait_ms {
+            self.rpc.avoid(server);
+            return Ok(LaneRead::UseMembers);
+        }
+        tokio::time::sleep(POLL).await;
+        Ok(LaneRead::Retry)
+    }
+}
