@@ -73,7 +73,7 @@ impl StubMaster {
             unix: body.unix.clone(),
             os_boot: body.os_boot,
         });
-        Servers { epoch: 1, list: list.collect(),base: None, digest: None}
+        Servers { epoch: 1, list: list.collect(), base: None, digest: None }
     }
 }
 

@@ -3,12 +3,10 @@
 //! `dfs-chunkserver` finds the mirrors of stopped servers, and those of running servers are fetched. `dfs-master` reads
 //! them and writes the directory.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use anyhow::Context;
-use dfs_proto::control::MIRROR_LIST_FILE;
 use dfs_proto::words::printable;
 
 use crate::connect::Target;
@@ -36,11 +34,8 @@ fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Tells the operator which servers' disks to bring, if not every server kept a mirror.
 fn name_chosen_mirrors(disks: &[PathBuf]) {
-    let lists = disks.iter().filter_map(|disk| std::fs::read_to_string(disk.join(MIRROR_LIST_FILE)).ok());
-    let lists: Vec<String> = lists.collect();
-    let addresses: BTreeSet<&str> = lists.iter().flat_map(|list| list.lines()).collect();
+    let addresses = offline::listed_mirrors(disks).join(", ");
     if !addresses.is_empty() {
-        let addresses = Vec::from_iter(addresses).join(", ");
         warn(&format!("note: the log mirrors were last on {}; include these servers", printable(&addresses)));
     }
 }

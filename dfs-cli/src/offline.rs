@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use dfs_proto::control::MIRROR_LIST_FILE;
 use dfs_proto::listing::Line;
 
 use crate::connect::Target;
@@ -129,6 +130,15 @@ fn write_lines(to: &mut impl Write, lines: &[Line]) -> std::io::Result<()> {
         to.write_all(b"\n")?;
     }
     to.flush()
+}
+
+/// Returns the addresses that these disks list as those of the chosen log mirrors.
+pub(crate) fn listed_mirrors(disks: &[PathBuf]) -> Vec<String> {
+    let lists = disks.iter().filter_map(|disk| std::fs::read_to_string(disk.join(MIRROR_LIST_FILE)).ok());
+    let mut addresses: Vec<String> = lists.collect::<String>().lines().map(str::to_owned).collect();
+    addresses.sort();
+    addresses.dedup();
+    addresses
 }
 
 /// Counts the log mirrors on these disks, from file names alone.

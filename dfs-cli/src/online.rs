@@ -104,10 +104,15 @@ pub(crate) fn mirrors(
 ) -> anyhow::Result<Vec<Line>> {
     let lines = offline::lines(disks, &["--copies"])?;
     let mut search = Search { cluster: cluster_of(&lines), lines, servers: servers.to_vec() };
+    search.add_listed(offline::listed_mirrors(disks));
     let mut next = 0;
     while let Some(server) = search.servers.get(next).cloned() {
-        match fetch_mirrors(&server, keyring, &mut search, &dir.join(&server)) {
+        let conn = dial(&server, keyring, &mut search.cluster);
+        let is_reached = conn.is_ok();
+        match conn.and_then(|conn| fetch_mirrors(&conn, &server, &mut search, &dir.join(&server))) {
             Ok(more) => search.lines.extend(more),
+            // Another attempt can get this mirror, so an older one must not take its place.
+            Err(error) if is_reached && is_curable(&error) => return Err(error),
             Err(error) if next < servers.len() => {
                 bail!("{error:#}; omit this server to continue without its log mirror")
             }
@@ -146,13 +151,17 @@ impl Search {
     }
 }
 
+/// Returns whether a fetch has failed on the scratch directory, or because the server still has a lease.
+fn is_curable(error: &anyhow::Error) -> bool {
+    error.is::<std::io::Error>() || format!("{error:#}").contains("this server has a master")
+}
+
 fn fetch_mirrors(
+    conn: &connect::Connection,
     server: &str,
-    keyring: &Keyring,
     search: &mut Search,
     dir: &Path,
 ) -> anyhow::Result<Vec<Line>> {
-    let conn = dial(server, keyring, &mut search.cluster)?;
     let mut lines = Vec::new();
     let progress = Progress::show(format!("fetching log mirrors from {server}"));
     for disk in 0.. {
@@ -168,7 +177,7 @@ fn fetch_mirrors(
         for CopyFiles { about, written, dir: mirror, files } in part.copies {
             for file in &files {
                 progress.say(format!("fetching {} from {server}, {}", file.name.as_str(), bytes(file.len)));
-                fetch(&conn, disk, file, &dir.join(file.name.as_str()))
+                fetch(conn, disk, file, &dir.join(file.name.as_str()))
                     .with_context(|| format!("{server}: {}", file.name.as_str()))?;
             }
             let path = dir.join(mirror.as_str());

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use dfs_proto::meta::Servers;
 use tokio::sync::Notify;
 
-pub(crate) use self::admission::{Admission, Assignment};
+pub(crate) use self::admission::{Admission, Assignment, LARGE_BYTES};
 pub(crate) use self::master::{Refused, Reply, Scope};
 pub(crate) use self::retry::{Backoff, ChunkNext, after_chunk};
 

@@ -67,14 +67,12 @@ request!(Register => Registered);
 pub struct ServerFeatures(u32);
 
 impl ServerFeatures {
-    /// [`Inventory::turn`].
-    pub const INVENTORY_TURNS: ServerFeatures = ServerFeatures(1);
     /// [`ServerEvent::SessionsEnded`].
-    pub const SESSION_BATCHES: ServerFeatures = ServerFeatures(2);
+    pub const SESSION_BATCHES: ServerFeatures = ServerFeatures(1);
     /// [`AddLearner::lane`], as a primary and as a learner.
-    pub const LANES: ServerFeatures = ServerFeatures(4);
+    pub const LANES: ServerFeatures = ServerFeatures(2);
     /// Those of this build.
-    pub const ALL: ServerFeatures = ServerFeatures(7);
+    pub const ALL: ServerFeatures = ServerFeatures(3);
 
     #[must_use]
     pub fn has(self, feature: ServerFeatures) -> bool {
@@ -131,6 +129,9 @@ pub struct Inventory {
     pub replicas: Vec<ReplicaInfo>,
     /// This is the last part. A replica is missing if the chunk map assigns it to this server and no part listed it.
     pub last: bool,
+    /// See [`Inventory::turn`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub turn: bool,
 }
 request!(Inventory => Done);
 
@@ -139,7 +140,7 @@ impl Inventory {
     /// inventories at once, and delays this reply until then.
     #[must_use]
     pub fn turn(boot: BootId) -> Inventory {
-        Inventory { boot, replicas: Vec::new(), last: false }
+        Inventory { boot, replicas: Vec::new(), last: false, turn: true }
     }
 }
 

@@ -15,6 +15,7 @@
 
 pub mod trace;
 pub mod copies;
+pub mod crowd;
 pub mod describe;
 pub mod fabric;
 pub mod leases;
@@ -75,6 +76,10 @@ pub struct Outcome {
     pub copies_met: u64,
     /// Backfills that ran in a pipeline with others.
     pub parallel_copies: u64,
+    /// Reads that the learner of a lane has served.
+    pub lane_reads: u64,
+    /// The time until the last client of a crowd had finished.
+    pub crowd_us: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
     pub successors: Successors,

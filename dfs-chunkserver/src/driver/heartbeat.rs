@@ -176,7 +176,11 @@ impl Link {
     /// Sends one part of the inventory. Returns where the next one begins.
     async fn send_inventory_part(&self, conn: &Conn, upto: ChunkId) -> Result<Option<ChunkId>, CallError> {
         let (replicas, next) = self.server.with_core(|core| core.inventory_part(upto, PACED_INVENTORY_PART));
-        conn.call(&Inventory { boot: self.ids.boot, replicas, last: next.is_none() }, CALL_LIMIT).await?;
+        conn.call(
+            &Inventory { boot: self.ids.boot, replicas, last: next.is_none(), turn: false },
+            CALL_LIMIT,
+        )
+        .await?;
         Ok(next)
     }
 

@@ -231,7 +231,15 @@ impl<D: Disk> MirrorSet<D> {
         let mut result = Ok(());
         for (disk, _) in self.disks.iter().zip(&self.failed).filter(|(_, has_failed)| !**has_failed) {
             for dir in SLOT_NAMES.map(dir_of) {
-                if let Ok(Some(about)) = read_about(disk, &dir) {
+                let about = match read_about(disk, &dir) {
+                    // It may be of a generation that stays.
+                    Err(error) if !generations.contains(&Generation(0)) => {
+                        result = Err(error);
+                        continue;
+                    }
+                    about => about.unwrap_or_default(),
+                };
+                if let Some(about) = about {
                     if about.cluster != self.cluster || !generations.contains(&about.generation) {
                         continue;
                     }

@@ -168,6 +168,8 @@ async fn round<D: Disk, A: MirrorHost>(
         let reply = conn.call(&read, CALL_LIMIT).await?;
         on_disk(mirrors, listing, move |mirrors, listing| mirrors.take(listing, reply.body, &reply.payload))
             .await?;
+        // A first copy can take minutes, and must not count as failing while it makes progress.
+        mirror_status.with(|fields| fields.trouble.take_if(|_| fields.caught_up_at.is_none()));
     }
     Ok(Round::MoreToCome)
 }

@@ -14,6 +14,7 @@ use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::Inode;
 use crate::net::{Net, NetError};
+use crate::rpc::LARGE_BYTES;
 use crate::rpc::{Admission, Assignment, Refused};
 
 /// The pause before a learner is asked again for blocks that it is still fetching.
@@ -32,9 +33,9 @@ pub(super) enum LaneRead {
 }
 
 impl<N: Net> ChunkOps<N> {
-    /// Returns the lane of a range, if this client may use it now.
+    /// Returns the lane of a range, if this client may use it now. A small read is no part of a stream, and must not wait.
     pub(super) fn lane_of(&self, inode: &Inode, place: &ChunkPlace, range: Range) -> Option<LanePlace> {
-        let lane = place.lanes.iter().find(|it| it.lane.contains(range))?;
+        let lane = place.lanes.iter().find(|it| range.len >= LARGE_BYTES && it.lane.contains(range))?;
         (self.is_unchanged(inode, lane) && !self.rpc.has_failed_lately(lane.learner.server)).then_some(*lane)
     }
 
@@ -50,7 +51,7 @@ impl<N: Net> ChunkOps<N> {
     pub(super) async fn read_lane(
         &self,
         inode: &Inode,
-        (lane, range): (LanePlace, Range),
+        (place, lane, range): (&ChunkPlace, LanePlace, Range),
         (admission, refused): (&mut Admission<'_, N>, &mut Option<Micros>),
         until: Until,
     ) -> Result<LaneRead, Refused> {
@@ -60,7 +61,12 @@ impl<N: Net> ChunkOps<N> {
         }
         let request = ReadRequest { capability: lane.capability, range, at_rest: false, is_of_lane: true };
         let deadline = until.cap(self.env.config.chunk_deadline);
-        let reply = self.rpc.call_server(server, request.to_message(Op::Read), deadline).await;
+        let members: Vec<_> = place.members.iter().map(|member| member.server).collect();
+        let reply = tokio::select! {
+            biased;
+            reply = self.rpc.call_server(server, request.to_message(Op::Read), deadline) => reply,
+            () = self.rpc.falls_behind(server, &members) => Err(NetError::Deadline),
+        };
         admission.release(reply.is_ok().then_some(server));
         let now = self.env.now();
         let wait_ms = match reply {

@@ -148,8 +148,12 @@ impl<N: Net> ChunkOps<N> {
                 continue;
             }
             if uses_lanes && let Some(lane) = self.lane_of(inode, &place, piece.range) {
-                let read =
-                    self.read_lane(inode, (lane, piece.range), (&mut admission, &mut lane_refused), until);
+                let read = self.read_lane(
+                    inode,
+                    (&place, lane, piece.range),
+                    (&mut admission, &mut lane_refused),
+                    until,
+                );
                 match Box::pin(read).await? {
                     LaneRead::Data(bytes) => return Ok(bytes),
                     LaneRead::Retry => until.check()?,

@@ -16,7 +16,7 @@ use crate::rpc::Rpc;
 use crate::rpc::admission::window::Sent;
 
 /// Smaller reads bypass the windows.
-const LARGE_BYTES: u32 = 128 << 10;
+pub(crate) const LARGE_BYTES: u32 = 128 << 10;
 /// A waiting read looks for new replicas at this interval.
 const RECHECK: Duration = Duration::from_millis(100);
 /// After this wait, a read is sent regardless. Otherwise reads behind a hung server would time out one by one.

@@ -149,6 +149,12 @@ impl<N: Net> Rpc<N> {
         (is_slow_after.filter(|after| *after < overdue), overdue)
     }
 
+    /// Like [`Self::becomes_overdue`], for a server that a crowd has just turned to. Its first replies are all late.
+    pub(crate) async fn falls_behind(&self, server: ServerNum, others: &[ServerNum]) {
+        self.until_unresponsive(server, others, self.env.now(), Instant::now() + OVERDUE_MAX).await;
+        self.avoid(server);
+    }
+
     /// Treats the server as one that has just failed a request.
     pub(crate) fn avoid(&self, server: ServerNum) {
         lock(&self.servers).routes.unresponsive(server, self.env.now());

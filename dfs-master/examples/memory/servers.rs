@@ -61,7 +61,7 @@ impl Servers {
     }
 
     pub(crate) fn inventory(id: u64) -> Inventory {
-        Inventory { boot: BootId(id), replicas: Vec::new(), last: true }
+        Inventory { boot: BootId(id), replicas: Vec::new(), last: true, turn: false }
     }
 
     /// Returns the next part of an inventory of all chunks, and its last chunk if another part follows.
@@ -83,7 +83,7 @@ impl Servers {
         };
         let replicas: Vec<ReplicaInfo> = chunks.take(INVENTORY_PART).map(info).collect();
         let next = replicas.last().filter(|_| replicas.len() == INVENTORY_PART).map(|info| info.chunk);
-        (Inventory { boot: BootId(id), replicas, last: next.is_none() }, next)
+        (Inventory { boot: BootId(id), replicas, last: next.is_none(), turn: false }, next)
     }
 
     pub(crate) fn add(&mut self, conn: ConnId, id: u64, num: ServerNum) {

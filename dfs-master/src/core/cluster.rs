@@ -18,6 +18,7 @@ mod session_ends;
 mod memo;
 pub(crate) mod heartbeat;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{LogIndex, ServerNum, Term};
@@ -47,6 +48,7 @@ pub(crate) struct Cluster {
     /// The registry's epoch from which the labels in both are.
     labels_epoch: Option<u64>,
     memos: Memos,
+    visits: Cell<u64>,
     session_ends: SessionEnds,
     rng: Rng,
     maintenance: BTreeMap<ServerNum, Until>,
@@ -70,6 +72,7 @@ impl Cluster {
             topology: Topology::default(),
             labels_epoch: None,
             memos: Memos::default(),
+            visits: Cell::new(0),
             session_ends: SessionEnds::default(),
             rng: Rng(config.seed ^ term.0),
             maintenance: BTreeMap::new(),

@@ -168,8 +168,10 @@ impl Core {
     pub(crate) fn start_queued(&mut self, last_rank: usize) {
         let queued = self.coding.queue.range(..=(last_rank, ChunkId(u64::MAX))).take(TRIED_MAX);
         let mut is_conversion_delayed = self.engine.hold().is_active();
+        let visits_end = self.cluster.visits_end();
         for (rank, chunk) in queued.copied().collect::<Vec<_>>() {
-            if is_conversion_delayed && rank == plan::CONVERSION_RANK {
+            if self.cluster.visits() >= visits_end || (is_conversion_delayed && rank == plan::CONVERSION_RANK)
+            {
                 return;
             }
             match self.start_next(chunk) {

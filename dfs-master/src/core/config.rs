@@ -68,8 +68,6 @@ pub struct CoreConfig {
     pub close_after_ms: u64,
     /// The least data in a chunk that is erasure-coded, unless half a chunk is less.
     pub cold_min_bytes: u64,
-    /// The least data in a chunk that gets lanes for a crowd.
-    pub crowd_min_bytes: u64,
     /// Chunks that the pass over all chunks examines in one tick.
     pub scan_slice: usize,
     /// How long a recovery that would lose acknowledged bytes waits for offline members.
@@ -132,7 +130,6 @@ impl CoreConfig {
             log_mirrors: 5,
             close_after_ms: 30_000,
             cold_min_bytes: 4 << 20,
-            crowd_min_bytes: 8 << 20,
             // About two milliseconds.
             scan_slice: 4096,
             // Half of the minute within which a cluster must be usable again after a power cut.

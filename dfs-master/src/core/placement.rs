@@ -234,20 +234,20 @@ fn better_of_two(choices: &[usize], servers: &[&Candidate], rng: &mut Rng) -> us
 /// Returns a server of `class` that can take over the replica on `from` without sharing more failure domains.
 #[must_use]
 pub fn into_class(
-    cluster: &[Candidate],
+    cluster: &[&Candidate],
     holders: &[ServerNum],
     from: ServerNum,
     class: &str,
     rng: &mut Rng,
 ) -> Option<ServerNum> {
     let (old, others): (Vec<&Candidate>, Vec<&Candidate>) =
-        cluster.iter().filter(|c| holders.contains(&c.server)).partition(|c| c.server == from);
+        cluster.iter().copied().filter(|c| holders.contains(&c.server)).partition(|c| c.server == from);
     // An unknown holder may share any failure domain with the target.
     let most = old.first().filter(|_| others.len() + 1 == holders.len())?.shares(&others);
     let fits = |c: &&Candidate| {
         !c.is_outside(Some(class)) && c.has_spare_space() && !c.stalled && !holders.contains(&c.server)
     };
-    let fit: Vec<&Candidate> = cluster.iter().filter(fits).collect();
+    let fit: Vec<&Candidate> = cluster.iter().copied().filter(fits).collect();
     let best = fit.iter().map(|candidate| candidate.shares(&others)).min().filter(|best| *best <= most)?;
     let equals: Vec<usize> = (0..fit.len()).filter(|at| fit[*at].shares(&others) == best).collect();
     Some(fit[better_of_two(&equals, &fit, rng)].server)
@@ -295,12 +295,15 @@ fn why_none<'a>(up: impl Iterator<Item = &'a Candidate> + Clone, least: usize) -
     }
 }
 
-/// Checks that a server other than `holders` can take a replica.
+/// Checks that a server which passes `is_fit` can take a replica.
 ///
 /// # Errors
 /// If none can.
-pub fn check_target(cluster: &[Candidate], holders: &[ServerNum]) -> Result<(), NoTarget> {
-    let up = cluster.iter().filter(|candidate| !holders.contains(&candidate.server));
+pub fn check_target<'a>(
+    cluster: impl Iterator<Item = &'a Candidate> + Clone,
+    is_fit: impl Fn(ServerNum) -> bool,
+) -> Result<(), NoTarget> {
+    let up = cluster.filter(|candidate| is_fit(candidate.server));
     if up.clone().any(Candidate::has_space) { Ok(()) } else { Err(why_none(up, 1)) }
 }
 

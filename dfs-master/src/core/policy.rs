@@ -39,6 +39,7 @@ use crate::core::placement::Site;
 pub use budget::{Baseline, Pace, TokenBucket, is_disturbed};
 pub(super) use memory::left_permille;
 pub use memory::{Memory, Seconds, observe, observe_load};
+pub(super) use raise::target;
 pub use reason::{Held, Lack, Reason};
 pub use record::{ChunkSeen, LoadSecond, Rest};
 pub use thresholds::{BadThresholds, Limits, Thresholds};

@@ -136,7 +136,7 @@ impl Core {
         let takers = self.cluster.servers().up(now) - idle_up;
         let mut scan = std::mem::take(&mut self.scan.full);
         let mut open = Vec::new();
-        let mut examined = 0;
+        let (mut examined, visits_end) = (0, self.cluster.visits_end());
         for (chunk, meta) in self.state.chunks.iter_from(from).take(self.config.scan_slice) {
             last = Some(chunk);
             examined += 1;
@@ -146,6 +146,10 @@ impl Core {
             let spare = meta.index.is_spare().then_some(Need::Spare);
             if let Some(need) = spare.or_else(|| self.examine(chunk, &meta, takers, &mut scan)) {
                 needs.push((chunk, meta, need));
+            }
+            if self.cluster.visits() >= visits_end {
+                examined = self.config.scan_slice;
+                break;
             }
         }
         std::mem::take(&mut scan.above).into_iter().for_each(|chunk| self.balancing.note_raised(chunk));
@@ -386,7 +390,7 @@ impl Core {
         if !ready {
             impact.unready += 1;
         } else if meta.learners.is_empty() && meta.leaving.is_none() {
-            match placement::check_target(self.cluster.candidates(), &holders) {
+            match placement::check_target(self.cluster.visit_candidates(), |to| !holders.contains(&to)) {
                 // The other members meet the goal.
                 _ if meta.layout.is_above(self.state.goal_of(meta)) => {}
                 Ok(()) => {}

@@ -568,7 +568,7 @@ impl Cluster {
         server.keys.push(registered.key);
         server.applied = 0;
         let (boot, replicas) = (server.boot, server.inventory());
-        self.call(conn, &Inventory { boot, replicas, last: true })?;
+        self.call(conn, &Inventory { boot, replicas, last: true, turn: false })?;
         self.heartbeat(at);
         Ok(())
     }

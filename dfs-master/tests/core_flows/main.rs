@@ -17,6 +17,11 @@ mod admin {
     mod scrub;
 }
 
+mod scale {
+    mod hot_rack;
+    mod log_mirrors;
+    mod servers;
+}
 mod control {
     mod inventory;
     mod maintenance;

@@ -9,13 +9,14 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 33] = [
+pub const EVENT_KINDS: [&str; 34] = [
     "command",
     "credential-joined",
     "credential-revoked",
     "disk-failed",
     "hold",
     "leader-elected",
+    "log-mirrors-changed",
     "maintenance-expired",
     "master-disk",
     "master-down",

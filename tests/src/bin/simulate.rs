@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use dfs_tests::record;
 use dfs_tests::sim::coding::Conversions;
+use dfs_tests::sim::crowd::Crowd;
 use dfs_tests::sim::leases::Reached;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options, Outcome};
@@ -53,6 +54,9 @@ struct Cli {
     /// Whether runs end with changes of protected files during a lasting fault; a quarter do when it is not given
     #[arg(long, value_name = "true|false")]
     degraded: Option<bool>,
+    /// Run only a crowd that reads one file over rate-limited links. With --calm, print its share of the clients' links
+    #[arg(long, value_name = "CLIENTS,SERVERS,MIB,MBIT", value_parser = crowd)]
+    crowd: Option<Crowd>,
     /// Run each seed twice, and compare
     #[arg(long)]
     twice: bool,
@@ -62,6 +66,19 @@ struct Cli {
     /// Append a line with the results to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
+}
+
+fn crowd(text: &str) -> Result<Crowd, &'static str> {
+    let numbers: Vec<u16> = text.split(',').map(|number| number.parse().unwrap_or(0)).collect();
+    let [clients @ (1..), servers @ (2..), mib @ (1..), mbit @ (1..)] = numbers[..] else {
+        return Err("expected four numbers, such as 12,12,100,80");
+    };
+    Ok(Crowd {
+        clients,
+        servers,
+        mib: mib.try_into().map_err(|_| "the file can have 255 MiB")?,
+        mbit: mbit.into(),
+    })
 }
 
 fn masters(text: &str) -> Result<u16, &'static str> {
@@ -153,12 +170,18 @@ fn main() -> ExitCode {
         trees: cli.trees,
         coding: cli.coding,
         degraded: cli.degraded,
+        crowd: cli.crowd,
     };
     let started = tokio::time::Instant::now();
     let mut sums = Sums::default();
     for seed in cli.seed..cli.seed.saturating_add(cli.seeds) {
         let outcome = sim::run(seed, &options);
         sums.add(&outcome);
+        if let Some(crowd) = cli.crowd.filter(|_| cli.calm && outcome.violations.is_empty()) {
+            let (ms, share, reads) =
+                (outcome.crowd_us / 1000, crowd.share(outcome.crowd_us), outcome.lane_reads);
+            println!("seed {seed}: {ms} ms, {share:.3} of the clients' links, {reads} reads of lanes");
+        }
         if cli.twice {
             compare(&options, &outcome);
         }

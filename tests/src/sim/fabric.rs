@@ -9,10 +9,12 @@ mod conns;
 mod cuts;
 mod links;
 mod queue;
+mod rates;
 
 pub use conns::{CallEnd, CallRef, ConnRef, DialRef, Origin, Transit};
 pub use cuts::Cuts;
 pub use links::Links;
+pub use rates::Rates;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -164,6 +166,10 @@ pub struct Fabric {
     /// The replicas whose deletion a master has ordered since the oracles last ran.
     pub ordered_deletions: Vec<dfs_proto::ids::ChunkId>,
     pub beats_during_inventory: u64,
+    /// Without these, links have only latency.
+    pub rates: Option<Rates>,
+    /// Reads that the learner of a lane has served.
+    pub lane_reads: u64,
     /// An invariant that a node has violated, with a description. The world then ends the run.
     pub broken: Option<(&'static str, String)>,
 }
@@ -190,6 +196,8 @@ impl Fabric {
             labels: BTreeMap::new(),
             ordered_deletions: Vec::new(),
             beats_during_inventory: 0,
+            rates: None,
+            lane_reads: 0,
             broken: None,
         }
     }

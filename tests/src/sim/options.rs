@@ -23,6 +23,8 @@ pub struct Options {
     pub coding: Option<bool>,
     /// Whether runs end with the degraded phase; `None` leaves it to the seed.
     pub degraded: Option<bool>,
+    /// Run this crowd instead of the usual programs and faults.
+    pub crowd: Option<super::crowd::Crowd>,
 }
 
 impl Default for Options {
@@ -38,6 +40,7 @@ impl Default for Options {
             trees: false,
             coding: None,
             degraded: None,
+            crowd: None,
         }
     }
 }

@@ -202,6 +202,9 @@ pub(super) async fn script(shared: Arc<Shared>) {
     {
         return shared.act(|world| world.violate("alive", format!("no group forms within {late} us")));
     }
+    if let Some(crowd) = shape.crowd {
+        return crowd.run(&shared).await;
+    }
     let chaos_ends_us = shared.act(|world| {
         world.plan.schedule(&mut world.fabric);
         world.fabric.now_us() + shape.chaos_us

@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use super::client::ClientNode;
 use super::coding::{self, Coding};
 use super::copies::Backfills;
+use super::crowd::Crowd;
 use super::describe;
 use super::fabric::{Event, Fabric, Node, NodeEvent};
 use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, IoCrash, OUTAGE_US, Plan};
@@ -42,6 +43,7 @@ const RESTART_US: u64 = 1_000_000;
 /// The parameters of a run, drawn from the seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
+    pub crowd: Option<Crowd>,
     pub geometry: Geometry,
     pub masters: u16,
     /// The group forms while applications run and faults strike, instead of before.
@@ -153,6 +155,7 @@ pub struct World {
     pub backfills: Backfills,
     /// Whether this run injects faults.
     pub(super) injects_faults: bool,
+    pub(super) crowd_us: u64,
     /// The last log record that the oracles have checked.
     pub(super) watched: LogIndex,
 }
@@ -181,6 +184,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
     let (servers, chaos_ms) =
         coding.map_or((servers, chaos_ms), |it| (servers.max(it.servers()), chaos_ms.max(10_000)));
     Shape {
+        crowd: None,
         geometry,
         masters,
         grows_late: masters > 1 && fabric.one_in(3),
@@ -213,6 +217,9 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
 }
 
 fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
+    if shape.crowd.is_some() {
+        return CoreConfig { goal: shape.goal, ..CoreConfig::new(ClusterId(0x0df5)) };
+    }
     CoreConfig {
         chunk_size: shape.geometry.chunk_size,
         inflight_max: shape.geometry.inflight_max,
@@ -242,15 +249,14 @@ impl World {
     pub fn new(seed: u64, options: &Options) -> World {
         let mut fabric = Fabric::new(seed, Trace::new(options.text, options.echo));
         let shape = shape_of(seed, &mut fabric, options);
+        let shape = options.crowd.map_or(shape, |crowd| crowd.shape(shape, &mut fabric));
         fabric.heat = shape.heat;
         fabric.disks_of = shape.small_disks.then_some(16 * u64::from(shape.geometry.chunk_size.bytes()));
         let config = core_config(&mut fabric, shape);
-        let cluster = config.cluster;
-        let mut violations = Vec::new();
+        let (cluster, mut servers, mut violations) = (config.cluster, Vec::new(), Vec::new());
         let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
         let first =
             Master::init(Node::Master(0), disk, config.clone()).expect("an empty disk takes a cluster");
-        let mut servers = Vec::new();
         for num in 0..shape.servers {
             let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
             fabric.labels.extend(shape.coding.map(|it| (Node::Server(num), it.labels(num, shape.servers))));
@@ -302,6 +308,7 @@ impl World {
             successors: super::Successors::default(),
             backfills: Backfills::default(),
             injects_faults: options.faults,
+            crowd_us: 0,
             over: false,
             watched: LogIndex(0),
         };
@@ -693,6 +700,8 @@ impl World {
             copies: self.backfills.begun,
             copies_met: self.backfills.met,
             parallel_copies: self.backfills.parallel,
+            lane_reads: self.fabric.lane_reads,
+            crowd_us: self.crowd_us,
             calls_after_reopen: self.calls_after_reopen,
             successors: self.successors,
             unpackings: self.fabric.unpackings,

@@ -1,6 +1,7 @@
 //! The simulator: seeds that must pass on every commit, and the determinism of a run.
 
 use dfs_tests::sim::coding::Conversions;
+use dfs_tests::sim::crowd::Crowd;
 use dfs_tests::sim::leases::Reached;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options};
@@ -68,4 +69,21 @@ fn seeds_violate_no_guarantee() {
     assert!(failovers > 0, "no seed changed its leader");
     assert!(revoked_calls > 0, "no seed had a request from a revoked client");
     assert!(parallel_copies > 0, "no seed had several learners of one chunk");
+}
+
+#[test]
+fn crowd_reads_current_data_through_faults_and_rewrites() {
+    let options =
+        Options { crowd: Some(Crowd { clients: 6, servers: 6, mib: 16, mbit: 40 }), ..Options::default() };
+    let mut lane_reads = 0;
+    for seed in 1..=6 {
+        let outcome = sim::run(seed, &options);
+        assert!(
+            outcome.violations.is_empty(),
+            "simulate --crowd 6,6,16,40 --seed {seed}: {:?}",
+            outcome.violations
+        );
+        lane_reads += outcome.lane_reads;
+    }
+    assert!(lane_reads > 0, "no learner served a read");
 }

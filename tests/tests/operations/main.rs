@@ -11,4 +11,5 @@ mod many_replicas;
 mod masters;
 mod rebalance;
 mod routine;
+mod scale;
 mod site;

@@ -6,6 +6,7 @@
 mod cli;
 mod data;
 mod exports;
+mod log_mirrors;
 mod ops;
 mod protocol;
 mod renewal;

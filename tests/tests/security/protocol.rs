@@ -165,6 +165,7 @@ pub(crate) fn resume(session: SessionId) -> ResumeSession {
         name: String::new(),
         os_boot: OsBootId(1),
         cache_lease: false,
+        known_servers: None,
     }
 }
 

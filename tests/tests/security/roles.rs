@@ -183,7 +183,12 @@ fn capability_belongs_to_its_principal(cluster: &Cluster, [one, other]: &[PathBu
     let (one, other) = (Holder::new(cluster, one, "one"), Holder::new(cluster, other, "other"));
     let (server, range) = (one.source.members[0].server, Range { offset: 0, len: 6 });
     let read = |by: &Holder, op| {
-        let request = ReadRequest { capability: one.source.capability_for(server), range, at_rest: false };
+        let request = ReadRequest {
+            capability: one.source.capability_for(server),
+            range,
+            at_rest: false,
+            is_of_lane: false,
+        };
         by.server.send(request.to_message(op)).map_err(|error| error.status())
     };
     for op in [Op::Read, Op::DataMap] {
@@ -219,7 +224,7 @@ fn server_id_belongs_to_its_principal(cluster: &Cluster) {
     // A running server's id is refused in an open cluster too.
     cluster.dev("stop", &["cs1"]);
     let admin = Peer::master(cluster, Role::Tool, &cluster.admin_credential());
-    let before = admin.call(&GetServers {}).unwrap().list;
+    let before = admin.call(&GetServers { known: None }).unwrap().list;
     let generation = admin.call(&Recover { accept: None }).unwrap().generation;
     let register = |server| {
         let request = Register {
@@ -238,10 +243,11 @@ fn server_id_belongs_to_its_principal(cluster: &Cluster) {
             max_term: Term(0),
             max_meta_index: LogIndex(0),
             max_chunk: None,
+            features: dfs_proto::control::ServerFeatures::ALL,
         };
         Peer::master(cluster, Role::ChunkServer, &credential).status(&message(&request))
     };
     assert_eq!(register(before[0].id), Status::Access);
-    assert_eq!(admin.call(&GetServers {}).unwrap().list, before);
+    assert_eq!(admin.call(&GetServers { known: None }).unwrap().list, before);
     assert_eq!(register(ServerId(!before[0].id.0)), Status::Ok);
 }

@@ -314,7 +314,7 @@ impl Master {
         if self.moved {
             list.iter_mut().for_each(|server| server.tcp.push_str("-new"));
         }
-        Servers { epoch: 1 + u64::from(self.moved), list,base: None, digest: None}
+        Servers { epoch: 1 + u64::from(self.moved), list, base: None, digest: None }
     }
 
     fn open_session(&mut self, link: LinkId) -> SessionOpened {
@@ -440,7 +440,17 @@ impl Master {
         });
         let new = !self.written.contains(&chunk);
         let under_quota = self.protection.quota.is_some();
-        ChunkPlace { stripe, index, members, capability, seals: Vec::new(), new, note: None, under_quota,lanes: Vec::new()}
+        ChunkPlace {
+            stripe,
+            index,
+            members,
+            capability,
+            seals: Vec::new(),
+            new,
+            note: None,
+            under_quota,
+            lanes: Vec::new(),
+        }
     }
 
     fn map_read(&mut self, session: SessionId, map: MapRead) -> Result<ReadMap, Status> {

@@ -128,7 +128,8 @@ impl Servers {
         let CopyRange { capability, op, done, range, from } = frame.decode().unwrap();
         let there = Range { offset: from.offset, ..range };
         let read =
-            ReadRequest { capability: from.capability, range: there, at_rest: false,is_of_lane: false}.to_message(Op::Read);
+            ReadRequest { capability: from.capability, range: there, at_rest: false, is_of_lane: false }
+                .to_message(Op::Read);
         let blocks = self.read(num, &arrive(read), now).map_err(|_| Status::NoSource)?;
         let (payload, mut crcs) = (bytes_read(&arrive(blocks), there).unwrap(), Vec::new());
         part_crcs(range.offset, std::slice::from_ref(&payload), &mut crcs);

@@ -20,13 +20,14 @@ impl Core {
             |server: ServerNum| self.state.servers.get(server).is_some_and(|it| it.class() != Some(class));
         let mut outside = meta.layout.pieces(bytes).filter(|(server, _)| is_outside(*server)).peekable();
         outside.peek().filter(|_| self.may_move(chunk, meta))?;
-        let (cluster, mut rng) = (self.cluster.candidates(), self.rng_for(chunk));
+        let mut rng = self.rng_for(chunk);
         let holders: Vec<ServerNum> = meta.layout.holders().collect();
+        let is_fit = |it: &placement::Candidate| it.class.as_deref() == Some(class) && it.has_spare_space();
+        let cluster = self.cluster.shortlist(is_fit, &holders, Some(class), 1, &mut rng);
         let mut target = |from| match meta.layout.stripe() {
-            None => placement::into_class(cluster, &holders, from, class, &mut rng),
+            None => placement::into_class(&cluster, &holders, from, class, &mut rng),
             Some(stripe) => {
-                let fit =
-                    cluster.iter().filter(|it| it.class.as_deref() == Some(class) && it.has_spare_space());
+                let fit = cluster.iter().filter(|it| is_fit(it));
                 let fit: Vec<ServerNum> =
                     fit.map(|it| it.server).filter(|to| self.may_move_fragment(stripe, from, *to)).collect();
                 fit.get(rng.below(fit.len())).copied()

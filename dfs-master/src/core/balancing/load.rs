@@ -38,6 +38,8 @@ use crate::core::{Core, placement};
 
 /// A server's peak utilisation decays by one part in this many per second: to about five sixths in 5 s.
 const PEAK_DECAY_PART: u16 = 32;
+/// A replica with less than this part of the max threshold cannot make its chunk hot, whatever the size of its reads.
+const NOTABLE_PARTS: u64 = 64;
 /// The interval between policy steps.
 const STEP_MS: u64 = 1_000;
 /// If a replica is not removed within this time, the policy decides again.
@@ -62,6 +64,8 @@ pub(crate) struct LoadPolicy {
 
     history: History,
     crowds: Crowds,
+    /// Those of the last policy step.
+    limits: Option<Limits>,
     /// The space that further surplus replicas may use, as of the last policy step.
     surplus_left_bytes: u64,
     /// Chunks that the last load log record showed above their goal or changing. The next record shows their outcome.
@@ -130,7 +134,11 @@ impl LoadPolicy {
         now: Micros,
     ) {
         self.crowds.note_report(server, hot, details);
-        self.heat.store_report(server, hot, details, now);
+        let floor = self.limits.map_or(0, |limits| limits.max.0 / NOTABLE_PARTS);
+        let matters = |it: &ChunkHeat| {
+            it.read_milli >= floor || self.above.contains(&it.chunk) || self.raises.contains_key(&it.chunk)
+        };
+        self.heat.store_report(server, (hot, details), matters, now);
     }
 
     /// Records that the chunk is above its goal because of its load.
@@ -141,6 +149,11 @@ impl LoadPolicy {
     /// Returns whether a raise of the chunk is planned or in progress.
     pub(crate) fn is_raising(&self, chunk: ChunkId) -> bool {
         self.raises.contains_key(&chunk)
+    }
+
+    /// Returns whether the chunk's learners copy only their lanes.
+    fn has_lanes(&self, chunk: ChunkId) -> bool {
+        self.raises.get(&chunk).is_some_and(|raise| raise.crowd.is_some())
     }
 
     /// Returns the chunk's reported read cost per second, in thousandths.
@@ -218,7 +231,9 @@ impl Core {
         view.budget_bytes = bucket.bytes();
         let outcome = decide(&view, &thresholds, now);
         load.bucket = Some(bucket.spend(outcome.copied_bytes));
-        load.surplus_left_bytes = outcome.surplus_left_bytes;
+        let in_lanes = view.chunks.iter().filter(|it| load.has_lanes(it.chunk)).map(|it| it.bytes).sum();
+        load.surplus_left_bytes = outcome.surplus_left_bytes.saturating_sub(in_lanes);
+        load.limits = Some(limits);
         if self.config.load_log {
             let (decisions, held) = (outcome.decisions.clone(), outcome.held.clone());
             self.log_load(view, Seen { first, limits, decisions, held });

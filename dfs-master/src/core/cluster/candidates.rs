@@ -15,6 +15,9 @@ use crate::core::state::servers::Server;
 
 /// A new leader waits at most this long for servers' inventories before it tells a writer that there is no space.
 const INVENTORY_WAIT_MS: u64 = 30_000;
+/// A background job ends its share of a tick once its choices have visited this many servers. Where few servers are fit,
+/// each choice visits all.
+const VISITS_PER_TICK: u64 = 50_000;
 
 impl Cluster {
     /// Returns the server if it accepts new replicas.
@@ -24,6 +27,21 @@ impl Cluster {
 
     pub(super) fn candidate_index(&self, server: ServerNum) -> Option<usize> {
         self.candidates.binary_search_by_key(&server, |candidate| candidate.server).ok()
+    }
+
+    /// Iterates over the candidates, and counts the visits.
+    pub(crate) fn visit_candidates(&self) -> impl Iterator<Item = &Candidate> + Clone {
+        self.candidates.iter().inspect(|_| self.visits.update(|visits| visits + 1))
+    }
+
+    /// Returns the number of servers that all choices so far have visited.
+    pub(crate) fn visits(&self) -> u64 {
+        self.visits.get()
+    }
+
+    /// Returns the value of [`Self::visits`] at which a job that begins now must pause.
+    pub(crate) fn visits_end(&self) -> u64 {
+        self.visits() + VISITS_PER_TICK
     }
 
     /// Returns a generator for one choice.
@@ -46,14 +64,17 @@ impl Cluster {
             let is_good = |it: &&Candidate| {
                 it.has_space() && !it.stalled && !holders.contains(&it.server) && is_fit(it)
             };
-            let fit = |server| self.candidate(server).filter(is_good);
+            let fit = |server| {
+                self.visits.update(|visits| visits + 1);
+                self.candidate(server).filter(is_good)
+            };
             let mut sample = self.topology.sample(class, holders.len() + want, fit, rng);
             if sample.len() >= want {
                 sample.extend(holders.iter().filter_map(|holder| self.candidate(*holder)));
                 return sample;
             }
         }
-        self.candidates.iter().filter(|it| holders.contains(&it.server) || is_fit(it)).collect()
+        self.visit_candidates().filter(|it| holders.contains(&it.server) || is_fit(it)).collect()
     }
 
     /// Returns the servers to consider for fragments. A sample serves only if it has a rack for each fragment.
@@ -67,7 +88,12 @@ impl Cluster {
         let sample = self.shortlist(is_fit, &[], rule.class, width, rng);
         let in_class = sample.iter().filter(|it| rule.class.is_none() || it.class.as_deref() == rule.class);
         let racks: BTreeSet<&String> = in_class.map(|it| it.rack.as_ref().unwrap_or(&it.host)).collect();
-        if racks.len() >= width { sample } else { self.candidates.iter().collect() }
+        if racks.len() >= width {
+            return sample;
+        }
+        // The choice ranks all servers for each fragment.
+        self.visits.update(|visits| visits + (width * self.candidates.len()) as u64);
+        self.candidates.iter().collect()
     }
 
     /// Chooses servers for `want` more replicas, and at least `least`, besides `holders`.

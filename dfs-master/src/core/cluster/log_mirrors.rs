@@ -22,8 +22,8 @@ use crate::core::state::servers::Server;
 const REVIEW_MS: u64 = 1_000;
 /// The lag of a log mirror that works, also on a busy machine.
 const LAG_MS: u64 = 10_000;
-/// A mirror that reports an error is replaced after this long. It retries every 10 s.
-const ERROR_MAX_MS: u64 = 25_000;
+/// A mirror that reports an error is replaced after this long. By then it has tried another master as its source.
+const ERROR_MAX_MS: u64 = 60_000;
 /// A mirror that lags without an error, as on a hung disk, is replaced after this long, plus a millisecond per
 /// [`INODES_PER_MS`] inodes for a first copy.
 const LAG_MAX_MS: u64 = 300_000;
@@ -81,7 +81,10 @@ impl Core {
         }
         let addresses: Vec<String> = self.chosen_mirrors().map(|server| server.info.tcp.clone()).collect();
         let digest = mirror_list_digest(&addresses);
-        self.cluster.log_mirrors.list = Some((addresses, digest));
+        // If no chosen mirror works, the earlier list leads to better ones.
+        if addresses.is_empty() || self.chosen_mirrors().any(|server| self.has_complete_mirror(server)) {
+            self.cluster.log_mirrors.list = Some((addresses, digest));
+        }
         self.cluster.log_mirrors.deletion = self.deletion_order();
     }
 
@@ -168,7 +171,9 @@ impl Core {
     fn deletion_order(&self) -> Option<MirrorOrder> {
         let is_safe = self.chosen_mirrors().count() == self.config.log_mirrors
             && self.chosen_mirrors().all(|server| self.has_complete_mirror(server));
-        let is_young = self.chosen_mirrors().any(|server| self.mirror_gap(server).is_some());
+        // Servers up to release 0.3.0 report neither a gap nor a list.
+        let mut chosen = self.chosen_mirrors().filter_map(|server| self.cluster.servers.get(server.num));
+        let is_young = chosen.any(|live| live.copy.gap.is_some() || live.copy.listed.is_none());
         is_safe.then_some(if is_young { MirrorOrder::Delete } else { MirrorOrder::DeleteAll })
     }
 

@@ -7,27 +7,28 @@
 //! - The connection closes. The client may rely on the status for one more lease period.
 //! - Another client changes the directory. That change waits for the holder, as for any lease holder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Ino, SessionId};
 
 use crate::core::Core;
 use crate::core::io::ConnId;
 
-/// The most complete directories at a time. It exceeds the size of any tree being created, and takes 4 MiB.
+/// The most complete directories at a time. It exceeds the size of any tree being created, and takes 6 MiB.
 const COMPLETE_DIRS_MAX: usize = 1 << 16;
 
 /// The connection and session that hold each complete directory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CompleteDirs {
     dirs: BTreeMap<Ino, (ConnId, SessionId)>,
+    by_conn: BTreeSet<(ConnId, Ino)>,
 }
 
 impl CompleteDirs {
     /// Removes and returns the complete directories of a closed connection.
     pub(crate) fn end_conn(&mut self, conn: ConnId) -> Vec<(Ino, SessionId)> {
-        let ended = self.dirs.extract_if(.., |_, (holder, _)| *holder == conn);
-        ended.map(|(dir, (_, session))| (dir, session)).collect()
+        let ended = self.by_conn.extract_if((conn, Ino(0))..=(conn, Ino(u64::MAX)), |_| true);
+        ended.filter_map(|(_, dir)| Some((dir, self.dirs.remove(&dir)?.1))).collect()
     }
 
     /// Handles an rmdir over `conn`. Another client keeps the status if the directory can return from the trash.
@@ -38,7 +39,9 @@ impl CompleteDirs {
     }
 
     fn remove(&mut self, dir: Ino) {
-        self.dirs.remove(&dir);
+        if let Some((conn, _)) = self.dirs.remove(&dir) {
+            self.by_conn.remove(&(conn, dir));
+        }
     }
 }
 
@@ -53,7 +56,10 @@ impl Core {
         let has_capacity = self.coherence.complete_dirs.dirs.len() < COMPLETE_DIRS_MAX;
         let is_complete = is_empty && has_capacity && self.coherence.leases.is_listening(session);
         if is_complete {
-            self.coherence.complete_dirs.dirs.insert(dir, (conn, session));
+            let complete = &mut self.coherence.complete_dirs;
+            complete.remove(dir);
+            complete.dirs.insert(dir, (conn, session));
+            complete.by_conn.insert((conn, dir));
         }
         is_complete
     }

@@ -33,7 +33,8 @@ impl Core {
     ) -> Result<(), Status> {
         let live = self.cluster.servers().get(server).filter(|live| live.boot == Some(request.boot));
         live.ok_or(Status::NotServing)?;
-        if *request == Inventory::turn(request.boot) && self.await_inventory_turn(caller, server) {
+        if request.turn {
+            self.await_inventory_turn(caller, server);
             return Ok(());
         }
         self.note_inventory_part(server, request.last);

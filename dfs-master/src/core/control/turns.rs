@@ -3,9 +3,8 @@
 //! Each has one part in flight. With thousands, one round of parts would delay heartbeats and Raft by seconds. A server
 //! serves while it waits, because the leader asks it for the replicas that clients need.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use dfs_proto::control::ServerFeatures;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::meta::Done;
 use dfs_proto::units::Micros;
@@ -25,21 +24,15 @@ pub(super) struct Turns {
     active: BTreeMap<ServerNum, Micros>,
     /// Keyed by whether the registration is a continued one. Restarted servers come first, because their start waits.
     waiting: BTreeMap<(bool, ServerNum), Caller>,
-    /// The servers that have asked since their registration.
-    asked: BTreeSet<ServerNum>,
 }
 
 impl Core {
-    /// Handles an empty part. Returns whether it asks for a turn, and so gets its reply from here.
-    pub(super) fn await_inventory_turn(&mut self, caller: Caller, server: ServerNum) -> bool {
-        let Some(live) = self.cluster.servers().get(server) else { return false };
-        let turns = &mut self.control.turns;
-        let waits = live.features.has(ServerFeatures::INVENTORY_TURNS) && turns.asked.insert(server);
-        if waits {
-            turns.waiting.insert((live.continued, server), caller);
-            self.pass_inventory_turns();
-        }
-        waits
+    /// Replies to a server's request for its turn, once that has come.
+    pub(super) fn await_inventory_turn(&mut self, caller: Caller, server: ServerNum) {
+        self.cancel_inventory_turn(server);
+        let is_continued = self.cluster.servers().get(server).is_some_and(|live| live.continued);
+        self.control.turns.waiting.insert((is_continued, server), caller);
+        self.pass_inventory_turns();
     }
 
     pub(super) fn note_inventory_part(&mut self, server: ServerNum, is_last: bool) {
@@ -54,7 +47,6 @@ impl Core {
     /// Ends the turn or the wait of a server that registers again.
     pub(super) fn cancel_inventory_turn(&mut self, server: ServerNum) {
         self.control.turns.active.remove(&server);
-        self.control.turns.asked.remove(&server);
         for is_continued in [false, true] {
             if let Some(caller) = self.control.turns.waiting.remove(&(is_continued, server)) {
                 self.fail(caller, SUPERSEDED);

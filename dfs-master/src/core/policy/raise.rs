@@ -112,7 +112,7 @@ fn pays_off(chunk: &ChunkView, remaining_bytes: u64) -> bool {
 }
 
 /// Returns the number of replicas that brings the load per replica down to [`AIM_TENTHS`] of `max`.
-fn target(read: CostRate, max: CostRate) -> usize {
+pub(crate) fn target(read: CostRate, max: CostRate) -> usize {
     let wanted = (u128::from(read.0) * 10).div_ceil((u128::from(max.0) * AIM_TENTHS).max(1));
     usize::try_from(wanted).unwrap_or(usize::MAX)
 }

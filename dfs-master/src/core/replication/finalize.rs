@@ -83,8 +83,6 @@ pub(crate) struct Finalizer {
     idle: Idle,
     jobs: BTreeMap<ChunkId, Job>,
     awaited: Awaited,
-    /// The earliest start of the next wave.
-    next: Micros,
     /// Chunks whose members may refuse writes of the logged write epoch. The next writer gets a new one.
     tried: BTreeSet<ChunkId>,
     /// Finalized chunks whose members need new back-references.

@@ -48,7 +48,7 @@ impl super::Replication {
 
 impl Core {
     /// Queues requests to the members that only their inventory keeps from serving the chunk.
-    pub(super) fn request_reports(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+    pub(crate) fn request_reports(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let replicas = meta.layout.replicas().iter().enumerate().map(|(at, server)| (chunk, at, server));
         for (chunk, at, server) in replicas.chain(meta.layout.fragments().map(|it| (it.id, 0, it.server))) {
             let live = self.cluster.servers().get(server);

@@ -217,6 +217,10 @@ impl Backfills {
     /// Stops tracking a backfill, and starts the pause of both servers.
     fn end(&mut self, chunk: ChunkId, target: ServerNum, now: Micros) -> Option<Backfill> {
         let backfill = self.untrack(chunk, target)?;
+        if backfill.lane.is_some() {
+            // It was idle for most of its time.
+            return Some(backfill);
+        }
         let until = now.plus_ms(DRAIN_PAUSE_FACTOR * now.ms_since(backfill.since));
         self.pauses.extend([backfill.source, backfill.target].map(|server| (server, until)));
         Some(backfill)
@@ -298,13 +302,14 @@ impl Core {
         self.end_dead_backfills();
         self.resend_requests();
         let mut learners = Vec::new();
+        let visits_end = self.cluster.visits_end();
         for chunk in self.replication.backfills.next_wanted() {
             match self.repair_step(chunk) {
                 Step::Begin(server) => learners.push(LearnerChange { chunk, server }),
                 Step::Later => {}
                 Step::Done => self.replication.backfills.dequeue(chunk),
             }
-            if learners.len() == BATCH {
+            if learners.len() == BATCH || self.cluster.visits() >= visits_end {
                 break;
             }
         }
@@ -330,6 +335,9 @@ impl Core {
         }
         let Some(source) = meta.layout.replicas().primary() else { return Step::Done };
         let serving = matches!(self.member_state(chunk, &meta, 0, source), MemberState::Serving(_));
+        if !serving {
+            self.request_reports(chunk, &meta);
+        }
         let is_awaited = self.lacks_space(chunk, source);
         let is_drain_only = !is_awaited
             && !meta.layout.is_below(self.state.goal_of(&meta))
@@ -559,7 +567,14 @@ impl Core {
         let Some(source) = meta.layout.replicas().primary() else { return };
         let now = self.now.mono;
         let serving = matches!(self.member_state(chunk, meta, 0, source), MemberState::Serving(_));
-        if serving && self.cluster.servers().is_up(target, now) {
+        // The log does not say whether a learner for load was meant to copy only a lane. The policy decides again.
+        if !meta.open
+            && self.state.hot_chunks.contains(&chunk)
+            && !meta.layout.is_below(self.state.goal_of(meta))
+        {
+            self.replication.backfills.begin(chunk, source, target, now);
+            self.drop_learner(chunk, target);
+        } else if serving && self.cluster.servers().is_up(target, now) {
             self.replication.backfills.begin(chunk, source, target, now);
             self.send_add_learner(self.state.applied, chunk, meta, target);
         } else if self.cluster.servers().get(target).is_some_and(|live| live.lease.is_over(now)) {

@@ -6,8 +6,8 @@ use super::{FullPass, Need};
 use crate::core::Core;
 use crate::core::coding::Task;
 use crate::core::placement::{self, NoTarget};
-use crate::core::replication::fragments::Health;
-use crate::core::state::chunks::{ChunkMeta, Stripe};
+use crate::core::replication::fragments::{Health, PieceState};
+use crate::core::state::chunks::{ChunkMeta, Fragment, Stripe};
 
 impl Core {
     pub(super) fn examine_coded(
@@ -24,7 +24,15 @@ impl Core {
         self.note_fragment_impacts(meta, stripe, &health, bytes, scan);
         scan.counts.below_goal += u64::from(health.is_degraded());
         scan.layouts.degraded += u64::from(health.is_degraded());
-        scan.counts.unavailable += u64::from(!health.is_readable());
+        let will_serve = |(number, fragment): &(u8, Fragment)| match health.fragments[usize::from(*number)] {
+            PieceState::Waiting => self.cluster.servers().is_up(fragment.server, self.now.mono),
+            state => state.member().is_some(),
+        };
+        let is_unreported = || {
+            health.fragments.contains(&PieceState::Waiting)
+                && stripe.numbered().filter(will_serve).count() >= stripe.shape.code.data.into()
+        };
+        scan.counts.unavailable += u64::from(!health.is_readable() && !is_unreported());
         if !meta.layout.replicas().is_empty() {
             scan.above.insert(chunk);
         }
@@ -122,10 +130,9 @@ impl Core {
             if !self.state.servers.is_draining(server) || stripe.number_on(server).is_none() {
                 continue;
             }
-            let candidates = self.cluster.candidates().iter().map(|candidate| candidate.server);
-            let unfit: Vec<ServerNum> =
-                candidates.filter(|to| !self.is_on_free_host(stripe, server, *to)).collect();
-            match placement::check_target(self.cluster.candidates(), &unfit) {
+            match placement::check_target(self.cluster.visit_candidates(), |to| {
+                self.is_on_free_host(stripe, server, to)
+            }) {
                 _ if !health.is_readable() => impact.unready += 1,
                 Ok(()) => {}
                 Err(NoTarget::Servers) => impact.no_server += 1,

@@ -118,6 +118,8 @@ impl Core {
                 continue;
             };
             if meta.is_coded() {
+                // The other servers may still wait for their turns to send inventories.
+                self.request_reports(chunk, &meta);
                 if !self.replication.mark_for_coding(chunk) {
                     return Some(chunk);
                 }

@@ -28,7 +28,7 @@ fn register(cluster: &mut Cluster) {
 
 fn send_part(cluster: &mut Cluster, replicas: &[ReplicaInfo], last: bool) -> ReqId {
     let (conn, boot) = (cluster.servers[0].conn, cluster.servers[0].boot);
-    cluster.send(conn, &Inventory { boot, replicas: replicas.to_vec(), last }, 0, 0)
+    cluster.send(conn, &Inventory { boot, replicas: replicas.to_vec(), last, turn: false }, 0, 0)
 }
 
 /// Tries twice, as a client does after `Recovering`.
@@ -89,6 +89,6 @@ fn last_part_of_an_earlier_registration_is_refused() {
     let mut cluster = Cluster::new(1, 1);
     let (old, boot) = (cluster.servers[0].conn, cluster.servers[0].boot);
     register(&mut cluster);
-    let late = Inventory { boot, replicas: Vec::new(), last: true };
+    let late = Inventory { boot, replicas: Vec::new(), last: true, turn: false };
     assert_eq!(cluster.call(old, &late).err(), Some(Status::NotServing));
 }

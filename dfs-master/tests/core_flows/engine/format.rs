@@ -652,6 +652,17 @@ fn upload_records_and_checkpoints_match_their_fixtures() {
     assert_eq!(include_str!("../../fixtures/checkpoint-uploads.v11"), checkpoint_lines(&state));
 }
 
+#[test]
+fn log_mirror_record_and_checkpoint_match_their_fixtures() {
+    let (mut state, servers) = (directory_state(), vec![ServerNum(1), ServerNum(300)]);
+    let samples = [Command::SetLogMirrors { servers }];
+    apply_all(&mut state, samples.clone());
+    std::fs::write("tests/fixtures/record.v12", hex_lines(12, samples.clone())).unwrap(); // GEN
+    std::fs::write("tests/fixtures/checkpoint.v12", checkpoint_lines(&state)).unwrap(); // GEN
+    assert_eq!(include_str!("../../fixtures/record.v12"), hex_lines(12, samples));
+    assert_eq!(include_str!("../../fixtures/checkpoint.v12"), checkpoint_lines(&state));
+}
+
 /// Returns the blocks of a checkpoint, after checking that they load.
 fn checkpoint_lines(state: &State) -> String {
     let mut lines = String::new();

@@ -10,6 +10,7 @@ use dfs_proto::ids::{BootId, ServerNum};
 use dfs_proto::security::Authn;
 
 use super::queue::Due;
+use super::rates::Direction;
 use super::{Event, Fabric, Incarnation, Node, NodeEvent};
 
 /// Identifies a connection. Numbers are never reused.
@@ -64,6 +65,8 @@ struct Conn {
     open: [bool; 2],
     /// The arrival time of the last item sent to each end. Later items cannot overtake it.
     last_us: [u64; 2],
+    /// When the last item of each end leaves its rate-limited link.
+    left_us: [u64; 2],
     /// The items that a partition holds back from each end.
     held: [VecDeque<Item>; 2],
     dial: Option<DialRef>,
@@ -75,6 +78,12 @@ enum Item {
     Frame(Frame),
     Welcome,
     End,
+}
+
+impl Item {
+    fn payload_len(&self) -> usize {
+        if let Item::Frame(frame) = self { frame.payload.len() } else { 0 }
+    }
 }
 
 /// A scheduled network event.
@@ -91,6 +100,12 @@ enum Step {
     Arrive {
         conn: ConnRef,
         to: usize,
+        item: Item,
+    },
+    /// An item has left its sender's rate-limited link.
+    Leave {
+        conn: ConnRef,
+        from: usize,
         item: Item,
     },
     /// A dial timed out or was refused.
@@ -163,6 +178,7 @@ impl Fabric {
             authn: [from, to].map(|node| self.identities.get(&node).copied().unwrap_or_default()),
             open: [true, false],
             last_us: [0, 0],
+            left_us: [0, 0],
             held: [VecDeque::new(), VecDeque::new()],
             dial: Some(dial),
         };
@@ -278,6 +294,7 @@ impl Fabric {
         match step {
             Step::Connect { conn, origin } => self.on_connect(conn, origin),
             Step::Arrive { conn, to, item } => self.arrive(conn, to, item),
+            Step::Leave { conn, from, item } => self.transmit(conn, from, item),
             Step::DialOver { conn, dial, refused } => self.dial_over(conn, dial, refused),
             Step::Deadline { call } => self.end_call(call, CallEnd::Deadline),
             Step::Break { conn, side } => self.shut(conn, side, true),
@@ -397,9 +414,24 @@ impl Fabric {
 
     /// Sends from one end to the other.
     fn send(&mut self, conn: ConnRef, from: usize, item: Item) {
+        let Some((rates, entry)) = self.rates.as_mut().zip(self.conns.conns.get_mut(&conn)) else {
+            return self.transmit(conn, from, item);
+        };
+        let left_us = rates
+            .pass((entry.nodes[from], Direction::Out), item.payload_len(), self.now_us)
+            .max(entry.left_us[from]);
+        entry.left_us[from] = left_us;
+        self.at(left_us - self.now_us, Event::Net(Transit(Step::Leave { conn, from, item })));
+    }
+
+    fn transmit(&mut self, conn: ConnRef, from: usize, item: Item) {
         let to = 1 - from;
         let Some(nodes) = self.conns.conns.get(&conn).map(|entry| entry.nodes) else { return };
-        let arrives = self.now_us + self.latency_us(nodes[from], nodes[to]);
+        let passed = self
+            .rates
+            .as_mut()
+            .map(|rates| rates.pass((nodes[to], Direction::In), item.payload_len(), self.now_us));
+        let arrives = passed.unwrap_or(self.now_us) + self.latency_us(nodes[from], nodes[to]);
         let Some(entry) = self.conns.conns.get_mut(&conn) else { return };
         let arrives = arrives.max(entry.last_us[to]);
         entry.last_us[to] = arrives;

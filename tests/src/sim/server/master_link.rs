@@ -18,6 +18,7 @@ use super::super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Node};
 use super::{Running, Todo, encoded};
 
 const DEADLINE_US: u64 = 2_000_000;
+const TURN_DEADLINE_US: u64 = 3_600_000_000;
 const HOT_MAX: usize = 16;
 /// See [`Running::hottest`].
 const READ_MILLI: u64 = 300;
@@ -37,6 +38,8 @@ pub(super) struct MasterLink {
     inventory_part: usize,
     /// The chunk at which the inventory continues.
     unlisted: Option<ChunkId>,
+    /// The inventory must wait for its turn. The first part after a restart does not.
+    needs_turn: bool,
     /// A timer for the next heartbeat is set.
     beating: bool,
 }
@@ -147,7 +150,9 @@ impl Running {
             disks: vec![self.disk_report(fabric)],
             max_term,
             max_meta_index,
-            max_chunk: self.core.newest_chunk(),features: dfs_proto::control::ServerFeatures::ALL};
+            max_chunk: self.core.newest_chunk(),
+            features: dfs_proto::control::ServerFeatures::ALL,
+        };
         self.call_master(fabric, encoded(&register), MasterCall::Register);
     }
 
@@ -236,8 +241,10 @@ impl Running {
             self.later(fabric, delay, Todo::Inventory(registration));
             self.start_heartbeats(fabric);
         } else {
+            self.master.needs_turn = false;
             self.send_inventory_part(fabric, registration);
         }
+        self.master.needs_turn = true;
     }
 
     fn start_heartbeats(&mut self, fabric: &mut Fabric) {
@@ -249,9 +256,16 @@ impl Running {
     pub(super) fn send_inventory_part(&mut self, fabric: &mut Fabric, registration: u64) {
         let is_current = self.master.registered.is_some() && registration == self.master.registration;
         let Some(upto) = self.master.unlisted.filter(|_| is_current) else { return };
+        if std::mem::take(&mut self.master.needs_turn)
+            && let Some(conn) = self.master.conn
+        {
+            let call = fabric.call(self.node, conn, encoded(&Inventory::turn(self.boot)), TURN_DEADLINE_US);
+            self.master.calls.insert(call, MasterCall::Inventory(registration));
+            return;
+        }
         let (replicas, next) = self.core.inventory_part(upto, self.master.inventory_part);
         self.master.unlisted = next;
-        let part = Inventory { boot: self.boot, replicas, last: next.is_none() };
+        let part = Inventory { boot: self.boot, replicas, last: next.is_none(), turn: false };
         self.call_master(fabric, encoded(&part), MasterCall::Inventory(registration));
     }
 
@@ -259,6 +273,14 @@ impl Running {
     /// are idle, and the others are busy.
     fn load(&self, fabric: &Fabric) -> ServerLoad {
         let Node::Server(index) = self.node else { return ServerLoad::default() };
+        if let Some(rates) = &fabric.rates {
+            let utilisation_permille = if rates.is_sending(self.node, fabric.now_us()) { 1000 } else { 0 };
+            return ServerLoad {
+                utilisation_permille,
+                capacity_bytes_per_s: rates.bytes_per_s(),
+                ..ServerLoad::default()
+            };
+        }
         if !fabric.heat {
             // Rebalancing is paced by a share of the capacity.
             let capacity_bytes_per_s = if fabric.disks_of.is_some() { 100_000_000 } else { 0 };

@@ -11,7 +11,7 @@ use dfs_proto::chunk::{
 };
 use dfs_proto::control::{Applied, Deleted};
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::header::Words;
+use dfs_proto::header::{Load, Words};
 use dfs_proto::ids::{ChunkId, PrincipalId};
 use dfs_proto::meta::Done;
 use dfs_proto::request::Op;
@@ -218,7 +218,7 @@ impl Running {
                 self.later(fabric, delay, Todo::Read(call, ticket));
                 fabric.between_steps(self.node);
             }
-            ReadStart::Nothing(stamp) => self.send_blocks(fabric, call, stamp, None),
+            ReadStart::Nothing(stamp) => self.send_blocks(fabric, call, (stamp, 0), None),
             ReadStart::Wait => {
                 if !self.core.park_read(call, &request) {
                     self.reply(fabric, call, Reply::Failed(Status::Overloaded));
@@ -254,7 +254,7 @@ impl Running {
             self.perform(fabric, effect);
         }
         match end {
-            ReadEnd::Send(stamp) => self.send_blocks(fabric, call, stamp, blocks),
+            ReadEnd::Send(stamp) => self.send_blocks(fabric, call, (stamp, ticket.readers), blocks),
             ReadEnd::Retry => match self.reads.get(&call).copied() {
                 Some(_) if fabric.one_in(READ_TRIES) => {
                     self.reply(fabric, call, Reply::Failed(Status::Overloaded))
@@ -276,10 +276,10 @@ impl Running {
         &mut self,
         fabric: &mut Fabric,
         call: CallToken,
-        stamp: Stamp,
+        (stamp, readers): (Stamp, u16),
         blocks: Option<ReadBlocks>,
     ) {
-        self.reads.remove(&call);
+        fabric.lane_reads += u64::from(self.reads.remove(&call).is_some_and(|read| read.is_of_lane));
         let Some((conn, header)) = self.calls.remove(&call) else { return };
         let wrong = self.oracle.served(self.now(fabric), ChunkId(header.words.word0));
         self.broken(fabric, wrong);
@@ -292,7 +292,7 @@ impl Running {
         let meta: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
         let out =
             Outgoing::reply_to(&header).with_words(words).with_meta(Bytes::from(meta)).with_payload(data);
-        fabric.reply(self.node, conn, header.call, out);
+        fabric.reply(self.node, conn, header.call, out.with_load(Load { queue: readers, ..Load::default() }));
     }
 }
 

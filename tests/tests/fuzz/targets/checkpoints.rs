@@ -127,6 +127,7 @@ pub(super) fn state_seeds() -> Vec<Vec<u8>> {
     let golden = [
         include_str!("../../../../dfs-master/tests/fixtures/checkpoint.v7"),
         include_str!("../../../../dfs-master/tests/fixtures/checkpoint-uploads.v11"),
+        include_str!("../../../../dfs-master/tests/fixtures/checkpoint.v12"),
     ];
     small
         .chain([released])

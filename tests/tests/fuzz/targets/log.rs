@@ -40,6 +40,7 @@ pub(super) fn command_seeds() -> Vec<Vec<u8>> {
         include_str!("../../../../dfs-master/tests/fixtures/record.v7"),
         include_str!("../../../../dfs-master/tests/fixtures/record.v9"),
         include_str!("../../../../dfs-master/tests/fixtures/record-uploads.v11"),
+        include_str!("../../../../dfs-master/tests/fixtures/record.v12"),
     ];
     let generated = samples::<command::Record>(400);
     golden

@@ -52,8 +52,9 @@ impl Core {
                 "written: removing the replicas above its goal".to_owned(),
             );
         }
+        let learners = if load.has_lanes(chunk) { 0 } else { meta.learners.len() };
         self.cancel_raise(chunk, "the chunk was written");
-        let has_several = meta.layout.replicas().len() + meta.learners.len() > self.state.goal_of(meta) + 1;
+        let has_several = meta.layout.replicas().len() + learners > self.state.goal_of(meta) + 1;
         let recovers =
             is_new && has_several && meta.is_active() && !self.replication.recovery().is_running(chunk);
         if recovers {
@@ -80,6 +81,8 @@ impl Core {
         let load = &self.balancing.load;
         let raised =
             load.above.iter().filter(|chunk| self.state.hot_chunks.contains(chunk)).chain(load.raises.keys());
+        // A chunk with lanes is finalized, so its writes precede them.
+        let raised = raised.filter(|chunk| !load.has_lanes(**chunk));
         for chunk in raised.copied().filter(|chunk| self.is_written(*chunk)).collect::<Vec<_>>() {
             if let Some(meta) = self.state.chunks.get(chunk) {
                 self.shed(chunk, &meta);

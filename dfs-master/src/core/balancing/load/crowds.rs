@@ -18,20 +18,23 @@ use super::view::read_utilisation;
 use crate::core::Core;
 use crate::core::placement::Candidate;
 use crate::core::policy::{
-    BUSY_PERMILLE, COPIES_IN, CopyStep, CostRate, Direction, FREE_AFTER_COPY_PERMILLE, RequestSize, Threshold,
+    self, BUSY_PERMILLE, COPIES_IN, CopyStep, CostRate, Direction, FREE_AFTER_COPY_PERMILLE, RequestSize,
+    Threshold,
 };
 use crate::core::state::chunks::ChunkMeta;
 
 /// A crowd has at least this many readers, and more than two per replica.
 const READERS_MIN: u16 = 6;
+/// A smaller chunk has too few windows to spread.
+const BYTES_MIN: u64 = 8 << 20;
 /// Most chunks with lanes, and most reports that one tick examines.
 const CROWDS_MAX: usize = 256;
 const SIGNS_MAX: usize = 32;
 /// The chunks before and after a crowded one whose servers its readers also use, because they prefetch.
 const CHUNKS_BEFORE: u64 = 3;
 const CHUNKS_AFTER: u64 = 11;
-/// The crowd has left if no server has reported a reader for this long.
-const LEFT_MS: u64 = 3_000;
+/// Lanes end if no learner has reported a reader for this long. The crowd has left, or cannot use them.
+const UNUSED_MS: u64 = 6_000;
 /// Lanes last at most this long, because they keep the policy, drains and moves away from the chunk.
 const LIFE_MS: u64 = 120_000;
 /// A chunk gets lanes at most once in this time, however they end.
@@ -44,6 +47,7 @@ pub(super) struct Crowd {
     learners: Vec<ServerNum>,
     lanes: NonZeroU8,
     since: Micros,
+    used: Micros,
     /// The learners that readers were last told about.
     announced: Vec<ServerNum>,
 }
@@ -111,7 +115,7 @@ impl Core {
         let is_busy = live.load.utilisation_unknown || read_utilisation(&live.load, None) > BUSY_PERMILLE;
         self.state.policy.max == Threshold::Auto
             && is_busy
-            && bytes >= self.config.crowd_min_bytes
+            && bytes >= BYTES_MIN
             && usize::from(sign.readers) > 2 * replicas
             && sign.sent_bytes.saturating_mul(2 * replicas as u64) < bytes * u64::from(sign.readers)
             && !meta.is_coded()
@@ -146,7 +150,7 @@ impl Core {
         });
         let mut raise = Raise::new(steps.collect(), now);
         let names: Vec<String> = learners.iter().map(|server| self.server_name(*server)).collect();
-        raise.crowd = Some(Crowd { learners, lanes, since: now, announced: Vec::new() });
+        raise.crowd = Some(Crowd { learners, lanes, since: now, used: now, announced: Vec::new() });
         let what = format!(
             "partial copies, to {}: at least {readers} clients have begun to read it",
             names.join(" ")
@@ -168,7 +172,8 @@ impl Core {
         is_affordable
     }
 
-    /// Chooses up to `most` idle servers, so that the file has one for each reader.
+    /// Chooses up to `most` idle servers, unless the file already has one for each reader. More lanes cost no more traffic,
+    /// and the first report may have missed readers.
     fn lane_targets(
         &self,
         chunk: ChunkId,
@@ -187,8 +192,7 @@ impl Core {
             helping.extend(meta.learners);
         }
         let allowed = self.most_replicas(meta.ino).saturating_sub(holders.len());
-        let want =
-            Some(readers.saturating_sub(in_use.len()).min(allowed).min(most)).filter(|want| *want > 0)?;
+        let want = Some(allowed.min(most)).filter(|want| *want > 0 && readers > in_use.len())?;
         let mut copies_in: BTreeMap<ServerNum, usize> = BTreeMap::new();
         for step in self.balancing.load.raises.values().flat_map(Raise::steps) {
             *copies_in.entry(step.target).or_default() += 1;
@@ -210,15 +214,20 @@ impl Core {
         let (now, load) = (self.now.mono, &self.balancing.load);
         let meta = self.state.chunks.get(chunk).filter(|meta| !meta.open).ok_or("the chunk has changed")?;
         let tracked = load.chunks.get(&chunk);
-        let active = tracked.map(|it| it.pass.active()).unwrap_or_default();
+        let is_used = meta.learners.iter().any(|server| load.heat.is_streamed_from(*server, chunk));
         let is_reread = tracked.is_some_and(|it| {
             let is_hot = it.memory.hot_ms(now) >= self.state.policy.raise_after_ms.max(1);
-            is_hot && it.pass.remaining(self.chunk_bytes(&meta)).is_none()
+            let may_raise =
+                it.memory.cooldown_left_ms(Direction::Up, self.state.policy.cooldown_ms, now) == 0;
+            is_hot && may_raise && it.pass.remaining(self.chunk_bytes(&meta)).is_none()
         });
         let raise = self.balancing.load.raises.get_mut(&chunk);
         let Some(crowd) = raise.and_then(|raise| raise.crowd.as_mut()) else { return Ok(()) };
-        if now.ms_since(active.max(crowd.since)) >= LEFT_MS {
-            return Err("the readers have finished");
+        if is_used {
+            crowd.used = now;
+        }
+        if now.ms_since(crowd.used) >= UNUSED_MS {
+            return Err("no client reads the partial copies");
         }
         if now.ms_since(crowd.since) >= LIFE_MS || meta.layout.is_below(self.state.goal_of(&meta)) {
             return Err("the partial copies have expired");
@@ -227,13 +236,14 @@ impl Core {
             crowd.announced.clone_from(&meta.learners);
             self.push_location(chunk, &meta);
         }
+        self.exclude_dead_holders(chunk);
         if is_reread {
             self.complete_lanes(chunk, &meta);
         }
         Ok(())
     }
 
-    /// Turns as many lanes into replicas as the budget allows. One is already paid for.
+    /// Turns as many lanes into replicas as the load needs and the budget allows. One is already paid for.
     fn complete_lanes(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let (now, load) = (self.now.mono, &mut self.balancing.load);
         let Some(raise) = load.raises.get_mut(&chunk) else { return };
@@ -241,15 +251,17 @@ impl Core {
         let targets: Vec<ServerNum> = raise.steps().map(|step| step.target).collect();
         let tracked = load.chunks.entry(chunk).or_default();
         tracked.memory = tracked.memory.changed(Direction::Up, now);
+        let wanted = load
+            .limits
+            .map_or(0, |limits| policy::target(tracked.load(), limits.for_chunk(tracked.profile).max));
         load.history.add(
             chunk,
             self.now.wall,
             "raise: the readers have stayed, so the partial copies are completed".to_owned(),
         );
-        for target in targets.into_iter().skip(1) {
-            if !self.afford_copy(self.chunk_bytes(meta)) {
-                let what =
-                    format!("dropped the partial copy on {}, for lack of budget", self.server_name(target));
+        for (replicas, target) in (meta.layout.replicas().len()..).zip(targets).skip(1) {
+            if replicas >= wanted || !self.afford_copy(self.chunk_bytes(meta)) {
+                let what = format!("dropped the partial copy on {}", self.server_name(target));
                 self.end_copy(chunk, target, what);
                 self.drop_learner(chunk, target);
             }

@@ -11,6 +11,8 @@ use crate::core::policy::{CostRate, RequestSize, left_permille};
 
 /// How long a report stays valid. This allows for one late heartbeat.
 const REPORT_MS: u64 = 2_500;
+/// The entries of all servers that are kept only for display. A policy step takes about a microsecond for each.
+const ENTRIES_MAX: usize = 16_384;
 
 /// One chunk's load, from one server or summed over all.
 #[derive(Clone, Copy, Debug)]
@@ -41,11 +43,12 @@ pub(super) struct Heat {
 }
 
 impl Heat {
+    /// Stores the server's share of [`ENTRIES_MAX`], which are its busiest chunks, and every other chunk that matters.
     pub(super) fn store_report(
         &mut self,
         server: ServerNum,
-        hot: &[ChunkHeat],
-        details: &[HeatDetail],
+        (hot, details): (&[ChunkHeat], &[HeatDetail]),
+        matters: impl Fn(&ChunkHeat) -> bool,
         now: Micros,
     ) {
         let report = |(at, &ChunkHeat { chunk, read_milli, write_milli }): (usize, &ChunkHeat)| {
@@ -58,7 +61,16 @@ impl Heat {
             });
             Reported { chunk, read_milli, write_milli, detail }
         };
-        self.reports.insert(server, (now, hot.iter().enumerate().map(report).collect()));
+        let share = ENTRIES_MAX / self.reports.len().max(1);
+        let kept = hot.iter().enumerate().filter(|(at, heat)| *at < share || matters(heat));
+        self.reports.insert(server, (now, kept.map(report).collect()));
+    }
+
+    /// Returns whether the server's last report has readers of the chunk.
+    pub(super) fn is_streamed_from(&self, server: ServerNum, chunk: ChunkId) -> bool {
+        self.reports
+            .get(&server)
+            .is_some_and(|(_, hot)| hot.iter().any(|it| it.chunk == chunk && it.detail.readers > 0))
     }
 
     /// Sums the servers' reports per chunk, ordered by chunk. Drops expired reports.
@@ -100,8 +112,8 @@ mod tests {
             let mut load = Heat::default();
             load.store_report(
                 ServerNum(1),
-                &[heat(7, 1000)],
-                &[HeatDetail { recent_milli, ..HeatDetail::default() }],
+                (&[heat(7, 1000)], &[HeatDetail { recent_milli, ..HeatDetail::default() }]),
+                |_| true,
                 Micros(0),
             );
             assert_eq!(load.sums(Micros(1_000_000))[0].read_milli, expected);
@@ -111,9 +123,9 @@ mod tests {
     #[test]
     fn latest_report_per_server_counts_until_it_expires() {
         let mut load = Heat::default();
-        load.store_report(ServerNum(1), &[heat(7, 5), heat(3, 1)], &[], Micros(0));
-        load.store_report(ServerNum(2), &[heat(3, 90)], &[], Micros(0));
-        load.store_report(ServerNum(2), &[heat(3, 10)], &[], Micros(1_000_000));
+        load.store_report(ServerNum(1), (&[heat(7, 5), heat(3, 1)], &[]), |_| true, Micros(0));
+        load.store_report(ServerNum(2), (&[heat(3, 90)], &[]), |_| true, Micros(0));
+        load.store_report(ServerNum(2), (&[heat(3, 10)], &[]), |_| true, Micros(1_000_000));
         let sums: Vec<_> =
             load.sums(Micros(1_000_000)).iter().map(|sum| (sum.chunk.0, sum.read_milli)).collect();
         assert_eq!(sums, [(3, 11), (7, 5)]);

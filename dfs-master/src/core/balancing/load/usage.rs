@@ -75,11 +75,6 @@ impl Pass {
         (read < once + once / 8).then(|| once.saturating_sub(read))
     }
 
-    /// Returns when a client last streamed the chunk.
-    pub(super) fn active(&self) -> Micros {
-        self.active
-    }
-
     fn total(&self) -> u64 {
         self.decayed.saturating_add(self.last.map_or(0, |(_, rate)| rate.saturating_mul(LIFETIME_MS) / 1000))
     }

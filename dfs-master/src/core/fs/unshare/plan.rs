@@ -197,10 +197,14 @@ impl Core {
         !refusals.is_empty()
     }
 
-    /// Returns how many replicas a clone on `members` can have after re-replication.
+    /// Returns how many replicas a clone on `members` can have after re-replication, if that is below the highest goal.
     fn possible_replicas(&self, members: &[ServerNum], bytes: u64) -> usize {
         let others = self.cluster.candidates().iter().map(|candidate| candidate.server);
-        members.len() + others.filter(|server| !members.contains(server) && self.fits(*server, bytes)).count()
+        members.len()
+            + others
+                .filter(|server| !members.contains(server) && self.fits(*server, bytes))
+                .take(placement::MEMBERS_MAX)
+                .count()
     }
 
     /// Returns whether a server can take a replica of the source, and its clone.

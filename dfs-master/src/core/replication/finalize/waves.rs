@@ -1,7 +1,7 @@
 //! Queues idle chunks, and starts their finalizations in waves.
 //!
-//! Waves yield to busy servers and wait for slow ones, but only briefly. In a large cluster some server is always busy or
-//! slow, and finalization must keep up with the creation of files.
+//! Each primary has its own queue and one batch in flight, so a slow or busy server delays only its own chunks. The more
+//! chunks wait, the larger the batches become.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,25 +9,32 @@ use dfs_proto::control::COMMAND_BATCH;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
-use super::{FinalizeReason, RETRY_MS};
+use super::{Finalizer, RETRY_MS};
 use crate::core::Core;
 
 /// Most idle chunks queued. A later scan finds the others.
 const IDLE_MAX: usize = 1 << 19;
-/// Most chunks and primaries in one wave. They bound the work of a tick.
+/// Most chunks and primaries in one tick's wave.
 const WAVE_CHUNKS: usize = 2048;
-const WAVE_PRIMARIES: usize = 256;
-/// Most finalizations in progress, in all and per server of the cluster.
+const WAVE_PRIMARIES: usize = 64;
+/// Most finalizations in progress.
 const JOBS_MAX: usize = 16_384;
-const JOBS_PER_SERVER: usize = COMMAND_BATCH;
 /// Chunks that become due within this time are finalized together. Many chunks cost a disk one sync of the filesystem,
 /// while a few cost one cache flush each.
 const GATHER_MS: u64 = 1_000;
-/// While any server's utilisation is above this, waves take `CHUNKS_WHILE_BUSY` chunks, and those that are late.
+/// A primary above this utilisation gets batches of `CHUNKS_WHILE_BUSY`, unless a full batch is waiting.
 const BUSY_PERMILLE: u16 = 700;
 const CHUNKS_WHILE_BUSY: usize = 32;
-/// A chunk is late once it has been due for this long.
-const LATE_US: u64 = 20_000_000;
+
+/// The chunks of one primary that are due.
+#[derive(Clone, Debug, Default)]
+struct Ready {
+    chunks: BTreeSet<ChunkId>,
+    /// The earliest start of a batch that is not full.
+    next: Micros,
+    /// The last batch, while some of it is in progress.
+    running: Vec<ChunkId>,
+}
 
 /// Idle chunks, and when each is due for finalization.
 #[derive(Clone, Debug, Default)]
@@ -35,13 +42,18 @@ pub(super) struct Idle {
     due: BTreeMap<ChunkId, Micros>,
     /// The same entries ordered by due time, which every tick checks.
     order: BTreeSet<(Micros, ChunkId)>,
+    ready: BTreeMap<ServerNum, Ready>,
+    /// The primary of each chunk in `ready`.
+    primaries: BTreeMap<ChunkId, ServerNum>,
+    /// The primary that got the last batch.
+    turn: ServerNum,
 }
 
 impl Idle {
     /// Queues a chunk, keeping its due time if it is already queued. Returns false if the queue is full.
     pub(super) fn add(&mut self, chunk: ChunkId, due: Micros) -> bool {
-        let known = self.due.contains_key(&chunk);
-        let has_capacity = self.due.len() < IDLE_MAX;
+        let known = self.due.contains_key(&chunk) || self.primaries.contains_key(&chunk);
+        let has_capacity = self.due.len() + self.primaries.len() < IDLE_MAX;
         if has_capacity && !known {
             self.due.insert(chunk, due);
             self.order.insert((due, chunk));
@@ -52,6 +64,9 @@ impl Idle {
     pub(super) fn remove(&mut self, chunk: ChunkId) {
         if let Some(due) = self.due.remove(&chunk) {
             self.order.remove(&(due, chunk));
+        }
+        if let Some(ready) = self.primaries.remove(&chunk).and_then(|primary| self.ready.get_mut(&primary)) {
+            ready.chunks.remove(&chunk);
         }
     }
 
@@ -66,36 +81,56 @@ impl Idle {
 
 impl Core {
     pub(super) fn start_wave(&mut self) {
-        let (now, finalizer) = (self.now.mono, &self.replication.finalizer);
-        // Finalizations that a client waits for do not delay the next wave.
-        let is_background = |why| matches!(why, FinalizeReason::Idle | FinalizeReason::BackrefUpdate);
-        let running = finalizer.jobs.values().filter(|job| is_background(job.why)).count();
-        let capacity = JOBS_MAX.min(JOBS_PER_SERVER * self.state.servers.len()).saturating_sub(running);
-        if now < finalizer.next || finalizer.idle.due.is_empty() || capacity < COMMAND_BATCH {
-            return;
-        }
-        let is_busy =
-            self.cluster.servers().iter().any(|(_, live)| live.load.utilisation_permille > BUSY_PERMILLE);
+        self.sort_due_chunks();
         let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
-        for count in 0..capacity.min(WAVE_CHUNKS) {
-            let yields = is_busy && count >= CHUNKS_WHILE_BUSY;
-            let due = if yields { Micros(now.0.saturating_sub(LATE_US)) } else { now };
-            let Some(chunk) = self.replication.finalizer.idle.take_due(due) else {
-                if count > 0 {
-                    self.replication.finalizer.next = now.plus_ms(GATHER_MS);
-                }
-                break;
-            };
+        for chunk in self.take_wave() {
             let Some(meta) = self.state.chunks.get(chunk) else { continue };
             let Some(why) = self.finalize_reason(chunk, &meta) else { continue };
             match self.begin_finalize(chunk, &meta, why) {
                 Some(primary) => by_server.entry(primary).or_default().push(chunk),
-                None => _ = self.replication.finalizer.schedule(chunk, now.plus_ms(RETRY_MS)),
-            }
-            if by_server.len() == WAVE_PRIMARIES {
-                break;
+                None => _ = self.replication.finalizer.schedule(chunk, self.now.mono.plus_ms(RETRY_MS)),
             }
         }
         self.send_finalize(by_server);
+    }
+
+    /// Moves the chunks that are due to the queues of their primaries.
+    fn sort_due_chunks(&mut self) {
+        let idle = &mut self.replication.finalizer.idle;
+        for _ in 0..WAVE_CHUNKS {
+            let Some(chunk) = idle.take_due(self.now.mono) else { return };
+            if let Some(primary) =
+                self.state.chunks.get(chunk).and_then(|meta| meta.layout.replicas().primary())
+            {
+                idle.ready.entry(primary).or_default().chunks.insert(chunk);
+                idle.primaries.insert(chunk, primary);
+            }
+        }
+    }
+
+    /// Dequeues a batch from each of the next primaries that can take one.
+    fn take_wave(&mut self) -> Vec<ChunkId> {
+        let (now, Finalizer { idle, jobs, .. }) = (self.now.mono, &mut self.replication.finalizer);
+        idle.ready.retain(|_, ready| {
+            ready.running.retain(|chunk| jobs.contains_key(chunk));
+            !ready.chunks.is_empty() || !ready.running.is_empty() || now < ready.next
+        });
+        let is_due = |ready: &Ready| ready.chunks.len() >= if now < ready.next { COMMAND_BATCH } else { 1 };
+        let due = idle.ready.iter_mut().filter(|(_, ready)| ready.running.is_empty() && is_due(ready));
+        let (after, before): (Vec<_>, Vec<_>) = due.partition(|(primary, _)| **primary > idle.turn);
+        let mut wave = Vec::new();
+        for (primary, ready) in after.into_iter().chain(before).take(WAVE_PRIMARIES) {
+            if wave.len() >= WAVE_CHUNKS || jobs.len() >= JOBS_MAX {
+                break;
+            }
+            let load = self.cluster.servers().get(*primary).map_or(0, |live| live.load.utilisation_permille);
+            let yields = load > BUSY_PERMILLE && ready.chunks.len() < COMMAND_BATCH;
+            let most = if yields { CHUNKS_WHILE_BUSY } else { COMMAND_BATCH };
+            ready.running = std::iter::from_fn(|| ready.chunks.pop_first()).take(most).collect();
+            (ready.next, idle.turn) = (now.plus_ms(GATHER_MS), *primary);
+            wave.extend(&ready.running);
+        }
+        wave.iter().for_each(|chunk| _ = idle.primaries.remove(chunk));
+        wave
     }
 }
