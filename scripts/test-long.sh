@@ -13,6 +13,10 @@ say "protected files during lasting faults"
 "$bin/simulate" --seed 2001 --seeds 200 --degraded true
 say "erasure coding amid faults"
 "$bin/simulate" --seed 2201 --seeds 400 --coding true
+say "crowds amid faults"
+"$bin/simulate" --seed 2601 --seeds 20 --crowd 6,6,16,40
+say "large events with 300 simulated servers and clients"
+PROFILE=dev scripts/bench-scale.sh --servers 300 --clients 300 --files 100000 --seconds 3
 say "power cuts during conversions"
 for fs in ext4 xfs; do scripts/delay.sh 1 "$bin/powercut" --conversions --spread each --fs $fs --cuts 12; done
 mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')

@@ -16,6 +16,7 @@ mod error;
 mod flight;
 mod guard;
 mod handshake;
+mod handshake_pool;
 mod hello;
 mod keyring;
 mod limit;

@@ -129,13 +129,16 @@ async fn reports(rig: &mut Rig) -> anyhow::Result<String> {
     }
     let (token, leader) = (rig.group.dfs(&["page", "--bearer"]).await?, rig.leader().await?);
     // The page's stream sends a view every second.
-    for (route, end) in [("metrics", "tail -1"), ("api/v1/events", "grep -m1 -c '^data: {\"alerts'")] {
+    for (route, end) in [
+        ("metrics", "grep -c ^dfs_master_step_seconds_count"),
+        ("api/v1/events", "grep -m1 -c '^data: {\"alerts'"),
+    ] {
         let (began, mut fetch) = (Instant::now(), Command::new("sh"));
         let script = format!(
             "curl -skfN --noproxy '*' -m 30 -H \"Authorization: Bearer $1\" https://$2/{route} | {end}"
         );
         fetch.args(["-c", &script, "sh", token.trim(), &rig.group.masters[leader].admin]);
-        ensure!(matches!(output(fetch).await?.trim(), "# EOF" | "1"), "no complete reply from {route}");
+        ensure!(output(fetch).await?.trim() == "1", "no complete reply from {route}");
         times.push(format!("/{route} {} ms", began.elapsed().as_millis()));
     }
     let began = Instant::now();

@@ -26,6 +26,7 @@ use crate::core::replication::ReplicaEvent;
 const DEFERRED_MAX: usize = 4096;
 /// Ticks arrive many times a second. A gap this long means that the whole master was stalled.
 const STALL_MS: u64 = 1_000;
+const REVIEW_MS: u64 = 250;
 
 /// The dispatcher's own state.
 #[derive(Debug)]
@@ -130,11 +131,8 @@ impl Core {
         self.pending_sizes_tick();
         self.size_queries_tick();
         self.closing_locks_tick();
-        self.refresh_candidates();
-        self.reset_lost_servers();
+        self.review_servers(stall_ms);
         self.pass_inventory_turns();
-        self.observe_outages();
-        self.update_removals(None);
         self.maintenance_tick();
         self.log_mirrors_tick();
         self.scan_slice();
@@ -157,6 +155,17 @@ impl Core {
         self.security_tick();
         self.flush_events();
         self.checkpoint_tick(self.replication.gc().is_urgent(self.now.mono));
+    }
+
+    /// Does the part of a tick that visits every server. A large cluster has it only once in each period of [`REVIEW_MS`].
+    fn review_servers(&mut self, since_tick_ms: u64) {
+        if !self.cluster.is_large() || self.now.mono.as_ms() % REVIEW_MS <= since_tick_ms {
+            self.refresh_candidates();
+            self.reset_lost_servers();
+            self.observe_outages();
+            self.update_removals(None);
+            self.update_searches();
+        }
     }
 
     fn disconnected(&mut self, conn: ConnId) {

@@ -8,7 +8,6 @@ use std::io::{self, IoSlice, Read, Write};
 use bytes::BufMut;
 use rustls::Connection;
 use tokio::io::AsyncReadExt;
-use tokio::sync::Semaphore;
 
 use crate::conn::Stream;
 use crate::conn::stream::{ReadHalf, WriteHalf};
@@ -24,9 +23,6 @@ const RECORD_HEADER: usize = 5;
 const RECORD_MAX: usize = (16 << 10) + 256;
 /// The bytes that a peer may send before its HELLO is complete. A real handshake takes 2 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
-
-/// Threads that run the listeners' public-key operations, so that the master's only thread keeps serving.
-static HANDSHAKE_THREADS: Semaphore = Semaphore::const_new(2);
 
 /// Why a handshake failed.
 pub(super) enum Failure {
@@ -92,11 +88,11 @@ impl Channel {
             if !tls.is_handshaking() {
                 break;
             }
+            let is_first = self.received == 0;
             let record = self.record().await?;
             let result;
             (tls, result) = if matches!(*tls, Connection::Server(_)) {
-                let _permit = HANDSHAKE_THREADS.acquire().await;
-                tokio::task::spawn_blocking(move || process(tls, &record)).await.map_err(io::Error::other)?
+                super::handshake_pool::run(is_first, move || process(tls, &record)).await?
             } else {
                 process(tls, &record)
             };

@@ -27,7 +27,7 @@ use crate::security::Authn;
 
 /// The pause before a follower is dialled again.
 const REDIAL: Duration = Duration::from_millis(500);
-/// How long the connections to the followers wait for the next search, after the leader's has closed.
+/// How long the connections to the followers wait for the next search.
 const STANDBY_LINGER: Duration = Duration::from_secs(2);
 
 /// The addresses of one or more masters, as an operator writes them: separated by commas.
@@ -144,7 +144,12 @@ impl Masters {
         endpoints.extend(dial.hello.keyring.other_masters(&self.configured));
         let standby = Arc::default();
         let idle = if dial.follow { self.standby.replace(&standby) } else { Vec::new() };
-        let mut leader = search::find_leader(endpoints, dial, idle, &standby).await?;
+        let mut leader = search::find_leader(endpoints, dial, idle, &standby).await.inspect_err(|_| {
+            if dial.follow {
+                // Otherwise all machines would repeat their handshakes for as long as no master leads.
+                tokio::spawn(linger(Arc::clone(&standby)));
+            }
+        })?;
         let hello = Hello { cluster: Some(leader.welcome().cluster), ..dial.hello.clone() };
         let pause =
             renewal::check(leader.conn(), &hello, dial.limit).await.map_err(|error| leader.failed(error))?;
@@ -188,7 +193,7 @@ impl Masters {
         }
         leader.conn().close();
         drop((leader, dial));
-        tokio::time::sleep(STANDBY_LINGER).await;
+        linger(standby).await;
     }
 
     fn learn_from(&self, leader: &Probe, view: &GroupView, hello: &Hello) {
@@ -199,6 +204,12 @@ impl Masters {
             hello.keyring.remember_masters(&members, &self.configured, how);
         }
     }
+}
+
+/// Keeps the connections open for the next search.
+async fn linger(standby: Arc<Standby>) {
+    tokio::time::sleep(STANDBY_LINGER).await;
+    drop(standby);
 }
 
 /// Parses the address that a master advertises. A single master may have none.

@@ -131,6 +131,9 @@ impl Core {
     ) -> bool {
         let ServerProcess { boot, boot_is_new, is_restored, disks, features } = process;
         let key = self.key_of(server);
+        if self.cluster.is_large() && self.cluster.servers.expect(server).incarnation.0 == 0 {
+            self.cluster.servers.last_arrival = self.now.mono;
+        }
         let live = self.cluster.servers.expect(server);
         live.continued = self.state.group.is_replicated() && !boot_is_new;
         live.reports_on_demand = live.continued;

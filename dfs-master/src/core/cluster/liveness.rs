@@ -193,6 +193,8 @@ pub(crate) struct LiveServers {
     backlogged: BTreeSet<ServerNum>,
     /// Servers that may have events to be pushed.
     unpushed: BTreeSet<ServerNum>,
+    /// When a server of a large cluster last registered with this leader for the first time.
+    pub(super) last_arrival: Micros,
     elected: Micros,
     lease_ms: u64,
 }
@@ -205,6 +207,7 @@ impl LiveServers {
             table: Vec::new(),
             backlogged: BTreeSet::new(),
             unpushed: BTreeSet::new(),
+            last_arrival: elected,
             elected,
             lease_ms,
         }
@@ -249,6 +252,19 @@ impl LiveServers {
     #[must_use]
     pub(crate) fn up(&self, now: Micros) -> usize {
         self.table.iter().flatten().filter(|live| live.liveness(now) == Liveness::Up).count()
+    }
+
+    /// Returns whether a server has been silent for `ms`. Thousands of servers take minutes to start, so the time of one that has
+    /// not registered yet does not run while others arrive.
+    pub(crate) fn is_absent_for(&self, server: ServerNum, ms: u64, now: Micros) -> bool {
+        self.get(server).is_none_or(|live| {
+            let since = if live.incarnation == Incarnation(0) {
+                live.heard.max(self.last_arrival)
+            } else {
+                live.heard
+            };
+            now.ms_since(since) >= ms
+        })
     }
 
     /// Queues an event for a server, if it has a registered process.

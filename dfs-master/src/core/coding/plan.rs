@@ -192,9 +192,8 @@ impl Core {
     }
 
     fn is_absent_for(&self, server: ServerNum, ms: u64) -> bool {
-        let live = self.cluster.servers().get(server);
         self.state.servers.is_draining(server)
-            || live.is_none_or(|live| self.now.mono.ms_since(live.heard) >= ms)
+            || self.cluster.servers().is_absent_for(server, ms, self.now.mono)
     }
 
     /// Returns the repairs and evacuations of a stripe, data fragments first: parity can be computed from them.

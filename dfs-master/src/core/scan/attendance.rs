@@ -50,8 +50,7 @@ impl Core {
 
     /// Returns whether a server that is gone is no longer expected back.
     pub(super) fn is_overdue(&self, server: ServerNum) -> bool {
-        let live = self.cluster.servers().get(server);
         self.state.servers.is_draining(server)
-            || live.is_none_or(|live| self.now.mono.ms_since(live.heard) >= self.config.repair_delay_ms)
+            || self.cluster.servers().is_absent_for(server, self.config.repair_delay_ms, self.now.mono)
     }
 }

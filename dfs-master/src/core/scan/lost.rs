@@ -47,7 +47,6 @@ pub(super) struct Searches {
 
 impl Core {
     pub(super) fn scan_lost_slice(&mut self) {
-        self.update_searches();
         let Searches { by_server, position: (lap, from) } = &self.scan.lost;
         let (lap, from) = (*lap, *from);
         // Indexed by server number.
@@ -67,7 +66,7 @@ impl Core {
         }
     }
 
-    fn update_searches(&mut self) {
+    pub(crate) fn update_searches(&mut self) {
         let now = self.now.mono;
         for (server, live) in self.cluster.servers().iter() {
             let Some(cause) = self.loss_cause(server, live) else {

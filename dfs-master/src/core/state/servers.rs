@@ -84,6 +84,8 @@ pub struct Registry {
     by_id: BTreeMap<ServerId, ServerNum>,
     by_name: BTreeMap<String, BTreeSet<ServerNum>>,
     changes: AddressChanges,
+    /// An index of [`Server::draining`], which the scan needs for every replica.
+    draining: BTreeSet<ServerNum>,
     maintained: BTreeMap<ServerNum, Maintenance>,
     /// Removed servers, and whether each stays drained if it returns. All of them are draining.
     removed: BTreeMap<ServerNum, bool>,
@@ -165,13 +167,23 @@ impl Registry {
             // Draining ends a maintenance, because the replicas move now instead of waiting for the server's return.
             self.maintained.remove(&num);
         }
-        let server = self.list.get_mut(&num);
-        server.map(|server| Arc::make_mut(server).draining = drain).is_some()
+        let Some(server) = self.list.get_mut(&num) else { return false };
+        Arc::make_mut(server).draining = drain;
+        self.index_draining(num, drain);
+        true
+    }
+
+    fn index_draining(&mut self, num: ServerNum, is_draining: bool) {
+        if is_draining {
+            self.draining.insert(num);
+        } else {
+            self.draining.remove(&num);
+        }
     }
 
     #[must_use]
     pub fn is_draining(&self, num: ServerNum) -> bool {
-        self.get(num).is_some_and(|server| server.draining)
+        self.draining.contains(&num)
     }
 
     /// Removes or readmits a server. It is idempotent.
@@ -262,6 +274,7 @@ impl Registry {
         self.by_name.entry(server.info.name.clone()).or_default().insert(server.num);
         self.last = self.last.max(server.num);
         self.by_id.insert(server.info.id, server.num);
+        self.index_draining(server.num, server.draining);
         self.list.insert(server.num, Arc::new(server));
     }
 

@@ -16,7 +16,7 @@ pub(super) fn racked(servers: u16, racks: u16, change: impl FnOnce(&mut CoreConf
     for num in 1..=servers {
         cluster.add_server(num.into(), &[("rack", &format!("r{}", num % racks))]);
     }
-    cluster.run(200);
+    cluster.run(300);
     cluster
 }
 
@@ -56,7 +56,7 @@ fn lost_rack_is_repaired_into_distinct_racks() {
 fn last_servers_with_space_are_found() {
     let mut cluster = racked(100, 10, |_| {});
     cluster.servers[3..].iter_mut().for_each(|server| server.free_bytes = Some(0));
-    cluster.run(1_100);
+    cluster.run(1_400);
     for chunk in cluster.idle_files("f", 10) {
         assert_eq!(
             BTreeSet::from_iter(cluster.members(chunk).iter().map(|server| server.0)),
@@ -125,4 +125,22 @@ fn finalization_keeps_up_beside_a_busy_server() {
     }
     cluster.run(25_000);
     assert_eq!(cluster.core.state().chunks.open().count(), 0);
+}
+
+#[test]
+fn repair_waits_while_servers_arrive_after_a_restart() {
+    let mut cluster = racked(70, 10, |config| config.repair_delay_ms = 8_000);
+    let chunk = cluster.finalized_files("f", 1)[0];
+    let members = cluster.members(chunk);
+    let lost = members.as_slice()[1];
+    let late = Vec::from_iter((1..=70).map(ServerNum).filter(|it| !members.as_slice().contains(it)).take(3));
+    late.iter().chain([&lost]).for_each(|server| cluster.kill(*server));
+    cluster.restart(0);
+    cluster.rejoin_all();
+    for server in late {
+        cluster.run(6_000);
+        cluster.revive(server, true);
+    }
+    assert_eq!(cluster.members(chunk), members);
+    cluster.until(10_000, |cluster| !cluster.members(chunk).as_slice().contains(&lost));
 }

@@ -29,15 +29,16 @@ const VERIFY_AT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_893
 
 /// The only choice of a cryptography provider. AES-128-GCM comes first because it is the fastest.
 ///
-/// The key exchange groups keep their order. A rustls server selects P-384 wherever it is listed, so a client that starts with another
-/// group needs a second round trip.
+/// P-384 is left out: a rustls server selects it wherever it is listed, and it makes a handshake several times as expensive. Release
+/// 0.3.0 starts with it, and so needs a second round trip.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![
         ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
         ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     ];
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
+    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..ring::default_provider() })
 });
 
 /// The configurations for one key.
