@@ -24,11 +24,23 @@ pub(crate) struct RawPeer<S: Read + Write> {
 impl<S: Read + Write> RawPeer<S> {
     /// Prepares a connection that presents `own` to a master whose CA is that of `trusted`.
     pub(crate) fn new(socket: S, own: &Credential, trusted: &Credential) -> RawPeer<S> {
+        RawPeer::with_groups(socket, own, trusted, false)
+    }
+
+    /// With `has_p384`, it offers the key exchange groups of release 0.3.0.
+    pub(crate) fn with_groups(
+        socket: S,
+        own: &Credential,
+        trusted: &Credential,
+        has_p384: bool,
+    ) -> RawPeer<S> {
         let https = Keyring::fixed(trusted.clone()).unwrap().https_config().unwrap();
+        let mut provider = rustls::crypto::CryptoProvider::clone(https.crypto_provider());
+        provider.kx_groups.retain(|group| has_p384 || group.name() != rustls::NamedGroup::secp384r1);
         let mut roots = RootCertStore::empty();
         roots.add(trusted.root.0.clone().into()).unwrap();
         let chain = vec![own.certificate.0.clone().into(), own.root.0.clone().into()];
-        let config = ClientConfig::builder_with_provider(Arc::clone(https.crypto_provider()))
+        let config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)

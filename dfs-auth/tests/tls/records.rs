@@ -96,13 +96,17 @@ impl Write for Trickle {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handshake_uses_p384_without_a_retry() {
+async fn handshake_uses_x25519_and_only_older_peers_retry() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
-    let peer = RawPeer::connect(served.tcp_stream(), &ca.issue(identity(PrincipalRole::Client)));
-    let group = peer.tls.conn.negotiated_key_exchange_group().map(|group| group.name());
-    assert_eq!(group, Some(rustls::NamedGroup::secp384r1));
-    assert_eq!(peer.tls.conn.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    let credential = ca.issue(identity(PrincipalRole::Client));
+    for is_older in [false, true] {
+        let mut peer = RawPeer::with_groups(served.tcp_stream(), &credential, &credential, is_older);
+        assert_eq!(peer.hello().unwrap().header.status, dfs_proto::status::Status::Ok);
+        let group = peer.tls.conn.negotiated_key_exchange_group().map(|group| group.name());
+        assert_eq!(group, Some(rustls::NamedGroup::X25519));
+        assert_eq!(peer.tls.conn.handshake_kind() == Some(rustls::HandshakeKind::Full), !is_older);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

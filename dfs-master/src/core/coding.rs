@@ -36,6 +36,8 @@ const RETRY_MAX_MS: u64 = 600_000;
 pub(crate) struct Coding {
     /// Ordered by [`Task::rank`].
     queue: BTreeSet<(usize, ChunkId)>,
+    /// Where the next turn begins, while the head of the queue uses up a tick's visits.
+    turn: ChunkId,
     ranks: BTreeMap<ChunkId, usize>,
     jobs: BTreeMap<ChunkId, Job>,
     next_job: u64,
@@ -166,13 +168,23 @@ impl Core {
 
     /// Starts the queued jobs up to a rank, as far as the limits allow.
     pub(crate) fn start_queued(&mut self, last_rank: usize) {
-        let queued = self.coding.queue.range(..=(last_rank, ChunkId(u64::MAX))).take(TRIED_MAX);
+        if let Some((rank, next)) = self.start_from((0, ChunkId(0)), last_rank) {
+            let stop = self.start_from((rank, next.max(self.coding.turn)), rank);
+            self.coding.turn = stop.unwrap_or_default().1;
+        }
+    }
+
+    /// Starts jobs within one budget of visits. Returns the key at which that ran out.
+    fn start_from(&mut self, first: (usize, ChunkId), last_rank: usize) -> Option<(usize, ChunkId)> {
+        let queued = self.coding.queue.range(first..=(last_rank, ChunkId(u64::MAX))).take(TRIED_MAX);
         let mut is_conversion_delayed = self.engine.hold().is_active();
         let visits_end = self.cluster.visits_end();
         for (rank, chunk) in queued.copied().collect::<Vec<_>>() {
-            if self.cluster.visits() >= visits_end || (is_conversion_delayed && rank == plan::CONVERSION_RANK)
-            {
-                return;
+            if is_conversion_delayed && rank == plan::CONVERSION_RANK {
+                break;
+            }
+            if self.cluster.visits() >= visits_end {
+                return Some((rank, chunk));
             }
             match self.start_next(chunk) {
                 // The next ones would meet the same budget.
@@ -182,6 +194,7 @@ impl Core {
                 Start::Begun | Start::Impossible => self.coding.dequeue(chunk),
             }
         }
+        None
     }
 
     /// Starts the first of the chunk's tasks that is possible.

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
@@ -39,8 +40,11 @@ pub(super) async fn run<T: Send + 'static>(
     {
         let mut pool = pool();
         if pool.threads < THREADS {
-            std::thread::Builder::new().name("handshake".to_owned()).spawn(work)?;
-            pool.threads += 1;
+            match std::thread::Builder::new().name("handshake".to_owned()).spawn(work) {
+                Ok(_) => pool.threads += 1,
+                Err(error) if pool.threads == 0 => return Err(error),
+                Err(_) => {}
+            }
         }
         if is_first { pool.jobs.push_back(job) } else { pool.jobs.push_front(job) }
     }
@@ -57,7 +61,8 @@ fn work() {
             .jobs
             .pop_front();
         if let Some(job) = job {
-            job();
+            // A panic fails only its own handshake.
+            drop(catch_unwind(AssertUnwindSafe(job)));
         }
     }
 }

@@ -10,6 +10,7 @@ mod search;
 mod standby;
 
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +26,9 @@ use crate::group::{GroupView, MasterAddr};
 use crate::ids::{NodeId, Term};
 use crate::security::Authn;
 
-/// The pause before a follower is dialled again.
+/// The pause before a follower is dialled again. Each failure adds as much, and a random share spreads the machines' attempts.
 const REDIAL: Duration = Duration::from_millis(500);
+const REDIAL_MAX: Duration = Duration::from_secs(4);
 /// How long the connections to the followers wait for the next search.
 const STANDBY_LINGER: Duration = Duration::from_secs(2);
 
@@ -224,11 +226,13 @@ async fn newer_leader(
     dial: &LeaderDial,
     standby: &Standby,
 ) -> Term {
+    let mut pause = REDIAL;
     loop {
         let probe = match standby.get(id) {
             Some(probe) => Ok(probe),
             None => follower.dial(|addr| Probe::connect(addr, dial.clone())).await,
         };
+        pause = if probe.is_ok() { REDIAL } else { REDIAL_MAX.min(pause + REDIAL) };
         if let Ok(mut probe) = probe {
             if probe.master() == Some(id) {
                 standby.insert(&probe);
@@ -241,7 +245,8 @@ async fn newer_leader(
                 next = probe.changed().await;
             }
         }
-        tokio::time::sleep(REDIAL).await;
+        let [random, ..] = RandomState::new().hash_one(()).to_le_bytes();
+        tokio::time::sleep(pause - pause * u32::from(random) / 512).await;
     }
 }
 

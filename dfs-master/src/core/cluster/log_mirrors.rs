@@ -147,7 +147,9 @@ impl Core {
         let is_available = match live.liveness(now) {
             Liveness::Up => is_chosen || !self.is_in_maintenance(num),
             Liveness::Unresponsive => is_chosen,
-            Liveness::Gone => is_chosen && now.ms_since(live.heard) < self.config.repair_delay_ms,
+            Liveness::Gone => {
+                is_chosen && !self.cluster.servers.is_absent_for(num, self.config.repair_delay_ms, now)
+            }
         };
         let works = !self.is_being_emptied(num) && !self.cluster.log_mirrors.failed.contains_key(&num);
         (is_available && works).then(|| MirrorHost {

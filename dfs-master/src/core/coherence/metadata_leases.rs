@@ -168,6 +168,12 @@ impl MetadataLeases {
         dirs
     }
 
+    /// Returns the callback that ends a responsive session's lease on the directory, until it is acknowledged.
+    fn pending_revocation(&self, session: SessionId, dir: Ino) -> Option<u64> {
+        let number = *self.revoking.get(&(session, dir))?;
+        self.listeners.get(&session).is_some_and(|listener| !listener.unresponsive).then_some(number)
+    }
+
     fn holders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
         [&self.current, &self.previous]
             .into_iter()
@@ -276,6 +282,8 @@ impl Core {
     /// Sets whether a new or resumed session answers callbacks. Its cache is empty, so no reply
     /// waits for it.
     pub(super) fn set_listening(&mut self, session: SessionId, answers_callbacks: bool) {
+        let revoking = &mut self.coherence.leases.revoking;
+        revoking.extract_if((session, Ino(0))..=(session, Ino(u64::MAX)), |_, _| true).for_each(drop);
         if answers_callbacks && self.config.metadata_lease_ms > 0 {
             self.coherence.leases.listeners.entry(session).or_default().unresponsive = false;
             self.coherence.dir_leases.end_session(session);
@@ -397,8 +405,19 @@ impl Core {
         }
         for (dir, name) in invalidation.names {
             let complete_holder = self.end_complete_dir(dir, author);
-            for session in self.coherence.leases.holders(dir).chain(complete_holder) {
-                callbacks.entry(session).or_default().names.push((dir, name.clone()));
+            let leases = &self.coherence.leases;
+            for session in leases.holders(dir).chain(complete_holder) {
+                let is_called = Some(session) == complete_holder
+                    || Some(session) == author
+                    || callbacks.contains_key(&session);
+                match (leases.pending_revocation(session, dir).filter(|_| !is_called), request_key) {
+                    // That callback covers this name too. A burst of changes would otherwise send one each to thousands of holders.
+                    (Some(number), Some(key)) => {
+                        let until = lease::expiry_bound(self.now.mono, self.config.metadata_lease_ms);
+                        self.engine.hold_reply(key, (session, number), self.now.mono, until);
+                    }
+                    _ => callbacks.entry(session).or_default().names.push((dir, name.clone())),
+                }
             }
         }
         for (session, mut invalidation) in callbacks {

@@ -32,8 +32,8 @@ pub(crate) fn superseded(mut reply: Effect) -> Effect {
 /// Held replies and the callbacks that they wait for.
 #[derive(Debug, Default)]
 pub(crate) struct HeldReplies {
-    /// Unacknowledged callbacks, with the waiting request and the time of sending.
-    calls: BTreeMap<(SessionId, u64), (RequestKey, Micros)>,
+    /// Unacknowledged callbacks, with the waiting requests and the time of sending.
+    calls: BTreeMap<(SessionId, u64), (Vec<RequestKey>, Micros)>,
     held: BTreeMap<RequestKey, Held>,
 }
 
@@ -41,15 +41,18 @@ impl HeldReplies {
     fn acknowledge_all(&mut self, session: SessionId) -> Vec<Effect> {
         let range = (session, 0)..=(session, u64::MAX);
         let calls: Vec<u64> = self.calls.range(range).map(|((_, number), _)| *number).collect();
-        calls.into_iter().filter_map(|number| self.acknowledge(session, number)).collect()
+        calls.into_iter().flat_map(|number| self.acknowledge(session, number)).collect()
     }
 
-    /// Removes a callback, and returns the reply that waited only for it.
-    fn acknowledge(&mut self, session: SessionId, number: u64) -> Option<Effect> {
-        let (request_key, _) = self.calls.remove(&(session, number))?;
-        let held = self.held.get_mut(&request_key)?;
-        held.calls.remove(&(session, number));
-        if held.calls.is_empty() { self.held.remove(&request_key)?.reply } else { None }
+    /// Removes a callback, and returns the replies that waited only for it.
+    fn acknowledge(&mut self, session: SessionId, number: u64) -> Vec<Effect> {
+        let (waiting, _) = self.calls.remove(&(session, number)).unwrap_or_default();
+        let release = |request_key| {
+            let held = self.held.get_mut(&request_key)?;
+            held.calls.remove(&(session, number));
+            if held.calls.is_empty() { self.held.remove(&request_key)?.reply } else { None }
+        };
+        waiting.into_iter().filter_map(release).collect()
     }
 
     /// Holds a reply if it has to wait, and otherwise returns it. A retry replaces the earlier reply, which is
@@ -84,10 +87,10 @@ impl Engine {
             self.replies.held.entry(request).or_insert(Held { calls: BTreeSet::new(), until, reply: None });
         held.until = until;
         held.calls.insert((session, number));
-        self.replies.calls.insert((session, number), (request, now));
+        self.replies.calls.entry((session, number)).or_insert((Vec::new(), now)).0.push(request);
     }
 
-    /// Sends the reply that waited only for this callback.
+    /// Sends the replies that waited only for this callback.
     pub(crate) fn callback_acknowledged(&mut self, session: SessionId, number: u64) {
         self.effects.extend(self.replies.acknowledge(session, number));
     }
@@ -101,10 +104,15 @@ impl Engine {
     pub(crate) fn release_overdue_replies(&mut self, now: Micros) -> Vec<(SessionId, Micros)> {
         let HeldReplies { calls, held } = &mut self.replies;
         let mut timed_out = Vec::new();
-        for (_, held) in held.extract_if(.., |_, held| now >= held.until) {
+        for (request, held) in held.extract_if(.., |_, held| now >= held.until) {
             for call in &held.calls {
                 log::info!("session {}: cache invalidation {} timed out", call.0, call.1);
-                timed_out.push((call.0, calls.remove(call).map_or(now, |(_, sent)| sent)));
+                let (mut waiting, sent) = calls.remove(call).unwrap_or((Vec::new(), now));
+                waiting.retain(|other| *other != request);
+                if !waiting.is_empty() {
+                    calls.insert(*call, (waiting, sent));
+                }
+                timed_out.push((call.0, sent));
             }
             self.effects.extend(held.reply);
         }

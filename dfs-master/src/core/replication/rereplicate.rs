@@ -270,16 +270,6 @@ impl Backfills {
         self.running.values().for_each(|backfill| *counts.entry(backfill.target).or_insert(0) += 1);
         counts
     }
-
-    /// Returns the most urgent chunks of the queue, and the next of the others. The former may all wait for the same few
-    /// servers, so the latter take turns.
-    fn next_wanted(&mut self) -> Vec<ChunkId> {
-        let mut keys: Vec<_> = self.wanted.iter().take(EXAMINED).copied().collect();
-        let after = keys.last().copied().unwrap_or_default().max(self.turn);
-        keys.extend(self.wanted.range((Bound::Excluded(after), Bound::Unbounded)).take(EXAMINED));
-        self.turn = keys.get(2 * EXAMINED - 1).copied().unwrap_or_default();
-        keys.into_iter().map(|(_, chunk)| chunk).collect()
-    }
 }
 
 impl Core {
@@ -302,21 +292,38 @@ impl Core {
         self.end_dead_backfills();
         self.resend_requests();
         let mut learners = Vec::new();
-        let visits_end = self.cluster.visits_end();
-        for chunk in self.replication.backfills.next_wanted() {
+        // The most urgent chunks may all wait for the same few servers, so the others take turns.
+        if let Some(last) = self.examine_wanted(Bound::Unbounded, &mut learners)
+            && learners.len() < BATCH
+        {
+            let after = Bound::Excluded(last.max(self.replication.backfills.turn));
+            self.replication.backfills.turn = self.examine_wanted(after, &mut learners).unwrap_or_default();
+        }
+        if self.add_learners(&learners) {
+            self.observe_repair_backfills(&learners);
+            learners.iter().for_each(|learner| self.replication.backfills.dequeue(learner.chunk));
+        }
+    }
+
+    /// Chooses learners for queued chunks, within one budget. Returns the last key examined, unless the queue has ended.
+    fn examine_wanted(
+        &mut self,
+        from: Bound<(usize, ChunkId)>,
+        learners: &mut Vec<LearnerChange>,
+    ) -> Option<(usize, ChunkId)> {
+        let wanted = self.replication.backfills.wanted.range((from, Bound::Unbounded));
+        let (keys, visits_end) = (Vec::from_iter(wanted.take(EXAMINED).copied()), self.cluster.visits_end());
+        for &(rank, chunk) in &keys {
             match self.repair_step(chunk) {
                 Step::Begin(server) => learners.push(LearnerChange { chunk, server }),
                 Step::Later => {}
                 Step::Done => self.replication.backfills.dequeue(chunk),
             }
             if learners.len() == BATCH || self.cluster.visits() >= visits_end {
-                break;
+                return Some((rank, chunk));
             }
         }
-        if self.add_learners(&learners) {
-            self.observe_repair_backfills(&learners);
-            learners.iter().for_each(|learner| self.replication.backfills.dequeue(learner.chunk));
-        }
+        keys.get(EXAMINED - 1).copied()
     }
 
     /// Chooses the next step for a chunk. A new backfill is tracked at once, so that it counts towards the limits.

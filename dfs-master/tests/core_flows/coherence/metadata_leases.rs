@@ -169,10 +169,14 @@ fn changes_wait_for_an_unacknowledged_revocation() {
     let (mut cluster, a, b, _) = leased_file();
     cluster.ignoring_callbacks.push(a.conn);
     let first = cluster.last_rid(b) + 1;
-    for n in 0..10 {
-        let req = cluster.send(b.conn, &mkdir(Ino::ROOT, &format!("d{n}")), first + n, first);
-        assert!(cluster.take_reply(b.conn, req).is_none(), "change {n}");
-    }
+    let requests = Vec::from_iter(
+        (0..20).map(|n| cluster.send(b.conn, &mkdir(Ino::ROOT, &format!("d{n}")), first + n, first)),
+    );
+    assert!(requests.iter().all(|req| cluster.take_reply(b.conn, *req).is_none()));
+    let numbers = Vec::from_iter(callbacks(&mut cluster, a).iter().map(|call| call.number));
+    assert_eq!(numbers.len(), 8, "the later changes share the revocation");
+    cluster.call(a.conn, &CalledBack { numbers, unused: Vec::new() }).unwrap();
+    assert!(requests.iter().all(|req| cluster.take_reply(b.conn, *req).is_some()));
 }
 
 #[test]

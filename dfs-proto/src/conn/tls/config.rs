@@ -28,17 +28,21 @@ use crate::security::{Credential, Fingerprint, Identity};
 const VERIFY_AT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_893_456_000));
 
 /// The only choice of a cryptography provider. AES-128-GCM comes first because it is the fastest.
-///
-/// P-384 is left out: a rustls server selects it wherever it is listed, and it makes a handshake several times as expensive. Release
-/// 0.3.0 starts with it, and so needs a second round trip.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![
         ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
         ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     ];
-    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
-    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+});
+
+/// The provider for dfs's own protocol. It lacks P-384, which makes a handshake several times as expensive, and which a rustls server
+/// selects wherever it is listed. Release 0.3.0 starts with that group, and so needs a second round trip.
+static RPC_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let mut provider = CryptoProvider::clone(&PROVIDER);
+    provider.kx_groups.retain(|group| group.name() != rustls::NamedGroup::secp384r1);
+    Arc::new(provider)
 });
 
 /// The configurations for one key.
@@ -75,8 +79,8 @@ impl Configs {
         let identity = verifier.verify(&chain[0], &chain[1..])?;
         let key = PrivatePkcs8KeyDer::from(credential.key.pkcs8().to_vec()).into();
         let key = Arc::new(SingleCertAndKey::from(CertifiedKey::from_der(chain.into(), key, &PROVIDER)?));
-        let server_config = |clients: Arc<dyn ClientCertVerifier>| {
-            let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        let server_config = |provider: &Arc<CryptoProvider>, clients: Arc<dyn ClientCertVerifier>| {
+            let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
                 .with_protocol_versions(&[&TLS13])?
                 .with_client_cert_verifier(clients)
                 .with_cert_resolver(key.clone());
@@ -84,8 +88,8 @@ impl Configs {
             (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
             Ok::<_, Error>(Arc::new(config))
         };
-        let server = server_config(Arc::new(verifier))?;
-        let https = server_config(Arc::new(rustls::server::NoClientAuth))?;
+        let server = server_config(&RPC_PROVIDER, Arc::new(verifier))?;
+        let https = server_config(&PROVIDER, Arc::new(rustls::server::NoClientAuth))?;
         let client = client_config(verifier.0, Some(key))?;
         Ok(Configs { client, own: Some(Own { credential, identity, server, https }) })
     }
@@ -95,7 +99,7 @@ fn client_config(
     authority: Fingerprint,
     key: Option<Arc<SingleCertAndKey>>,
 ) -> Result<Arc<ClientConfig>, Error> {
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&RPC_PROVIDER))
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier(authority)));

@@ -148,9 +148,11 @@ impl Core {
                         && waited_ms < VERIFY_WAIT_MS
                         && !self.held_continuously(chunk, at, server);
                     tally.absent += 1;
-                    let heard = self.cluster.servers().get(server).map(|live| live.heard);
-                    tally.may_return |=
-                        heard.is_some_and(|heard| self.now.mono.ms_since(heard) < self.config.lossy_wait_ms);
+                    tally.may_return |= !self.cluster.servers().is_absent_for(
+                        server,
+                        self.config.lossy_wait_ms,
+                        self.now.mono,
+                    );
                     tally.blocked |= !self.is_fenced(chunk, at, server)
                         && !self.can_do_without(chunk, at, server, fencing);
                 }
