@@ -114,7 +114,7 @@ pub(crate) fn mirrors(
             // Another attempt can get this mirror, so an older one must not take its place.
             Err(error) if is_reached && is_curable(&error) => return Err(error),
             Err(error) if next < servers.len() => {
-                bail!("{error:#}; omit this server to continue without its log mirror")
+                bail!("{error:#}; omit this server to continue without its log mirror, or name another")
             }
             Err(error) => warn(&format!("dfs: log mirror skipped: {error:#}")),
         }

@@ -229,7 +229,7 @@ fn log_mirrors(copies: &[LogCopy]) -> (&'static str, String, Tone) {
     let is_new = |mirror: &LogCopy| mirror.up && mirror.whole_ms.is_none() && mirror.trouble.is_none();
     let mut lagging: Vec<&LogCopy> = copies.iter().filter(lags).collect();
     if copies.is_empty() {
-        return ("  mirrors", "none yet; every chunk server keeps one".to_owned(), Tone::Plain);
+        return ("  mirrors", "none yet; chunk servers keep them".to_owned(), Tone::Plain);
     }
     // Mirrors fetch once a second, so in a cluster that is in use most of them lack the last records.
     if !lagging.is_empty() && lagging.iter().all(|mirror| mirror.is_current || is_new(mirror)) {

@@ -20,9 +20,9 @@ use crate::rpc::{Admission, Assignment, Refused};
 /// The pause before a learner is asked again for blocks that it is still fetching.
 const POLL: Duration = Duration::from_millis(50);
 /// How long a read waits for them. A read from the members would compete with that fetch.
-const FETCH_WAIT_MS: u64 = 4_000;
+const FETCH_WAIT_MS: u64 = 15_000;
 /// How long it waits for a learner whose backfill has not begun.
-const BEGIN_WAIT_MS: u64 = 1_000;
+const BEGIN_WAIT_MS: u64 = 3_000;
 
 /// The result of [`ChunkOps::read_lane`].
 pub(super) enum LaneRead {
@@ -60,7 +60,7 @@ impl<N: Net> ChunkOps<N> {
             return Ok(LaneRead::Retry);
         }
         let request = ReadRequest { capability: lane.capability, range, at_rest: false, is_of_lane: true };
-        let deadline = until.cap(self.env.config.chunk_deadline);
+        let deadline = until.cap(admission.deadline());
         let members: Vec<_> = place.members.iter().map(|member| member.server).collect();
         let reply = tokio::select! {
             biased;

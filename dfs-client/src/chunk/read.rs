@@ -147,6 +147,7 @@ impl<N: Net> ChunkOps<N> {
                 self.relocate(inode, &place, &mut source, &mut backoff, until).await?;
                 continue;
             }
+            admission.note_crowd(|| !place.lanes.is_empty() || inode.lock().crowd.is_large());
             if uses_lanes && let Some(lane) = self.lane_of(inode, &place, piece.range) {
                 let read = self.read_lane(
                     inode,
@@ -266,7 +267,7 @@ impl<N: Net> ChunkOps<N> {
             let (capability, at_rest) = (place.capability_for(server), grant.is_some());
             ReadRequest { capability, range, at_rest, is_of_lane: false }.to_message(wanted.op)
         };
-        let deadline = until.cap(self.env.config.chunk_deadline);
+        let deadline = until.cap(admission.deadline());
         let (from, reply) = self
             .rpc
             .call_either((place.chunk(), &place.members, tried), first, range.len, message, deadline)

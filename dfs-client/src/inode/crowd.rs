@@ -5,6 +5,7 @@ use dfs_proto::units::Micros;
 
 /// A reported crowd size is valid for this long.
 const CROWD_MS: u64 = 5_000;
+const LARGE_READERS: u16 = 6;
 
 #[derive(Debug, Default)]
 pub(crate) struct Crowd {
@@ -20,6 +21,11 @@ impl Crowd {
     /// Returns the current number of readers, or 0 if the last report has expired.
     pub(crate) fn readers(&self, now: Micros) -> usize {
         if now.ms_since(self.reported) < CROWD_MS { self.readers.into() } else { 0 }
+    }
+
+    /// Returns whether the last report had enough readers to delay replies by seconds.
+    pub(crate) fn is_large(&self) -> bool {
+        self.readers >= LARGE_READERS
     }
 
     pub(crate) fn was_reported(&self) -> bool {

@@ -21,6 +21,9 @@ pub(crate) const LARGE_BYTES: u32 = 128 << 10;
 const RECHECK: Duration = Duration::from_millis(100);
 /// After this wait, a read is sent regardless. Otherwise reads behind a hung server would time out one by one.
 const WAIT_MAX_MS: u64 = 10_000;
+/// Multiplies that wait and the deadline in a crowd. Its queues take seconds, and a server still sends a read that has timed out, so
+/// repeated reads would fill the link until none arrived in time.
+const CROWD_PATIENCE: u32 = 8;
 
 pub(crate) enum Assignment {
     Member(Member),
@@ -38,11 +41,24 @@ pub(crate) struct Admission<'a, N: Net> {
     ticket: Option<(u64, Micros)>,
     is_queued: bool,
     sent: Option<Sent>,
+    patience: u32,
 }
 
 impl<'a, N: Net> Admission<'a, N> {
     pub(crate) fn new(rpc: &'a Rpc<N>, bytes: u32) -> Admission<'a, N> {
-        Admission { rpc, bytes, ticket: None, is_queued: false, sent: None }
+        Admission { rpc, bytes, ticket: None, is_queued: false, sent: None, patience: 1 }
+    }
+
+    /// Extends the time limits of a large read if it is part of a crowd.
+    pub(crate) fn note_crowd(&mut self, is_crowded: impl FnOnce() -> bool) {
+        if self.bytes >= LARGE_BYTES && !self.rpc.env.reads_in_bulk() && is_crowded() {
+            self.patience = CROWD_PATIENCE;
+        }
+    }
+
+    /// Returns the time limit of one attempt.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.rpc.env.config.chunk_deadline.saturating_mul(self.patience)
     }
 
     /// Chooses one of `members` that is not in `tried`, or waits briefly for a window.
@@ -71,7 +87,7 @@ impl<'a, N: Net> Admission<'a, N> {
         let mut rng = Rng::new(lock(&rpc.env.rng).next());
         let directory = &mut *lock(&rpc.servers);
         let good = directory.routes.acceptable(members, tried, now);
-        let is_overdue = now.ms_since(since) >= WAIT_MAX_MS;
+        let is_overdue = now.ms_since(since) >= WAIT_MAX_MS * u64::from(self.patience);
         let is_full = |server: &ServerNum| !is_overdue && !directory.windows.admits(*server, ticket);
         let full: Vec<ServerNum> = good.iter().map(|member| member.server).filter(is_full).collect();
         let Some(member) =

@@ -151,7 +151,13 @@ impl<N: Net> Rpc<N> {
 
     /// Like [`Self::becomes_overdue`], for a server that a crowd has just turned to. Its first replies are all late.
     pub(crate) async fn falls_behind(&self, server: ServerNum, others: &[ServerNum]) {
-        self.until_unresponsive(server, others, self.env.now(), Instant::now() + OVERDUE_MAX).await;
+        self.until_unresponsive(
+            server,
+            others,
+            self.env.now(),
+            Instant::now() + self.env.config.chunk_deadline,
+        )
+        .await;
         self.avoid(server);
     }
 

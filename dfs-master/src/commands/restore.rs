@@ -205,7 +205,8 @@ fn restore(
             bail!("the backup is unusable; restore another one, or use `dfs recover --from-servers`");
         }
         bail!(
-            "these disks have no usable log mirror; restore a backup, or recover files from chunk \
+            "these disks have no usable log mirror; try the servers in their log-mirrors.txt. If no server has one, \
+             restore a backup, or recover files from chunk \
              headers with `dfs rebuild-namespace`"
         );
     };

@@ -87,3 +87,15 @@ fn crowd_reads_current_data_through_faults_and_rewrites() {
     }
     assert!(lane_reads > 0, "no learner served a read");
 }
+
+#[test]
+fn crowd_beyond_the_counted_readers_gets_lanes_and_finishes_on_slow_links() {
+    let crowd = Some(Crowd { clients: 80, servers: 12, mib: 12, mbit: 250 });
+    let outcome = sim::run(1, &Options { crowd, faults: false, ..Options::default() });
+    assert!(
+        outcome.violations.is_empty() && outcome.lane_reads > 200,
+        "{} {:?}",
+        outcome.lane_reads,
+        outcome.violations
+    );
+}

@@ -33,9 +33,9 @@ fn assert_window(file: &File, window: usize, expected: &[u8]) {
 #[test]
 fn crowd_reads_from_partial_copies_until_the_file_is_written() {
     // The low capacity makes a few reads count as a saturated link, and the delay keeps whole replicas away.
-    let options = "--servers 4 --replicas 2 -- cs --capacity 100kB/s";
+    let options = "--servers 4 --replicas 2 -- cs --capacity 1MB/s";
     let cluster = Cluster::production_on_empty_disk(&Vec::from_iter(options.split(' ')));
-    let _ = cluster.dfs(&["policy", "set", "--raise-after", "5m"]);
+    let _ = cluster.dfs(&["policy", "set", "--raise-after", "5m", "--replication-budget", "1GB/s"]);
     sh(&cluster.mount(), "mkdir d; head -c 32M /dev/urandom >d/hot; sync d/hot");
     let (path, dir) = (cluster.path("d/hot"), cluster.path("d"));
     let (mut expected, holders) = (fs::read(&path).unwrap(), cluster.holders(&path));

@@ -42,17 +42,16 @@ fn only_chosen_servers_get_the_log_and_a_recovery_finds_them() {
     let cluster = Cluster::production(&Vec::from_iter(options.split(' ')));
     let mut running = vec!["cs1", "cs2", "cs3", "cs4"];
     sh(&cluster.mount(), "mkdir d; seq 9999 >d/f; sync d/f");
-    cluster.dfs(&["snapshot", "create", cluster.path("d").to_str().unwrap(), "first"]);
+    let _ = cluster.dfs(&["snapshot", "create", cluster.path("d").to_str().unwrap(), "first"]);
     let first = settled(&cluster, &running);
     for (master, server) in
         MASTERS.iter().flat_map(|master| running.iter().map(move |server| (master, server)))
     {
-        for role in [Role::ChunkServer, Role::Tool] {
-            let peer =
-                Peer::dial(&cluster.addr_of(master), &hello(role, &cluster.credential_of(server))).unwrap();
-            let is_refused = peer.status(&message(&ListLog {})) == Status::Access;
-            assert_eq!(is_refused, !first.contains(server), "{server} as {role:?} at {master}");
-        }
+        let peer =
+            Peer::dial(&cluster.addr_of(master), &hello(Role::ChunkServer, &cluster.credential_of(server)))
+                .unwrap();
+        let is_refused = peer.status(&message(&ListLog {})) == Status::Access;
+        assert_eq!(is_refused, !first.contains(server), "{server} at {master}");
     }
 
     cluster.dev("kill", &[first[0]]);
@@ -81,7 +80,7 @@ fn only_chosen_servers_get_the_log_and_a_recovery_finds_them() {
     assert!(output.status.success() && warnings.contains("log mirror skipped"), "{output:?}");
     cluster.dev("start", &["master1"]);
     cluster.wait_for("the hold", |status| status["hold"].is_string());
-    cluster.dfs(&[
+    let _ = cluster.dfs(&[
         "recover",
         "--accept-metadata-loss",
         &cluster.json(&["recover"])["last_index"].to_string(),

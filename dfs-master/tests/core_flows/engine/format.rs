@@ -657,8 +657,6 @@ fn log_mirror_record_and_checkpoint_match_their_fixtures() {
     let (mut state, servers) = (directory_state(), vec![ServerNum(1), ServerNum(300)]);
     let samples = [Command::SetLogMirrors { servers }];
     apply_all(&mut state, samples.clone());
-    std::fs::write("tests/fixtures/record.v12", hex_lines(12, samples.clone())).unwrap(); // GEN
-    std::fs::write("tests/fixtures/checkpoint.v12", checkpoint_lines(&state)).unwrap(); // GEN
     assert_eq!(include_str!("../../fixtures/record.v12"), hex_lines(12, samples));
     assert_eq!(include_str!("../../fixtures/checkpoint.v12"), checkpoint_lines(&state));
 }

@@ -25,6 +25,8 @@ use crate::core::state::chunks::ChunkMeta;
 
 /// A crowd has at least this many readers, and more than two per replica.
 const READERS_MIN: u16 = 6;
+/// A server counts no more readers than this, so the length of a larger crowd's pass is unknown.
+const READERS_COUNTED: u16 = 64;
 /// A smaller chunk has too few windows to spread.
 const BYTES_MIN: u64 = 8 << 20;
 /// Most chunks with lanes, and most reports that one tick examines.
@@ -117,7 +119,8 @@ impl Core {
             && is_busy
             && bytes >= BYTES_MIN
             && usize::from(sign.readers) > 2 * replicas
-            && sign.sent_bytes.saturating_mul(2 * replicas as u64) < bytes * u64::from(sign.readers)
+            && (sign.readers >= READERS_COUNTED
+                || sign.sent_bytes.saturating_mul(2 * replicas as u64) < bytes * u64::from(sign.readers))
             && !meta.is_coded()
             && !meta.layout.is_below(self.state.goal_of(meta))
             && meta.layout.holders().all(|server| self.supports_lanes(server))
