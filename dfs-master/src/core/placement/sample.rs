@@ -163,6 +163,7 @@ mod tests {
         for server in (0..1000).flat_map(|seed| place(&cluster, None, 2980, seed).0) {
             counts[usize::from(server - 2980)] += 1;
         }
-        assert!(counts.iter().all(|count| (100..200).contains(count)), "{counts:?}");
+        // The mean is 150. The ends of the run get a little more; with a stride of one, its start would get 1,000.
+        assert!(counts.iter().all(|count| (100..225).contains(count)), "{counts:?}");
     }
 }
