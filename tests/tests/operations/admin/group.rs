@@ -81,6 +81,7 @@ fn only_the_leader_exports_cluster_metrics() {
             "role_state",
             "snapshot_age_seconds",
             "snapshot_write_seconds",
+            "step_seconds",
             "uptime_seconds",
         ];
         assert_eq!(exported, own.map(|name| format!("dfs_master_{name}")).into());
