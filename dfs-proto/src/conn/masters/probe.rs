@@ -9,7 +9,7 @@ use super::LeaderDial;
 use crate::conn::{
     CallError, Conn, ConnError, GROUPS, Handler, Hello, Keyring, PeerAddr, Responder, Welcome,
 };
-use crate::frame::{Frame, Outgoing};
+use crate::frame::Frame;
 use crate::group::{FindLeader, GroupChanged, GroupView};
 use crate::ids::NodeId;
 use crate::request::Op;
@@ -93,8 +93,8 @@ impl Probe {
         {
             return None;
         }
-        // Notifications keep the view current.
-        self.link.conn.call_frame(Outgoing::new(Op::Ping), dial.limit / 2).await.ok()?;
+        // Notifications keep the view current. The request tells a follower that this peer cannot reach the leader.
+        self.link.conn.call(&FindLeader {}, dial.limit / 2).await.ok()?;
         *self.link.filter.handler.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&dial.handler);
         Some(self)
     }
