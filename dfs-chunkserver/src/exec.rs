@@ -81,8 +81,9 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         DiskOp::Reconcile { chunk, settle } => reconcile(store, *chunk, *settle),
         DiskOp::BeginLearner { header, keep } => done(begin_learner(store, context, header, *keep)),
         DiskOp::Compare { chunk, offset, entries } => {
-            or_fault(store.compare(*chunk, *offset, entries).map(DiskDone::Differ))
+            or_fault(store.compare(*chunk, *offset, entries).map(DiskDone::Hashes))
         }
+        DiskOp::Hash { chunk, range, past_cache } => hash(store, *chunk, *range, *past_cache),
         DiskOp::Finalize { chunks } => finalize(store, chunks),
         DiskOp::Clone { from, header, seq } => or_fault(clone(store, context, *from, header, *seq)),
         DiskOp::Combine(step) => or_fault(build::combine(store, step).map(DiskDone::Table)),
@@ -111,6 +112,11 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
             done(store.set_mhwm(Mhwm { generation: *generation, max_term, max_meta_index }))
         }
     }
+}
+
+fn hash<D: Disk>(store: &Store<D>, chunk: ChunkId, range: Range, past_cache: bool) -> DiskDone {
+    let blocks = range.offset / BLOCK_SIZE..range.end() / BLOCK_SIZE;
+    or_fault(store.block_hashes(chunk, blocks, past_cache).map(DiskDone::Hashes))
 }
 
 fn scrub<D: Disk>(store: &Store<D>, chunk: ChunkId, from: Option<u32>) -> DiskDone {
@@ -349,7 +355,7 @@ fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
     }
     let examine = || -> Result<DiskDone, StoreError> {
         let header = store.header(chunk)?;
-        let Verified { good, bad, digest } = store.verify(chunk)?;
+        let Verified { good, bad, digest, .. } = store.verify(chunk)?;
         Ok(DiskDone::Examined {
             synced: header.seq_synced,
             good,

@@ -68,7 +68,8 @@ fn low_half(value: u64) -> u32 {
     u32::try_from(value & u64::from(u32::MAX)).unwrap_or(0)
 }
 
-/// The XXH3-128 hash of a checksum table. Equal digests imply equal data in every block.
+/// The XXH3-128 hash of a checksum table. Different digests prove that two replicas differ. Equal ones prove nothing: see
+/// [`crate::contents`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Digest(pub u128);

@@ -14,6 +14,7 @@
 //! only its ranges.
 
 mod capability;
+mod compare;
 mod copy;
 mod block_repair;
 mod durable;
@@ -22,6 +23,7 @@ mod lane;
 
 pub use block_repair::*;
 pub use capability::*;
+pub use compare::*;
 pub use copy::*;
 pub use durable::*;
 pub use lane::{Lane, LanePlace};
@@ -130,7 +132,7 @@ pub enum ForwardKind {
     /// Backfills a learner with the primary's existing data: whole blocks with their stored checksums.
     Fill,
     /// Sends a learner the primary's checksum table entries for a range (0 for a hole), without a payload. The learner
-    /// punches the same holes. The reply's payload is a bitmap of the blocks that it needs.
+    /// punches the same holes. The reply's payload is a [`CompareReply`].
     Compare,
     /// Requests a member's data in a range, to repair the primary's blocks. It has no payload and no checksums. The
     /// reply's metadata has one checksum table entry per block, with 1 for a block that is corrupt there too. Its

@@ -25,6 +25,7 @@ pub mod ids;
 pub mod units;
 pub mod status;
 pub mod checksum;
+pub mod contents;
 pub mod header;
 pub mod frame;
 pub mod request;

@@ -103,6 +103,8 @@ mod active {
         DropBesideOthers,
         /// A learner becomes a member without a backfill.
         LearnerUnfilled,
+        /// A backfill keeps a stale block whose CRC equals the primary's (I27).
+        BackfillTrustsCrc,
         /// A replica is deleted because the master's log does not know its chunk (I17).
         DeleteFromInventory,
         /// A chunk server obeys a master of an older term (I20).

@@ -8,6 +8,7 @@ mod combine;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{AskMend, ForwardMeta, ForwardSyncChunk, Member, Range, SyncChunk, WriteMeta};
+use dfs_proto::contents::BlockHash;
 use dfs_proto::control::{
     AddLearner, Apply, BuildChunk, Built, CloneChunk, Close, Closed, Delete, Examine, Examined, Fence,
     Fenced, HeartbeatReply, Holdings, LearnerReady, Look, Reconcile, Reconciled, Registered, ReportReplicas,
@@ -339,8 +340,10 @@ pub enum DiskOp {
     /// empty one, and moves any old one to the trash. Result: `Done`.
     BeginLearner { header: ReplicaHeader, keep: bool },
     /// Reads the blocks from `offset` and compares them with another replica's table. Punches holes where that replica
-    /// has them. Result: `Differ`.
+    /// has them. Result: `Hashes`, of the blocks with equal checksums.
     Compare { chunk: ChunkId, offset: u32, entries: Vec<u32> },
+    /// Hashes the blocks of a range. Result: `Hashes`, which ends with the replica's data.
+    Hash { chunk: ChunkId, range: Range, past_cache: bool },
     /// Syncs the replicas, then writes finalized headers with their digests. Result: `Finalized`, with one entry per
     /// chunk.
     Finalize { chunks: Vec<FinalizeItem> },
@@ -379,6 +382,7 @@ impl DiskOp {
             | DiskOp::ReadBlocks { chunk, .. }
             | DiskOp::Table { chunk, .. }
             | DiskOp::Examine { chunk }
+            | DiskOp::Hash { chunk, .. }
             | DiskOp::Fits { chunk, .. }
             | DiskOp::Clone { from: chunk, .. }
             | DiskOp::ReadRepairData { chunk, .. } => Some(*chunk),
@@ -435,8 +439,8 @@ pub enum DiskDone {
     Blocks(Vec<BlockRun>),
     /// One entry per block.
     Table(Vec<u32>),
-    /// For each compared block, whether it must be copied.
-    Differ(Vec<bool>),
+    /// One hash per block.
+    Hashes(Vec<BlockHash>),
     Resolved {
         digest: u128,
         torn: u32,
@@ -544,7 +548,7 @@ pub enum PeerReply {
     Ok,
     /// The member has applied a durable write and synced its replica.
     Durable,
-    /// The reply to a comparison or pull: one bit per block, lowest first, set if the block must be copied.
+    /// The reply to a comparison or pull. It begins with one bit per block, set if the block must be copied.
     Compared(Bytes),
     /// The reply to a fetch.
     RepairData {

@@ -46,19 +46,6 @@ pub struct TableCopy {
     pub digest: Digest,
 }
 
-/// The result of verifying all blocks against their checksums.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Verified {
-    /// The number of matching blocks, including holes.
-    pub good: u32,
-    /// The blocks that mismatch or are unreadable.
-    pub bad: Vec<u32>,
-    /// The digest of the stored table. It describes the data if `bad` is empty.
-    pub digest: Digest,
-}
-
-/// The most blocks (1 MiB) that [`Store::verify`] reads while it blocks writers.
-const VERIFY_STEP: u32 = 256;
 const CACHE_LINE: usize = 64;
 /// Reads that fit the pool's largest buffers with [`CACHE_LINE`] bytes of padding, and no smaller ones without it.
 const ALIGNED_LENS: RangeInclusive<usize> = (64 << 10) + BLOCK..=1 << 20;
@@ -243,36 +230,6 @@ impl<D: Disk> Store<D> {
         let none = Table::default();
         let table = state.body.as_ref().map_or(&none, |body| &body.table);
         Ok(TableCopy { entries: table.used().to_vec(), digest: table.digest() })
-    }
-
-    /// Verifies every block against its checksum. Writers can run between the steps.
-    ///
-    /// # Errors
-    /// If the replica is missing or its table is unreadable. Corrupt blocks are not an error.
-    pub fn verify(&self, id: ChunkId) -> Result<Verified, StoreError> {
-        let chunk = self.find(id)?;
-        let mut bad = Vec::new();
-        let mut good = 0;
-        let mut first = 0;
-        loop {
-            let state = self.with_body(&chunk, ReadMode::MayBlock)?;
-            let Some(body) = state.body.as_ref().filter(|body| first < body.table.extent()) else { break };
-            let end = (first + VERIFY_STEP).min(body.table.extent());
-            let mut buffer = self.pool.take(index(end - first) * BLOCK);
-            let whole = read_unverified(body, first, buffer.as_mut(), ReadMode::MayBlock).unwrap_or(false);
-            for (block, bytes) in (first..end).zip(buffer.as_mut().chunks_exact_mut(BLOCK)) {
-                let read = whole || read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
-                if read && matches(body.table.get(block), bytes).is_ok() {
-                    good += 1;
-                } else {
-                    bad.push(block);
-                }
-            }
-            first = end;
-        }
-        self.counters.corrupt_blocks.add(bad.len() as u64);
-        let digest = self.table(id)?.digest;
-        Ok(Verified { good, bad, digest })
     }
 }
 

@@ -171,12 +171,7 @@ impl<D: Disk> Store<D> {
             return Ok(scrubbed);
         };
         let end = first.saturating_add(STEP).min(body.table.extent());
-        let file = match body.file.view().map(|view| locked(view).data) {
-            Some(data) => {
-                ChunkFile::packed(Some(Arc::new(self.open_past_cache(id, &pack_path(data.pack))?)), data)
-            }
-            None => ChunkFile::Own(self.open_past_cache(id, &chunk_path(id))?),
-        };
+        let file = self.data_past_cache(id, body)?;
         let mut buffer = self.pool.take(index(end - first) * BLOCK);
         let whole = read_full(&file, data_at(first), buffer.as_mut());
         let mut intact_in_cache = Vec::new();
@@ -243,6 +238,20 @@ impl<D: Disk> Store<D> {
         Ok(rewritten)
     }
 
+    /// Opens a replica's data for reads that bypass the page cache.
+    pub(super) fn data_past_cache(
+        &self,
+        id: ChunkId,
+        body: &Body<D::File>,
+    ) -> Result<ChunkFile<D::File>, StoreError> {
+        Ok(match body.file.view().map(|view| locked(view).data) {
+            Some(data) => {
+                ChunkFile::packed(Some(Arc::new(self.open_past_cache(id, &pack_path(data.pack))?)), data)
+            }
+            None => ChunkFile::Own(self.open_past_cache(id, &chunk_path(id))?),
+        })
+    }
+
     fn open_past_cache(&self, id: ChunkId, path: &str) -> Result<D::File, StoreError> {
         self.disk.open_past_cache(path).map_err(|err| match err.kind() {
             io::ErrorKind::NotFound => StoreError::NoChunk(id),
@@ -259,7 +268,7 @@ fn cached_if_intact<F: DiskFile>(body: &Body<F>, block: u32) -> Option<Vec<u8>> 
 }
 
 /// Fills `buf`, with zeros beyond the end of the file. Returns false if the device failed.
-fn read_full<F: DiskFile>(file: &F, at: u64, buf: &mut [u8]) -> bool {
+pub(super) fn read_full<F: DiskFile>(file: &F, at: u64, buf: &mut [u8]) -> bool {
     let Ok(n) = file.read_at(buf, at) else { return false };
     buf[n..].fill(0);
     true

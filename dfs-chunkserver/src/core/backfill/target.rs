@@ -15,7 +15,7 @@ use super::FINALIZED;
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::pull::{Copied, LearnerState, bits_of};
+use crate::core::replica::pull::{Copied, LearnerState};
 use crate::core::replica::seq_window::SeqWindow;
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::{AppliedOp, DiskWork};
@@ -76,7 +76,7 @@ impl Core {
         let old = self.replicas.get(&chunk).filter(|old| old.has_file);
         let keep = old.is_some_and(|old| old.disk == disk && may_start_from(&old));
 
-        let mut learner_state = Box::<LearnerState>::default();
+        let mut learner_state = Box::new(LearnerState::new(meta.seq));
         if meta.done == FINALIZED {
             // Readers of a lane continue while the master repeats its request, or asks for the rest.
             let epoch = (meta.version, meta.open_num);
@@ -136,6 +136,13 @@ impl Core {
         if replica.state != MemberState::Learner {
             return refuse(call, Status::WrongRole, out);
         }
+        if replica
+            .learner_state
+            .as_ref()
+            .is_some_and(|state| state.is_outdated(&Blocks::of(&meta.ranges), meta.seq))
+        {
+            return refuse(call, Status::Stale, out);
+        }
         replica.disk_ops += 1;
         self.disks.charge(replica.disk, &payload);
         let work = DiskWork::Backfill {
@@ -154,7 +161,7 @@ impl Core {
         self.work.disk(replica.disk, work, op, out);
     }
 
-    /// Compares the primary's checksums of a part with the local blocks. The reply lists the blocks that differ.
+    /// Compares the primary's checksums of a part with the local blocks. The reply has the hashes of those that match.
     pub(crate) fn take_compare(&mut self, call: CallToken, meta: ForwardMeta, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
         let (Some(replica), [range]) = (self.replicas.get_mut(&chunk), meta.ranges.as_slice()) else {
@@ -184,16 +191,15 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         match done {
-            DiskDone::Differ(differ) => {
+            DiskDone::Hashes(hashes) => {
                 let learner = self.replicas.get_mut(&chunk);
                 if let Some(learner) = learner.filter(|replica| replica.state == MemberState::Learner) {
                     learner.has_file = true;
                 }
-                if let Some(learner_state) = self.replicas.learner_state(chunk) {
-                    let equal = (first_block..).zip(differ).filter(|(_, differs)| !**differs);
-                    learner_state.mark_copied(equal.map(|(block, _)| block));
+                match self.replicas.learner_state(chunk).map(|state| state.compare(first_block, hashes)) {
+                    Some(reply) => send_reply(call, Reply::Compared(reply.to_bytes()), out),
+                    None => refuse(call, Status::WrongRole, out),
                 }
-                send_reply(call, Reply::Compared(bits_of(differ)), out);
             }
             DiskDone::Failed(fault) => {
                 if let Some(replica) = self.replicas.get_mut(&chunk) {

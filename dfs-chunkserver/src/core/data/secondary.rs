@@ -99,7 +99,7 @@ impl Core {
             if learner_state.is_writing(&blocks) {
                 return learner_state.hold(call, meta, payload);
             }
-            learner_state.written(&blocks);
+            learner_state.written(&blocks, meta.seq);
         }
         replica.begun.record(&blocks);
         self.damage.written(chunk, &blocks, (meta.version, meta.seq));

@@ -124,6 +124,15 @@ impl Backfill {
         BackfillId { chunk, attempt: self.attempt, part: None }
     }
 
+    pub(crate) fn is_lane(&self) -> bool {
+        self.lane.is_some()
+    }
+
+    /// Returns whether the learner has received the part at `offset`.
+    fn has_part(&self, offset: u32) -> bool {
+        self.next > offset && self.parts.iter().all(|part| part.range().offset != offset)
+    }
+
     /// Returns whether new writes go to the learner.
     pub(crate) fn takes_writes(&self) -> bool {
         self.stage != Stage::Beginning
@@ -319,15 +328,15 @@ impl Replica {
 
     /// Returns whether the next part of the backfill can be fetched yet.
     pub(crate) fn is_next_part_available(&self, id: BackfillId) -> bool {
-        self.backfill(id).zip(self.upstream(id)).is_none_or(|(backfill, upstream)| {
-            upstream.next > backfill.next
-                && upstream.parts.iter().all(|part| part.range().offset != backfill.next)
-        })
+        self.backfill(id)
+            .zip(self.upstream(id))
+            .is_none_or(|(backfill, upstream)| upstream.has_part(backfill.next))
     }
 
-    /// Returns the servers that the backfill fetches from.
+    /// Returns the servers that a part is fetched from.
     pub(crate) fn sources(&self, id: BackfillId) -> Vec<Member> {
-        self.upstream(id).map_or_else(|| self.members.clone(), |upstream| vec![upstream.learner])
+        let upstream = self.upstream(id).filter(|upstream| id.part.is_some_and(|at| upstream.has_part(at)));
+        upstream.map_or_else(|| self.members.clone(), |upstream| vec![upstream.learner])
     }
 
     /// Returns whether the backfill's upstream has stalled. An upstream that is itself waiting is not the cause.

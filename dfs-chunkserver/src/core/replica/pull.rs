@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use dfs_proto::checksum::{HOLE, LOST};
-use dfs_proto::chunk::{ForwardMeta, ForwardSyncChunk, Member, Range};
-use dfs_proto::ids::{ChunkVersion, OpenNum};
+use dfs_proto::chunk::{CompareReply, ForwardMeta, ForwardSyncChunk, Member, Range, bits_of};
+use dfs_proto::contents::BlockHash;
+use dfs_proto::ids::{ChunkVersion, OpenNum, Seq};
+use dfs_proto::planted;
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::io::{CallToken, PeerReply};
@@ -24,6 +26,9 @@ pub(crate) struct LearnerState {
     pub(crate) copied: Option<Copied>,
     /// Blocks that writes have touched since they were compared.
     written: BTreeSet<u32>,
+    /// The primary's last write when the backfill began, and the last write to each block since then.
+    began_at: Seq,
+    last_writes: BTreeMap<u32, Seq>,
     /// The primary's unanswered pull requests.
     pulls: BTreeMap<u64, Pull>,
     /// Pieces that still need a fetch.
@@ -50,7 +55,11 @@ impl Copied {
     }
 
     pub(crate) fn contains(&self, blocks: &Blocks) -> bool {
-        blocks.each().all(|block| self.blocks.get(block as usize) == Some(&true))
+        blocks.each().all(|block| self.has(block))
+    }
+
+    fn has(&self, block: u32) -> bool {
+        self.blocks.get(block as usize) == Some(&true)
     }
 }
 
@@ -95,6 +104,29 @@ pub(crate) enum Fetched {
 }
 
 impl LearnerState {
+    pub(crate) fn new(began_at: Seq) -> LearnerState {
+        LearnerState { began_at, ..LearnerState::default() }
+    }
+
+    /// Returns whether data that the primary read after write `seq` may be outdated. A delayed piece of an abandoned backfill
+    /// could otherwise undo a write, and leave the digest unchanged.
+    pub(crate) fn is_outdated(&self, blocks: &Blocks, seq: Seq) -> bool {
+        blocks.each().any(|block| *self.last_writes.get(&block).unwrap_or(&self.began_at) > seq)
+    }
+
+    /// Returns the reply to a comparison, given the hashes of the blocks from `first` on that have the primary's checksums.
+    /// Only holes, and blocks that were copied from this finalized write epoch, are known to be equal.
+    pub(crate) fn compare(&mut self, first: u32, hashes: &[BlockHash]) -> CompareReply {
+        let is_copied = |block: u32| self.copied.as_ref().is_some_and(|copied| copied.has(block));
+        let is_equal = |block, hash: BlockHash| {
+            hash == BlockHash::HOLE || (hash.is_data() && (is_copied(block) || planted!(BackfillTrustsCrc)))
+        };
+        let missing: Vec<bool> = (first..).zip(hashes).map(|(block, hash)| !is_equal(block, *hash)).collect();
+        self.mark_copied((first..).zip(&missing).filter(|(_, missing)| !**missing).map(|(block, _)| block));
+        let may_be_equal = hashes.iter().zip(&missing).any(|(hash, missing)| *missing && hash.is_data());
+        CompareReply { missing, hashes: if may_be_equal { hashes.to_vec() } else { Vec::new() } }
+    }
+
     /// Records that these blocks equal the primary's.
     pub(crate) fn mark_copied(&mut self, blocks: impl Iterator<Item = u32>) {
         let Some(copied) = &mut self.copied else { return };
@@ -116,7 +148,8 @@ impl LearnerState {
     }
 
     /// Records that a write has touched these blocks.
-    pub(crate) fn written(&mut self, blocks: &Blocks) {
+    pub(crate) fn written(&mut self, blocks: &Blocks, seq: Seq) {
+        self.last_writes.extend(blocks.each().map(|block| (block, seq)));
         self.written.extend(blocks.each());
         self.copied = None;
     }
@@ -177,10 +210,11 @@ impl LearnerState {
         }
         let blocks = meta.ranges.iter().flat_map(|r| r.offset / BLOCK_SIZE..r.end() / BLOCK_SIZE);
         let entries: BTreeMap<u32, u32> = blocks.zip(meta.crcs.iter().copied()).collect();
-        // Sources of earlier parts count as tried unless the primary names them again.
-        let unnamed =
-            self.sources.iter().enumerate().filter(|(_, source)| !meta.create.contains(&source.member));
-        let tried = unnamed.fold(0, |tried, (at, _)| tried | bit(at));
+        // The sources of other parts count as tried, because a learner may have stale blocks in this one.
+        let named =
+            self.sources.iter().enumerate().filter(|(_, source)| meta.create.contains(&source.member));
+        let tried =
+            !named.take_while(|(at, _)| *at < u32::BITS as usize).fold(0, |named, (at, _)| named | bit(at));
         let piece = (chunk_size / FETCHES_OF_CHUNK).max(BLOCK_SIZE);
         let mut left = 0;
         for range in &meta.ranges {
@@ -327,10 +361,4 @@ impl LearnerState {
 /// Returns a source's bit in `Pulled::tried`. A source beyond its width gets all bits.
 fn bit(source: usize) -> u32 {
     u32::try_from(source).ok().and_then(|source| 1u32.checked_shl(source)).unwrap_or(u32::MAX)
-}
-
-/// Packs one bit per block, lowest bit first.
-pub(crate) fn bits_of(differ: &[bool]) -> Bytes {
-    let byte = |part: &[bool]| part.iter().rev().fold(0u8, |byte, bit| byte << 1 | u8::from(*bit));
-    differ.chunks(8).map(byte).collect()
 }

@@ -1,6 +1,7 @@
 //! Copies one part of a chunk to a learner.
 //!
-//! 1. With the part locked, the primary sends its checksums. The learner replies with the blocks that it lacks.
+//! 1. With the part locked, the primary sends its checksums. The learner replies with the hashes of its blocks
+//!    that match them. It lacks all blocks but those whose hashes equal the primary's.
 //! 2. If it lacks many, it pulls them from all members in parallel while writes continue.
 //! 3. The primary sends the rest, one locked piece at a time: small gaps, failed fetches, and blocks written meanwhile.
 
@@ -53,7 +54,7 @@ impl Core {
         self.work.disk(disk, DiskWork::BackfillRead(id), op, out);
     }
 
-    /// Handles the local disk's result: the checksum table of a part, or the data of a piece.
+    /// Handles the local disk's result: the checksum table or the hashes of a part, or the data of a piece.
     pub(crate) fn backfill_read(
         &mut self,
         now: Micros,
@@ -75,6 +76,11 @@ impl Core {
                         self.send_checksums(id, ForwardKind::Compare, vec![range], entries, out);
                     }
                 }
+            }
+            (DiskDone::Hashes(own), PartStep::Hashing) => {
+                part.record_hashes(&own);
+                let at = part.range().offset;
+                self.pull(now, id, at, out);
             }
             (DiskDone::Blocks(runs), PartStep::Reading(piece)) => self.send_piece(now, id, piece, &runs, out),
             (DiskDone::Failed(fault), _) => {
@@ -115,7 +121,7 @@ impl Core {
             (PeerReply::Compared(bits), PartStep::Comparing) => {
                 part.record_compared(bits);
                 self.advance(now, id.chunk, out);
-                self.pull(now, id, at, out);
+                self.hash_part(now, id, at, out);
             }
             (PeerReply::Compared(bits), PartStep::Pulling) => {
                 part.record_pulled(bits);
@@ -127,6 +133,17 @@ impl Core {
                 }
             }
             _ => self.fail_backfill(now, id, out),
+        }
+    }
+
+    /// Hashes the part, if the learner may have some of it. A lane is copied in full, because its learner must know which blocks
+    /// it can serve.
+    fn hash_part(&mut self, now: Micros, id: BackfillId, at: u32, out: &mut Vec<Effect>) {
+        let Some(disk) = self.replicas.get(&id.chunk).map(|replica| replica.disk) else { return };
+        let backfill = self.backfill_of(id).filter(|backfill| !backfill.is_lane());
+        match backfill.and_then(|backfill| backfill.part_at(at)?.start_hashing(id.chunk)) {
+            Some(op) => self.work.disk(disk, DiskWork::BackfillRead(id), op, out),
+            None => self.pull(now, id, at, out),
         }
     }
 

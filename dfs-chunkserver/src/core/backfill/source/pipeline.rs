@@ -1,7 +1,7 @@
 //! Chains the learners of a chunk, so that its members send the data once for any number of new replicas.
 //!
-//! A learner with an upstream fetches each part from that learner, once that one has it. This needs no trust: blocks are
-//! checked against the primary's table wherever they come from, and the primary sends any that are missing.
+//! A learner with an upstream fetches each part from that learner, once that one has it. Before that, the upstream may
+//! have stale blocks with the right checksums. The primary sends any blocks that are missing.
 
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;

@@ -1,6 +1,8 @@
 //! The state machine of one part of a backfill: its block lock, and the blocks that the learner lacks.
 
-use dfs_proto::chunk::{RANGES_MAX, Range};
+use dfs_proto::checksum::HOLE;
+use dfs_proto::chunk::{CompareReply, RANGES_MAX, Range};
+use dfs_proto::contents::BlockHash;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::{BLOCK_SIZE, IO_MAX};
 
@@ -19,6 +21,8 @@ pub(crate) struct Part {
     entries: Vec<u32>,
     /// For each block, whether the learner lacks it.
     missing: Vec<bool>,
+    /// The learner's hashes, while the primary computes its own.
+    hashes: Vec<BlockHash>,
     /// Outstanding messages.
     waits: u32,
 }
@@ -31,6 +35,8 @@ pub(crate) enum PartStep {
     ReadingTable,
     /// The learner compares.
     Comparing,
+    /// The primary hashes its blocks.
+    Hashing,
     /// The learner fetches from members.
     Pulling,
     /// Waits for a piece's blocks.
@@ -47,6 +53,7 @@ impl Part {
             locked: None,
             entries: Vec::new(),
             missing: Vec::new(),
+            hashes: Vec::new(),
             waits: 0,
         }
     }
@@ -72,6 +79,7 @@ impl Part {
             }
             PartStep::ReadingTable
             | PartStep::Comparing
+            | PartStep::Hashing
             | PartStep::Pulling
             | PartStep::Reading(_)
             | PartStep::Sending(_) => return None,
@@ -87,11 +95,31 @@ impl Part {
     }
 
     /// Records which blocks the learner lacks, and releases the lock.
-    pub(crate) fn record_compared(&mut self, bits: &[u8]) {
-        self.missing = vec![true; self.entries.len()];
-        let all: Vec<usize> = (0..self.missing.len()).collect();
-        self.take_bits(&all, bits);
+    pub(crate) fn record_compared(&mut self, reply: &[u8]) {
+        (self.missing, self.hashes) = match CompareReply::from_bytes(reply, self.entries.len()) {
+            Some(CompareReply { missing, hashes }) => (missing, hashes),
+            None => (self.entries.iter().map(|entry| *entry != HOLE).collect(), Vec::new()),
+        };
         self.locked = None;
+    }
+
+    /// Returns the read that hashes the primary's blocks, if the learner has sent hashes.
+    ///
+    /// It needs no lock. The learner applies every write that the read can see, so blocks with equal hashes end up equal.
+    pub(crate) fn start_hashing(&mut self, chunk: ChunkId) -> Option<DiskOp> {
+        if self.hashes.is_empty() {
+            return None;
+        }
+        self.step = PartStep::Hashing;
+        Some(DiskOp::Hash { chunk, range: self.range, past_cache: false })
+    }
+
+    /// Records that the learner has the blocks whose hashes equal the primary's.
+    pub(crate) fn record_hashes(&mut self, own: &[BlockHash]) {
+        for ((missing, theirs), own) in self.missing.iter_mut().zip(std::mem::take(&mut self.hashes)).zip(own)
+        {
+            *missing &= !(own.is_data() && theirs == *own);
+        }
     }
 
     /// Starts a pull if enough is missing. Returns the ranges to pull, and their checksums.
