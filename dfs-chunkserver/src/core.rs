@@ -48,15 +48,18 @@ mod tests;
 use crate::core::build::Builds;
 use crate::core::damage::Damage;
 use crate::core::data::DataPath;
+use crate::core::data::restrictions::Restrictions;
 use crate::core::disks::Disks;
 use crate::core::faults::Faults;
 use crate::core::heat::Heat;
+use crate::core::integrity::hashing::HashJob;
 use crate::core::integrity::scrub::Scrubs;
 use crate::core::io::{DiskSetup, FoundReplica, Identity};
 use crate::core::membership::Membership;
 use crate::core::node::Node;
 use crate::core::replica::table::Replicas;
 use crate::core::work::Work;
+use crate::core::work::jobs::Jobs;
 use crate::core::work::timers::Timers;
 
 pub use crate::core::damage::DamageCounts;
@@ -71,7 +74,9 @@ pub struct Core {
     membership: Membership,
     builds: Builds,
     scrubs: Scrubs,
+    hash_jobs: Jobs<HashJob>,
     data: DataPath,
+    restrictions: Restrictions,
     faults: Faults,
     damage: Damage,
     heat: Heat,
@@ -93,7 +98,9 @@ impl Core {
         Core {
             membership: Membership::default(),
             builds: Builds::default(),
+            hash_jobs: Jobs::default(),
             data: DataPath::default(),
+            restrictions: Restrictions::default(),
             faults: Faults::default(),
             damage: Damage::default(),
             heat: Heat::default(),

@@ -45,6 +45,7 @@ fn fits<D: Disk>(
 }
 
 /// Executes one operation.
+#[expect(clippy::too_many_lines, reason = "a table; a new operation has to take its place in it")]
 pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> DiskDone {
     let done = |result: Result<(), StoreError>| match result {
         Ok(()) => DiskDone::Done,
@@ -84,6 +85,14 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
             or_fault(store.compare(*chunk, *offset, entries).map(DiskDone::Hashes))
         }
         DiskOp::Hash { chunk, range, past_cache } => hash(store, *chunk, *range, *past_cache),
+        DiskOp::SaveBlocks { chunk, version, blocks } => done(store.save_blocks(*chunk, *version, blocks)),
+        DiskOp::ReadContents { chunk, saved, blocks } => {
+            or_fault(store.read_contents(*chunk, *saved, blocks).map(DiskDone::Contents))
+        }
+        DiskOp::ReplaceBlocks { chunk, blocks } => {
+            or_fault(store.replace_blocks(*chunk, blocks).map(|digest| DiskDone::Digest(digest.0)))
+        }
+        DiskOp::ReleaseBlocks { chunk, version } => done(store.release_blocks(*chunk, *version)),
         DiskOp::Finalize { chunks } => finalize(store, chunks),
         DiskOp::Clone { from, header, seq } => or_fault(clone(store, context, *from, header, *seq)),
         DiskOp::Combine(step) => or_fault(build::combine(store, step).map(DiskDone::Table)),
@@ -295,7 +304,7 @@ fn held<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<FencedReplica, Stor
     let lost = table.entries.iter().filter(|entry| **entry == LOST).count();
     let count = |blocks: usize| u32::try_from(blocks).unwrap_or(u32::MAX);
     let (good_blocks, bad_blocks) = (count(table.entries.len() - lost), count(lost));
-    Ok(FencedReplica { synced, good_blocks, bad_blocks, digest: table.digest.0 })
+    Ok(FencedReplica { synced, good_blocks, bad_blocks, digest: table.digest.0, content: None })
 }
 
 fn finalize<D: Disk>(store: &Store<D>, items: &[FinalizeItem]) -> DiskDone {
@@ -355,12 +364,13 @@ fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
     }
     let examine = || -> Result<DiskDone, StoreError> {
         let header = store.header(chunk)?;
-        let Verified { good, bad, digest, .. } = store.verify(chunk)?;
+        let Verified { good, bad, digest, content } = store.verify(chunk)?;
         Ok(DiskDone::Examined {
             synced: header.seq_synced,
             good,
             bad,
             digest: digest.0,
+            content,
             is_unchanged: digest == header.digest,
             may_be_outdated: store.may_be_outdated(chunk),
             fragment: header.note.and_then(|note| note.fragment).filter(|_| !header.learner),

@@ -19,6 +19,7 @@ mod clone;
 mod finalize;
 mod compact;
 mod compare;
+mod conflicts;
 mod contents;
 mod error;
 mod evidence;

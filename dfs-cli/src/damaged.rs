@@ -50,6 +50,8 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     }
     let (any, has_coded) =
         (!files.is_empty(), files.values().flatten().any(|loss| loss.chunk.lost_runs.is_some()));
+    let has = |conflict| files.values().flatten().any(|loss| loss.chunk.conflict == conflict);
+    let (has_conflict, has_loss) = (has(true), has(false));
     let mut json = Vec::new();
     let holders = holders(&conn, files.keys().copied());
     for (ino, losses) in files {
@@ -61,7 +63,14 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     }
     match (target.json, any) {
         (true, _) => print_json(&json)?,
-        (false, true) => print_advice(holders.values(), has_coded),
+        (false, true) => {
+            if has_loss {
+                print_advice(holders.values(), has_coded);
+            }
+            if has_conflict {
+                say!("{}", crate::conflict::ADVICE);
+            }
+        }
         (false, false) => say!("no damage: every chunk has a good replica"),
     }
     Ok(any)
@@ -146,6 +155,15 @@ fn print_file(path: &str, losses: &[Loss]) {
 
 /// Formats the byte ranges, the chunk and the faults of its replicas.
 pub(crate) fn describe(loss: &Loss) -> String {
+    if loss.chunk.conflict {
+        let names: Vec<&str> = loss.chunk.replicas.iter().map(|replica| replica.name.as_str()).collect();
+        return format!(
+            "{} (chunk {}): the replicas on {} differ",
+            format_ranges(&loss.ranges),
+            loss.chunk.chunk,
+            names.join(", ")
+        );
+    }
     let piece = if loss.chunk.lost_runs.is_some() { "fragment" } else { "replica" };
     let why: Vec<String> = loss.chunk.replicas.iter().map(|replica| fault(replica, piece)).collect();
     let kind = if loss.chunk.lost_runs.is_some() { "coded chunk" } else { "chunk" };
@@ -193,6 +211,7 @@ fn to_json(ino: Ino, holder: &Holder, losses: &[Loss]) -> serde_json::Value {
             "index": loss.chunk.index,
             "written": loss.chunk.written,
             "coded": loss.chunk.lost_runs.is_some(),
+            "conflict": loss.chunk.conflict,
             "ranges": loss.ranges.iter().map(|(from, to)| serde_json::json!({
                 "from": from,
                 "to": to,

@@ -7,6 +7,7 @@ mod chunk;
 mod clock;
 mod clone;
 mod cluster;
+mod conflict;
 mod connect;
 mod copy_tree;
 mod credentials;
@@ -204,6 +205,9 @@ enum Command {
     /// The file can then be read again.
     #[command(visible_alias = "repair-file")]
     DiscardDamaged(repair::Args),
+    /// Inspect and resolve blocks in which the replicas of a file differ
+    #[command(subcommand)]
+    Conflict(conflict::Command),
     /// End a hold, restore metadata from log mirrors, or delete unknown replicas
     Recover(recover::Args),
     /// Rebuild metadata from chunk headers, if no log mirror or backup exists
@@ -284,6 +288,7 @@ fn dispatch(args: Args) -> ExitCode {
         Command::RebuildNamespace(args) => return rebuild::run(&target, &args),
         Command::Fsck(args) => return fsck::run(&target, &args),
         Command::Damaged(args) => return damaged::run(&target, &args),
+        Command::Conflict(command) => conflict::run(&target, &command),
         Command::DiscardDamaged(args) => repair::run(&target, &args),
         Command::Cluster(command) => {
             return output::ended(cluster::run(&target, &command), ExitCode::FAILURE);

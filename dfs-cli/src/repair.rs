@@ -45,6 +45,11 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let ino = target.inode_of(path)?;
     let conn = target.connection(Some(path))?;
     let found = losses(&conn, Some(ino))?;
+    if found.iter().any(|loss| loss.chunk.conflict) {
+        bail!(
+            "the replicas of {shown} differ, which needs nothing discarded; resolve that first: see `dfs conflict list`"
+        );
+    }
     if found.is_empty() {
         println!("{shown}: nothing to discard; every chunk has a good replica or is being recovered");
         return Ok(());

@@ -92,6 +92,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     lines.splice(2..2, report.security.iter().flat_map(statements).map(line_of));
     lines.splice(2..2, report.master_resources.iter().map(master_line));
     lines.splice(2..2, report.group.iter().flat_map(group));
+    lines.extend(report.comparison.iter().flat_map(|it| crate::conflict::status_lines(it, report.chunks)));
     lines.extend(data_usage(&report));
     lines.extend(report.storage.iter().flat_map(storage::statements).map(line_of));
     if report.deletions_held > 0 {

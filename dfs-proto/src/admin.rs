@@ -4,6 +4,7 @@
 //! [`InFlight`] is the exception to the direction: every process serves it.
 
 mod cluster;
+mod conflicts;
 mod damage;
 mod events;
 mod fsck;
@@ -16,6 +17,7 @@ mod storage;
 mod unknown;
 
 pub use cluster::*;
+pub use conflicts::*;
 pub use damage::*;
 pub use events::*;
 pub use fsck::*;

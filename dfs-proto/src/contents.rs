@@ -6,6 +6,8 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::units::{BLOCK_SIZE, CHUNK_SIZE_MAX};
+
 /// The XXH3-128 hash of one block, or one of two reserved values.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -49,6 +51,59 @@ impl ContentHash {
         })
     }
 }
+
+/// A set of a chunk's blocks, as a bitmap without trailing zeros. The master's log stores it too.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct BlockSet(#[serde(with = "serde_bytes")] Vec<u8>);
+
+impl BlockSet {
+    pub fn insert(&mut self, block: u32) {
+        let at = block as usize / 8;
+        self.0.resize(self.0.len().max(at + 1), 0);
+        self.0[at] |= 1 << (block % 8);
+    }
+
+    #[must_use]
+    pub fn contains(&self, block: u32) -> bool {
+        self.0.get(block as usize / 8).is_some_and(|byte| byte >> (block % 8) & 1 == 1)
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the blocks in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
+        (0..CHUNK_SIZE_MAX / BLOCK_SIZE).take(self.0.len() * 8).filter(|block| self.contains(*block))
+    }
+
+    #[must_use]
+    pub fn to_vec(&self) -> Vec<u32> {
+        self.iter().collect()
+    }
+}
+
+impl FromIterator<u32> for BlockSet {
+    fn from_iter<I: IntoIterator<Item = u32>>(blocks: I) -> BlockSet {
+        let mut set = BlockSet::default();
+        blocks.into_iter().for_each(|block| set.insert(block));
+        set
+    }
+}
+
+/// One block's contents.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BlockData {
+    pub block: u32,
+    /// Empty for a hole.
+    #[serde(with = "serde_bytes")]
+    pub data: Vec<u8>,
+}
+
+/// The most blocks whose data one message carries. They pass through the master, and must not delay heartbeats.
+pub const BLOCK_DATA_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,7 @@
 //! heartbeat reply repeats it until the server confirms it. Thus no event is missed or applied late (L5).
 
 mod build;
+mod compare;
 mod copy;
 mod headers;
 mod look;
@@ -12,6 +13,7 @@ mod probe;
 mod scrub;
 
 pub use build::*;
+pub use compare::*;
 pub use copy::*;
 pub use headers::*;
 pub use look::*;
@@ -23,6 +25,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::chunk::{Lane, Member};
+use crate::contents::BlockSet;
 use crate::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, Ino, KeyId, LogIndex, OpId,
     OpenNum, OsBootId, Seq, ServerId, ServerNum, SessionId, SizeEpoch, Term,
@@ -71,8 +74,10 @@ impl ServerFeatures {
     pub const SESSION_BATCHES: ServerFeatures = ServerFeatures(1);
     /// [`AddLearner::lane`], as a primary and as a learner.
     pub const LANES: ServerFeatures = ServerFeatures(2);
+    /// [`HashReplicas`] and [`ReplicaBlocks`], and backfills that compare blocks by content.
+    pub const CONTENTS: ServerFeatures = ServerFeatures(4);
     /// Those of this build.
-    pub const ALL: ServerFeatures = ServerFeatures(3);
+    pub const ALL: ServerFeatures = ServerFeatures(7);
 
     #[must_use]
     pub fn has(self, feature: ServerFeatures) -> bool {
@@ -355,6 +360,9 @@ pub struct ActiveConfig {
     /// The replica is a fragment, or belongs to a coded chunk. It is never empty, and the master replaces it if it is corrupt.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub coded: bool,
+    /// Blocks in which the replicas differed, and that are not repaired yet. Reads and writes of them are refused as corrupt.
+    #[serde(default, skip_serializing_if = "BlockSet::is_empty")]
+    pub disputed: BlockSet,
 }
 
 /// An applied write. It is recorded so that a retry gets a reply without being applied again.
@@ -422,9 +430,12 @@ pub struct ReplicaState {
     /// The numbers of blocks that match their checksums, and of torn or corrupt blocks.
     pub good_blocks: u32,
     pub bad_blocks: u32,
-    /// The hash of the checksum table. Equal digests imply equal data.
+    /// The hash of the checksum table.
     pub digest: u128,
     pub ops: Vec<OpRecord>,
+    /// Releases up to 0.4.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proof: Option<ContentProof>,
 }
 
 /// Master to the base replica of a recovery, after FENCE: sync the replica, because it will be the only copy. If all
@@ -539,7 +550,7 @@ pub struct Closed {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CloseAnswer {
     /// The replica is finalized. `digest` is the hash of its checksum table, and `seq` is the last write that it
-    /// includes. Equal digests imply equal data.
+    /// includes.
     Closed {
         digest: u128,
         seq: Seq,

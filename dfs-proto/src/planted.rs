@@ -105,6 +105,12 @@ mod active {
         LearnerUnfilled,
         /// A backfill keeps a stale block whose CRC equals the primary's (I27).
         BackfillTrustsCrc,
+        /// A recovery keeps a member that missed a write in flight, because its digest equals the base's (I27).
+        RecoveryTrustsDigest,
+        /// A recovery keeps a member that lost writes in a power cut, for the same reason (I27).
+        PowerCutTrustsDigest,
+        /// A recovery keeps a member whose disk was restored from an older image, for the same reason (I27).
+        RestoredDiskTrustsDigest,
         /// A replica is deleted because the master's log does not know its chunk (I17).
         DeleteFromInventory,
         /// A chunk server obeys a master of an older term (I20).

@@ -13,6 +13,7 @@ mod durable;
 mod sync;
 mod truncate;
 mod streams;
+pub(super) mod restrictions;
 
 use std::collections::BTreeSet;
 

@@ -49,6 +49,8 @@ impl Core {
             Input::ReportReplicas { call, body } => self.report_replicas(call, &body, out),
             Input::Look { call, body } => self.list_holdings(call, &body, out),
             Input::Examine { call, body } => self.examine(call, &body, out),
+            Input::HashReplicas { call, body } => self.hash_replicas(now, call, body, out),
+            Input::ReplicaBlocks { call, body } => self.replica_blocks(now, call, body, out),
             Input::LearnerReportReply { report, status } => {
                 self.learner_report_replied(now, &report, status, out);
             }
@@ -80,6 +82,7 @@ impl Core {
                 Timer::Remind { chunk } => self.remind(now, chunk, out),
                 Timer::HighWater => self.persist_high_water(out),
                 Timer::Scrub { disk } => self.scrub(now, disk, out),
+                Timer::Hash { job, disk } => self.hash_next(now, job, disk, out),
                 Timer::Repair { chunk } => self.repair_due(now, chunk, out),
                 Timer::Recheck { disk } => self.next_recheck(now, disk, out),
                 Timer::Stranded => self.report_stranded(now, out),

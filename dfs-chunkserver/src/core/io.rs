@@ -8,11 +8,12 @@ mod combine;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{AskMend, ForwardMeta, ForwardSyncChunk, Member, Range, SyncChunk, WriteMeta};
-use dfs_proto::contents::BlockHash;
+use dfs_proto::contents::{BlockData, BlockHash, BlockSet, ContentHash};
 use dfs_proto::control::{
-    AddLearner, Apply, BuildChunk, Built, CloneChunk, Close, Closed, Delete, Examine, Examined, Fence,
-    Fenced, HeartbeatReply, Holdings, LearnerReady, Look, Reconcile, Reconciled, Registered, ReportReplicas,
-    ReportTrouble, ReportedReplicas, Settle, StartScrub, Withdraw, Withdrawn, Zero,
+    AddLearner, Apply, BlocksReply, BuildChunk, Built, CloneChunk, Close, Closed, Delete, Examine, Examined,
+    Fence, Fenced, HashReplicas, HeartbeatReply, Holdings, LearnerReady, Look, Reconcile, Reconciled,
+    Registered, ReplicaBlocks, ReplicaHashes, ReportReplicas, ReportTrouble, ReportedReplicas, Settle,
+    StartScrub, Withdraw, Withdrawn, Zero,
 };
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, Seq, SizeEpoch,
@@ -185,6 +186,14 @@ pub enum Input {
         call: CallToken,
         body: Examine,
     },
+    HashReplicas {
+        call: CallToken,
+        body: HashReplicas,
+    },
+    ReplicaBlocks {
+        call: CallToken,
+        body: ReplicaBlocks,
+    },
     /// A disk operation has finished.
     Disk {
         token: DiskToken,
@@ -344,6 +353,14 @@ pub enum DiskOp {
     Compare { chunk: ChunkId, offset: u32, entries: Vec<u32> },
     /// Hashes the blocks of a range. Result: `Hashes`, which ends with the replica's data.
     Hash { chunk: ChunkId, range: Range, past_cache: bool },
+    /// Durably copies the blocks of a conflict to their own file. Result: `Done`.
+    SaveBlocks { chunk: ChunkId, version: ChunkVersion, blocks: BlockSet },
+    /// Reads blocks from the file of that version, or else from the replica. Result: `Contents`.
+    ReadContents { chunk: ChunkId, saved: Option<ChunkVersion>, blocks: Vec<u32> },
+    /// Durably overwrites blocks. Result: the replica's new `Digest`.
+    ReplaceBlocks { chunk: ChunkId, blocks: Vec<BlockData> },
+    /// Deletes a file of saved blocks. Result: `Done`.
+    ReleaseBlocks { chunk: ChunkId, version: ChunkVersion },
     /// Syncs the replicas, then writes finalized headers with their digests. Result: `Finalized`, with one entry per
     /// chunk.
     Finalize { chunks: Vec<FinalizeItem> },
@@ -383,6 +400,7 @@ impl DiskOp {
             | DiskOp::Table { chunk, .. }
             | DiskOp::Examine { chunk }
             | DiskOp::Hash { chunk, .. }
+            | DiskOp::ReplaceBlocks { chunk, .. }
             | DiskOp::Fits { chunk, .. }
             | DiskOp::Clone { from: chunk, .. }
             | DiskOp::ReadRepairData { chunk, .. } => Some(*chunk),
@@ -395,6 +413,9 @@ impl DiskOp {
             | DiskOp::CheckFiles { .. }
             | DiskOp::BeginLearner { .. }
             | DiskOp::Compare { .. }
+            | DiskOp::SaveBlocks { .. }
+            | DiskOp::ReadContents { .. }
+            | DiskOp::ReleaseBlocks { .. }
             | DiskOp::Finalize { .. }
             | DiskOp::Combine(_)
             | DiskOp::FinishBuild { .. }
@@ -441,6 +462,7 @@ pub enum DiskDone {
     Table(Vec<u32>),
     /// One hash per block.
     Hashes(Vec<BlockHash>),
+    Contents(Vec<BlockData>),
     Resolved {
         digest: u128,
         torn: u32,
@@ -458,6 +480,7 @@ pub enum DiskDone {
         good: u32,
         bad: Vec<u32>,
         digest: u128,
+        content: ContentHash,
         /// The table is that of the last finalization, so bad blocks are corrupt and not torn.
         is_unchanged: bool,
         /// A newer state of the replica may be in an unreadable pack.
@@ -532,6 +555,8 @@ pub struct FencedReplica {
     pub good_blocks: u32,
     pub bad_blocks: u32,
     pub digest: u128,
+    /// Set if all blocks were read.
+    pub content: Option<ContentHash>,
 }
 
 /// Contiguous blocks, with their stored checksums.
@@ -611,6 +636,8 @@ pub enum Reply {
     Held(Holdings),
     Reported(ReportedReplicas),
     Examined(Examined),
+    Hashes(ReplicaHashes),
+    Blocks(BlocksReply),
 }
 
 /// This process's incarnation, and the high-water mark that it starts with.

@@ -1,7 +1,7 @@
 //! Per-replica state, and the table of all replicas.
 //!
 //! [`Replica`] is the record that the folders above share: its configuration, role, and applied and pending writes. The
-//! table and the state machines of backfill, repair and comparison have private fields. The table keeps idle replicas
+//! table and the state machines of backfill and repair have private fields. The table keeps idle replicas
 //! packed ([`map`]). May use `node` and the layers below it.
 //!
 //! A replica's version and configuration never decrease (I2). Only a replica in [`MemberState::Active`] serves.
@@ -11,7 +11,7 @@ pub(super) mod primary_state;
 pub(super) mod backfill;
 pub(super) mod pull;
 pub(super) mod repair;
-pub(super) mod comparison;
+
 pub(super) mod blocks;
 pub(super) mod dedup;
 pub(super) mod seq_window;
@@ -283,6 +283,15 @@ impl Replica {
             Origin::Held => ReplicaClass::Intact,
             Origin::Found { same_kernel: true, .. } => ReplicaClass::Restarted,
             Origin::Found { same_kernel: false, .. } => ReplicaClass::Rebooted,
+        }
+    }
+
+    /// Returns whether the replica has all writes up to its highest applied one, and no later one.
+    pub(crate) fn is_exact(&self) -> bool {
+        match self.origin {
+            // Each number up to `committed` is on all members, or was refused by all.
+            Origin::Held => self.applied.is_gapless_after(self.committed),
+            Origin::Found { .. } => self.digest.is_some(),
         }
     }
 

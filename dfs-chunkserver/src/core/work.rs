@@ -159,10 +159,21 @@ pub(crate) enum DiskWork {
     ScrubHead {
         disk: DiskIx,
     },
-    /// The primary's own digest, to compare with the members'.
-    CompareDigests {
+    /// A step of a hash job on one disk.
+    Hash {
+        job: JobId,
+        disk: DiskIx,
+    },
+    /// A step in the comparison or the repair of a replica's blocks.
+    Blocks {
+        call: CallToken,
         chunk: ChunkId,
-        version: ChunkVersion,
+    },
+    /// The search for saved blocks, which continues on the next disk.
+    SavedBlocks {
+        call: CallToken,
+        disk: DiskIx,
+        op: Box<DiskOp>,
     },
     Trash {
         job: JobId,
@@ -262,12 +273,6 @@ pub(crate) enum PeerWork {
     Repair {
         chunk: ChunkId,
         version: ChunkVersion,
-    },
-    /// A request for a member's digest.
-    CompareDigests {
-        chunk: ChunkId,
-        version: ChunkVersion,
-        member: Member,
     },
 }
 

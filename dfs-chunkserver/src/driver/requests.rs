@@ -235,6 +235,12 @@ impl Handler for FromMaster {
             Op::Examine => {
                 take_message::<Examine>(server, &frame, reply, |call, body| Input::Examine { call, body })
             }
+            Op::HashReplicas => {
+                take_message(server, &frame, reply, |call, body| Input::HashReplicas { call, body })
+            }
+            Op::ReplicaBlocks => {
+                take_message(server, &frame, reply, |call, body| Input::ReplicaBlocks { call, body })
+            }
             _ => reply.fail(Status::UnknownOp, "unsupported command from the master"),
         }
     }
@@ -291,6 +297,8 @@ pub(crate) fn send_reply(call: PendingCall, reply: &Reply, load: Load) {
         Reply::Built(body) => Outgoing::reply(header, body),
         Reply::Held(body) => Outgoing::reply(header, body),
         Reply::Examined(body) => Outgoing::reply(header, body),
+        Reply::Hashes(body) => Outgoing::reply(header, body),
+        Reply::Blocks(body) => Outgoing::reply(header, body),
     };
     call.reply.send(out.with_load(load));
 }

@@ -37,6 +37,7 @@ pub(super) const FENCES: &str = "fence.log";
 pub(super) const SUSPECT: &str = "suspect-";
 pub(super) const SCRUB: &str = "scrub";
 pub(super) const EVIDENCE: &str = "evidence.log";
+pub(super) const CONFLICTS: &str = "conflicts";
 pub(super) const CHUNKS: &str = "chunks";
 pub(super) const PACKS: &str = "packs";
 /// An empty file with preallocated space, which a full disk uses for deletions and compaction.

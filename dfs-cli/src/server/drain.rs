@@ -73,6 +73,7 @@ pub(super) fn follow(target: &Target, server: &ServerReport) -> anyhow::Result<(
         if report.removable {
             drop(progress);
             println!("{} is drained: it is safe to remove", printable(&server.name));
+            crate::conflict::warn_of_versions_on(target, server)?;
             if report.given_up > 0 {
                 println!(
                     "it still has replicas of {} discarded chunks, kept for manual recovery",
@@ -116,12 +117,16 @@ fn left(server: &ServerReport, estimate: Option<Duration>) -> String {
 
 /// Describes the chunks that cannot move at present, with the reasons.
 fn describe_obstacles(server: &ServerReport) -> Option<String> {
-    let ServerStake { no_server, no_space, no_disk, unready, .. } = server.stake?;
+    let ServerStake { no_server, no_space, no_disk, unready, uncompared, .. } = server.stake?;
     let why = [
         (no_server, "cannot move: every available server already has a replica; add a server"),
         (no_space, "cannot move: the other servers are full; add a disk or a server"),
         (no_disk, "cannot move: the other servers have no writable disk; see `dfs server list`"),
         (unready, "are being recovered or waiting for a server"),
+        (
+            uncompared,
+            "move after their replicas are compared, which needs all masters and chunk servers upgraded",
+        ),
     ];
     let parts: Vec<String> = why
         .iter()

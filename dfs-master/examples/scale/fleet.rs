@@ -208,6 +208,7 @@ impl Replicas {
                 bad_blocks: 0,
                 digest: DIGEST,
                 ops: Vec::new(),
+                proof: None,
             })
         };
         Fenced { answers: fence.chunks.iter().map(answer).collect() }

@@ -141,6 +141,19 @@ fn replicas_and_space(status: &ClusterReport, emit: &mut impl FnMut(Level, Strin
             format!("Corrupt blocks awaiting repair: {}", status.blocks_damaged - status.blocks_hopeless);
         emit(Level::Warning, what, "Repair is automatic. `dfs scrub show` names the disks.");
     }
+    let comparison = status.comparison.clone().unwrap_or_default();
+    if comparison.unresolved > 0 {
+        let what = format!("Unresolved conflicts among replicas: {}", comparison.unresolved);
+        emit(
+            Level::Critical,
+            what,
+            "Those blocks cannot be read. See `dfs conflict list`, and choose a version.",
+        );
+    }
+    if comparison.resolved > 0 {
+        let what = format!("Resolved conflicts among replicas: {}", comparison.resolved);
+        emit(Level::Info, what, "Check the files in `dfs conflict list`, then release them.");
+    }
     if status.replicas_diverged > 0 {
         let what = format!("Replicas that have differed from their peers: {}", status.replicas_diverged);
         emit(
@@ -254,6 +267,7 @@ mod tests {
             chunks_recovering: 0,
             chunks_open: 0,
             replicas_diverged: 0,
+            comparison: None,
             chunks_unavailable: 0,
             tombstones: 0,
             replicas_unknown: 0,

@@ -178,6 +178,11 @@ fn chunks(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
     page.gauge("dfs_master_hopeless_blocks", unrecoverable, number(status.blocks_hopeless))?;
     let unknown = "Replicas of unknown chunks, kept until an operator clears them";
     page.gauge("dfs_master_quarantined_replicas", unknown, number(status.replicas_unknown))?;
+    let comparison = status.comparison.clone().unwrap_or_default();
+    let uncompared = "Chunks from release 0.4.0 or earlier whose replicas were never compared by content";
+    page.gauge("dfs_master_uncompared_chunks", uncompared, number(comparison.uncompared))?;
+    let conflicts = "Conflicts among replicas whose blocks cannot be read until they are resolved";
+    page.gauge("dfs_master_unresolved_conflicts", conflicts, number(comparison.unresolved))?;
     let diverged = "Replicas that passed their checksums but differed from their peers, since startup";
     page.gauge("dfs_master_diverged_replicas", diverged, number(status.replicas_diverged))
 }

@@ -13,6 +13,7 @@ mod recover;
 mod maintenance;
 mod removal;
 mod damage;
+mod conflicts;
 
 use self::fsck::Checks;
 use self::scrub::ScrubOrders;

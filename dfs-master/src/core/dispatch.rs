@@ -137,6 +137,7 @@ impl Core {
         self.log_mirrors_tick();
         self.scan_slice();
         self.recovery_tick();
+        self.comparison_tick();
         self.load_tick();
         self.coding_tick();
         self.repair_tick();

@@ -25,6 +25,8 @@ mod queries;
 mod intents;
 pub(crate) mod fragments;
 mod layouts;
+pub(crate) mod comparison;
+mod conflicts;
 
 use std::collections::BTreeMap;
 
@@ -34,6 +36,7 @@ use dfs_proto::meta::FileKind;
 use dfs_proto::units::Micros;
 
 use self::backrefs::Backrefs;
+use self::comparison::{Comparisons, Passes};
 use self::confirmations::Confirmed;
 use self::damage::Damage;
 use self::failure_detector::Suspicions;
@@ -100,6 +103,8 @@ pub(crate) struct Replication {
     gc: Gc,
     pieces: Pieces,
     departures: Departures,
+    comparisons: Comparisons,
+    passes: Passes,
 }
 
 impl Replication {

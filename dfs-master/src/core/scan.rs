@@ -221,7 +221,7 @@ impl Core {
             self.attendance(chunk, meta);
         scan.unconfirmed.extend(unconfirmed.iter());
         let bytes = self.chunk_bytes(meta);
-        self.note_impacts(meta, bytes, serving.as_slice(), scan);
+        self.note_impacts(chunk, meta, bytes, serving.as_slice(), scan);
         let stored = self.count_chunk(chunk, meta, bytes, &mut scan.counts);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
         self.count_layout(meta, stored, (meta.layout.replicas().len() - gone).checked_sub(1), scan);
@@ -305,6 +305,7 @@ impl Core {
         let on_disks = |bytes| meta.layout.pieces(bytes).map(|(_, bytes)| bytes).sum::<u64>();
         counts.open += u64::from(meta.open && self.may_hold_bytes(chunk, meta));
         counts.recovering += u64::from(!meta.is_active());
+        counts.uncompared += u64::from(self.state.comparison.is_uncompared(chunk));
         counts.all.chunks += 1;
         counts.all.bytes += bytes;
         let stored = self.stored_bytes(meta, bytes);
@@ -324,7 +325,14 @@ impl Core {
     }
 
     /// Records how much depends on each of the chunk's members.
-    fn note_impacts(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut FullPass) {
+    fn note_impacts(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        bytes: u64,
+        serve: &[ServerNum],
+        scan: &mut FullPass,
+    ) {
         for server in meta.layout.holders() {
             // A member in maintenance does not count as redundancy.
             let others =
@@ -338,6 +346,7 @@ impl Core {
         let ready = meta.is_active() && primary.is_some_and(|primary| serve.contains(&primary));
         for server in meta.layout.holders().filter(|server| self.state.servers.is_draining(*server)) {
             self.note_drain_obstacle(meta, ready, scan.impact_mut(server));
+            scan.impact_mut(server).uncompared += u64::from(self.is_uncompared(chunk, meta));
         }
         for server in meta.learners.iter().filter(|server| self.state.servers.is_draining(**server)) {
             scan.impact_mut(*server).coming += 1;

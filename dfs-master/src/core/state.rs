@@ -22,6 +22,7 @@ pub mod pending_sizes;
 pub mod security;
 pub mod protect;
 pub mod storage;
+pub mod comparison;
 pub mod uploads;
 mod sparse;
 pub mod check;
@@ -38,6 +39,7 @@ use serde::{Deserialize, Serialize};
 use self::chunks::{ChunkMeta, Chunks, MEMBERS_MAX};
 use self::claims::Claims;
 use self::command::Origin;
+use self::comparison::Comparison;
 use self::dir_grants::DirGrants;
 use self::group::Group;
 use self::namespace::{Namespace, RootSpec};
@@ -77,6 +79,7 @@ pub struct State {
     pub claims: Claims,
     pub dir_grants: DirGrants,
     pub storage: Storage,
+    pub comparison: Comparison,
     pub security: Arc<Security>,
     /// The principal of each session that was not opened in plaintext.
     pub session_owners: Arc<BTreeMap<SessionId, PrincipalId>>,
@@ -113,6 +116,7 @@ impl State {
             claims: Claims::default(),
             dir_grants: DirGrants::default(),
             storage: Storage::default(),
+            comparison: Comparison::default(),
             security: Arc::default(),
             session_owners: Arc::default(),
             truncations: Arc::default(),

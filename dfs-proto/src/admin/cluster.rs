@@ -102,6 +102,9 @@ pub struct ClusterReport {
     /// The disk space and memory of each master that is up.
     #[serde(default)]
     pub master_resources: Vec<crate::group::MasterUsage>,
+    /// `None` from a master that predates the comparison of replicas by content.
+    #[serde(default)]
+    pub comparison: Option<super::ComparisonReport>,
     /// `None` from a master that predates storage classes and erasure coding.
     #[serde(default)]
     pub storage: Option<super::StorageReport>,
@@ -227,6 +230,9 @@ pub struct ServerStake {
     pub no_disk: u64,
     #[serde(default)]
     pub unready: u64,
+    /// For a draining server, the chunks that move only after their first comparison by content.
+    #[serde(default)]
+    pub uncompared: u64,
     /// For a draining server, the chunks that are still being backfilled to it.
     #[serde(default)]
     pub coming: u64,

@@ -42,6 +42,9 @@ pub struct DamagedChunk {
     /// For a coded chunk, the runs of blocks in its unusable data fragments, each as its first block and its length.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_runs: Option<Vec<(u32, u32)>>,
+    /// The listed blocks are not corrupt: they differ among the replicas. See [`super::ListConflicts`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub conflict: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 34] = [
+pub const EVENT_KINDS: [&str; 36] = [
     "command",
     "credential-joined",
     "credential-revoked",
@@ -32,6 +32,8 @@ pub const EVENT_KINDS: [&str; 34] = [
     "repair-stalled",
     "repair-started",
     "replica-damaged",
+    "replicas-compared",
+    "replicas-differ",
     "security-mode",
     "server-down",
     "server-joined",

@@ -71,7 +71,7 @@ impl FindingKind {
             FindingKind::BelowGoal => {
                 "wait for repair; if it does not start, check `dfs server list` for down or full servers"
             }
-            FindingKind::Replica => "if `dfs damaged` lists the file, see `dfs discard-damaged`",
+            FindingKind::Replica => "if `dfs damaged` lists the file, follow its advice",
             FindingKind::Unknown => {
                 "expected after a restore or a power loss on the master; see `dfs recover --list-unknown`"
             }

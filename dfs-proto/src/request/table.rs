@@ -148,6 +148,8 @@ ops! {
     CloneChunk = 156:       Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
     ReportReplicas = 157:   Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
     BuildChunk = 158:       Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
+    HashReplicas = 161:     Other  Reads    No      Serve    No     No      No      MASTER | OPEN;
+    ReplicaBlocks = 162:    Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
 
     /// Master to master, one-way: log replication and elections.
     Replicate = 160:        Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
@@ -210,6 +212,9 @@ ops! {
     SetStorage = 245:       Tool   Safe     Command Serve    No     Path    No      CLIENT | ADMIN | OPEN;
     AdoptStripe = 246:      Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
     DiffSnapshots = 247:    Tool   Reads    No      Serve    No     Handler No      CLIENT | ADMIN | OPEN;
+    ListConflicts = 248:    Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
+    ReadConflict = 249:     Tool   Reads    No      Serve    No     Path    No      ADMIN | OPEN;
+    ResolveConflict = 250:  Tool   Safe     Command Serve    No     Path    No      ADMIN | OPEN;
 
     // Tools to chunk servers.
     //                      route  retry    audit   hold     freeze export  subject callers

@@ -98,6 +98,7 @@ impl Core {
             }
             member => member?,
         };
+        self.restrictions.check_read(cap.chunk, &[request.range])?;
         let mut pending = false;
         if replica.is_primary(me.server) {
             if replica.primary.as_ref().is_some_and(|primary| primary.is_written(&blocks)) {

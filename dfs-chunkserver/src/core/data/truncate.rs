@@ -54,6 +54,8 @@ impl Core {
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&body.chunk).ok_or(Status::NoChunk)?;
         check_primary(&replica, me.server, body.version, body.config)?;
+        let tail = Range { offset: body.offset, len: self.node.chunk_size().saturating_sub(body.offset) };
+        self.restrictions.check_write(now, body.chunk, body.version, &[tail])?;
         self.check_writable(body.chunk)
     }
 

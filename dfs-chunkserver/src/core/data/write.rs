@@ -142,6 +142,7 @@ impl Core {
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
         check_primary(&replica, me.server, cap.version, cap.config)?;
         check_epoch(&replica, cap)?;
+        self.restrictions.check_write(now, cap.chunk, cap.version, &meta.ranges)?;
         self.check_writable(cap.chunk)
     }
 

@@ -26,6 +26,7 @@ impl Core {
             | DiskWork::Backfill { chunk, .. }
             | DiskWork::Compare { chunk, .. }
             | DiskWork::Begin { chunk, .. }
+            | DiskWork::Blocks { chunk, .. }
             | DiskWork::RepairPrimary { chunk, .. }
             | DiskWork::RepairSecondary { chunk, .. } => Some(chunk),
             // `PrimaryWrite`, `Fence`, `Finalize` and `Clone` count too. Their handlers resume fences midway.
@@ -89,7 +90,11 @@ impl Core {
             }
             DiskWork::Scrub { disk, chunk, from } => self.scrubbed(now, (disk, chunk, from), done, out),
             DiskWork::ScrubHead { disk } => self.head_scrubbed(disk, &done),
-            DiskWork::CompareDigests { chunk, version } => self.own_digest(chunk, version, &done, out),
+            DiskWork::Hash { job, disk } => self.hashed(now, job, disk, &done, out),
+            DiskWork::Blocks { call, chunk } => self.blocks_on_disk(call, chunk, done, out),
+            DiskWork::SavedBlocks { call, disk, op } => {
+                self.saved_blocks_searched(call, (disk, *op), done, out)
+            }
             DiskWork::CheckFiles { job, chunks } => self.files_checked(now, job, &chunks, &done, out),
             DiskWork::Examine { call, chunk } => self.examined_on_disk(call, chunk, done, out),
             DiskWork::Trash { job, chunk } => self.trashed(job, chunk, &done, out),
@@ -112,9 +117,6 @@ impl Core {
             PeerWork::Pull(pulled) => self.pull_replied(pulled, reply, out),
             PeerWork::Fetch { chunk, version } => self.fetched(now, chunk, version, reply, out),
             PeerWork::Repair { chunk, version } => self.repair_replied(now, chunk, version, out),
-            PeerWork::CompareDigests { chunk, version, member } => {
-                self.member_digest(chunk, version, member, &reply, out);
-            }
         }
     }
 }

@@ -28,7 +28,7 @@ const PLANNED_PERCENT: u64 = 90;
 /// A pass is behind if it lags its schedule by this percentage of the replicas.
 const BEHIND_PERCENT: u64 = 10;
 /// The pause between steps. It limits an otherwise idle disk to 50 MiB/s.
-const PAUSE_MS: u64 = 20;
+pub(super) const PAUSE_MS: u64 = 20;
 /// Most replicas that one step passes over in search of the disk's next one.
 const SEARCH_MAX: usize = 2048;
 /// The pause after passing over that many, if some did not serve. It lets a new registration's confirmations catch up.
@@ -364,7 +364,6 @@ impl Core {
         if now.ms_since(pass.saved_at) >= SAVE_MS {
             self.save_scrub(now, disk, out);
         }
-        self.request_digests(chunk, out);
     }
 
     fn scrub_found(&mut self, now: Micros, chunk: ChunkId, bad: &[u32], out: &mut Vec<Effect>) {
@@ -452,6 +451,6 @@ impl Core {
 }
 
 /// Returns whether the replica has a file and is an active member, so no backfill or recovery is rewriting it.
-fn may_scrub(replica: &Replica) -> bool {
+pub(super) fn may_scrub(replica: &Replica) -> bool {
     replica.has_file && matches!(replica.state, MemberState::Active | MemberState::Reconfirming)
 }

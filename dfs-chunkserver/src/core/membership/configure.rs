@@ -46,6 +46,7 @@ impl Core {
         let is_rewound = may_be_rolled_back && replica.rewind_epochs(config);
         replica.adopt(config, term);
         replica.goal = config.goal;
+        self.restrictions.set_disputed(chunk, &config.disputed);
         let header = replica.header();
         // A replica that was found on disk does not know its configuration's member count.
         let before = ReplicaHeader {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::control::{Fence, FenceAnswer, Fenced, Reconcile, Reconciled, ReplicaState};
+use dfs_proto::control::{ContentProof, Fence, FenceAnswer, Fenced, Reconcile, Reconciled, ReplicaState};
 use dfs_proto::ids::{ChunkId, ChunkVersion};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -250,12 +250,17 @@ impl Core {
                 DiskDone::Examined { may_be_outdated: true, .. } => {
                     self.fail_replica(chunk, DiskFault::Io, out)
                 }
-                DiskDone::Examined { synced, good, bad, digest, is_unchanged, .. } => {
+                DiskDone::Examined { synced, good, bad, digest, content, is_unchanged, .. } => {
                     // The master treats bad blocks as torn. Corrupt ones are repaired among the members that it keeps.
                     let bad_blocks =
                         if *is_unchanged { 0 } else { u32::try_from(bad.len()).unwrap_or(u32::MAX) };
-                    let held =
-                        FencedReplica { synced: *synced, good_blocks: *good, bad_blocks, digest: *digest };
+                    let held = FencedReplica {
+                        synced: *synced,
+                        good_blocks: *good,
+                        bad_blocks,
+                        digest: *digest,
+                        content: Some(*content),
+                    };
                     replica.set_verified(Some(held));
                     if !bad.is_empty() {
                         self.recheck(now, chunk);
@@ -310,6 +315,12 @@ impl Core {
             },
             digest: held.digest,
             ops: replica.ops.records(),
+            proof: Some(ContentProof {
+                is_exact: replica.is_exact(),
+                is_altered: held.bad_blocks == 0
+                    && replica.digest.is_some_and(|digest| digest != held.digest),
+                content: held.content,
+            }),
         })
     }
 

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::contents::BlockSet;
 use dfs_proto::control::{Delete, DeleteChunk};
 use dfs_proto::ids::{ChunkId, ConfigNum, LogIndex};
 use dfs_proto::status::Status;
@@ -50,6 +51,7 @@ impl Core {
             self.replicas.step_down(chunk, Status::NoChunk, out);
             self.replicas.clear_fence(chunk);
             self.heat.remove(chunk);
+            self.restrictions.set_disputed(chunk, &BlockSet::default());
             self.faults.replica_deleted(chunk);
             self.damage.remove(chunk);
             self.replicas.unindex_sessions(chunk);

@@ -14,7 +14,7 @@ use dfs_proto::units::Micros;
 use crate::core::io::{CallToken, DiskFault};
 use crate::core::replica::backfill::Backfill;
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::comparison::Comparison;
+
 use crate::core::replica::repair::BlockRepair;
 use crate::core::work::BackfillId;
 
@@ -40,7 +40,6 @@ pub(crate) struct PrimaryState {
     /// Secondaries' queued requests for block repair.
     pub(crate) repair_requests: Vec<(Member, Range)>,
     pub(crate) repair: Option<BlockRepair>,
-    pub(crate) comparison: Option<Comparison>,
 }
 
 /// A write or truncation that has a sequence number and is in flight.
@@ -149,7 +148,6 @@ impl PrimaryState {
             backfills: Vec::new(),
             repair_requests: Vec::new(),
             repair: None,
-            comparison: None,
         }
     }
 
@@ -172,13 +170,8 @@ impl PrimaryState {
 
     /// Returns whether it holds nothing but `last` and `sent_commit`.
     pub(super) fn is_idle(&self) -> bool {
-        let waits = !self.parked.is_empty() || !self.repair_requests.is_empty() || self.comparison.is_some();
+        let waits = !self.parked.is_empty() || !self.repair_requests.is_empty();
         self.is_at_rest() && !waits && self.uncreated.is_empty()
-    }
-
-    /// Returns whether it equals a new state that starts at `seq`.
-    pub(crate) fn is_initial(&self, seq: Seq) -> bool {
-        self.is_idle() && (self.last, self.sent_commit) == (seq, seq)
     }
 
     /// Returns whether a write in flight touches `blocks`.

@@ -38,7 +38,12 @@ impl SeqWindow {
 
     /// Returns whether every number up to the highest is known to be applied.
     pub(super) fn is_gapless(&self) -> bool {
-        (self.floor.0..self.highest.0).all(|before| self.lookup(Seq(before + 1)) == Seen::Applied)
+        self.is_gapless_after(self.floor)
+    }
+
+    /// Returns the same for the numbers above `seq`.
+    pub(super) fn is_gapless_after(&self, seq: Seq) -> bool {
+        (self.floor.max(seq).0..self.highest.0).all(|before| self.lookup(Seq(before + 1)) == Seen::Applied)
     }
 
     pub(crate) fn lookup(&self, seq: Seq) -> Seen {

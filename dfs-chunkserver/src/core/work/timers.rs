@@ -24,6 +24,8 @@ pub(crate) enum Timer {
     HighWater,
     /// Start the next step of a disk's scrub.
     Scrub { disk: DiskIx },
+    /// Start the next step of a hash job on one disk.
+    Hash { job: JobId, disk: DiskIx },
     /// Repair a chunk's corrupt blocks.
     Repair { chunk: ChunkId },
     /// Report the replicas on read-only disks to the master.

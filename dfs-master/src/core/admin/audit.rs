@@ -2,7 +2,8 @@
 
 use dfs_proto::admin::{
     AdoptStripe, DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy, Recover,
-    RemoveServer, RepairChunk, RepairWay, ScrubNow, SetGoal, SetStorage, Severity,
+    RemoveServer, RepairChunk, RepairWay, Resolution, ResolveConflict, ScrubNow, SetGoal, SetStorage,
+    Severity,
 };
 use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
 use dfs_proto::request::CommandOp;
@@ -89,10 +90,21 @@ impl Core {
                 None => "master hand-over".to_owned(),
             },
             CommandOp::PromoteMasters => "master promote".to_owned(),
+            CommandOp::ResolveConflict => self.describe_resolution(decode(body).ok()?)?,
             CommandOp::RepairChunk => self.describe_discard(decode(body).ok()?),
             CommandOp::SetGoal => self.describe_goal(caller, decode::<SetGoal>(body).ok()?.into())?,
             CommandOp::SetStorage => self.describe_goal(caller, decode(body).ok()?)?,
             CommandOp::Policy => describe_policy(decode(body).ok()?)?,
+        })
+    }
+
+    fn describe_resolution(&self, ResolveConflict { id, resolution }: ResolveConflict) -> Option<String> {
+        let (path, chunk) = (&self.state.comparison.conflicts.get(&id)?.path, id.chunk);
+        Some(match resolution {
+            Resolution::Choose(server) => {
+                format!("conflict choose {path} (chunk {chunk}) --from {}", self.server_label(server))
+            }
+            Resolution::Release => format!("conflict release {path} (chunk {chunk})"),
         })
     }
 

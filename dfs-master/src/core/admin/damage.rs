@@ -4,7 +4,7 @@ use dfs_proto::admin::{
     Damaged, DamagedChunk, DamagedPart, DamagedReplica, ExamineChunk, RepairChunk, RepairWay, ReplicaFault,
 };
 use dfs_proto::control::{Examine, Examined, ServerEvent, runs_of};
-use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
 use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -20,6 +20,8 @@ use crate::core::state::command::{AcceptDataLoss, Command, CommandResult};
 const SLICE: usize = 4096;
 /// A reply ends once it lists this many chunks.
 const LISTED_MAX: usize = 512;
+/// The same for chunks with a conflict, which can have all their blocks listed.
+const CONFLICTS_LISTED_MAX: usize = 16;
 
 impl Core {
     /// Lists the chunks without a good replica, in one slice of the cluster's chunks or of one file's.
@@ -49,12 +51,16 @@ impl Core {
         of: Option<Ino>,
         chunks: impl Iterator<Item = (usize, u64, ChunkId, ChunkMeta)>,
     ) {
+        let mut conflicts = 0;
         for (at, key, chunk, meta) in chunks {
-            if at >= SLICE || part.chunks.len() >= LISTED_MAX {
+            if at >= SLICE || conflicts >= CONFLICTS_LISTED_MAX || part.chunks.len() >= LISTED_MAX {
                 part.next = Some(key);
                 return;
             }
-            let Some(replicas) = self.faults(chunk, &meta) else { continue };
+            let faults = self.faults(chunk, &meta);
+            let conflict = faults.is_none();
+            let Some(replicas) = faults.or_else(|| self.disputed_replicas(chunk)) else { continue };
+            conflicts += usize::from(conflict);
             // Report every file that references the chunk.
             let slots: Vec<ChunkSlot> = match of {
                 Some(ino) => vec![ChunkSlot { ino, index: ChunkIndex(key) }],
@@ -70,6 +76,7 @@ impl Core {
                 written: meta.written,
                 replicas: replicas.clone(),
                 lost_runs: self.lost_runs(chunk, &meta),
+                conflict,
             }));
         }
     }
@@ -205,10 +212,6 @@ impl Core {
         self.restart_recovery(chunk);
         // The clients' cached data of the chunk is now stale. The reply does not wait for the recalls, because a client
         // that must flush first can do so only after this.
-        for ChunkSlot { ino, .. } in meta.slots() {
-            if self.clear_grants(ino, SessionId(0), true).is_err() {
-                log::info!("inode {ino}: recalling grants");
-            }
-        }
+        self.recall_cached_data(chunk);
     }
 }

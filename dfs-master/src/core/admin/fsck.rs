@@ -66,9 +66,24 @@ impl Core {
         if part.done {
             checks.remove(&caller.conn);
             found.extend(self.check_opens());
+            found.extend(self.check_conflicts());
         }
         self.reply(caller, &FsckPart { found, ..part });
         Ok(())
+    }
+
+    fn check_conflicts(&self) -> impl Iterator<Item = Finding> {
+        let unresolved = self
+            .state
+            .comparison
+            .conflicts
+            .iter()
+            .filter(|(id, conflict)| self.state.is_unresolved(**id, conflict));
+        unresolved.take(FINDINGS_MAX).map(|(id, conflict)| Finding {
+            kind: FindingKind::Replica,
+            object: format!("chunk {}", id.chunk),
+            what: format!("the replicas of {} differ (`dfs conflict list`)", conflict.path),
+        })
     }
 
     /// Checks that the session and the inode of each open handle exist.

@@ -17,7 +17,7 @@ const FILE_CHUNKS_MAX: usize = 1_000;
 impl Core {
     pub(crate) fn cluster_report(&self) -> ClusterReport {
         let (total_bytes, free_bytes) = self.space();
-        let counts = self.cluster.census().counts();
+        let (counts, current) = (self.cluster.census().counts(), self.current_counts());
         let (blocks_damaged, blocks_hopeless) = self.damaged_blocks();
         let known: Vec<&Server> =
             self.state.servers.iter().filter(|server| !self.is_gone(server.num)).collect();
@@ -67,7 +67,8 @@ impl Core {
             goal_highest: u8::try_from(self.state.highest_goal()).unwrap_or(u8::MAX),
             deletions_held: self.replication.gc().held(),
             servers_waiting: u32::try_from(waiting).unwrap_or(u32::MAX),
-            data: Some(self.data_usage(self.current_counts())),
+            data: Some(self.data_usage(current)),
+            comparison: Some(self.comparison_report(current.map(|counts| counts.uncompared))),
             group: self.state.group.is_replicated().then(|| self.group_report()),
             security: Some(self.security_report()),
             protection: Some(self.protection_report()),

@@ -36,7 +36,8 @@ impl Core {
             up: self.cluster.servers().is_up(server.num, self.now.mono),
             scrub: self.cluster.servers().get(server.num).map(|live| live.scrub.clone()).unwrap_or_default(),
         };
-        ScrubReports { servers: self.listed_servers().map(report).collect() }
+        let comparison = self.comparison_report(self.current_counts().map(|counts| counts.uncompared));
+        ScrubReports { servers: self.listed_servers().map(report).collect(), comparison: Some(comparison) }
     }
 
     /// Orders one server or all to scrub. Returns those that are reachable now; the others get the order when they
@@ -51,6 +52,7 @@ impl Core {
             Some(server) => vec![server],
             None => self.listed_servers().map(|server| server.num).collect(),
         };
+        self.force_comparison(server);
         self.admin.scrubs.pending.extend(wanted.iter().map(|server| (*server, Order::Unsent)));
         let servers: Vec<ServerNum> = wanted.into_iter().filter(|server| self.order_scrub(*server)).collect();
         if servers.is_empty() { Err(Status::NoServers) } else { Ok(ScrubStarted { servers }) }

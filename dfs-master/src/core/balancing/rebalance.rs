@@ -173,6 +173,7 @@ impl Core {
     pub(super) fn may_move(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         !meta.open
             && !self.coding.is_running(chunk)
+            && !self.is_uncompared(chunk, meta)
             && self.health_of(chunk, meta).is_none_or(|health| health.is_whole())
             && meta.is_active()
             && meta.learners.is_empty()

@@ -25,6 +25,8 @@ pub(crate) struct Counts {
     pub(crate) open: u64,
     /// Chunks without a usable member.
     pub(crate) unavailable: u64,
+    /// Chunks whose replicas were never compared by content.
+    pub(crate) uncompared: u64,
     pub(crate) all: Amount,
     /// File data without known holes: once per chunk, and once per replica or fragment.
     pub(crate) stored_bytes: u64,

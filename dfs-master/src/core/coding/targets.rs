@@ -13,6 +13,7 @@ use super::jobs::{Kind, Piece};
 use super::{Start, Task};
 use crate::core::Core;
 use crate::core::placement::{self, Candidate, FragmentRule, Rng, Site};
+use crate::core::replication::comparison::Compared;
 use crate::core::replication::rereplicate::BACKFILLS_PER_SERVER;
 use crate::core::state::chunks::{ChunkMeta, Stripe};
 use crate::core::state::command::Command;
@@ -114,6 +115,12 @@ impl Core {
     fn start_encoding(&mut self, chunk: ChunkId, meta: &ChunkMeta, code: Code) -> Start {
         if !self.has_conversion_capacity() {
             return Start::Later;
+        }
+        // A stripe has only one version of each block.
+        match self.demand_comparison(chunk, meta) {
+            Compared::Equal if !self.is_uncompared(chunk, meta) => {}
+            Compared::Equal | Compared::Pending => return Start::Later,
+            Compared::Failed => return Start::Impossible,
         }
         let placing = (self.rule(meta, code), &[][..]);
         let targets = match self.fragment_targets(

@@ -225,6 +225,7 @@ impl Core {
                 self.removal_applied(*server);
                 self.stop_awaiting_returns();
             }
+            Command::Comparison(command) => self.comparison_applied(index, command, &outcome.result),
             Command::SetLogMirrors { .. } => self.log_mirrors_applied(),
             Command::LogEvents { .. } => self.engine.events_logged(),
             Command::Storage(StorageCommand::Adopt { chunk, stripe, .. })

@@ -4,7 +4,7 @@
 //! The engine stores these values without interpreting them.
 
 use bytes::Bytes;
-use dfs_proto::admin::{self, OrderReport};
+use dfs_proto::admin::{self, ConflictId, OrderReport};
 use dfs_proto::chunk::Member;
 use dfs_proto::control::{Built, Settle, WithdrawChunk};
 use dfs_proto::frame::decode_message;
@@ -12,7 +12,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, RequestId, ServerNum,
 use dfs_proto::meta::Done;
 use dfs_proto::security::Identity;
 use dfs_proto::status::Status;
-use dfs_proto::units::ChunkIndex;
+use dfs_proto::units::{ChunkIndex, Micros};
 
 use crate::core::Core;
 use crate::core::admin::fsck::InventoryCheck;
@@ -26,7 +26,7 @@ use crate::core::io::{After, CallNum};
 use crate::core::protect::Step;
 use crate::core::replication::finalize::WriteEpoch;
 use crate::core::replication::promotion::Promotion;
-use crate::core::replication::recovery::Process;
+use crate::core::replication::recovery::{BlocksCall, Process};
 use crate::core::security::Redeemed;
 use crate::core::state::Outcome;
 use crate::core::state::chunks::ChunkSlot;
@@ -165,6 +165,21 @@ pub(crate) enum PendingCall {
         server: ServerNum,
     },
     Build(BuildId),
+    EmptyLearner {
+        chunk: ChunkId,
+        target: ServerNum,
+    },
+    HashReplicas {
+        server: ServerNum,
+        number: u64,
+    },
+    PauseWrites {
+        chunk: ChunkId,
+        since: Micros,
+    },
+    Blocks(BlocksCall),
+    ReadConflict(Caller),
+    ReleaseBlocks(ServerNum, ConflictId),
     Inventory(Box<InventoryCheck>),
     Examine {
         caller: Caller,
@@ -255,6 +270,20 @@ impl Core {
                 self.cloned(slot, own, server, decode(result).map(|Built { .. }| Done {}))
             }
             PendingCall::Build(build) => self.build_completed(build, decode(result)),
+            PendingCall::EmptyLearner { chunk, target } => {
+                self.learner_emptied(chunk, target, decode(result))
+            }
+            PendingCall::HashReplicas { server, number } => {
+                self.replicas_hashed(server, number, decode(result))
+            }
+            PendingCall::PauseWrites { chunk, since } => self.writes_paused(chunk, since, &decode(result)),
+            PendingCall::Blocks(call) => self.blocks_replied(call, decode(result)),
+            PendingCall::ReadConflict(caller) => self.conflict_read(caller, decode(result)),
+            PendingCall::ReleaseBlocks(server, id) => {
+                if let Err(status) = result {
+                    log::warn!(chunk:% = id.chunk, server:%; "cannot delete the saved blocks of a conflict: {status}");
+                }
+            }
             PendingCall::StartScrub { server } => self.scrub_ordered(server, decode(result)),
             PendingCall::Examine { caller } => self.examined(caller, decode(result)),
             PendingCall::Report { server, incarnation, chunks } => {

@@ -51,7 +51,8 @@ impl Core {
         self.dispatcher.leading = true;
         self.observe_election();
         self.log_longer_leases();
-        if self.state.cluster.is_none() {
+        let is_new = self.state.cluster.is_none();
+        if is_new {
             let CoreConfig { cluster, generation, chunk_size, goal, .. } = self.config;
             self.propose_own(Command::Genesis { cluster, generation, chunk_size, goal });
         } else {
@@ -67,6 +68,10 @@ impl Core {
             );
         }
         self.resume_truncations();
+        if is_new {
+            // Before the first chunk, so that none counts as uncompared.
+            self.log_comparison();
+        }
     }
 
     /// Turns the trash on in a new cluster. The first id reservation follows this record, so a leader that finds none

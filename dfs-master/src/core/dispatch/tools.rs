@@ -60,6 +60,9 @@ impl Core {
             }
             Op::ExamineChunk => return self.examine_chunk(caller, decode(body)?),
             Op::RepairChunk => return self.repair_chunk(caller, decode(body)?),
+            Op::ListConflicts => self.reply(caller, &self.list_conflicts(decode(body)?)),
+            Op::ReadConflict => return self.read_conflict(caller, decode(body)?),
+            Op::ResolveConflict => return self.resolve_conflict(caller, decode(body)?),
             Op::Policy => return self.policy(caller, &decode(body)?),
             Op::Heat => {
                 let report = self.heat(&decode(body)?)?;

@@ -10,6 +10,7 @@ use dfs_proto::words::printable;
 
 use crate::core::Core;
 use crate::core::state::command::Command;
+use crate::core::state::comparison::wall_ms;
 use crate::core::state::events::push_bounded;
 
 /// Most events in one log record.
@@ -65,8 +66,7 @@ impl Core {
             Some(caller) => log::log!(level, event = kind, caller = caller.as_str(); "{message}"),
             None => log::log!(level, event = kind; "{message}"),
         }
-        let seconds = u64::try_from(self.now.wall.sec).unwrap_or(0);
-        let time_ms = seconds.saturating_mul(1000).saturating_add(u64::from(self.now.wall.nsec / 1_000_000));
+        let time_ms = wall_ms(self.now.wall);
         let event = ClusterEvent { time_ms, severity, kind: kind.to_owned(), message, caller };
         push_bounded(&mut self.engine.events.queued, event);
     }

@@ -1,6 +1,7 @@
-//! Formats server names and chunk counts for messages.
+//! Formats paths, server names and chunk counts for messages.
 
-use dfs_proto::ids::ServerNum;
+use dfs_proto::ids::{Ino, ServerNum};
+use dfs_proto::words::path_in_words;
 
 use crate::core::Core;
 
@@ -10,6 +11,11 @@ pub(crate) fn chunks(count: u64) -> String {
 }
 
 impl Core {
+    /// Returns an inode's path for an event.
+    pub(crate) fn path_label(&self, ino: Ino) -> String {
+        self.state.ns.path_of(ino).map_or(format!("inode {ino}"), |path| path_in_words(&path))
+    }
+
     /// Returns the server's name, or its number if it is not in the registry.
     pub(crate) fn server_name(&self, server: ServerNum) -> String {
         self.state.servers.get(server).map_or_else(|| server.to_string(), |server| server.info.name.clone())

@@ -296,7 +296,11 @@ impl Core {
             self.build_location(session, at, chunk, meta, members, Rights { read: true, write: false });
         place.stripe =
             meta.layout.stripe().map(|stripe| Box::new(self.stripe_location(&place, meta, stripe)));
-        if !meta.learners.is_empty() && !meta.open && meta.is_active() {
+        if !meta.learners.is_empty()
+            && !meta.open
+            && meta.is_active()
+            && !self.state.comparison.is_disputed(chunk)
+        {
             place.lanes = self.lane_locations(&place.capability, meta);
         }
         place

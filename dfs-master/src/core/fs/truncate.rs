@@ -154,11 +154,15 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether a truncation at this offset must keep part of a block that is known to be unrecoverable.
+    /// Returns whether a truncation at this offset must keep part of a block that is known to be unrecoverable, or would
+    /// change a disputed block.
     pub(crate) fn is_unrecoverable(&self, chunk: ChunkId, meta: &ChunkMeta, offset: u32) -> bool {
         let has_block = |replica: &DamagedReplica| matches!(&replica.why, ReplicaFault::Corrupt { blocks } if blocks.contains(&(offset / BLOCK_SIZE)));
-        !offset.is_multiple_of(BLOCK_SIZE)
-            && self.faults(chunk, meta).is_some_and(|all| all.iter().any(has_block))
+        let is_disputed = meta.is_active()
+            && self.state.comparison.disputed_blocks(chunk).iter().any(|block| block >= offset / BLOCK_SIZE);
+        is_disputed
+            || (!offset.is_multiple_of(BLOCK_SIZE)
+                && self.faults(chunk, meta).is_some_and(|all| all.iter().any(has_block)))
     }
 
     /// Continues a truncation after one of its records was applied.

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::control::CloneChunk;
-use dfs_proto::ids::{ChunkId, Seq, ServerNum};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Seq, ServerNum};
 use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -91,6 +91,8 @@ enum Phase {
 struct Attempt {
     own: ChunkId,
     digest: u128,
+    /// The source's version when the attempt began.
+    version: ChunkVersion,
     since: Micros,
     /// The members that have not finished.
     waits: BTreeMap<ServerNum, Wait>,
@@ -281,7 +283,10 @@ impl Core {
             // A change of its members has reopened it. The clones that exist stay valid.
             return if self.finalize_source(from).is_ok() { Progress::Waiting } else { Progress::Failed };
         }
-        if source.digest != digest {
+        // The repair of a conflict can change the source and leave its digest.
+        let may_be_repaired =
+            source.version != attempt.version && self.state.comparison.conflicts_of(from).next().is_some();
+        if source.digest != digest || may_be_repaired || self.state.comparison.is_disputed(from) {
             return Progress::Failed;
         }
         if attempt.waits.is_empty() {
@@ -338,7 +343,8 @@ impl Core {
                 .map(|meta| *meta.layout.replicas());
             let wait = Wait { due: Some(since), first_refusal: None };
             let waits = members.unwrap_or_default().iter().map(|server| (server, wait)).collect();
-            job.phase = Phase::Cloning(Attempt { own, digest, since, waits, slow_at: None });
+            let version = core.state.chunks.get(job.source).map(|source| source.version).unwrap_or_default();
+            job.phase = Phase::Cloning(Attempt { own, digest, since, version, waits, slow_at: None });
         });
     }
 

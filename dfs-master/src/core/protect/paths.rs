@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::REPORTED_PATH_MAX;
-use dfs_proto::words::path_in_words;
 
-use crate::core::Core;
 use crate::core::state::namespace::{Label, Namespace, Trashed};
 
 pub(super) struct Paths<'a> {
@@ -90,12 +88,5 @@ impl<'a> Paths<'a> {
             return [&b"/"[..], &names.join(&b'/')].concat();
         }
         Vec::new()
-    }
-}
-
-impl Core {
-    /// Returns an inode's path for an event.
-    pub(crate) fn path_label(&self, ino: Ino) -> String {
-        self.state.ns.path_of(ino).map_or(format!("inode {ino}"), |path| path_in_words(&path))
     }
 }

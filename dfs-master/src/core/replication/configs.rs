@@ -41,6 +41,7 @@ impl Core {
             closed: self.must_reopen(chunk, meta),
             lossy: meta.lossy,
             coded: meta.is_coded(),
+            disputed: self.state.comparison.disputed_blocks(chunk),
             goal: u8::try_from(self.state.goal_of(meta)).unwrap_or(u8::MAX),
         }
     }

@@ -66,10 +66,11 @@ impl Core {
         self.exclude(chunk, server);
     }
 
-    /// Returns the servers that keep an old replica of a discarded chunk for an operator to inspect.
+    /// Returns the servers that keep an old replica for an operator to inspect, of a discarded chunk or of a conflict.
     pub(crate) fn discarded_holders(&self, chunk: ChunkId) -> Vec<ServerNum> {
-        let Some(given_up) = self.state.accepted_losses.get(&chunk) else { return Vec::new() };
-        given_up.iter().copied().chain(self.replication.gc.stale_holders(chunk)).collect()
+        let unsaved = self.state.comparison.unsaved(chunk);
+        let Some(given_up) = self.state.accepted_losses.get(&chunk) else { return unsaved.collect() };
+        given_up.iter().copied().chain(self.replication.gc.stale_holders(chunk)).chain(unsaved).collect()
     }
 
     /// Returns each member's fault, or `None` if some member is or may be good.

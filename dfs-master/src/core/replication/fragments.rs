@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::admin::{DamagedReplica, ReplicaFault};
 use dfs_proto::chunk::Member;
+use dfs_proto::contents::BlockSet;
 use dfs_proto::control::{ActiveConfig, FRAGMENT_VERSION, ReplicaInfo, ServerEvent};
 use dfs_proto::ids::{ChunkId, ConfigNum, Ino, OpenNum, Seq, ServerNum, SizeEpoch};
 use dfs_proto::units::ChunkIndex;
@@ -182,6 +183,7 @@ pub(crate) fn fragment_config(
         lossy: Default::default(),
         goal: 1,
         coded: true,
+        disputed: BlockSet::default(),
     }
 }
 

@@ -386,7 +386,8 @@ impl Core {
         for (chunk, tombstone) in self.state.tombstones.iter_from(from).take(TOMBSTONES_PER_ROUND) {
             next = ChunkId(chunk.0.saturating_add(1));
             // Replicas that are kept for an operator must not reappear as unknown chunks.
-            let kept = self.state.accepted_losses.contains_key(&chunk);
+            let kept = self.state.accepted_losses.contains_key(&chunk)
+                || self.state.comparison.unsaved(chunk).next().is_some();
             if tombstone.done && !kept && self.now.wall.sec.saturating_sub(tombstone.sec) > keep_s {
                 past.push(chunk);
             }
@@ -419,7 +420,8 @@ impl Core {
         let (mut last, mut examined, checkpoint) = (from, 0, self.majority_checkpoint());
         for ((chunk, server), stale) in self.replication.gc.stale.range(from..).take(STALE_PER_ROUND) {
             (last, examined) = ((*chunk, ServerNum(server.0.saturating_add(1))), examined + 1);
-            let kept = self.state.accepted_losses.contains_key(chunk);
+            let kept = self.state.accepted_losses.contains_key(chunk)
+                || self.state.comparison.unsaved(*chunk).any(|unsaved| unsaved == *server);
             let meta = self.state.chunks.get(*chunk);
             let surplus = stale.why == StaleReason::Surplus && meta.is_some();
             // A replica that a recovery left behind keeps its delay for as long as its chunk lives.

@@ -95,7 +95,10 @@ impl Core {
         meta: &ChunkMeta,
         members: impl ExactSizeIterator<Item = ServerNum>,
     ) -> Option<ServerNum> {
-        if !self.replication.intents.is_shed(chunk) || members.len() <= self.state.goal_of(meta) {
+        if !self.replication.intents.is_shed(chunk)
+            || members.len() <= self.state.goal_of(meta)
+            || self.is_uncompared(chunk, meta)
+        {
             return None;
         }
         placement::least_useful(self.cluster.candidates(), &members.collect::<Vec<_>>())

@@ -126,6 +126,14 @@ impl Core {
         self.is_being_emptied(server) || self.disk_refusal(chunk, server).is_some()
     }
 
+    /// Returns whether some member must move because its disk refuses writes. That cannot wait for an upgrade or an operator.
+    pub(super) fn has_refusing_disk(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        meta.layout
+            .replicas()
+            .iter()
+            .any(|server| self.is_read_only(chunk, server) || self.lacks_space(chunk, server))
+    }
+
     /// Returns whether the replica is moving because a write to it ran out of space.
     pub(super) fn lacks_space(&self, chunk: ChunkId, server: ServerNum) -> bool {
         matches!(self.disk_refusal(chunk, server), Some(Refusal::Growth(_)))

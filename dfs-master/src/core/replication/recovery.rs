@@ -2,7 +2,7 @@
 //!
 //! 1. Log `Recovering(v')`.
 //! 2. Fence every reachable member at v'.
-//! 3. Choose a base among their replicas.
+//! 3. Choose a base among their replicas, and compare the others with it ([`equality`], [`contents`]).
 //! 4. Log `Active(v', c+1)` with the members that equal the base, and notify them.
 //!
 //! Many chunks share each record and message. After a crash at any step, recovery starts again with v'+1.
@@ -13,12 +13,15 @@
 //! - I14: the base is a member of the last active configuration.
 
 mod base;
+mod contents;
 mod decide;
+mod equality;
 mod outdated;
 mod member_state;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::admin::ConflictId;
 use dfs_proto::control::{COMMAND_BATCH, Fence, FenceAnswer, FenceChunk, Fenced, OpRecord, ReplicaClass};
 use dfs_proto::ids::{BootId, ChunkId, ChunkVersion, LogIndex, Seq, ServerNum};
 use dfs_proto::planted;
@@ -26,6 +29,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use self::base::{Base, choose, most_identical};
+use self::contents::Contents;
 use super::fragments::PieceFault;
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
@@ -33,7 +37,9 @@ use crate::core::cluster::liveness::Incarnation;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Activation, Command};
+use crate::core::state::comparison::Dispute;
 
+pub(crate) use self::contents::BlocksCall;
 pub(crate) use self::member_state::MemberState;
 
 /// Most recoveries that a scan keeps in progress. Others wait for the next pass. Recoveries on demand are not limited.
@@ -64,6 +70,7 @@ struct Fencing {
     stalled: BTreeMap<ServerNum, Process>,
     /// The process that has synced its replica since it was fenced.
     synced: Option<Process>,
+    contents: Contents,
 }
 
 /// The next configuration.
@@ -79,6 +86,10 @@ struct Plan {
     seq: Seq,
     /// The base's kernel rebooted, no member has a file any more, or bad blocks were zeroed.
     lossy: bool,
+    /// The disputes whose winning blocks are on all members.
+    repaired: Vec<(ConflictId, Dispute)>,
+    /// All members were compared by content.
+    is_compared: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -122,6 +133,8 @@ pub(crate) struct Recovery {
     excluded: BTreeMap<ChunkId, BTreeMap<ServerNum, bool>>,
     /// Chunks for which an operator has accepted data loss. Their bad blocks become zeros.
     zeroing: BTreeSet<ChunkId>,
+    /// The size of the replicas that each server is hashing.
+    hashed_bytes: BTreeMap<ServerNum, u64>,
 }
 
 impl Recovery {
@@ -308,8 +321,16 @@ impl Core {
             self.replication.removals.remove_chunk(*chunk);
             self.replication.finalizer.opened(*chunk, index);
             let (outstanding, replies, stalled) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-            let fencing =
-                Fencing { version: *version, index, since, outstanding, replies, stalled, synced: None };
+            let fencing = Fencing {
+                version: *version,
+                index,
+                since,
+                outstanding,
+                replies,
+                stalled,
+                synced: None,
+                contents: Contents::default(),
+            };
             if let Some(phase) = self.replication.recovery.jobs.get_mut(chunk)
                 && matches!(phase, Phase::Logged(logged) if logged == version)
             {

@@ -18,6 +18,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::ReplicaEvent;
+use super::comparison::Compared;
 use super::recovery::Process;
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
@@ -86,11 +87,23 @@ impl Removals {
 impl Core {
     /// Removes a member that a scan has selected. Requires that all members serve.
     pub(crate) fn remove_member(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
+        if self.removal_awaits_comparison(chunk, meta) {
+            return;
+        }
         if meta.layout.replicas().primary() == Some(server) {
             // Only the primary knows the writes that it has numbered, so removing it takes a recovery.
             self.recover_in_background(chunk, meta);
         } else {
             self.replication.removals.want(chunk, server);
+        }
+    }
+
+    /// Returns whether the chunk must keep its replicas until they have been compared.
+    pub(super) fn removal_awaits_comparison(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        match self.demand_first_comparison(chunk, meta) {
+            Compared::Equal => false,
+            Compared::Pending => true,
+            Compared::Failed => !self.has_refusing_disk(chunk, meta),
         }
     }
 
@@ -116,6 +129,9 @@ impl Core {
                 {
                     self.drop_replicas(chunk, &meta, &[server]);
                 }
+                continue;
+            }
+            if self.state.chunks.get(chunk).is_some_and(|meta| self.removal_awaits_comparison(chunk, &meta)) {
                 continue;
             }
             match self.removal(chunk, server).filter(|_| !self.is_busy(chunk)) {

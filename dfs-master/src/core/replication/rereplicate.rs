@@ -3,6 +3,7 @@
 //!
 //! Keeps I16: learners are promoted one at a time, and never during a removal or a recovery.
 
+mod older_servers;
 mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::ReplicaEvent;
+use super::comparison::Compared;
 use super::gc::{Need, Purge};
 use super::recovery::MemberState;
 use crate::core::Core;
@@ -70,6 +72,8 @@ struct Backfill {
     /// The part that the learner serves. It copies nothing else until the backfill is widened.
     lane: Option<Lane>,
     is_widened: bool,
+    /// The target has deleted its stale replica; see [`older_servers`].
+    is_emptied: bool,
 }
 
 impl Backfill {
@@ -84,6 +88,7 @@ impl Backfill {
             is_for_load: false,
             lane: None,
             is_widened: false,
+            is_emptied: false,
         }
     }
 }
@@ -349,6 +354,16 @@ impl Core {
         let is_drain_only = !is_awaited
             && !meta.layout.is_below(self.state.goal_of(&meta))
             && self.all_serve(chunk, &meta, None);
+        if !is_awaited && self.all_serve(chunk, &meta, None) {
+            // A new replica would repeat the vote of the member from which it copies a block.
+            match self.demand_first_comparison(chunk, &meta) {
+                Compared::Pending => return Step::Later,
+                Compared::Failed if is_drain_only && !self.has_refusing_disk(chunk, &meta) => {
+                    return Step::Done;
+                }
+                Compared::Failed | Compared::Equal => {}
+            }
+        }
         let most = if is_drain_only { BACKFILLS_FOR_DRAIN } else { BACKFILLS_PER_SERVER };
         let mut rng = self.cluster.fork_rng();
         let has_enough = |server| {
@@ -392,6 +407,7 @@ impl Core {
         self.cluster.candidate(server).is_some()
             && !meta.layout.replicas().contains(server)
             && !self.replication.gc.is_deleting(server, chunk)
+            && self.state.comparison.unsaved(chunk).all(|unsaved| unsaved != server)
     }
 
     pub(crate) fn is_at_backfill_limit(&self, server: ServerNum, most: usize) -> bool {
@@ -405,8 +421,14 @@ impl Core {
     pub(crate) fn defers_conversions(&self, server: ServerNum) -> bool {
         let backfills = &self.replication.backfills;
         let is_paused = backfills.build_pauses.get(&server).is_some_and(|until| self.now.mono < *until);
-        let requests = self.cluster.servers().get(server).map_or(0, |live| live.load.client_requests_per_s);
-        requests >= DEFERRING_REQUESTS_PER_S && (is_paused || backfills.builds_on(server) > 0)
+        self.is_used_by_applications(server) && (is_paused || backfills.builds_on(server) > 0)
+    }
+
+    pub(super) fn is_used_by_applications(&self, server: ServerNum) -> bool {
+        self.cluster
+            .servers()
+            .get(server)
+            .is_some_and(|live| live.load.client_requests_per_s >= DEFERRING_REQUESTS_PER_S)
     }
 
     fn pauses_for_applications(&self, server: ServerNum) -> bool {
@@ -452,6 +474,9 @@ impl Core {
         let (Some(boot), Some(source)) = (boot, meta.layout.replicas().primary()) else {
             return self.drop_learner(chunk, target);
         };
+        if self.must_empty_learner(chunk, source, target) {
+            return self.empty_learner(index, chunk, meta, target);
+        }
         let learner = Member { server: target, boot };
         let (version, config) = (meta.version, meta.config);
         let upstream = meta.learners.iter().copied().take_while(|learner| *learner != target).last();

@@ -6,6 +6,9 @@ use crate::core::Core;
 use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, Members};
 
+/// An uncompared chunk waits this many repair delays for an absent server: 10 minutes by default, which is enough for a reboot.
+const UNCOMPARED_DELAYS: u64 = 24;
+
 #[derive(Debug, Default)]
 pub(super) struct Attendance {
     pub(super) serving: Members,
@@ -37,7 +40,8 @@ impl Core {
                     if self.is_in_maintenance(server) {
                         in_maintenance |= self.is_overdue(server);
                     } else {
-                        found.needs_recovery |= self.is_overdue(server);
+                        found.needs_recovery |=
+                            self.is_overdue(server) && !self.is_awaited_for_comparison(chunk, meta, server);
                     }
                 }
             }
@@ -46,6 +50,15 @@ impl Core {
         found.needs_recovery |=
             in_maintenance && meta.layout.replicas().len() - found.gone < self.state.min_write(meta);
         found
+    }
+
+    /// Returns whether an absent member of an uncompared chunk gets more time, because it may have the only current data.
+    fn is_awaited_for_comparison(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
+        let delay_ms = self.config.repair_delay_ms.saturating_mul(UNCOMPARED_DELAYS);
+        !meta.open
+            && self.is_uncompared(chunk, meta)
+            && !self.state.servers.is_draining(server)
+            && !self.cluster.servers().is_absent_for(server, delay_ms, self.now.mono)
     }
 
     /// Returns whether a server that is gone is no longer expected back.

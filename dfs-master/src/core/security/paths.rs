@@ -2,7 +2,8 @@
 //! both read and change.
 
 use dfs_proto::admin::{
-    ExplainChunk, FileInfo, GOAL_BATCH, Heat, Policy, Recover, RepairChunk, SetGoal, SetStorage, ShowGoal,
+    ConflictId, ExplainChunk, FileInfo, GOAL_BATCH, Heat, Policy, ReadConflict, Recover, RepairChunk,
+    ResolveConflict, SetGoal, SetStorage, ShowGoal,
 };
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::request::columns::Retry;
@@ -104,6 +105,8 @@ impl Tool<'_> {
                 ExplainChunk::Chunk(_) if self.is_client => Err(Status::WrongRole),
                 ExplainChunk::Chunk(_) => Ok(()),
             },
+            PathOp::ReadConflict => self.may_use_conflict(decode::<ReadConflict>(body)?.id, READ),
+            PathOp::ResolveConflict => self.may_use_conflict(decode::<ResolveConflict>(body)?.id, WRITE),
             PathOp::RepairChunk => self.may_discard(decode::<RepairChunk>(body)?.chunk),
             PathOp::SetGoal => self.may_set_goal(&decode::<SetGoal>(body)?.into()),
             PathOp::SetStorage => self.may_set_goal(&decode(body)?),
@@ -125,6 +128,15 @@ impl Tool<'_> {
             .chunks
             .get(chunk)
             .map_or(Ok(()), |meta| meta.slots().try_for_each(|at| self.may(at.ino, WRITE)))
+    }
+
+    fn may_use_conflict(&self, id: ConflictId, right: u16) -> Result<(), Status> {
+        self.core
+            .state
+            .comparison
+            .conflicts
+            .get(&id)
+            .map_or(Ok(()), |conflict| self.may(conflict.slot.ino, right))
     }
 
     fn may_set_goal(&self, request: &SetStorage) -> Result<(), Status> {

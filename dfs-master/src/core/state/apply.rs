@@ -119,6 +119,7 @@ impl State {
             }
             Command::Dirs(command) => self.apply_dirs(at, command),
             Command::Storage(command) => self.apply_storage(at, command),
+            Command::Comparison(command) => Outcome::of(self.apply_comparison(command, at.wall)),
             Command::Upload(command) => Outcome::of(self.apply_upload(command)),
             Command::Create { create, first } => self.create(create, first.as_ref()),
             Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),
@@ -561,6 +562,7 @@ impl State {
             };
         }
         change(&NsCommand::SetChunk(SetChunk { ino, index, chunk: own }));
+        self.comparison.inherit(shared, own);
         self.chunks.update(own, |meta| {
             (meta.index, meta.open, meta.digest) = (index, false, digest);
             (meta.synced, meta.written) = (true, true);

@@ -66,6 +66,8 @@ const STORAGE: u16 = 21;
 const DATA_VERSIONS: u16 = 22;
 /// The chosen log mirrors. Declared only while there are any.
 const LOG_MIRRORS: u16 = 23;
+/// The comparison of replicas, and its conflicts. Declared only once it has begun.
+const COMPARISON: u16 = 24;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -201,6 +203,7 @@ impl StateCheckpoint {
             .chain(self.state.uses_storage().then_some(STORAGE))
             .chain(self.state.ns.keeps_data_versions.then_some(DATA_VERSIONS))
             .chain(self.state.servers.log_mirrors().first().map(|_| LOG_MIRRORS))
+            .chain(self.state.comparison.has_begun().then_some(COMPARISON))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -334,7 +337,10 @@ impl State {
         if !self.servers.log_mirrors().is_empty() {
             log_mirrors.put(&self.servers.log_mirrors())?;
         }
-        log_mirrors.end()
+        log_mirrors.end()?;
+        let mut comparison = Blocks::new(COMPARISON, sink);
+        self.comparison.entries().try_for_each(|entry| comparison.put(&entry))?;
+        comparison.end()
     }
 
     fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -497,7 +503,13 @@ impl CheckpointDecoder {
                     || OF_GROUPS.contains(id)
                     || matches!(
                         *id,
-                        SECURITY | PROTECTION | DIR_GRANTS | STORAGE | DATA_VERSIONS | LOG_MIRRORS
+                        SECURITY
+                            | PROTECTION
+                            | DIR_GRANTS
+                            | STORAGE
+                            | DATA_VERSIONS
+                            | LOG_MIRRORS
+                            | COMPARISON
                     ))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
@@ -584,6 +596,7 @@ impl CheckpointDecoder {
             }
             DATA_VERSIONS => each(section, bytes, |keeps| state.ns.keeps_data_versions = keeps),
             LOG_MIRRORS => each(section, bytes, |servers| state.servers.set_log_mirrors(servers)),
+            COMPARISON => each(section, bytes, |entry| state.comparison.restore(entry)),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }

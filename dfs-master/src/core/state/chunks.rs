@@ -281,6 +281,15 @@ impl Chunks {
         self.table.iter_from(from.0).map(|(id, packed)| (ChunkId(id), packed.unpack(self.rest.get(id))))
     }
 
+    /// Returns the lowest ID that is above those of all chunks.
+    #[must_use]
+    pub fn end(&self) -> ChunkId {
+        // The table iterates only upwards, so the highest ID is found bit by bit.
+        let with_bit =
+            |id: u64, bit: u32| self.table.iter_from(id | 1 << bit).next().map_or(id, |_| id | 1 << bit);
+        ChunkId((0..u64::BITS).rev().fold(0, with_bit).saturating_add(u64::from(!self.is_empty())))
+    }
+
     /// Returns the chunks that are not finalized, without visiting the others.
     pub fn open(&self) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
         self.open_from(ChunkId(0))

@@ -15,6 +15,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
 use super::Mark;
+use super::comparison::ComparisonCommand;
 use super::dir_grants::DirCommand;
 use super::group::GroupCommand;
 use super::ops::{self, NsCommand};
@@ -27,7 +28,9 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 12;
+pub const VERSION: u8 = 13;
+/// The version that introduced the comparison of replicas by content.
+pub const COMPARISON_VERSION: u8 = 13;
 /// The version that introduced the choice of log mirrors.
 pub const LOG_MIRROR_VERSION: u8 = 12;
 /// The version that introduced data versions, the changes that depend on them, and uploads in parts.
@@ -253,6 +256,8 @@ pub enum Command {
     SetLogMirrors {
         servers: Vec<ServerNum>,
     },
+    /// The progress of the comparison of replicas, or a change of a conflict.
+    Comparison(ComparisonCommand),
 }
 
 impl Command {
@@ -261,6 +266,7 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Comparison(_) => COMPARISON_VERSION,
             Command::SetLogMirrors { .. } => LOG_MIRROR_VERSION,
             Command::Upload(_) => GATEWAY_VERSION,
             Command::Protect(ProtectCommand::KeepDataVersions) | Command::Ns(NsCommand::UnlinkIf(..)) => {

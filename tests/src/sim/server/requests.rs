@@ -167,6 +167,8 @@ impl Running {
             Op::ReportReplicas => Input::ReportReplicas { call, body: frame.decode().map_err(bad)? },
             Op::Look => Input::Look { call, body: frame.decode().map_err(bad)? },
             Op::Examine => Input::Examine { call, body: frame.decode().map_err(bad)? },
+            Op::HashReplicas => Input::HashReplicas { call, body: frame.decode().map_err(bad)? },
+            Op::ReplicaBlocks => Input::ReplicaBlocks { call, body: frame.decode().map_err(bad)? },
             _ => return Err(Status::UnknownOp),
         };
         Ok(Decoded::Input(input))
@@ -206,6 +208,8 @@ impl Running {
             Reply::Built(body) => Outgoing::reply(&header, &body),
             Reply::Held(body) => Outgoing::reply(&header, &body),
             Reply::Examined(body) => Outgoing::reply(&header, &body),
+            Reply::Hashes(body) => Outgoing::reply(&header, &body),
+            Reply::Blocks(body) => Outgoing::reply(&header, &body),
         };
         fabric.reply(self.node, conn, header.call, out);
     }

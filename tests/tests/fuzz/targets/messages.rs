@@ -45,12 +45,13 @@ macro_rules! codecs {
 pub(crate) const CODECS: &[Codec] = codecs! {
     admin: AdoptStripe ChunkChanges ClusterStatus Damaged DeleteUnknown DrainServer Events EvictSession ExamineChunk
         ExplainChunk FileInfo Fsck FsckServer Heat InFlight ListUnknown MaintainServer Ops Policy Recover
-        RemoveServer RepairChunk ScrubNow ScrubStatus ServerList SessionList SetGoal SetStorage ShowGoal;
+        RemoveServer RepairChunk ScrubNow ScrubStatus ServerList SessionList SetGoal SetStorage ShowGoal
+        ListConflicts ReadConflict ResolveConflict;
     chunk: AskMend Committed CopyRange ForwardSync Sync;
     conn: Hello;
     control: AddLearner Apply BuildChunk CloneChunk Close Delete Examine Fence GracefulStop Heartbeat Inventory LearnerReady
         ListCopies ListHeaders ListLog Look ProbePeers ReadCopy ReadLog Reconcile Register ReportReplicas
-        ReportTrouble StartScrub Withdraw Zero;
+        ReportTrouble StartScrub Withdraw Zero HashReplicas ReplicaBlocks;
     group: FindLeader GroupChanged HandOver JoinMaster ListMasters PromoteMasters RemoveMaster;
     meta: AskSize Callback CalledBack CancelLock CloseSession Commit Create CreateUnnamed DropHoles GetServers
         Getattr Getxattr GrantBack KeepAlive Link LinkUnnamed Listxattr LocationsChanged LockGiven Lookup

@@ -91,14 +91,15 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         // A follower shows these on its status page.
         ClusterStatus | SessionList | ChunkChanges | Events | Policy => (AT_MASTER, &[MASTER, ADMIN, MONITOR, PLAIN]),
         Heat => (AT_MASTER, &[MASTER, CLIENT, ADMIN, MONITOR, PLAIN]),
-        Damaged | ScrubStatus | Ops | ListUnknown | Recover => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
+        Damaged | ScrubStatus | Ops | ListUnknown | Recover | ListConflicts => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
         Fsck | FsckServer | RepairChunk | ScrubNow | ExamineChunk | DrainServer | MaintainServer | EvictSession
+        | ReadConflict | ResolveConflict
         | RemoveServer | AdoptStripe | DeleteUnknown | RemoveMaster | HandOver | PromoteMasters => (AT_MASTER, &[ADMIN, PLAIN]),
 
         // A master sends these on connections that it has accepted. No port serves them, not even to a master.
         TrustChanged => (&[], &[MASTER]),
         GroupChanged | Recall | LocationsChanged | LockGiven | Callback | AskSize | Apply | Fence | Reconcile
         | AddLearner | Delete | Zero | Close | StartScrub | Look | Examine | Withdraw | CloneChunk | BuildChunk
-        | ReportReplicas | Pause | Unpause | RecallDirs => (&[], &[MASTER, PLAIN]),
+        | ReportReplicas | HashReplicas | ReplicaBlocks | Pause | Unpause | RecallDirs => (&[], &[MASTER, PLAIN]),
     }
 }

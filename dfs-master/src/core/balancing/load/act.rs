@@ -6,6 +6,7 @@ use dfs_proto::ids::{ChunkId, ServerNum, SessionId};
 use dfs_proto::meta::LocationsChanged;
 
 use crate::core::Core;
+use crate::core::replication::comparison::Compared;
 use crate::core::state::chunks::ChunkMeta;
 
 impl Core {
@@ -125,9 +126,15 @@ impl Core {
                 continue;
             }
             // A later pass finds a chunk that cannot be shed now.
-            if !self.all_serve(*chunk, &meta, None) || !self.replication.begin_shed(*chunk) {
+            if !self.all_serve(*chunk, &meta, None) || self.replication.intents().is_shed(*chunk) {
                 continue;
             }
+            // Fewer replicas may have no majority.
+            if self.demand_comparison(*chunk, &meta) == Compared::Pending {
+                self.cluster.request_scan();
+                continue;
+            }
+            self.replication.begin_shed(*chunk);
             self.balancing.load.above.insert(*chunk);
             let members = meta.layout.replicas().len();
             let what = if self.balancing.goals.is_lower(meta.ino) {

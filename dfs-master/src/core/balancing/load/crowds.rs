@@ -129,7 +129,9 @@ impl Core {
     }
 
     fn supports_lanes(&self, server: ServerNum) -> bool {
+        // A learner of release 0.4.0 would serve stale blocks that have the right CRC.
         self.cluster.servers().get(server).is_some_and(|live| live.features.has(ServerFeatures::LANES))
+            && self.compares_contents(server)
     }
 
     fn open_lanes(&mut self, chunk: ChunkId, meta: &ChunkMeta, readers: usize) {

@@ -7,6 +7,7 @@ use dfs_proto::units::Micros;
 use super::crowds::Crowd;
 use crate::core::Core;
 use crate::core::policy::CopyStep;
+use crate::core::replication::comparison::Compared;
 use crate::core::replication::recovery::MemberState;
 use crate::core::replication::rereplicate::TRIES_IN_A_ROW;
 use crate::core::state::chunks::ChunkMeta;
@@ -72,6 +73,11 @@ impl Core {
         }
         if meta.is_coded() {
             return self.advance_coded_raise(chunk, &meta, allowed);
+        }
+        match self.demand_first_comparison(chunk, &meta) {
+            Compared::Equal => {}
+            Compared::Pending => return Ok(()),
+            Compared::Failed => return Err("its replicas cannot be compared yet"),
         }
         let source = self.backfill_source(chunk, &meta);
         let Some(raise) = self.balancing.load.raises.get_mut(&chunk) else { return Ok(()) };

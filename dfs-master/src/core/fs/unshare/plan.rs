@@ -10,6 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::Job;
+use crate::core::replication::comparison::Compared;
 use crate::core::replication::gc::Purge;
 use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
@@ -65,6 +66,10 @@ impl Core {
         if meta.is_coded() {
             return self.plan_rebuild(slot, job, meta);
         }
+        if meta.is_active() && self.state.comparison.is_disputed(job.source) {
+            // The clone would serve the disputed blocks.
+            return Err(Status::Io);
+        }
         if meta.open {
             return self.finalize_source(job.source).map(|()| Plan::Wait);
         }
@@ -102,6 +107,11 @@ impl Core {
         let mut members =
             [quick, roomy, untried].into_iter().find(|servers| !servers.is_empty()).unwrap_or_default();
         members.truncate(goal);
+        if members.len() < holders.len()
+            && self.demand_first_comparison(job.source, meta) == Compared::Pending
+        {
+            return Ok(Plan::Wait);
+        }
         if self.possible_replicas(&members, job.bytes) >= min_write_for(goal) {
             if !members.is_empty() {
                 return Ok(Plan::Clone(members));

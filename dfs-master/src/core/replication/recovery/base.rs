@@ -32,10 +32,10 @@ fn rank(state: &ReplicaState, holders: &[&ReplicaState]) -> (ReplicaClass, bool,
     (class, state.bad_blocks == 0, state.version.0, identical, amount, state.good_blocks)
 }
 
-/// Counts the intact replicas with the same digest as `state`.
+/// Counts the intact replicas that are probably equal to `state`.
 fn identical(state: &ReplicaState, holders: &[&ReplicaState]) -> usize {
     let intact = holders.iter().filter(|other| other.class == ReplicaClass::Intact);
-    intact.filter(|other| other.digest == state.digest).count()
+    intact.filter(|other| (other.digest, other.applied) == (state.digest, state.applied)).count()
 }
 
 /// Returns the size of the largest group of identical intact replicas.
@@ -69,6 +69,7 @@ mod tests {
             bad_blocks: bad,
             digest: 0,
             ops: Vec::new(),
+            proof: None,
         }
     }
 

@@ -2,22 +2,26 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::admin::ConflictId;
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::chunk::Member;
 use dfs_proto::control::{
-    FenceAnswer, Reconcile, Reconciled, ReplicaClass, ReplicaState, ServerEvent, Settle,
+    ContentProof, FenceAnswer, Reconcile, Reconciled, ReplicaClass, ReplicaState, ServerEvent, Settle,
 };
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, LogIndex, OpenNum, Seq, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
+use super::contents::Step;
+use super::equality::{Candidate, Candidates};
 use super::{Base, Fencing, Phase, Plan, Process, choose, most_identical};
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::replication::ReplicaEvent;
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::Activation;
+use crate::core::state::command::{Activation, Command};
+use crate::core::state::comparison::ComparisonCommand;
 
 /// How long a recovery waits for members that are already fenced but may still reply. Their replicas may be the better
 /// ones.
@@ -39,6 +43,8 @@ const STALLED_WAIT_MS: u64 = 30_000;
 #[derive(Debug, Default)]
 struct Tally<'a> {
     holders: Vec<(Process, &'a ReplicaState)>,
+    /// Holders from an older disk image, beside a current one. They cannot be the base.
+    older: Vec<(Process, &'a ReplicaState)>,
     /// All holders may lack synced data.
     outdated: bool,
     missing: Vec<Process>,
@@ -70,6 +76,7 @@ enum Verdict {
     },
     /// Continuing with this member would permanently lose data that an offline member may have.
     Dismiss(ServerNum),
+    Contents(Step),
     Activate(Plan),
 }
 
@@ -90,13 +97,14 @@ impl Core {
             return self.replication.recovery.remove_chunk(chunk);
         };
         let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else { return };
-        let verdict = self.verdict(chunk, &meta, fencing);
+        let (verdict, version) = (self.verdict(chunk, &meta, fencing), fencing.version);
         self.replication.recovery.set_parked(chunk, matches!(verdict, Verdict::Park));
         match verdict {
             Verdict::Wait | Verdict::Park => {}
             Verdict::Restart => self.replication.recovery.restart(chunk),
             Verdict::Reconcile { base, settle } => self.reconcile(chunk, base, settle),
             Verdict::Dismiss(server) => self.dismiss(chunk, &meta, server),
+            Verdict::Contents(step) => self.begin_content_step(ConflictId { chunk, version }, &meta, step),
             Verdict::Activate(plan) => {
                 let members: Vec<ServerNum> = plan.members.iter().map(|process| process.server).collect();
                 self.note_maintenance_exclusions(chunk, &members);
@@ -107,8 +115,15 @@ impl Core {
                     members,
                     lossy: plan.lossy,
                 };
+                if plan.repaired.is_empty() {
+                    self.replication.recovery.decided.insert(chunk, activation);
+                } else if !self.propose_own(Command::Comparison(ComparisonCommand::Repair(
+                    activation,
+                    plan.repaired.clone(),
+                ))) {
+                    return;
+                }
                 self.replication.recovery.jobs.insert(chunk, Phase::Activating(plan));
-                self.replication.recovery.decided.insert(chunk, activation);
             }
         }
     }
@@ -158,20 +173,19 @@ impl Core {
                 }
             }
         }
-        self.drop_outdated(chunk, meta, &mut tally);
+        self.separate_outdated(chunk, meta, &mut tally);
         tally
     }
 
-    /// Drops the holders from an older disk image if a current replica exists, even a torn one. Keeps those whose
-    /// digest equals a current replica's.
-    fn drop_outdated(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &mut Tally<'_>) {
-        let holders = tally.holders.iter();
-        let current =
-            holders.filter(|(process, state)| !self.is_outdated(chunk, meta, process.server, state));
-        let digests: Vec<u128> = current.map(|(_, state)| state.digest).collect();
-        tally.outdated = digests.is_empty();
+    /// Sets the holders from an older disk image apart if a current replica exists, even a torn one.
+    fn separate_outdated(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &mut Tally<'_>) {
+        let (older, current): (Vec<_>, Vec<_>) = tally
+            .holders
+            .iter()
+            .partition(|(process, state)| self.is_outdated(chunk, meta, process.server, state));
+        tally.outdated = current.is_empty();
         if !tally.outdated {
-            tally.holders.retain(|(_, state)| digests.contains(&state.digest));
+            (tally.holders, tally.older) = (current, older);
         }
     }
 
@@ -197,7 +211,10 @@ impl Core {
         tally: &Tally<'a>,
     ) -> Vec<(Process, &'a ReplicaState)> {
         let among = |to_exclude: &BTreeSet<ServerNum>| -> Vec<(Process, &'a ReplicaState)> {
-            let stays = |(process, _): &&(Process, &ReplicaState)| !to_exclude.contains(&process.server);
+            let stays = |(process, _): &&(Process, &ReplicaState)| {
+                !to_exclude.contains(&process.server)
+                    && self.state.comparison.unsaved(chunk).all(|server| server != process.server)
+            };
             tally.holders.iter().filter(stays).copied().collect()
         };
         let mut holders = among(&self.replication.recovery.to_exclude(chunk));
@@ -213,7 +230,11 @@ impl Core {
     fn verdict(&self, chunk: ChunkId, meta: &ChunkMeta, fencing: &Fencing) -> Verdict {
         let tally = self.tally(chunk, meta, fencing);
         let is_intact = |(_, state): &(Process, &ReplicaState)| state.class == ReplicaClass::Intact;
-        if tally.blocked || tally.pending || (tally.verifying && !tally.holders.iter().any(is_intact)) {
+        if fencing.contents.is_busy()
+            || tally.blocked
+            || tally.pending
+            || (tally.verifying && !tally.holders.iter().any(is_intact))
+        {
             return Verdict::Wait;
         }
         let to_exclude = self.replication.recovery.to_exclude(chunk);
@@ -238,14 +259,40 @@ impl Core {
         if torn {
             return Verdict::Reconcile { base: process, settle: Settle::AsTheyAre };
         }
-        // The digest covers the stored checksums, and a power cut can leave those without their data. An intact replica
-        // stays despite corrupt blocks: block repair works among identical members, but not from a learner.
-        let equal = |(other, state): &&(Process, &ReplicaState)| {
-            let is_usable = state.bad_blocks == 0 || state.class == ReplicaClass::Intact;
-            *other != process && state.digest == base.digest && is_usable
+        let candidate = |&(process, state), is_outdated| Candidate {
+            process,
+            state,
+            is_outdated,
+            hashes: fencing.contents.hashes(process),
         };
-        let mut members = vec![process];
-        members.extend(holders.iter().filter(equal).map(|(other, _)| *other));
+        let current =
+            holders.iter().filter(|(other, _)| *other != process).map(|it| candidate(it, tally.outdated));
+        let older = tally.older.iter().filter(|(other, _)| !to_exclude.contains(&other.server));
+        let candidates = Candidates {
+            base: candidate(&holders[at], tally.outdated),
+            others: current.chain(older.map(|it| candidate(it, true))).collect(),
+            disputed: self.state.comparison.disputed_blocks(chunk),
+        };
+        match self.content_step(chunk, fencing, &candidates) {
+            Some(step) => Verdict::Contents(step),
+            None => self.verdict_with_base(chunk, meta, fencing, &tally, &candidates),
+        }
+    }
+
+    /// Chooses the members of a recovery whose replicas are compared.
+    fn verdict_with_base(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        fencing: &Fencing,
+        tally: &Tally<'_>,
+        candidates: &Candidates<'_>,
+    ) -> Verdict {
+        let Candidate { process, state: base, .. } = candidates.base;
+        let to_exclude = self.replication.recovery.to_exclude(chunk);
+        let zeroing = self.replication.recovery.zeroing.contains(&chunk);
+        let mut members = candidates.members();
+        let repaired = fencing.contents.keep_repaired(&mut members);
         if is_of_nothing(base.digest) && base.bad_blocks == 0 && !meta.synced {
             // A member without a file equals an empty base. This does not apply to a synced chunk: without the base, a
             // missing file would look like data loss, and a later recovery would wait forever.
@@ -263,8 +310,10 @@ impl Core {
         }
         Verdict::Activate(Plan {
             version: fencing.version,
-            left: left_behind(meta, &members, &tally),
+            left: left_behind(meta, &members, tally),
             has_file: true,
+            repaired,
+            is_compared: candidates.are_compared(&members),
             members,
             ops: base.ops.clone(),
             seq: base.applied,
@@ -278,7 +327,9 @@ impl Core {
         let moved = self.moved_off(chunk, meta);
         let drained =
             |process: &Process| self.should_leave(chunk, process.server) || moved == Some(process.server);
-        if members.iter().filter(|process| !drained(process)).count() >= self.state.goal_of(meta) {
+        if members.iter().filter(|process| !drained(process)).count() >= self.state.goal_of(meta)
+            && !self.is_uncompared(chunk, meta)
+        {
             members.retain(|process| !drained(process));
         } else {
             members.sort_by_key(drained);
@@ -322,6 +373,8 @@ impl Core {
             ops: Vec::new(),
             seq: Seq(0),
             lossy: true,
+            repaired: Vec::new(),
+            is_compared: false,
         })
     }
 
@@ -366,6 +419,10 @@ impl Core {
             {
                 fencing.synced = Some(process);
                 state.digest = digest;
+                if torn_resolved > 0 {
+                    state.proof = state.proof.map(|_| ContentProof::default());
+                    fencing.contents.invalidate(server);
+                }
                 if settle != Settle::Keep {
                     let how =
                         if settle == Settle::Zeros { "replaced with zeros" } else { "accepted unchanged" };
@@ -402,6 +459,9 @@ impl Core {
                 self.replication.seen.insert(chunk.0, ());
             }
             self.notify_activated(index, chunk, &meta, &plan);
+            if plan.is_compared {
+                self.note_compared(chunk, &meta);
+            }
             self.replica_event(chunk, ReplicaEvent::Recovered { meta: &meta, excluded: &plan.left });
             if meta.layout.is_below(self.state.goal_of(&meta)) {
                 let (members, urgent) =

@@ -1,0 +1,343 @@
+//! `dfs conflict`: lists the blocks in which replicas differed, exports each server's version, and resolves the conflict.
+
+mod export;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use clap::Subcommand;
+use dfs_proto::admin::{
+    ClusterStatus, ComparisonReport, ConflictId, ConflictReport, ConflictState, ConflictVersion,
+    ListConflicts, ReadConflict, Resolution, ResolveConflict, ServerList, ServerReport,
+};
+use dfs_proto::contents::{BLOCK_DATA_MAX, BlockData};
+use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::status::Status;
+
+use crate::clock::Deadline;
+use crate::connect::{Connection, Target, status_of};
+use crate::damaged::{byte_ranges, format_ranges};
+use crate::output::{Tone, confirm, counted, print_json, say, shown, warn};
+use crate::progress::Progress;
+use crate::server;
+
+pub(crate) const ADVICE: &str = "Where replicas differ without a majority, `dfs conflict export PATH --from SERVER --to FILE` writes a \
+    server's version, and `dfs conflict choose PATH --from SERVER` makes it the file's data.";
+/// The limit for the repair of one chunk. The master retries a failed one after 30 s.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
+/// The most byte ranges on a line. `--json` has them all.
+const RANGES_SHOWN: usize = 8;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List the conflicts, and the servers that keep a version of each
+    List {
+        /// List only those of this file on a dfs mount
+        path: Option<PathBuf>,
+    },
+    /// Write a copy of the file that has one server's version of the conflicting blocks
+    ///
+    /// With --chunk and no path, the copy has only those blocks, at their offsets.
+    Export {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        source: Source,
+        /// The file to create
+        #[arg(long, value_name = "FILE")]
+        to: PathBuf,
+    },
+    /// Copy one server's version of the undecided blocks to all replicas
+    ///
+    /// The other versions are kept until `dfs conflict release`.
+    Choose {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Delete the kept versions of resolved conflicts
+    Release {
+        #[command(flatten)]
+        selection: Selection,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct Selection {
+    /// A file on a dfs mount, or in a snapshot
+    path: Option<PathBuf>,
+    /// Only this chunk from `dfs conflict list`. It needs no path, so it also works for a deleted file
+    #[arg(long, value_name = "ID", value_parser = parse_chunk)]
+    chunk: Option<ChunkId>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Source {
+    /// The server's name or number. If several are given, each chunk takes the first that has a version
+    #[arg(long, value_name = "SERVER", required = true, value_delimiter = ',')]
+    from: Vec<String>,
+}
+
+fn parse_chunk(text: &str) -> Result<ChunkId, &'static str> {
+    u64::from_str_radix(text, 16).map(ChunkId).map_err(|_| "expected a chunk ID of 16 hexadecimal digits")
+}
+
+pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
+    match command {
+        Command::List { path } => list(target, path.as_deref()),
+        Command::Export { selection, source, to } => {
+            let (conn, conflicts) = selection.find(target)?;
+            export::write(&conn, &source.assign(&conn, conflicts)?, selection.path.as_deref(), to)
+        }
+        Command::Choose { selection, source } => choose(target, selection, source),
+        Command::Release { selection, yes } => release(target, selection, *yes),
+    }
+}
+
+/// Returns the conflicts of one file or of all, or `None` if the master is too old to compare replicas.
+fn fetch(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<Option<Vec<ConflictReport>>> {
+    if conn.call(&ClusterStatus {})?.comparison.is_none() {
+        return Ok(None);
+    }
+    let (mut all, mut next) = (Vec::new(), Some(ConflictId::default()));
+    while let Some(from) = next {
+        let part = conn.call(&ListConflicts { ino, from })?;
+        all.extend(part.conflicts);
+        next = part.next;
+    }
+    all.sort_by(|left, right| (&left.path, left.offset).cmp(&(&right.path, right.offset)));
+    Ok(Some(all))
+}
+
+fn conflicts_of(target: &Target, path: Option<&Path>) -> anyhow::Result<(Connection, Vec<ConflictReport>)> {
+    let ino = path.map(|path| target.inode_of(path)).transpose()?;
+    let conn = target.connection(path)?;
+    let conflicts =
+        fetch(&conn, ino)?.context("the master does not compare replicas by content; upgrade it")?;
+    Ok((conn, conflicts))
+}
+
+impl Selection {
+    fn find(&self, target: &Target) -> anyhow::Result<(Connection, Vec<ConflictReport>)> {
+        let (conn, mut conflicts) = conflicts_of(target, self.path.as_deref())?;
+        conflicts.retain(|conflict| self.chunk.is_none_or(|chunk| chunk == conflict.id.chunk));
+        let names: Vec<String> = self
+            .chunk
+            .map(|chunk| format!("chunk {chunk}"))
+            .into_iter()
+            .chain(self.path.as_ref().map(shown))
+            .collect();
+        ensure!(!conflicts.is_empty(), "{} has no conflict; see `dfs conflict list`", names.join(" of "));
+        Ok((conn, conflicts))
+    }
+}
+
+/// One server's version of a conflict's blocks.
+struct Version {
+    conflict: ConflictReport,
+    server: ServerReport,
+}
+
+impl Source {
+    fn assign(&self, conn: &Connection, conflicts: Vec<ConflictReport>) -> anyhow::Result<Vec<Version>> {
+        let known = conn.call(&ServerList {})?;
+        let servers =
+            self.from.iter().map(|name| server::find(&known, name)).collect::<anyhow::Result<Vec<_>>>()?;
+        let assign = |conflict: ConflictReport| {
+            let keeps = |server: &&ServerReport| {
+                conflict.versions.iter().any(|version| version.server == server.addr.num)
+            };
+            // The master knows whether another server has a replica to offer instead.
+            let server = servers.iter().find(keeps).unwrap_or(&servers[0]).clone();
+            Version { conflict, server }
+        };
+        Ok(conflicts.into_iter().map(assign).collect())
+    }
+}
+
+impl Version {
+    fn blocks(&self) -> impl Iterator<Item = u32> + '_ {
+        self.conflict.runs.iter().flat_map(|(first, count)| *first..first + count)
+    }
+
+    fn read(
+        &self,
+        conn: &Connection,
+        mut take: impl FnMut(BlockData) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let (id, name) = (self.conflict.id, &self.server.name);
+        ensure!(self.server.up, "{name} is down; start it, or name another server");
+        for blocks in self.blocks().collect::<Vec<_>>().chunks(BLOCK_DATA_MAX) {
+            let request = ReadConflict { id, server: self.server.addr.num, blocks: blocks.to_vec() };
+            let reply = conn.call(&request).map_err(|error| match status_of(&error) {
+                Some(Status::NotFound) => anyhow!(
+                    "{name} has no version of chunk {}; add one of {} to --from",
+                    id.chunk,
+                    keepers(&self.conflict)
+                ),
+                _ => error.context(format!("cannot read the version of chunk {} on {name}", id.chunk)),
+            })?;
+            reply.blocks.into_iter().try_for_each(&mut take)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_unresolved(conflict: &ConflictReport) -> bool {
+    matches!(conflict.state, ConflictState::Undecided | ConflictState::Repairing)
+}
+
+fn keepers(conflict: &ConflictReport) -> String {
+    let label = |version: &ConflictVersion| {
+        let notes: Vec<&str> = [version.lost.then_some("rejected"), (!version.up).then_some("down")]
+            .into_iter()
+            .flatten()
+            .collect();
+        if notes.is_empty() {
+            version.name.clone()
+        } else {
+            format!("{} ({})", version.name, notes.join(", "))
+        }
+    };
+    conflict.versions.iter().map(label).collect::<Vec<_>>().join(", ")
+}
+
+fn print(conflicts: &[ConflictReport]) {
+    for of_file in conflicts.chunk_by(|left, right| left.path == right.path) {
+        say!("{}", of_file[0].path);
+        for conflict in of_file {
+            let (runs, more) = conflict.runs.split_at(conflict.runs.len().min(RANGES_SHOWN));
+            let ranges = format_ranges(&byte_ranges(conflict.offset, runs, u64::MAX));
+            let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+            let state = match conflict.state {
+                ConflictState::Undecided => "undecided",
+                ConflictState::Repairing => "being repaired",
+                ConflictState::Repaired => "repaired",
+                ConflictState::Deleted => "no longer in use",
+            };
+            say!(
+                "  {ranges}{more} (chunk {}): {state}; versions on {}",
+                conflict.id.chunk,
+                keepers(conflict)
+            );
+        }
+    }
+}
+
+fn list(target: &Target, path: Option<&Path>) -> anyhow::Result<()> {
+    let (_, conflicts) = conflicts_of(target, path)?;
+    if target.json {
+        return print_json(&conflicts);
+    }
+    print(&conflicts);
+    if conflicts.is_empty() {
+        say!("no conflicts");
+    } else if conflicts.iter().any(|conflict| conflict.state == ConflictState::Undecided) {
+        say!("{ADVICE}");
+    }
+    Ok(())
+}
+
+fn choose(target: &Target, selection: &Selection, source: &Source) -> anyhow::Result<()> {
+    let (conn, mut conflicts) = selection.find(target)?;
+    conflicts.retain(is_unresolved);
+    ensure!(
+        !conflicts.is_empty(),
+        "the conflict is already resolved, and the file may have been written since; to use another version, export it and copy it over the file"
+    );
+    let versions = source.assign(&conn, conflicts)?;
+    // Nothing is decided unless every chosen version is readable.
+    versions.iter().try_for_each(|version| version.read(&conn, |_| Ok(())))?;
+    for Version { conflict, server } in &versions {
+        conn.call(&ResolveConflict { id: conflict.id, resolution: Resolution::Choose(server.addr.num) })?;
+    }
+    let progress = Progress::show("repairing the replicas");
+    for id in versions.iter().map(|version| version.conflict.id) {
+        let repaired = Deadline::after(REPAIR_TIMEOUT).poll(|| {
+            let now = conn.call(&ListConflicts { ino: None, from: id })?.conflicts;
+            Ok(now.iter().all(|conflict| conflict.id != id || !is_unresolved(conflict)).then_some(()))
+        })?;
+        if repaired.is_none() {
+            bail!(
+                "the choice is recorded, but chunk {} is not repaired yet; the master keeps trying: check `dfs status`",
+                id.chunk
+            );
+        }
+    }
+    drop(progress);
+    say!(
+        "{} can be read again; the other versions are kept until `dfs conflict release`",
+        versions[0].conflict.path
+    );
+    Ok(())
+}
+
+fn release(target: &Target, selection: &Selection, yes: bool) -> anyhow::Result<()> {
+    let (_, conflicts) = selection.find(target)?;
+    if let Some(conflict) = conflicts.iter().find(|conflict| is_unresolved(conflict)) {
+        bail!(
+            "the conflict in chunk {} is not resolved, so its versions are still needed; see `dfs conflict list`",
+            conflict.id.chunk
+        );
+    }
+    if !yes {
+        print(&conflicts);
+        say!("This permanently deletes the kept versions. The file does not change.");
+        confirm("the word", "release")?;
+    }
+    // The master may have closed the idle connection during the prompt.
+    let conn = target.connection(selection.path.as_deref())?;
+    for ConflictReport { id, versions, .. } in &conflicts {
+        conn.call(&ResolveConflict { id: *id, resolution: Resolution::Release })?;
+        for version in versions.iter().filter(|version| !version.up) {
+            warn(&format!(
+                "{} is down; you can delete conflicts/{}-{}.blocks on its disk",
+                version.name, id.chunk, id.version.0
+            ));
+        }
+    }
+    say!("released {}", counted(conflicts.len() as u64, "conflict", "conflicts"));
+    Ok(())
+}
+
+/// Warns if a drained server still keeps versions of conflicts, which a drain does not move.
+pub(crate) fn warn_of_versions_on(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
+    let conflicts = fetch(&target.connection(None)?, None)?.unwrap_or_default();
+    let count = conflicts
+        .iter()
+        .flat_map(|conflict| &conflict.versions)
+        .filter(|version| version.server == server.addr.num)
+        .count();
+    if count > 0 {
+        warn(&format!(
+            "it keeps its versions of {}; resolve or export them first: see `dfs conflict list`",
+            counted(count as u64, "conflict", "conflicts")
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the lines of `dfs status` about the comparison of a cluster's `chunks`.
+pub(crate) fn status_lines(report: &ComparisonReport, chunks: u64) -> Vec<(&'static str, String, Tone)> {
+    let &ComparisonReport { uncompared, awaits_upgrade, unresolved, resolved, .. } = report;
+    let mut lines = Vec::new();
+    if uncompared > 0 {
+        let next = if awaits_upgrade {
+            "upgrade all masters and chunk servers"
+        } else {
+            "their replicas are being compared by content"
+        };
+        lines.push(("  not compared", format!("{uncompared} of {chunks}; {next}"), Tone::Bad));
+    }
+    if unresolved + resolved > 0 {
+        let text = format!("{unresolved} unresolved, {resolved} resolved; see `dfs conflict list`");
+        lines.push(("  conflicts", text, if unresolved > 0 { Tone::Bad } else { Tone::Plain }));
+    }
+    lines
+}

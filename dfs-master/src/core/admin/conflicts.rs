@@ -1,0 +1,177 @@
+//! Reports conflicts among replicas, shows their versions to an operator, and logs the operator's decisions.
+
+use dfs_proto::admin::{
+    ComparisonReport, ConflictBlocks, ConflictId, ConflictList, ConflictReport, ConflictState,
+    ConflictVersion, DamagedReplica, ListConflicts, ReadConflict, ReplicaFault, Resolution, ResolveConflict,
+};
+use dfs_proto::control::{BlocksAction, BlocksReply, runs_of};
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::words::path_in_words;
+
+use crate::core::Core;
+use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::dispatch::continuations::{PendingCall, Then};
+use crate::core::engine::request::Caller;
+use crate::core::state::chunks::ChunkSlot;
+use crate::core::state::command::Command;
+use crate::core::state::comparison::{ComparisonCommand, Conflict};
+
+/// Conflicts examined per request. Each can have 8,192 runs of blocks.
+const SLICE: usize = 128;
+
+impl Core {
+    /// `counted` is a recent count of the uncompared chunks, if there is one.
+    pub(super) fn comparison_report(&self, counted: Option<u64>) -> ComparisonReport {
+        let comparison = &self.state.comparison;
+        let is_complete = comparison.has_begun() && comparison.uncompared_from(ChunkId(0)).next().is_none();
+        let is_old =
+            |server| self.cluster.servers().is_up(server, self.now.mono) && !self.compares_contents(server);
+        let unresolved = comparison
+            .conflicts
+            .iter()
+            .filter(|(id, conflict)| self.state.is_unresolved(**id, conflict))
+            .count();
+        ComparisonReport {
+            uncompared: if is_complete {
+                0
+            } else {
+                counted.unwrap_or(u64::MAX).max(1).min(self.state.chunks.len())
+            },
+            awaits_upgrade: !comparison.has_begun() || self.listed_servers().any(|server| is_old(server.num)),
+            unverifiable: comparison.unverifiable,
+            forced: self.is_comparison_forced(),
+            unresolved: unresolved as u64,
+            resolved: (comparison.conflicts.len() - unresolved) as u64,
+        }
+    }
+
+    /// Describes a chunk's disputed blocks for `dfs damaged`, in a form that older tools understand. Only the first server has the
+    /// list of blocks, which can be long.
+    pub(super) fn disputed_replicas(&self, chunk: ChunkId) -> Option<Vec<DamagedReplica>> {
+        let (_, conflict) =
+            self.state.comparison.conflicts_of(chunk).find(|(_, conflict)| !conflict.disputes.is_empty())?;
+        let mut blocks = self.state.comparison.disputed_blocks(chunk).to_vec();
+        let replica = |server| DamagedReplica {
+            server,
+            name: self.server_name(server),
+            why: ReplicaFault::Corrupt { blocks: std::mem::take(&mut blocks) },
+        };
+        Some(conflict.keepers().map(replica).collect())
+    }
+
+    pub(crate) fn list_conflicts(&self, ListConflicts { ino, from }: ListConflicts) -> ConflictList {
+        let mut rest = self.state.comparison.conflicts.range(from..);
+        let conflicts = rest
+            .by_ref()
+            .take(SLICE)
+            .filter_map(|(id, conflict)| self.conflict_report(*id, conflict, ino))
+            .collect();
+        ConflictList { conflicts, next: rest.next().map(|(id, _)| *id) }
+    }
+
+    /// Returns `None` if the conflict does not concern the file `of`.
+    fn conflict_report(
+        &self,
+        id: ConflictId,
+        conflict: &Conflict,
+        of: Option<Ino>,
+    ) -> Option<ConflictReport> {
+        let (ns, meta) = (&self.state.ns, self.state.chunks.get(id.chunk));
+        let slot = match of {
+            None => meta.as_ref().map_or(conflict.slot, |meta| self.visible_slot(id.chunk, meta)),
+            Some(ino) => {
+                let mut slots =
+                    meta.iter().flat_map(|meta| meta.slots()).map(|slot| ChunkSlot { ino, ..slot });
+                slots.find(|slot| ns.chunk_at(ino, slot.index) == Ok(Some(id.chunk))).or((conflict
+                    .slot
+                    .ino
+                    == ino)
+                    .then_some(conflict.slot))?
+            }
+        };
+        let version = |server| ConflictVersion {
+            server,
+            name: self.server_name(server),
+            up: self.cluster.servers().is_up(server, self.now.mono),
+            lost: conflict.losers.contains(&server),
+        };
+        Some(ConflictReport {
+            id,
+            path: ns.path_of(slot.ino).map_or(conflict.path.clone(), |path| path_in_words(&path)),
+            offset: slot.index.0.saturating_mul(ns.chunk_size().bytes().into()),
+            runs: runs_of(&conflict.blocks.to_vec()),
+            state: match meta {
+                None => ConflictState::Deleted,
+                Some(_) if conflict.is_undecided() => ConflictState::Undecided,
+                Some(_) if conflict.disputes.is_empty() => ConflictState::Repaired,
+                Some(_) => ConflictState::Repairing,
+            },
+            versions: conflict.keepers().map(version).collect(),
+        })
+    }
+
+    /// Returns the conflict, if the server has a version of it. While it is unresolved, so has every member: that is the last resort
+    /// if the saved versions are lost.
+    fn conflict_on(&self, id: ConflictId, server: ServerNum) -> Result<&Conflict, Status> {
+        let is_member =
+            self.state.chunks.get(id.chunk).is_some_and(|meta| meta.layout.replicas().contains(server));
+        let has_version = |conflict: &&Conflict| {
+            conflict.keepers().any(|keeper| keeper == server) || (is_member && !conflict.disputes.is_empty())
+        };
+        self.state.comparison.conflicts.get(&id).filter(has_version).ok_or(Status::NotFound)
+    }
+
+    pub(crate) fn read_conflict(
+        &mut self,
+        caller: Caller,
+        ReadConflict { id, server, blocks }: ReadConflict,
+    ) -> Result<(), Status> {
+        let conflict = self.conflict_on(id, server)?;
+        if !blocks.iter().all(|block| conflict.blocks.contains(*block)) {
+            return Err(Status::Invalid);
+        }
+        let request = self.read_version(id, conflict, server, blocks);
+        let is_sent = self.call(
+            server,
+            &request,
+            PendingCall::ReadConflict(caller),
+            COMMAND_DEADLINE_MS,
+            self.state.applied,
+        );
+        is_sent.then_some(()).ok_or(Status::Disconnected)
+    }
+
+    pub(crate) fn conflict_read(&mut self, caller: Caller, result: Result<BlocksReply, Status>) {
+        match result {
+            Ok(BlocksReply::Blocks(blocks)) => self.reply(caller, &ConflictBlocks { blocks }),
+            Ok(_) => self.fail(caller, Status::Malformed),
+            Err(status) => self.fail(caller, status),
+        }
+    }
+
+    pub(crate) fn resolve_conflict(
+        &mut self,
+        caller: Caller,
+        ResolveConflict { id, resolution }: ResolveConflict,
+    ) -> Result<(), Status> {
+        let (command, saved) = match (resolution, self.state.comparison.conflicts.get(&id)) {
+            _ if !self.state.comparison.has_begun() => return Err(Status::NotFound),
+            (Resolution::Choose(server), _) => {
+                (self.conflict_on(id, server).map(|_| ComparisonCommand::Choose(id, server))?, Vec::new())
+            }
+            (Resolution::Release, Some(conflict)) if self.state.is_unresolved(id, conflict) => {
+                return Err(Status::Busy);
+            }
+            (Resolution::Release, conflict) => {
+                (ComparisonCommand::Release(id), conflict.map(|it| it.saved.clone()).unwrap_or_default())
+            }
+        };
+        let index = self.propose(None, Command::Comparison(command), Then::ReplyDurable(caller))?;
+        let request = self.blocks_request(id, BlocksAction::Release);
+        for server in saved {
+            self.call(server, &request, PendingCall::ReleaseBlocks(server, id), COMMAND_DEADLINE_MS, index);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,212 @@
+//! Compares a chunk's replicas by content, for the [`passes`] over all chunks and before replicas are discarded.
+//!
+//! All members hash their replicas while writes continue. Equal hashes prove equal replicas even so, because each member applies
+//! every write. Different hashes may be due to a write. The primary then pauses writes, and a recovery compares the blocks.
+
+mod jobs;
+mod passes;
+
+use dfs_proto::admin::ConflictId;
+use dfs_proto::control::{
+    BlocksAction, BlocksReply, HashReplicas, ReplicaHash, ReplicaHashes, ServerFeatures,
+};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+pub(crate) use self::jobs::{Compared, Comparisons};
+use self::jobs::{Reason, Step};
+pub(crate) use self::passes::Passes;
+use crate::core::Core;
+use crate::core::cluster::calls::CALL_DEADLINE_MS;
+use crate::core::dispatch::continuations::PendingCall;
+use crate::core::state::chunks::ChunkMeta;
+
+/// A server finishes the replica that it has begun, which takes this long at 0.5 MiB/s.
+const HASH_DEADLINE_MS: u32 = 130_000;
+/// The most chunks whose writes are paused at a time.
+const PAUSED_MAX: usize = 4;
+/// How long a pause waits for the writes in flight.
+const DRAIN_MS: u64 = 1_000;
+
+impl Core {
+    pub(crate) fn compares_contents(&self, server: ServerNum) -> bool {
+        self.cluster.servers().get(server).is_some_and(|live| live.features.has(ServerFeatures::CONTENTS))
+    }
+
+    fn can_compare(&self, meta: &ChunkMeta) -> bool {
+        self.state.comparison.has_begun()
+            && meta.layout.replicas().iter().all(|server| self.compares_contents(server))
+    }
+
+    fn has_replicas_to_compare(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        !meta.is_coded()
+            && meta.layout.replicas().len() > 1
+            && (meta.index.is_spare() || self.may_hold_bytes(chunk, meta))
+    }
+
+    /// Returns whether an earlier release may have left the chunk with different replicas. None of them may then be dropped, and a
+    /// new one would distort the vote.
+    pub(crate) fn is_uncompared(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        self.state.comparison.is_uncompared(chunk) && self.has_replicas_to_compare(chunk, meta)
+    }
+
+    /// Returns whether the replicas were recently found equal, and starts a comparison otherwise.
+    pub(crate) fn demand_comparison(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Compared {
+        if self.state.comparison.is_disputed(chunk) {
+            Compared::Failed
+        } else if !self.has_replicas_to_compare(chunk, meta) {
+            Compared::Equal
+        } else if self.can_compare(meta) {
+            self.replication.comparisons.demand(chunk, meta, self.now.mono)
+        } else {
+            Compared::Failed
+        }
+    }
+
+    /// Like [`Self::demand_comparison`], but any earlier comparison is enough.
+    pub(crate) fn demand_first_comparison(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Compared {
+        if !self.is_uncompared(chunk, meta) {
+            return Compared::Equal;
+        }
+        // The result counts once it is in the log.
+        if self.demand_comparison(chunk, meta) == Compared::Failed {
+            Compared::Failed
+        } else {
+            Compared::Pending
+        }
+    }
+
+    pub(crate) fn comparison_tick(&mut self) {
+        if self.engine.hold().is_active() {
+            return;
+        }
+        self.advance_passes();
+        let now = self.now.mono;
+        let lost = self
+            .replication
+            .comparisons
+            .calls()
+            .filter(|(server, _)| !self.cluster.servers().is_up(*server, now));
+        for (server, number) in lost.collect::<Vec<_>>() {
+            self.replication.comparisons.end_call(server, number, &[]);
+        }
+        let mut paused = self.replication.comparisons.count_paused();
+        for (chunk, step) in self.replication.comparisons.due(now) {
+            match self.state.chunks.get(chunk) {
+                Some(_) if step == Step::Suspect && paused >= PAUSED_MAX => {}
+                Some(meta) => self.advance_comparison(chunk, &meta, step),
+                None => self.replication.comparisons.finish(chunk, None, now),
+            }
+            paused += usize::from(self.replication.comparisons.is_pausing(chunk));
+        }
+        self.send_hash_requests();
+    }
+
+    fn advance_comparison(&mut self, chunk: ChunkId, meta: &ChunkMeta, step: Step) {
+        let (now, configuration) = (self.now.mono, (meta.version, meta.config));
+        let is_recovering = self.replication.recovery.is_running(chunk);
+        let is_ready = meta.is_active()
+            && !meta.index.is_spare()
+            && meta.leaving.is_none()
+            && !is_recovering
+            && self.can_compare(meta)
+            && self.all_serve(chunk, meta, None);
+        let is_trivial = !self.has_replicas_to_compare(chunk, meta);
+        let jobs = &mut self.replication.comparisons;
+        match step {
+            Step::Waiting if is_trivial => self.note_compared(chunk, meta),
+            Step::Waiting if is_ready => {
+                let hashes = meta.layout.replicas().iter().map(|server| (server, ReplicaHash::Postponed));
+                jobs.set_step(chunk, Step::Hashing(configuration, hashes.collect()));
+            }
+            Step::Hashing(hashed, hashes) => {
+                let mut hashes = hashes.iter().map(|(_, hash)| *hash);
+                let is_corrupt = |hash| matches!(hash, ReplicaHash::Hashed { is_corrupt: true, .. });
+                if hashed != configuration || hashes.clone().any(|hash| hash == ReplicaHash::Unavailable) {
+                    jobs.retry(chunk, Step::Waiting, now);
+                } else if hashes.clone().is_sorted_by(|left, right| left == right) {
+                    self.note_compared(chunk, meta);
+                } else if hashes.any(is_corrupt) && !jobs.is_last_attempt(chunk) {
+                    // Block repair needs no recovery.
+                    jobs.retry(chunk, Step::Waiting, now);
+                } else {
+                    jobs.set_step(chunk, Step::Suspect);
+                }
+            }
+            // A recovery would restart the backfills.
+            Step::Suspect if is_ready && meta.learners.is_empty() => {
+                jobs.set_step(chunk, Step::Pausing);
+                self.pause_writes(chunk, meta, now);
+            }
+            Step::Recovering if !is_recovering => jobs.retry(chunk, Step::Waiting, now),
+            Step::Waiting | Step::Suspect | Step::Pausing | Step::Recovering => jobs.wait(chunk, now),
+        }
+    }
+
+    fn send_hash_requests(&mut self) {
+        for (server, batch) in self.replication.comparisons.next_batches() {
+            let paced = batch.reason != Reason::Forced && self.is_used_by_applications(server);
+            let request = HashReplicas { term: self.term(), chunks: batch.chunks.clone(), paced };
+            let number = self.replication.comparisons.begin_call(server, batch);
+            let pending_call = PendingCall::HashReplicas { server, number };
+            if !self.cluster.servers().is_up(server, self.now.mono)
+                || !self.call(server, &request, pending_call, HASH_DEADLINE_MS, self.state.applied)
+            {
+                self.replication.comparisons.end_call(server, number, &[]);
+            }
+        }
+    }
+
+    pub(crate) fn replicas_hashed(
+        &mut self,
+        server: ServerNum,
+        number: u64,
+        result: Result<ReplicaHashes, Status>,
+    ) {
+        self.replication.comparisons.end_call(
+            server,
+            number,
+            &result.map(|reply| reply.results).unwrap_or_default(),
+        );
+    }
+
+    fn pause_writes(&mut self, chunk: ChunkId, meta: &ChunkMeta, since: Micros) {
+        let request = self.blocks_request(ConflictId { chunk, version: meta.version }, BlocksAction::Pause);
+        let (pending_call, index) = (PendingCall::PauseWrites { chunk, since }, self.state.applied);
+        if !meta
+            .layout
+            .replicas()
+            .primary()
+            .is_some_and(|primary| self.call(primary, &request, pending_call, CALL_DEADLINE_MS, index))
+        {
+            self.writes_paused(chunk, since, &Err(Status::Disconnected));
+        }
+    }
+
+    pub(crate) fn writes_paused(
+        &mut self,
+        chunk: ChunkId,
+        since: Micros,
+        result: &Result<BlocksReply, Status>,
+    ) {
+        let now = self.now.mono;
+        match (result, self.state.chunks.get(chunk)) {
+            _ if !self.replication.comparisons.is_pausing(chunk) => {}
+            (Ok(_), Some(meta)) => {
+                self.replication.comparisons.set_step(chunk, Step::Recovering);
+                self.recover_anyway(chunk, &meta);
+            }
+            (Err(Status::Busy), Some(meta)) if now.ms_since(since) < DRAIN_MS => {
+                self.pause_writes(chunk, &meta, since)
+            }
+            _ => self.replication.comparisons.retry(chunk, Step::Suspect, now),
+        }
+    }
+
+    /// Records that the chunk's members are equal, apart from the blocks of logged conflicts.
+    pub(super) fn note_compared(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        self.replication.comparisons.finish(chunk, Some(meta.open_num), self.now.mono);
+        self.replication.passes.note_compared(&self.state, chunk);
+    }
+}

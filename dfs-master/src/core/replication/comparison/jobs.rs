@@ -1,0 +1,236 @@
+//! The table of comparisons in progress, and their recent results.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::control::{COMMAND_BATCH, ReplicaHash};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpenNum, ServerNum};
+use dfs_proto::units::Micros;
+
+use crate::core::state::chunks::ChunkMeta;
+
+/// No further comparison is accepted on demand while this many are in progress.
+const JOBS_MAX: usize = 8192;
+const RESULTS_MAX: usize = 65_536;
+/// How long a result answers further demands.
+const EQUAL_MS: u64 = 3_600_000;
+const FAILED_MS: u64 = 30_000;
+/// The pause before a job's next attempt, and the most attempts that read the replicas.
+const RETRY_MS: u64 = 1_000;
+const ATTEMPTS_MAX: u32 = 3;
+
+/// Who waits for a comparison. Later variants go first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Reason {
+    Periodic,
+    First,
+    Forced,
+    Demanded,
+}
+
+impl Reason {
+    /// Returns how many pauses a job waits for a chunk whose members do not all serve. The periodic pass waits for a reboot, because
+    /// it returns to the chunk only after weeks.
+    fn waits_max(self) -> u32 {
+        if self == Reason::Periodic { 600 } else { 10 }
+    }
+}
+
+/// The state of a comparison that other work depends on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Compared {
+    Equal,
+    Pending,
+    /// The replicas cannot be compared now, or have an unresolved conflict.
+    Failed,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Step {
+    /// Waits for all members to serve.
+    Waiting,
+    /// The members of this configuration hash their replicas. Those that have not done so are `Postponed`.
+    Hashing((ChunkVersion, ConfigNum), Vec<(ServerNum, ReplicaHash)>),
+    /// The chunk needs a recovery, which compares or repairs its blocks.
+    Suspect,
+    /// The primary completes its writes in flight.
+    Pausing,
+    Recovering,
+}
+
+#[derive(Debug)]
+struct Job {
+    reason: Reason,
+    step: Step,
+    not_before: Micros,
+    waits: u32,
+    attempts: u32,
+}
+
+/// The replicas that one server hashes in one call.
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub(super) reason: Reason,
+    pub(super) chunks: Vec<(ChunkId, ChunkVersion)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Comparisons {
+    jobs: BTreeMap<ChunkId, Job>,
+    /// The number and the batch of each server's outstanding call.
+    calls: BTreeMap<ServerNum, (u64, Batch)>,
+    last_call: u64,
+    /// For demanded comparisons: the write epoch in which the replicas were equal, if they were, and when the result expires.
+    results: BTreeMap<ChunkId, (Option<OpenNum>, Micros)>,
+}
+
+impl Comparisons {
+    pub(super) fn add(&mut self, chunk: ChunkId, reason: Reason) {
+        let job = self.jobs.entry(chunk).or_insert(Job {
+            reason,
+            step: Step::Waiting,
+            not_before: Micros(0),
+            waits: 0,
+            attempts: 0,
+        });
+        job.reason = job.reason.max(reason);
+    }
+
+    /// Has a recovery repair the chunk's decided conflicts.
+    pub(crate) fn repair(&mut self, chunk: ChunkId) {
+        if !self.is_suspect(chunk) {
+            self.add(chunk, Reason::Forced);
+            self.set_step(chunk, Step::Suspect);
+        }
+    }
+
+    /// Returns a recent result, or else starts a comparison.
+    pub(super) fn demand(&mut self, chunk: ChunkId, meta: &ChunkMeta, now: Micros) -> Compared {
+        match self.results.get(&chunk).filter(|(_, until)| now < *until) {
+            Some((None, _)) => return Compared::Failed,
+            Some((Some(epoch), _)) if *epoch == meta.open_num => return Compared::Equal,
+            _ if self.jobs.len() < JOBS_MAX || self.is_running(chunk) => self.add(chunk, Reason::Demanded),
+            _ => {}
+        }
+        Compared::Pending
+    }
+
+    pub(super) fn is_running(&self, chunk: ChunkId) -> bool {
+        self.jobs.contains_key(&chunk)
+    }
+
+    /// Returns whether a recovery must compare the chunk's blocks, whatever the sequence numbers say.
+    pub(crate) fn is_suspect(&self, chunk: ChunkId) -> bool {
+        self.jobs
+            .get(&chunk)
+            .is_some_and(|job| matches!(job.step, Step::Suspect | Step::Pausing | Step::Recovering))
+    }
+
+    pub(super) fn is_pausing(&self, chunk: ChunkId) -> bool {
+        self.jobs.get(&chunk).is_some_and(|job| job.step == Step::Pausing)
+    }
+
+    /// Counts the jobs that hold up their chunk's writes.
+    pub(super) fn count_paused(&self) -> usize {
+        self.jobs.values().filter(|job| matches!(job.step, Step::Pausing | Step::Recovering)).count()
+    }
+
+    /// Returns the jobs that wait for no reply, with their steps.
+    pub(super) fn due(&self, now: Micros) -> Vec<(ChunkId, Step)> {
+        let is_due = |job: &Job| match &job.step {
+            Step::Hashing(_, hashes) => hashes.iter().all(|(_, hash)| *hash != ReplicaHash::Postponed),
+            Step::Pausing => false,
+            Step::Waiting | Step::Suspect | Step::Recovering => now >= job.not_before,
+        };
+        self.jobs
+            .iter()
+            .filter(|(_, job)| is_due(job))
+            .map(|(chunk, job)| (*chunk, job.step.clone()))
+            .collect()
+    }
+
+    pub(super) fn set_step(&mut self, chunk: ChunkId, step: Step) {
+        self.jobs.entry(chunk).and_modify(|job| job.step = step);
+    }
+
+    /// Returns whether the job's current attempt is its last.
+    pub(super) fn is_last_attempt(&self, chunk: ChunkId) -> bool {
+        self.jobs.get(&chunk).is_some_and(|job| job.attempts + 1 >= ATTEMPTS_MAX)
+    }
+
+    /// Repeats the job's step after a pause, or fails the job if it has waited long enough.
+    pub(super) fn wait(&mut self, chunk: ChunkId, now: Micros) {
+        let Some(job) = self.jobs.get_mut(&chunk) else { return };
+        (job.waits, job.not_before) = (job.waits + 1, now.plus_ms(RETRY_MS));
+        if job.waits > job.reason.waits_max() || job.attempts >= ATTEMPTS_MAX {
+            self.finish(chunk, None, now);
+        }
+    }
+
+    /// Counts a failed attempt, and continues with `step` after a pause.
+    pub(super) fn retry(&mut self, chunk: ChunkId, step: Step, now: Micros) {
+        self.jobs.entry(chunk).and_modify(|job| (job.step, job.attempts) = (step, job.attempts + 1));
+        self.wait(chunk, now);
+    }
+
+    /// Ends a job. `equal_in` is the write epoch in which the replicas are equal, if they are.
+    pub(super) fn finish(&mut self, chunk: ChunkId, equal_in: Option<OpenNum>, now: Micros) {
+        self.results.remove(&chunk);
+        if self.jobs.remove(&chunk).is_some_and(|job| job.reason == Reason::Demanded) {
+            if self.results.len() >= RESULTS_MAX {
+                self.results.clear();
+            }
+            self.results.insert(
+                chunk,
+                (equal_in, now.plus_ms(if equal_in.is_some() { EQUAL_MS } else { FAILED_MS })),
+            );
+        }
+    }
+
+    /// Returns the most urgent replicas of each server that has no outstanding call.
+    pub(super) fn next_batches(&self) -> BTreeMap<ServerNum, Batch> {
+        let mut batches = BTreeMap::new();
+        for (chunk, &Job { reason, ref step, .. }) in &self.jobs {
+            let Step::Hashing((version, _), hashes) = step else { continue };
+            for (server, _) in hashes
+                .iter()
+                .filter(|(server, hash)| *hash == ReplicaHash::Postponed && !self.calls.contains_key(server))
+            {
+                let batch = batches.entry(*server).or_insert(Batch { reason, chunks: Vec::new() });
+                if reason > batch.reason {
+                    *batch = Batch { reason, chunks: Vec::new() };
+                }
+                if reason == batch.reason && batch.chunks.len() < COMMAND_BATCH {
+                    batch.chunks.push((*chunk, *version));
+                }
+            }
+        }
+        batches
+    }
+
+    /// Records a call, and returns its number.
+    pub(super) fn begin_call(&mut self, server: ServerNum, batch: Batch) -> u64 {
+        self.last_call += 1;
+        self.calls.insert(server, (self.last_call, batch));
+        self.last_call
+    }
+
+    pub(super) fn calls(&self) -> impl Iterator<Item = (ServerNum, u64)> + '_ {
+        self.calls.iter().map(|(server, (number, _))| (*server, *number))
+    }
+
+    /// Records the results of a call. The replicas without one are unavailable.
+    pub(super) fn end_call(&mut self, server: ServerNum, number: u64, results: &[ReplicaHash]) {
+        let Some((_, (_, batch))) = self.calls.extract_if(server..=server, |_, call| call.0 == number).next()
+        else {
+            return;
+        };
+        for (at, (chunk, asked)) in batch.chunks.iter().enumerate() {
+            if let Some(Job { step: Step::Hashing((version, _), hashes), .. }) = self.jobs.get_mut(chunk)
+                && let Some((_, hash)) =
+                    hashes.iter_mut().find(|(member, _)| *member == server && version == asked)
+            {
+                *hash = results.get(at).copied().unwrap_or(ReplicaHash::Unavailable);
+            }
+        }
+    }
+}

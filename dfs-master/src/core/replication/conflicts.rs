@@ -1,0 +1,154 @@
+//! Logs and reports conflicts: blocks in which replicas differ that have applied the same writes.
+
+use dfs_proto::admin::{ConflictId, Severity};
+use dfs_proto::control::{BlocksAction, ReplicaBlocks};
+use dfs_proto::ids::{ChunkId, LogIndex, ServerNum, SessionId};
+use dfs_proto::units::BLOCK_SIZE;
+
+use crate::core::Core;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::command::{Command, CommandResult};
+use crate::core::state::comparison::{ComparisonCommand, Conflict, Dispute};
+
+/// The most conflicts in the state. Further ones are reported, and are repaired after others have been released.
+const CONFLICTS_MAX: usize = 65_536;
+
+impl Core {
+    pub(crate) fn blocks_request(
+        &self,
+        ConflictId { chunk, version }: ConflictId,
+        action: BlocksAction,
+    ) -> ReplicaBlocks {
+        ReplicaBlocks { term: self.term(), chunk, version, action }
+    }
+
+    /// Returns the request that reads a server's version of a conflict's blocks.
+    pub(crate) fn read_version(
+        &self,
+        id: ConflictId,
+        conflict: &Conflict,
+        server: ServerNum,
+        blocks: Vec<u32>,
+    ) -> ReplicaBlocks {
+        self.blocks_request(id, BlocksAction::Read { blocks, is_saved: conflict.saved.contains(&server) })
+    }
+
+    pub(super) fn available_winners(&self, dispute: &Dispute) -> impl Iterator<Item = ServerNum> {
+        dispute.winners.iter().copied().filter(|server| self.cluster.servers().is_up(*server, self.now.mono))
+    }
+
+    /// Returns a slot under which an operator finds the chunk, if need be in a snapshot.
+    pub(crate) fn visible_slot(&self, chunk: ChunkId, meta: &ChunkMeta) -> ChunkSlot {
+        self.state.visible_slots(chunk, meta).next().unwrap_or(ChunkSlot { ino: meta.ino, index: meta.index })
+    }
+
+    /// Returns whether the log can take another conflict. Records an event if it cannot.
+    pub(super) fn may_log_conflict(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let remedy = match &self.state.comparison {
+            comparison if !comparison.has_begun() => "upgrade all masters",
+            comparison if comparison.conflicts.len() >= CONFLICTS_MAX => {
+                "release earlier conflicts with `dfs conflict release`"
+            }
+            _ => return true,
+        };
+        self.report_unlogged(chunk, meta, remedy);
+        false
+    }
+
+    fn report_unlogged(&mut self, chunk: ChunkId, meta: &ChunkMeta, remedy: &str) {
+        let path = self.path_label(self.visible_slot(chunk, meta).ino);
+        let message = format!(
+            "the replicas of {path} differ (chunk {chunk}) and cannot be repaired yet; {remedy}, then run `dfs scrub start`"
+        );
+        self.event(Severity::Error, "replicas-differ", &message);
+    }
+
+    pub(super) fn propose_conflict(
+        &mut self,
+        id: ConflictId,
+        (saved, unsaved): (Vec<ServerNum>, Vec<ServerNum>),
+        losers: Vec<ServerNum>,
+        disputes: Vec<Dispute>,
+    ) -> bool {
+        let Some(meta) = self.state.chunks.get(id.chunk) else { return false };
+        if saved.is_empty() {
+            self.report_unlogged(
+                id.chunk,
+                &meta,
+                "no server could save its version: check their disks and free space",
+            );
+            return false;
+        }
+        let slot = self.visible_slot(id.chunk, &meta);
+        let blocks = disputes.iter().flat_map(|dispute| dispute.blocks.iter()).collect();
+        let conflict =
+            Conflict { slot, path: self.path_label(slot.ino), blocks, saved, unsaved, losers, disputes };
+        self.propose_own(Command::Comparison(ComparisonCommand::Found(id, Box::new(conflict))))
+    }
+
+    pub(crate) fn comparison_applied(
+        &mut self,
+        index: LogIndex,
+        command: &ComparisonCommand,
+        result: &CommandResult,
+    ) {
+        match command {
+            ComparisonCommand::Begin | ComparisonCommand::Advance(_) => self.replication.passes.logged(),
+            ComparisonCommand::Compared(_) => self.compared_logged(),
+            ComparisonCommand::Found(id, conflict) => {
+                if *result == CommandResult::Done {
+                    self.report_conflict(id.chunk, conflict);
+                    self.recall_cached_data(id.chunk);
+                }
+                self.conflict_logged(*id);
+            }
+            ComparisonCommand::Choose(id, _) => self.replication.comparisons.repair(id.chunk),
+            ComparisonCommand::Repair(activation, _) => {
+                self.activate_applied(index, std::slice::from_ref(activation))
+            }
+            ComparisonCommand::Release(_) => self.cluster.request_scan(),
+        }
+    }
+
+    fn report_conflict(&mut self, chunk: ChunkId, conflict: &Conflict) {
+        let names = |servers: &[ServerNum]| {
+            servers.iter().map(|server| self.server_name(*server)).collect::<Vec<_>>().join(", ")
+        };
+        let blocks = conflict.blocks.to_vec();
+        let start = conflict.slot.index.0.saturating_mul(self.state.ns.chunk_size().bytes().into());
+        let offset = start.saturating_add(blocks.first().map_or(0, |block| u64::from(block * BLOCK_SIZE)));
+        let (severity, mut outcome) = if conflict.is_undecided() {
+            (
+                Severity::Error,
+                "there is no majority, so reads and writes there fail until you choose a version".to_owned(),
+            )
+        } else {
+            (
+                Severity::Warning,
+                format!("the data on {} is outvoted, and is kept for inspection", names(&conflict.losers)),
+            )
+        };
+        if !conflict.unsaved.is_empty() {
+            outcome += &format!(
+                "; the replica on {} stays out of service until the conflict is released",
+                names(&conflict.unsaved)
+            );
+        }
+        let count = if blocks.len() == 1 { "1 block".to_owned() } else { format!("{} blocks", blocks.len()) };
+        let message = format!(
+            "the replicas of {} differ at offset {offset} ({count} of chunk {chunk}): {outcome}; see `dfs conflict list`",
+            conflict.path
+        );
+        self.event(severity, "replicas-differ", &message);
+    }
+
+    /// Recalls the grants under which clients cache a chunk whose data has changed without a write.
+    pub(crate) fn recall_cached_data(&mut self, chunk: ChunkId) {
+        let Some(meta) = self.state.chunks.get(chunk) else { return };
+        for ChunkSlot { ino, .. } in meta.slots() {
+            if self.clear_grants(ino, SessionId(0), true).is_err() {
+                log::info!("inode {ino}: recalling grants");
+            }
+        }
+    }
+}

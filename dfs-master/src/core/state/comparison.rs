@@ -1,0 +1,243 @@
+//! The logged part of the comparison of replicas by content: which chunks were never compared, where the scrubs continue, and the
+//! conflicts that were found. Variants and fields are append-only.
+
+mod id_ranges;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use dfs_proto::admin::ConflictId;
+use dfs_proto::contents::BlockSet;
+use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::units::Timespec;
+use serde::{Deserialize, Serialize};
+
+use self::id_ranges::IdRanges;
+use super::State;
+use super::chunks::{ChunkSlot, ChunkState};
+use super::command::{Activation, CommandResult};
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ComparisonCommand {
+    /// Marks the existing chunks as never compared. Later ones are written under masters that keep replicas equal.
+    Begin,
+    /// Each of these ranges begins with a chunk that needs no first comparison any more, or has no chunk.
+    Compared(Vec<Range<ChunkId>>),
+    Advance(Cursors),
+    /// A recovery has found a conflict.
+    Found(ConflictId, Box<Conflict>),
+    /// See [`dfs_proto::admin::Resolution`].
+    Choose(ConflictId, ServerNum),
+    /// Completes a recovery whose members have all received the winning versions of these disputes.
+    Repair(Activation, Vec<(ConflictId, Dispute)>),
+    Release(ConflictId),
+}
+
+/// Where the passes over all chunks continue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Cursors {
+    pub periodic: ChunkId,
+    /// When the periodic pass was due to reach its cursor, in milliseconds since 1970.
+    pub periodic_ms: u64,
+    /// The cursor of a forced pass, and the server to whose chunks it is limited.
+    pub forced: Option<(ChunkId, Option<ServerNum>)>,
+}
+
+/// Blocks in which replicas differed that had applied the same writes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Conflict {
+    /// A slot that referenced the chunk at the time, and its file's path.
+    pub slot: ChunkSlot,
+    pub path: String,
+    pub blocks: BlockSet,
+    /// The servers that have saved their version of the blocks.
+    pub saved: Vec<ServerNum>,
+    /// The servers that could not. Their whole replicas are kept instead, and are neither deleted nor backfilled.
+    pub unsaved: Vec<ServerNum>,
+    /// The servers whose version has lost for some block.
+    pub losers: Vec<ServerNum>,
+    /// The blocks that are not repaired yet. No server serves them.
+    pub disputes: Vec<Dispute>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Dispute {
+    pub blocks: BlockSet,
+    /// The servers that have the winning version. Empty without a majority, until an operator has chosen.
+    pub winners: Vec<ServerNum>,
+}
+
+impl Conflict {
+    /// Returns the servers that keep a version.
+    pub fn keepers(&self) -> impl Iterator<Item = ServerNum> + '_ {
+        self.saved.iter().chain(&self.unsaved).copied()
+    }
+
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        self.disputes.iter().any(|dispute| dispute.winners.is_empty())
+    }
+
+    fn choose(&mut self, server: ServerNum) {
+        let is_undecided = self.is_undecided();
+        if !self.disputes.is_empty() {
+            self.losers = self
+                .keepers()
+                .filter(|other| *other != server || (is_undecided && self.losers.contains(other)))
+                .collect();
+        }
+        for dispute in self.disputes.iter_mut().filter(|dispute| dispute.winners.is_empty() || !is_undecided)
+        {
+            dispute.winners = vec![server];
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Comparison {
+    has_begun: bool,
+    uncompared: Arc<IdRanges>,
+    /// See [`dfs_proto::admin::ComparisonReport::unverifiable`].
+    pub unverifiable: u64,
+    pub cursors: Cursors,
+    pub conflicts: Arc<BTreeMap<ConflictId, Conflict>>,
+}
+
+/// An entry of the checkpoint's section.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Entry {
+    Head { unverifiable: u64, cursors: Cursors },
+    Uncompared(Range<ChunkId>),
+    Conflict(ConflictId, Conflict),
+}
+
+/// Returns a wall-clock time as in [`Cursors::periodic_ms`].
+#[must_use]
+pub fn wall_ms(wall: Timespec) -> u64 {
+    u64::try_from(wall.sec).unwrap_or(0).saturating_mul(1000).saturating_add((wall.nsec / 1_000_000).into())
+}
+
+impl Comparison {
+    #[must_use]
+    pub fn has_begun(&self) -> bool {
+        self.has_begun
+    }
+
+    /// Returns whether an earlier release may have left the chunk with different replicas.
+    #[must_use]
+    pub fn is_uncompared(&self, chunk: ChunkId) -> bool {
+        !self.has_begun || self.uncompared.contains(chunk)
+    }
+
+    /// Returns the ranges of uncompared IDs from `first` on.
+    pub fn uncompared_from(&self, first: ChunkId) -> impl Iterator<Item = Range<ChunkId>> + '_ {
+        self.uncompared.starting_at(first)
+    }
+
+    pub fn conflicts_of(&self, chunk: ChunkId) -> impl Iterator<Item = (&ConflictId, &Conflict)> {
+        self.conflicts
+            .range(ConflictId { chunk, version: ChunkVersion(0) }..)
+            .take_while(move |(id, _)| id.chunk == chunk)
+    }
+
+    pub fn disputes(&self, chunk: ChunkId) -> impl Iterator<Item = &Dispute> {
+        self.conflicts_of(chunk).flat_map(|(_, conflict)| &conflict.disputes)
+    }
+
+    #[must_use]
+    pub fn is_disputed(&self, chunk: ChunkId) -> bool {
+        self.disputes(chunk).next().is_some()
+    }
+
+    #[must_use]
+    pub fn disputed_blocks(&self, chunk: ChunkId) -> BlockSet {
+        self.disputes(chunk).flat_map(|dispute| dispute.blocks.iter()).collect()
+    }
+
+    /// Returns the servers whose replicas of the chunk are kept for an operator; see [`Conflict::unsaved`].
+    pub fn unsaved(&self, chunk: ChunkId) -> impl Iterator<Item = ServerNum> {
+        self.conflicts_of(chunk).flat_map(|(_, conflict)| &conflict.unsaved).copied()
+    }
+
+    /// Marks a clone as uncompared if its source is, because each member has copied its own replica.
+    pub(super) fn inherit(&mut self, source: ChunkId, clone: ChunkId) {
+        if self.uncompared.contains(source) {
+            Arc::make_mut(&mut self.uncompared).insert(clone..ChunkId(clone.0 + 1));
+        }
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = Entry> + '_ {
+        let head =
+            self.has_begun.then_some(Entry::Head { unverifiable: self.unverifiable, cursors: self.cursors });
+        let conflicts = self.conflicts.iter().map(|(id, conflict)| Entry::Conflict(*id, conflict.clone()));
+        head.into_iter().chain(self.uncompared_from(ChunkId(0)).map(Entry::Uncompared)).chain(conflicts)
+    }
+
+    pub(super) fn restore(&mut self, entry: Entry) {
+        self.has_begun = true;
+        match entry {
+            Entry::Head { unverifiable, cursors } => {
+                (self.unverifiable, self.cursors) = (unverifiable, cursors)
+            }
+            Entry::Uncompared(range) => Arc::make_mut(&mut self.uncompared).insert(range),
+            Entry::Conflict(id, conflict) => _ = Arc::make_mut(&mut self.conflicts).insert(id, conflict),
+        }
+    }
+}
+
+impl State {
+    /// Returns whether a conflict keeps some blocks of an existing chunk from being served.
+    #[must_use]
+    pub fn is_unresolved(&self, id: ConflictId, conflict: &Conflict) -> bool {
+        !conflict.disputes.is_empty() && self.chunks.contains(id.chunk)
+    }
+
+    pub(super) fn apply_comparison(&mut self, command: &ComparisonCommand, wall: Timespec) -> CommandResult {
+        let is_recovering = |chunk, version| {
+            self.chunks.get(chunk).is_some_and(|meta| meta.state == ChunkState::Recovering(version))
+        };
+        let comparison = &mut self.comparison;
+        match command {
+            ComparisonCommand::Begin if comparison.has_begun => {}
+            ComparisonCommand::Begin => {
+                (comparison.has_begun, comparison.cursors.periodic_ms) = (true, wall_ms(wall));
+                Arc::make_mut(&mut comparison.uncompared).insert(ChunkId(0)..self.chunks.end());
+            }
+            _ if !comparison.has_begun => return CommandResult::Failed(Status::Invalid),
+            ComparisonCommand::Compared(ranges) => {
+                for range in ranges {
+                    let is_coded = self.chunks.get(range.start).is_some_and(|meta| meta.is_coded());
+                    comparison.unverifiable += u64::from(is_coded && comparison.is_uncompared(range.start));
+                    Arc::make_mut(&mut comparison.uncompared).remove(range);
+                }
+            }
+            ComparisonCommand::Advance(cursors) => comparison.cursors = *cursors,
+            ComparisonCommand::Found(id, conflict) if is_recovering(id.chunk, id.version) => {
+                Arc::make_mut(&mut comparison.conflicts).insert(*id, Conflict::clone(conflict));
+            }
+            ComparisonCommand::Repair(activation, repaired)
+                if is_recovering(activation.chunk, activation.version) =>
+            {
+                for (id, dispute) in repaired {
+                    // A dispute stays if an operator has chosen another winner meanwhile.
+                    Arc::make_mut(&mut comparison.conflicts)
+                        .entry(*id)
+                        .and_modify(|it| it.disputes.retain(|other| other != dispute));
+                }
+                return self.activate(std::slice::from_ref(activation));
+            }
+            ComparisonCommand::Found(..) | ComparisonCommand::Repair(..) => {
+                return CommandResult::Failed(Status::WrongChunkVersion);
+            }
+            ComparisonCommand::Choose(id, server) => {
+                Arc::make_mut(&mut comparison.conflicts)
+                    .entry(*id)
+                    .and_modify(|conflict| conflict.choose(*server));
+            }
+            ComparisonCommand::Release(id) => _ = Arc::make_mut(&mut comparison.conflicts).remove(id),
+        }
+        CommandResult::Done
+    }
+}
