@@ -88,6 +88,22 @@ pub fn flip(path: &Path, at: u64, bit: u8) -> std::io::Result<()> {
     file.write_all_at(&[byte[0] ^ 1 << (bit % 8)], at)
 }
 
+/// The CRC32C polynomial. Adding it to a block at any offset changes the data, but not the checksum.
+pub const POLYNOMIAL: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
+
+/// Adds [`POLYNOMIAL`] to a file, and syncs it.
+///
+/// # Errors
+/// When the file is missing or too short.
+pub fn change_keeping_crc(path: &Path, at: u64) -> std::io::Result<()> {
+    let file = fs::OpenOptions::new().read(true).write(true).open(path)?;
+    let mut bytes = [0; POLYNOMIAL.len()];
+    file.read_exact_at(&mut bytes, at)?;
+    bytes.iter_mut().zip(POLYNOMIAL).for_each(|(byte, term)| *byte ^= term);
+    file.write_all_at(&bytes, at)?;
+    file.sync_data()
+}
+
 /// Sums the scrub counter `of` over all servers.
 #[must_use]
 pub fn sum(status: &Value, of: &str) -> u64 {
@@ -104,6 +120,7 @@ pub fn scrub(cluster: &Cluster) -> Value {
     cluster.wait_for("every disk scrubbed", |_| {
         let status = cluster.json(&["scrub", "status"]);
         passes(&status).iter().zip(&before).all(|(now, before)| now > before)
+            && status["comparison"]["forced"] != true
     });
     cluster.json(&["scrub", "status"])
 }

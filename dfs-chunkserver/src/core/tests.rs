@@ -4,6 +4,7 @@
 mod bench;
 mod clones;
 mod closes;
+mod contents;
 mod durable_writes;
 mod full_disk;
 mod learners;

@@ -658,6 +658,7 @@ impl Cluster {
                 target.write(chunk, version, config, source.applied.0, source.digest);
                 if let Some(replica) = target.replicas.get_mut(&chunk) {
                     (replica.active, replica.learner, replica.synced) = (false, true, source.synced);
+                    replica.blocks = source.blocks;
                 }
             }
             let ready = ready && !full;

@@ -1,17 +1,20 @@
 //! A fake chunk server that executes the master's calls in memory.
 
+mod contents;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_master::core::ConnId;
 use dfs_proto::checksum::digest_of;
 use dfs_proto::chunk::Member;
+use dfs_proto::contents::BlockSet;
 use dfs_proto::control::{
     AddLearner, Applied, Apply, BuildChunk, Built, ChunkHeat, CloneChunk, Close, CloseAnswer, CloseChunk,
     Closed, CopyReport, Delete, Deleted, DiskReport, Examine, Examined, Fence, FenceAnswer, Fenced,
     HeldReplica, HeldState, Holdings, Look, Reconcile, Reconciled, Register, ReplicaClass, ReplicaInfo,
-    ReplicaState, ReportReplicas, ReportedReplicas, ScrubReport, ServerEvent, ServerLoad, Settle, StartScrub,
-    Withdraw, WithdrawChunk, Withdrawn, Zero,
+    ReplicaState, ReportReplicas, ReportedReplicas, ScrubReport, ServerEvent, ServerFeatures, ServerLoad,
+    Settle, StartScrub, Withdraw, WithdrawChunk, Withdrawn, Zero,
 };
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, OsBootId, Seq,
@@ -25,6 +28,9 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+/// One byte for each block of a replica, with which that block is filled.
+pub(crate) type Blocks = [u8; 3];
 
 #[derive(Clone, Debug)]
 pub(crate) struct Replica {
@@ -43,6 +49,9 @@ pub(crate) struct Replica {
     /// The mode of each reconciliation so far.
     pub(crate) reconciled: Vec<Settle>,
     pub(crate) digest: u128,
+    /// Independent of the digest, like blocks that end in their own CRC.
+    pub(crate) blocks: Blocks,
+    pub(crate) disputed: BlockSet,
     pub(crate) open_num: OpenNum,
     /// It is finalized: it refuses writes of this write epoch, and its header has its digest.
     pub(crate) closed: bool,
@@ -58,6 +67,7 @@ pub(crate) struct FakeServer {
     pub(crate) tcp: String,
     pub(crate) boot: BootId,
     pub(crate) conn: ConnId,
+    pub(crate) features: ServerFeatures,
     pub(crate) alive: bool,
     /// The process runs, but no message gets through.
     pub(crate) cut_off: bool,
@@ -68,6 +78,12 @@ pub(crate) struct FakeServer {
     pub(crate) applied: u64,
     pub(crate) replicas: BTreeMap<ChunkId, Replica>,
     pub(crate) fences: BTreeMap<ChunkId, ChunkVersion>,
+    /// Its versions of conflicts.
+    pub(crate) saved: BTreeMap<(ChunkId, ChunkVersion), Blocks>,
+    /// Selects the steps of a comparison that fail.
+    pub(crate) refuses: fn(&dfs_proto::control::BlocksAction) -> bool,
+    /// The number of replicas that it has hashed.
+    pub(crate) hashed: usize,
     pub(crate) ended_sessions: u32,
     pub(crate) deleted: Vec<ChunkId>,
     pub(crate) backfill_requests: Vec<AddLearner>,
@@ -136,6 +152,7 @@ impl FakeServer {
             tcp: format!("10.0.0.{id}:7000"),
             boot: BootId(u64::try_from(id).unwrap() * 1000),
             conn,
+            features: ServerFeatures::ALL,
             alive: true,
             cut_off: false,
             stalled: false,
@@ -143,6 +160,9 @@ impl FakeServer {
             applied: 0,
             replicas: BTreeMap::new(),
             fences: BTreeMap::new(),
+            saved: BTreeMap::new(),
+            refuses: |_| false,
+            hashed: 0,
             ended_sessions: 0,
             deleted: Vec::new(),
             backfill_requests: Vec::new(),
@@ -207,7 +227,7 @@ impl FakeServer {
             max_term: self.max_term,
             max_meta_index: self.max_meta_index,
             max_chunk: self.replicas.keys().max().copied(),
-            features: dfs_proto::control::ServerFeatures::ALL,
+            features: self.features,
         }
     }
 
@@ -280,6 +300,8 @@ impl FakeServer {
                 bad_blocks: 0,
                 reconciled: Vec::new(),
                 digest,
+                blocks: Blocks::default(),
+                disputed: BlockSet::default(),
                 open_num: OpenNum(1),
                 closed: false,
                 zeroed: None,
@@ -349,6 +371,8 @@ impl FakeServer {
                 replicas.retain(|replica| chunks.contains(&replica.chunk));
                 encode(&ReportedReplicas { replicas })
             }
+            Op::HashReplicas => encode(&self.hash_replicas(&decode(body))),
+            Op::ReplicaBlocks => encode(&self.replica_blocks(decode(body))?),
             Op::Look => encode(&self.list_replicas(decode::<Look>(body).from)),
             Op::Examine => {
                 let examine: Examine = decode(body);
@@ -455,6 +479,8 @@ impl FakeServer {
                     reconciled: Vec::new(),
                     // The replica has no file.
                     digest: digest_of(&[]).0,
+                    blocks: Blocks::default(),
+                    disputed: BlockSet::default(),
                     open_num: OpenNum(1),
                     closed: false,
                     zeroed: None,
@@ -467,7 +493,7 @@ impl FakeServer {
                 (replica.active, replica.learner) = (true, false);
                 replica.class = ReplicaClass::Intact;
                 (replica.open_num, replica.closed) = (config.open_num, config.closed);
-                replica.members = config.members;
+                (replica.members, replica.disputed) = (config.members, config.disputed);
                 self.fences.remove(&config.chunk);
             }
             ServerEvent::NotMember { chunk, .. } => {
@@ -516,6 +542,7 @@ impl FakeServer {
             bad_blocks: replica.bad_blocks,
             digest: replica.digest,
             ops: Vec::new(),
+            proof: self.features.has(ServerFeatures::CONTENTS).then(|| replica.proof()),
         })
     }
 }

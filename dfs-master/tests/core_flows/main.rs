@@ -63,6 +63,8 @@ mod balancing {
 
 mod replication {
     mod coding;
+    mod comparison;
+    mod equality;
     mod finalize;
     mod garbage;
     mod removal;

@@ -125,7 +125,7 @@ fn block_rolled_back_under_a_running_server_is_repaired() {
 /// A disk lost a write together with its checksum, so the replica is self-consistent. Only the digest recorded at
 /// finalization shows which of the two replicas is right.
 #[test]
-fn primary_whose_disk_lost_a_write_is_backfilled_from_the_secondary() {
+fn primary_whose_disk_lost_a_write_is_repaired_from_the_secondary() {
     let cluster = Cluster::up(&[
         "--chunk-size",
         "1048576",
@@ -158,8 +158,7 @@ fn primary_whose_disk_lost_a_write_is_backfilled_from_the_secondary() {
     cluster.wait_for("the divergence is detected", |_| {
         sum(&cluster.json(&["scrub", "status"]), "diverged") == 1
     });
-    // The replica is excluded only after it is counted. It returns as the last member.
-    cluster.wait_for("the replica is backfilled", |_| cluster.holders(&path).get(1) == Some(&server));
+    assert_eq!(cluster.json(&["conflict", "list"])[0]["state"], "repaired");
     let bodies = bodies(&cluster, &chunks_of(&cluster, &path).remove(0));
     let at = usize::try_from(DATA_AT - TABLE_AT + 7 * BLOCK).unwrap();
     assert!(bodies.len() == 2 && bodies.iter().all(|body| body[at..at + BLOCK_LEN] == block(999)));

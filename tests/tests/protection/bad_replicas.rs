@@ -23,7 +23,7 @@ free() { json "[.servers[] | select(.name == \"$1\") | .disks[].free_bytes] | ad
 agrees() { diff -r d "$LOCAL/d"; for name; do diff -r "d/.snapshots/$name" "$LOCAL/$name"; done; }
 "#;
 
-fn run(cluster: &Cluster, script: &str) {
+pub(crate) fn run(cluster: &Cluster, script: &str) {
     Shell::new(cluster).with_credential(cluster.admin_credential()).run(&format!("{FUNCTIONS}{script}"));
 }
 

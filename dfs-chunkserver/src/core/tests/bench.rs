@@ -108,6 +108,7 @@ pub(crate) fn sealed(cap: Capability) -> Capability {
 pub(crate) fn active(version: u32, config: u32, members: Vec<Member>) -> ActiveConfig {
     ActiveConfig {
         coded: false,
+        disputed: dfs_proto::contents::BlockSet::default(),
         chunk: CHUNK,
         version: ChunkVersion(version),
         config: ConfigNum(config),
@@ -589,7 +590,18 @@ impl Bench {
         }
         for n in servers {
             assert!(self.nodes[&num(*n)].store.verify(CHUNK).unwrap().bad.is_empty());
+            assert!(self.bytes(*n) == self.bytes(servers[0]), "the data on server {n} differs");
         }
+    }
+
+    /// Returns the data of a server's replica.
+    pub(crate) fn bytes(&self, server: u16) -> Vec<u8> {
+        let (store, mut bytes) = (&self.nodes[&num(server)].store, Vec::new());
+        for offset in (0..store.extent(CHUNK).unwrap()).step_by(4096) {
+            bytes.extend_from_slice(&store.read(CHUNK, offset, 4096, ReadMode::MayBlock).unwrap().data);
+            bytes.resize(offset as usize + 4096, 0);
+        }
+        bytes
     }
 }
 

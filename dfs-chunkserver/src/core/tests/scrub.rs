@@ -1,14 +1,11 @@
-//! The scrub visits every replica in time, repairs corruption and reports diverged replicas.
+//! The scrub visits every replica in time, and repairs corruption.
 
-use dfs_proto::checksum::crc32c;
-use dfs_proto::chunk::Range;
 use dfs_proto::control::StartScrub;
-use dfs_proto::meta::Suspicion;
 
 use super::bench::{Bench, CHUNK, Packet, TERM, num};
 use crate::core::SCRUB_PERIOD_MS;
 use crate::core::io::{DiskOp, Input, Reply};
-use crate::store::{BadPart, Write};
+use crate::store::BadPart;
 
 const DATA_AT: u64 = 128 << 10;
 const TABLE_AT: u64 = 8192;
@@ -155,52 +152,4 @@ fn replica_with_a_missing_file_is_reported_as_lost() {
     force_scrub(&mut bench, 2);
     bench.pass(20, &[1, 2]);
     assert!(bench.troubles.iter().any(|(from, report)| *from == num(2) && report.failed == [CHUNK]));
-}
-
-/// Overwrites a block of one replica, with a matching checksum.
-fn diverge(bench: &Bench, server: u16) {
-    let bytes = vec![9; 4096];
-    let range = Range { offset: 4096, len: 4096 };
-    let write = Write { ranges: &[range], data: &bytes, crcs: &[crc32c(&bytes).0] };
-    bench.nodes[&num(server)].store.write(CHUNK, &write).unwrap();
-}
-
-fn diverged(bench: &Bench) -> Vec<u16> {
-    let reports = bench.troubles.iter().flat_map(|(_, trouble)| trouble.reports.iter());
-    reports.filter(|report| report.what == Suspicion::Diverged).map(|report| report.server.0).collect()
-}
-
-#[test]
-fn diverged_replicas_are_reported_and_the_majority_wins() {
-    for (members, diverging, blamed) in
-        [(vec![1, 2, 3], 2, 2), (vec![1, 2, 3], 1, 1), (vec![1, 2], 1, 2), (vec![1, 2], 2, 2)]
-    {
-        let mut bench = Bench::new(3);
-        bench.create(&members);
-        bench.pass_commits();
-        force_scrub(&mut bench, 1);
-        bench.pass(20, &[1, 2, 3]);
-        assert!(diverged(&bench).is_empty(), "they agree");
-        diverge(&bench, diverging);
-        force_scrub(&mut bench, 1);
-        bench.pass(20, &[1, 2, 3]);
-        assert_eq!(diverged(&bench), [blamed], "{members:?}, {diverging} differs");
-        assert_eq!(bench.nodes[&num(1)].core.scrub_report(bench.now).diverged, 1);
-    }
-}
-
-#[test]
-fn digests_overtaken_by_a_write_are_ignored() {
-    let mut bench = Bench::new(2);
-    bench.create(&[1, 2]);
-    bench.pass_commits();
-    bench
-        .hold(|packet| matches!(packet, Packet::Peer { input: Input::ForwardSync { digest: true, .. }, .. }));
-    force_scrub(&mut bench, 1);
-    bench.pass(20, &[1, 2]);
-    assert_eq!(bench.held.len(), 1);
-    bench.write(1, bench.cap(1, 1), 2, Range { offset: 0, len: 4096 }, 2);
-    bench.release();
-    bench.pass(20, &[1, 2]);
-    assert!(diverged(&bench).is_empty(), "the primary's digest is from before the write");
 }

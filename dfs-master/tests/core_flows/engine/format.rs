@@ -5,11 +5,12 @@ use std::path::Path;
 
 use dfs_master::core::policy::Thresholds;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
-use dfs_master::core::state::chunks::{Fragment, Stripe};
+use dfs_master::core::state::chunks::{ChunkSlot, Fragment, Stripe};
 use dfs_master::core::state::command::{
     AcceptDataLoss, Activation, BlockCount, Command, CommitFile, FinalizedChunk, LearnerChange,
     MemberRemoval, NewChunk, Origin, Record, Unshare, Unused, VERSION,
 };
+use dfs_master::core::state::comparison::{ComparisonCommand, Conflict, Cursors, Dispute};
 use dfs_master::core::state::dir_grants::{DirCommand, Step};
 use dfs_master::core::state::group::{GroupCommand, Leases, Master};
 use dfs_master::core::state::namespace::{Caller, SubtreeId};
@@ -21,7 +22,7 @@ use dfs_master::core::state::storage::{Basis, StorageCommand};
 use dfs_master::core::state::uploads::{Target, UploadCommand};
 use dfs_master::core::state::{Mark, State};
 use dfs_master::wal::ConfState;
-use dfs_proto::admin::{ClusterEvent, Cold, Goal, Setting, Severity};
+use dfs_proto::admin::{ClusterEvent, Cold, ConflictId, Goal, Setting, Severity};
 use dfs_proto::coding::{Code, Shape};
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, NodeId, OpenNum,
@@ -659,6 +660,51 @@ fn log_mirror_record_and_checkpoint_match_their_fixtures() {
     apply_all(&mut state, samples.clone());
     assert_eq!(include_str!("../../fixtures/record.v12"), hex_lines(12, samples));
     assert_eq!(include_str!("../../fixtures/checkpoint.v12"), checkpoint_lines(&state));
+}
+
+#[test]
+fn comparison_records_and_checkpoint_match_their_fixtures() {
+    let (id, [first, second]) =
+        (ConflictId { chunk: ChunkId(2), version: ChunkVersion(3) }, [1, 300].map(ServerNum));
+    let dispute = Dispute { blocks: [9].into_iter().collect(), winners: vec![first] };
+    let conflict = Conflict {
+        slot: ChunkSlot { ino: Ino(9), index: ChunkIndex(4) },
+        path: "/f".into(),
+        blocks: [0, 9].into_iter().collect(),
+        saved: vec![first],
+        unsaved: vec![second],
+        losers: vec![second, first],
+        disputes: vec![dispute.clone()],
+    };
+    let activation = Activation {
+        chunk: id.chunk,
+        version: id.version,
+        config: ConfigNum(5),
+        members: vec![first],
+        lossy: false,
+    };
+    let samples = [
+        ComparisonCommand::Begin,
+        ComparisonCommand::Compared(vec![ChunkId(0)..ChunkId(1), ChunkId(7)..ChunkId(9)]),
+        ComparisonCommand::Advance(Cursors {
+            periodic: ChunkId(6),
+            periodic_ms: 7,
+            forced: Some((ChunkId(8), Some(second))),
+        }),
+        ComparisonCommand::Found(id, Box::new(conflict.clone())),
+        ComparisonCommand::Choose(id, second),
+        ComparisonCommand::Repair(activation, vec![(id, dispute)]),
+        ComparisonCommand::Release(id),
+    ]
+    .map(Command::Comparison);
+    let mut state = directory_state();
+    apply_all(&mut state, samples.clone());
+    state.comparison.conflicts = std::sync::Arc::new([(id, conflict)].into());
+    assert!(state.comparison.is_uncompared(ChunkId(1)));
+    assert_eq!(
+        [include_str!("../../fixtures/record.v13"), include_str!("../../fixtures/checkpoint.v13")],
+        [hex_lines(13, samples), checkpoint_lines(&state)]
+    );
 }
 
 /// Returns the blocks of a checkpoint, after checking that they load.

@@ -1,0 +1,239 @@
+//! The comparison of replicas by content: its passes, the vote, and the operator's choice. All replicas have the same digest.
+
+use dfs_master::core::state::command::{COMPARISON_VERSION, VERSION};
+use dfs_proto::admin::{
+    ClusterStatus, ComparisonReport, ConflictId, ConflictReport, ConflictState, Damaged, DrainServer,
+    ListConflicts, ReadConflict, Resolution, ResolveConflict, ScrubNow,
+};
+use dfs_proto::conn::Role;
+use dfs_proto::control::{BlocksAction, DiskScrub, ServerFeatures};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::request::Request;
+use dfs_proto::status::Status;
+
+use super::coding::set_cold;
+use crate::cluster::Cluster;
+use crate::fake::Blocks;
+
+/// A cluster with a finalized chunk, and the chunk's first members.
+struct Site {
+    cluster: Cluster,
+    chunk: ChunkId,
+    servers: Vec<ServerNum>,
+}
+
+impl Site {
+    fn new(versions: &[Blocks]) -> Site {
+        Site::of_format(VERSION, versions)
+    }
+
+    fn of_format(format: u8, versions: &[Blocks]) -> Site {
+        let goal = u8::try_from(versions.len()).unwrap();
+        let mut cluster =
+            Cluster::with(4, goal, |config| (config.record_version, config.cold_min_bytes) = (format, 1));
+        let chunk = cluster.finalized_files("f", 3)[1];
+        let servers: Vec<_> = cluster.members(chunk).iter().collect();
+        for (server, blocks) in servers.iter().zip(versions) {
+            cluster.server_mut(*server).replicas.get_mut(&chunk).unwrap().blocks = *blocks;
+        }
+        Site { cluster, chunk, servers }
+    }
+
+    fn order<R: Request>(&mut self, request: &R) -> Result<R::Reply, Status> {
+        let tool = self.cluster.connect(Role::Tool);
+        self.cluster.call(tool, request)
+    }
+
+    /// Lets time pass, and completes the backfills.
+    fn run(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.cluster.run(1_000);
+            (0..4).for_each(|at| self.cluster.complete_backfills(self.cluster.servers[at].num));
+        }
+    }
+
+    fn scrub(&mut self) {
+        self.order(&ScrubNow { server: None }).unwrap();
+        self.run(5);
+        assert!(!self.report().forced);
+    }
+
+    fn restart(&mut self) {
+        self.cluster.restart_from_checkpoint();
+        self.cluster.rejoin_all();
+    }
+
+    fn report(&mut self) -> ComparisonReport {
+        self.order(&ClusterStatus {}).unwrap().comparison.unwrap()
+    }
+
+    fn conflict(&mut self) -> ConflictReport {
+        let list = self.order(&ListConflicts { ino: None, from: ConflictId::default() }).unwrap();
+        let [only] = list.conflicts.try_into().unwrap();
+        only
+    }
+
+    fn resolve(&mut self, resolution: Resolution) -> Result<(), Status> {
+        let id = self.conflict().id;
+        self.order(&ResolveConflict { id, resolution })?;
+        self.run(5);
+        Ok(())
+    }
+
+    /// Returns the version of a block that each of the first members keeps.
+    fn kept(&mut self, block: u32) -> Vec<u8> {
+        let (id, servers) = (self.conflict().id, self.servers.clone());
+        let read =
+            |server| self.order(&ReadConflict { id, server, blocks: vec![block] }).unwrap().blocks[0].data[0];
+        servers.into_iter().map(read).collect()
+    }
+
+    /// Asserts what a read of each block returns from every member. `None` is an error.
+    #[track_caller]
+    fn assert_serves(&self, expected: [Option<u8>; 3]) {
+        assert_eq!(self.cluster.members(self.chunk).len(), self.servers.len());
+        for server in self.cluster.members(self.chunk).iter() {
+            let replica = &self.cluster.server(server).replicas[&self.chunk];
+            let read = |block| {
+                (replica.active && !replica.disputed.contains(block))
+                    .then_some(replica.blocks[block as usize])
+            };
+            assert_eq!([0, 1, 2].map(read), expected, "server {server}");
+        }
+    }
+}
+
+#[test]
+fn majority_wins_each_block_and_the_losers_are_kept_until_released() {
+    let mut site = Site::new(&[[9, 2, 3], [1, 8, 3], [1, 2, 3]]);
+    site.scrub();
+    site.assert_serves([1, 2, 3].map(Some));
+    site.restart();
+    site.run(60);
+    let conflict = site.conflict();
+    assert_eq!(
+        (conflict.path.as_str(), conflict.runs, conflict.state),
+        ("/f1", vec![(0, 2)], ConflictState::Repaired)
+    );
+    assert_eq!([site.kept(0), site.kept(1)], [[9, 1, 1], [2, 8, 2]]);
+    site.resolve(Resolution::Release).unwrap();
+    assert!(site.cluster.servers.iter().all(|server| server.saved.is_empty()));
+    assert_eq!(site.report(), ComparisonReport::default());
+}
+
+#[test]
+fn block_without_a_majority_is_refused_until_an_operator_chooses() {
+    let cases: [&[Blocks]; 3] = [
+        &[[1, 7, 3], [1, 2, 3]],
+        &[[1, 7, 3], [9, 2, 3], [1, 8, 3]],
+        &[[1, 7, 3], [1, 2, 3], [1, 7, 3], [1, 2, 3]],
+    ];
+    for versions in cases {
+        let mut site = Site::new(versions);
+        site.scrub();
+        site.restart();
+        site.cluster.kill(site.servers[0]);
+        site.cluster.revive(site.servers[0], true);
+        site.run(60);
+        site.scrub();
+        site.assert_serves([Some(1), None, Some(3)]);
+        assert!(site.order(&Damaged { ino: None, from: 0 }).unwrap().chunks[0].conflict);
+        assert_eq!(site.resolve(Resolution::Release), Err(Status::Busy));
+        assert_eq!(site.resolve(Resolution::Choose(ServerNum(77))), Err(Status::NotFound));
+        site.resolve(Resolution::Choose(site.servers[1])).unwrap();
+        site.assert_serves([1, 2, 3].map(Some));
+        assert_eq!(site.kept(1)[..2], [7, 2]);
+    }
+}
+
+#[test]
+fn replacing_a_dead_member_does_not_decide_a_conflict() {
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
+    site.scrub();
+    site.cluster.kill(site.servers[1]);
+    site.run(120);
+    site.scrub();
+    site.assert_serves([Some(1), None, Some(3)]);
+    site.cluster.revive(site.servers[1], true);
+    site.run(120);
+    site.resolve(Resolution::Choose(site.servers[1])).unwrap();
+    site.assert_serves([1, 2, 3].map(Some));
+}
+
+#[test]
+fn next_leader_completes_a_failed_repair() {
+    let mut site = Site::new(&[[9, 2, 3], [1, 2, 3], [1, 2, 3]]);
+    site.cluster.server_mut(site.servers[0]).refuses = |action| matches!(action, BlocksAction::Replace(_));
+    site.scrub();
+    site.assert_serves([None, Some(2), Some(3)]);
+    site.restart();
+    site.cluster.server_mut(site.servers[0]).refuses = |_| false;
+    site.run(60);
+    site.assert_serves([1, 2, 3].map(Some));
+    assert_eq!(site.kept(0), [9, 1, 1]);
+}
+
+#[test]
+fn server_that_cannot_save_its_version_keeps_its_replica_until_the_release() {
+    let mut site = Site::new(&[[9, 2, 3], [1, 2, 3], [1, 2, 3]]);
+    site.cluster.server_mut(site.servers[0]).refuses = |action| matches!(action, BlocksAction::Save(_));
+    site.scrub();
+    site.run(600);
+    site.assert_serves([1, 2, 3].map(Some));
+    assert_eq!(site.kept(0), [9, 1, 1]);
+    site.resolve(Resolution::Release).unwrap();
+    site.cluster
+        .until(600_000, |cluster| !cluster.server(site.servers[0]).replicas.contains_key(&site.chunk));
+}
+
+#[test]
+fn upgrade_compares_each_chunk_once_and_a_drain_waits_for_it() {
+    let mut site = Site::of_format(COMPARISON_VERSION - 1, &[[1, 7, 3], [1, 2, 3]]);
+    site.cluster.servers.iter_mut().for_each(|server| server.features = ServerFeatures::LANES);
+    site.cluster.config.record_version = VERSION;
+    site.restart();
+    site.order(&DrainServer { server: site.servers[1], drain: true, force: false }).unwrap();
+    site.run(120);
+    assert_eq!(site.cluster.members(site.chunk).as_slice(), site.servers);
+    assert_eq!(
+        site.report(),
+        ComparisonReport { uncompared: 3, awaits_upgrade: true, ..ComparisonReport::default() }
+    );
+
+    site.cluster.servers.iter_mut().for_each(|server| server.features = ServerFeatures::ALL);
+    site.cluster.rejoin_all();
+    site.run(120);
+    assert_eq!(site.report(), ComparisonReport { unresolved: 1, ..ComparisonReport::default() });
+    assert!(!site.cluster.members(site.chunk).contains(site.servers[1]));
+    site.resolve(Resolution::Choose(site.servers[1])).unwrap();
+    site.assert_serves([1, 2, 3].map(Some));
+
+    site.cluster.servers.iter_mut().for_each(|server| server.hashed = 0);
+    site.restart();
+    site.run(60);
+    assert!(site.cluster.servers.iter().all(|server| server.hashed == 0));
+}
+
+#[test]
+fn every_scrub_period_has_a_comparison() {
+    let mut site = Site::new(&[[1, 2, 3]; 3]);
+    site.cluster.servers[0].scrub.disks = vec![DiskScrub { period_s: 900, ..DiskScrub::default() }];
+    for period in 1..=2 {
+        site.cluster.server_mut(site.servers[2]).replicas.get_mut(&site.chunk).unwrap().blocks[0] = 9;
+        site.run(450);
+        site.restart();
+        site.run(450);
+        site.assert_serves([1, 2, 3].map(Some));
+        assert_eq!(site.report().resolved, period);
+    }
+}
+
+#[test]
+fn replicas_that_differ_are_not_encoded() {
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
+    set_cold(&mut site.cluster, "2+1", 0);
+    site.run(120);
+    site.assert_serves([Some(1), None, Some(3)]);
+    site.resolve(Resolution::Choose(site.servers[1])).unwrap();
+    site.cluster.until(600_000, |cluster| cluster.meta(site.chunk).is_coded());
+}
