@@ -210,3 +210,12 @@ tests:
       - {expr: *firing, eval_time: 38m, exp_samples: [{labels: '{alertname="DfsGatewayErrors", instance="g"}', value: 1}]}
       - {expr: *firing, eval_time: 55m, exp_samples: []}
       - {expr: *firing, eval_time: 65m, exp_samples: [{labels: '{alertname="DfsGatewayWithoutSession", instance="g"}', value: 1}]}
+
+  - name: one conflict is repaired at once, and a later one awaits an operator
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x30}
+      - {series: 'dfs_master_unresolved_conflicts{instance="a"}', values: 1 0x9 1x19}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 8m, exp_samples: []}
+      - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="DfsUnresolvedConflicts"}', value: 1}]}

@@ -126,6 +126,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} replicas passed their checksums but differed from their peers"
+      - alert: DfsUnresolvedConflicts
+        expr: max without (instance) (last_over_time(dfs_master_unresolved_conflicts[3m])) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} conflicts among replicas keep blocks from being read"
       - alert: DfsSpaceLow
         expr: min without (instance) (last_over_time(dfs_master_free_bytes[3m]) / last_over_time(dfs_master_size_bytes[3m])) < 0.1
         for: 10m
