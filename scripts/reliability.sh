@@ -93,8 +93,8 @@ in_lanes() (
   exit $code
 )
 powercut() {
-  printf -- "--quiet --cuts ${CUTS:-50} --fs %s --spread %s --masters %s\n" \
-    ext4 each 3 xfs each 3 ext4 one 3 xfs one 3 ext4 each 1 xfs one 1 | in_lanes scripts/delay.sh 1 "$bin/powercut"
+  printf -- "--quiet --cuts ${CUTS:-50} --fs %s --spread %s --masters %s --seed %s\n" \
+    ext4 each 3 1 xfs each 3 2 ext4 one 3 4 xfs one 3 5 ext4 each 1 6 xfs one 1 3 | in_lanes scripts/delay.sh 1 "$bin/powercut"
 }
 crashimages() { "$bin/crashimages" --images "${IMAGES:-2000}" --runs 4 --report "$new"; }
 flips() { "$bin/flips" --flips "${FLIPS:-2000}" --report "$new"; }

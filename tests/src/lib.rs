@@ -6,6 +6,7 @@ pub mod late;
 pub mod model;
 pub mod real;
 pub mod crash;
+pub mod replica;
 pub mod rot;
 pub mod record;
 pub mod sandbox;

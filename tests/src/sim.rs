@@ -10,13 +10,14 @@
 //!
 //! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes),
 //! `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`coding`], [`leases`], [`work`] (the programs),
-//! [`watch`] (checks after every event), [`verify`] (checks after healing), [`trace`], [`geometry`] (sizes and
+//! [`watch`] and `equal` (checks after every event), [`verify`] (checks after healing), [`trace`], [`geometry`] (sizes and
 //! timeouts).
 
 pub mod trace;
 pub mod copies;
 pub mod crowd;
 pub mod describe;
+mod equal;
 pub mod fabric;
 pub mod leases;
 mod ledger;

@@ -23,7 +23,7 @@ struct Cli {
     /// Number of times to run the rows
     #[arg(long, default_value_t = 1)]
     times: u64,
-    /// Seed of the workload; it does not control the machine's timing
+    /// Seed of the workload; it does not control the machine's timing. Seeds 1, 3 and 5 write only blocks with equal checksums
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Milliseconds that a busy machine may add to every bound

@@ -31,7 +31,7 @@ struct Cli {
     /// Cut while chunks are erasure-coded and converted back, instead of under load. Needs `--spread each`
     #[arg(long, conflicts_with = "report")]
     conversions: bool,
-    /// Seed of the workload and the cuts; it does not control the machine's timing
+    /// Seed of the workload and the cuts; it does not control the machine's timing. Seeds 1, 3 and 5 write only blocks with equal checksums
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Directory for the images, sparse files of 8 GiB each

@@ -54,6 +54,12 @@ struct Cli {
     /// Whether runs end with changes of protected files during a lasting fault; a quarter do when it is not given
     #[arg(long, value_name = "true|false")]
     degraded: Option<bool>,
+    /// Whether programs write only blocks with equal checksums; three seeds in eight do when it is not given
+    #[arg(long, value_name = "true|false")]
+    twins: Option<bool>,
+    /// Restore a disk from an older image instead of injecting the usual faults; few seeds do when it is not given
+    #[arg(long, conflicts_with_all = ["trees", "coding"])]
+    restore: bool,
     /// Run only a crowd that reads one file over rate-limited links. With --calm, print its share of the clients' links
     #[arg(long, value_name = "CLIENTS,SERVERS,MIB,MBIT", value_parser = crowd)]
     crowd: Option<Crowd>,
@@ -170,6 +176,8 @@ fn main() -> ExitCode {
         trees: cli.trees,
         coding: cli.coding,
         degraded: cli.degraded,
+        twins: cli.twins,
+        restore: cli.restore,
         crowd: cli.crowd,
     };
     let started = tokio::time::Instant::now();
@@ -280,5 +288,7 @@ fn flags(cli: &Cli) -> String {
     let trees = if cli.trees { " --trees" } else { "" };
     let degraded = cli.degraded.map(|wanted| format!(" --degraded {wanted}")).unwrap_or_default();
     let coding = cli.coding.map(|wanted| format!(" --coding {wanted}")).unwrap_or_default();
-    format!("{calm}{chaos}{masters}{secure}{snapshots}{trees}{coding}{degraded}")
+    let twins = cli.twins.map(|wanted| format!(" --twins {wanted}")).unwrap_or_default();
+    let restore = if cli.restore { " --restore" } else { "" };
+    format!("{calm}{chaos}{masters}{secure}{snapshots}{trees}{coding}{degraded}{twins}{restore}")
 }

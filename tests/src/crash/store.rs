@@ -22,6 +22,8 @@ use dfs_proto::units::ChunkSize;
 
 use super::Step;
 use super::device::Device;
+use crate::model::FileNum;
+use crate::model::stamp::{Content, Stamp, fill};
 
 pub use self::oracle::judge;
 
@@ -123,8 +125,12 @@ impl Work<'_> {
         let at = u32::try_from(self.rng.below(u64::from(span)))?;
         let offset = if self.rng.coin() { at / 4096 * 4096 } else { at };
         let len = (1 + u32::try_from(self.rng.below(5 * 4096))?).min(SIZE - offset);
-        let fill = self.rng.bits();
-        let bytes: Vec<u8> = (0..u64::from(len)).map(|at| (fill ^ (at >> 7)).to_le_bytes()[0]).collect();
+        // Each chunk has one kind of content. There are few stamps, so overwritten data returns.
+        let stamp = Content::of_seed(chunk.0 % (1 << ChunkId::COUNTER_BITS) / 2)
+            .stamp_after(Stamp(self.rng.below(64)));
+        let stamp = if self.rng.below(16) == 0 { Stamp::ZERO } else { stamp };
+        let whole = fill(stamp, FileNum(0), 0, u64::from(SIZE) / SECTOR as u64);
+        let bytes = whole[offset as usize..][..len as usize].to_vec();
         let op = StoreStep::Write { chunk, offset, bytes: bytes.clone() };
         self.step(op, |store| {
             if is_new {

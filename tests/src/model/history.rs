@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::stamp::{Found, Stamp};
+use dfs_disk::sim::Rng;
+
+use super::stamp::{Content, Found, Stamp};
 use super::{Actor, FileNum, Tick};
 
 /// How an operation ended.
@@ -38,7 +40,7 @@ pub struct Write {
     pub kind: Kind,
     pub actor: Actor,
     pub file: FileNum,
-    /// [`Stamp::ZERO`] unless the kind is [`Kind::Bytes`].
+    /// [`Stamp::ZERO`] unless the kind is [`Kind::Bytes`]. A write that repeats earlier data has its stamp.
     pub stamp: Stamp,
     pub first: u64,
     /// The exclusive end of the sector range.
@@ -122,7 +124,8 @@ pub struct FlushRef(usize);
 #[derive(Clone, Debug, Default)]
 pub struct History {
     tick: u64,
-    stamps: u64,
+    last_stamp: Stamp,
+    content: Content,
     pub writes: Vec<Write>,
     pub flushes: Vec<Flush>,
     pub opens: Vec<Opened>,
@@ -133,6 +136,16 @@ pub struct History {
 }
 
 impl History {
+    #[must_use]
+    pub fn new(content: Content) -> History {
+        History { content, ..History::default() }
+    }
+
+    #[must_use]
+    pub fn content(&self) -> Content {
+        self.content
+    }
+
     /// Advances to the next tick and returns it.
     pub fn tick(&mut self) -> Tick {
         self.tick += 1;
@@ -147,8 +160,37 @@ impl History {
 
     /// Allocates a new stamp.
     pub fn stamp(&mut self) -> Stamp {
-        self.stamps += 1;
-        Stamp(self.stamps)
+        self.last_stamp = self.content.stamp_after(self.last_stamp);
+        self.last_stamp
+    }
+
+    /// Draws a write's data and records its start. Returns its stamp, its first sector and its length.
+    ///
+    /// Most writes put new data into `range`, and some put zeros there. Others ignore it and bring back overwritten data.
+    pub fn draw_write(
+        &mut self,
+        rng: &mut Rng,
+        actor: Actor,
+        file: FileNum,
+        range: (u64, u64),
+    ) -> (WriteRef, Stamp, (u64, u64)) {
+        let special = match rng.below(16) {
+            0 => self.last_overwritten(file),
+            1 if self.content == Content::Mixed => Some((Stamp::ZERO, range)),
+            _ => None,
+        };
+        let (stamp, (first, len)) = special.unwrap_or_else(|| (self.stamp(), range));
+        (self.begin(Kind::Bytes, actor, file, stamp, (first, first + len)), stamp, (first, len))
+    }
+
+    /// Returns the stamp and range of data that the file's last write has replaced.
+    fn last_overwritten(&self, file: FileNum) -> Option<(Stamp, (u64, u64))> {
+        let mut writes =
+            self.writes.iter().rev().filter(|write| write.file == file && write.kind == Kind::Bytes);
+        let new = writes.next()?;
+        let old = writes.find(|old| old.first < new.end && new.first < old.end)?;
+        let first = old.first.max(new.first);
+        Some((old.stamp, (first, old.end.min(new.end) - first)))
     }
 
     /// Records the start of a write, or of a truncation if `stamp` is [`Stamp::ZERO`].
@@ -239,7 +281,7 @@ impl History {
     /// Stamps are not reused, and earlier losses no longer count.
     #[must_use]
     pub fn continued(&self, actor: Actor, files: &[(FileNum, Vec<Found>)]) -> History {
-        let mut next = History { tick: self.tick, stamps: self.stamps, ..History::default() };
+        let mut next = History { tick: self.tick, last_stamp: self.last_stamp, ..History::new(self.content) };
         for (file, found) in files {
             let mut first = 0;
             for run in found.chunk_by(|a, b| a == b) {

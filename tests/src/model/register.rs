@@ -236,6 +236,12 @@ fn follows_unseen_truncation(history: &History, write: &Write, truncation: &Writ
             .any(|w| is_reply_between(w.actor.client, w.file, w.invoke, end(w.returned)))
 }
 
+/// Returns the write that a read of `stamp` must have seen. Zeros, and data that was written twice, identify none.
+fn only_source<'a>(writes: &[&'a Judged<'a>], stamp: Stamp) -> Option<&'a Judged<'a>> {
+    let mut sources = writes.iter().filter(|judged| judged.write.stamp == stamp);
+    sources.next().copied().filter(|_| stamp != Stamp::ZERO && sources.next().is_none())
+}
+
 /// One sector, with all writes and reads that cover it.
 struct Register<'a> {
     sector: u64,
@@ -252,7 +258,7 @@ impl<'a> Register<'a> {
             let lost =
                 writes.iter().filter(|judged| judged.effective_at.is_none()).map(|judged| judged.write);
             lost.filter(|write| write.end > sector && write.invoke < read.at)
-                .any(|write| write.actor.client == read.actor.client && write.stamp != Stamp::ZERO)
+                .any(|write| write.actor.client == read.actor.client && write.kind == Kind::Bytes)
         };
         let writes: Vec<&Judged<'_>> = writes.iter().filter(covers).collect();
         let value = |read: &&'a Read| {
@@ -263,8 +269,7 @@ impl<'a> Register<'a> {
         let mut seen: BTreeMap<Stamp, Vec<(Tick, Tick)>> = BTreeMap::new();
         for (read, found) in &reads {
             if let Found::Stamp(stamp) = found
-                && *stamp != Stamp::ZERO
-                && let Some(w) = writes.iter().find(|w| w.write.stamp == *stamp)
+                && let Some(w) = only_source(&writes, *stamp)
                 && w.write.actor.client != read.actor.client
                 && !lost_extension(read)
                 && !writes.iter().any(|truncation| {
@@ -328,7 +333,7 @@ impl<'a> Register<'a> {
     /// Describes a violation if `w` reappears: an earlier read that began when `w` was in effect found another value.
     /// That value is ordered after `w`, even if the two writes were concurrent.
     fn check_reappearance(&self, w: &Judged<'_>, read: &Read) -> Option<String> {
-        if w.write.stamp == Stamp::ZERO || w.reapplied_until.is_some() {
+        if only_source(&self.writes, w.write.stamp).is_none() || w.reapplied_until.is_some() {
             return None;
         }
         let from = self.certain_since(w, read);
@@ -339,7 +344,7 @@ impl<'a> Register<'a> {
             Found::Stamp(stamp) => {
                 let mut writes = self.writes.iter().filter(|other| other.write.stamp == stamp);
                 writes.all(|other| {
-                    let own = other.write.actor.client == by.actor.client && stamp != Stamp::ZERO;
+                    let own = other.write.actor.client == by.actor.client && other.write.kind == Kind::Bytes;
                     !own && !lost(other) && other.reapplied_until.is_none()
                 })
             }

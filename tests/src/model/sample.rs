@@ -1,6 +1,8 @@
 //! Sample files for the tests that change protected data while a replica is bad. There is one sample for each pair of a
 //! storage layout and a kind of change, and each knows its expected contents.
 
+use super::stamp::{SECTOR, make_twin};
+
 /// The name of the sample that range copies read. It never changes.
 pub const SOURCE: &str = "source";
 /// Keeps changes off block boundaries, so that a server must read the blocks that it modifies.
@@ -123,7 +125,10 @@ impl Sample {
         let (offset, len) = (self.base + at, self.len);
         Some(match kind {
             Kind::Write => {
-                let bytes = pattern(100 + round, len);
+                let mut bytes = pattern(100 + round, len);
+                if round % 2 == 1 {
+                    self.keep_checksums(index(at), &mut bytes);
+                }
                 self.overlay(at, &bytes);
                 Change::Write { offset, bytes }
             }
@@ -140,6 +145,15 @@ impl Sample {
                 Change::Copy { offset, len }
             }
         })
+    }
+
+    /// Adjusts the bytes of a write at `at`, so that the sectors that it overwrites keep their CRC32C.
+    fn keep_checksums(&self, at: usize, bytes: &mut [u8]) {
+        let end = self.bytes.len().min(at + bytes.len());
+        for sector in (at - at % SECTOR..end).step_by(SECTOR) {
+            let (from, to) = (sector.max(at), end.min(sector + SECTOR));
+            make_twin(&mut bytes[from - at..to - at], &self.bytes[from..to]);
+        }
     }
 
     fn overlay(&mut self, at: u64, bytes: &[u8]) {

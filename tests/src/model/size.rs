@@ -2,7 +2,7 @@
 //!
 //! The size must be the end of a write or the size that a truncation set, unless a truncation to a smaller size
 //! certainly came later. [`super::register`] checks the contents. One check needs the size: a file may end in zeros
-//! only if a truncation extended it, a hole was punched there, or a write there was lost (I21).
+//! only if a truncation extended it, zeros were punched or written there, or a write there was lost (I21).
 
 use super::FileNum;
 use super::Tick;
@@ -33,7 +33,7 @@ pub fn check(history: &History, file: FileNum, size: u64, last: Option<Found>) -
     }
     let no_data_loss = history.losses.iter().all(|loss| matches!(loss, Loss::Process { .. }));
     let zeros = last == Some(Found::Stamp(Stamp::ZERO));
-    let holes = |write: &&&Write| matches!(write.kind, Kind::Hole { .. });
+    let holes = |write: &&&Write| write.kind != Kind::Truncate && write.stamp == Stamp::ZERO;
     let hole = changes.iter().filter(holes).any(|hole| hole.first < size && size <= hole.end);
     if zeros && no_data_loss && !hole && !truncations().any(|truncation| truncation.first == size) {
         return Some(format!("ends at {size} in zeros, and no truncation made it that long"));

@@ -1,15 +1,18 @@
-//! Verifies the workload's data through a new client with an empty cache. The data is read, made durable and checked
-//! against the models. It then becomes the initial state of the next history.
+//! Verifies the workload's data through a new client with an empty cache. The data is read, compared among the replicas,
+//! made durable and checked against the models. It then becomes the initial state of the next history.
+
+mod members;
 
 use std::fs::File;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 
-use super::work::{Shared, look_up_all, read_whole};
+use super::nodes::{Nodes, Who};
+use super::work::{Shared, look_up_all, read_whole, write_back};
 use super::{clock, threads};
 use crate::model::history::{Flush, FlushKind, History, Outcome};
 use crate::model::names::Directory;
@@ -23,7 +26,11 @@ const VERIFY_ACTOR: Actor = Actor { client: u16::MAX, stream: 0 };
 /// The files to verify, and the parameters of the check.
 #[derive(Clone, Debug)]
 pub struct VerifyOptions {
+    /// The new client.
+    pub verifier: Who,
     pub files: Vec<FileNum>,
+    /// The directory of each server's disk.
+    pub disks: Vec<PathBuf>,
     /// The number of servers that have every acknowledged write.
     pub min_write: usize,
     /// The time limit for reading everything.
@@ -77,16 +84,25 @@ impl Verified {
 /// Verifies the files and directories. The workload must have ended.
 ///
 /// # Errors
-/// When a sync or a read fails or times out.
-pub fn verify(shared: &Arc<Shared>, mount: &Path, options: &VerifyOptions) -> anyhow::Result<Verified> {
+/// When a sync or a read fails or times out, or the members of a chunk differ.
+pub fn verify(shared: &Arc<Shared>, nodes: &Nodes, options: &VerifyOptions) -> anyhow::Result<Verified> {
     let files = options.files.clone();
     let owners: Vec<Actor> = shared.record().directories.keys().copied().collect();
-    let (theirs, mount) = (Arc::clone(shared), mount.to_owned());
-    let (found, held) = with_timeout("everything is read", options.limit, move || {
+    let (theirs, mount, began) = (Arc::clone(shared), nodes.at(options.verifier), clock::now());
+    let contents: Vec<_> = with_timeout("everything is read", options.limit, move || {
+        let read =
+            |file| read_whole(&theirs, VERIFY_ACTOR, &mount, file).with_context(|| format!("{file:?}"));
+        files.into_iter().map(|file| Ok((file, read(file)?))).collect()
+    })?;
+    let left = options.limit.saturating_sub(clock::now().saturating_sub(began));
+    // Writing the data back would make differing members equal.
+    members::compare(nodes, options)?;
+    let (theirs, mount) = (Arc::clone(shared), nodes.at(options.verifier));
+    let (found, held) = with_timeout("everything is synced", left, move || {
         let mut found = Vec::new();
-        for file in files {
-            let read = read_whole(&theirs, VERIFY_ACTOR, &mount, file);
-            found.push((file, read.with_context(|| format!("{file:?}"))?));
+        for (file, (bytes, stamps)) in contents {
+            write_back(&theirs, VERIFY_ACTOR, &mount, file, &bytes).with_context(|| format!("{file:?}"))?;
+            found.push((file, stamps));
         }
         let mut held = Vec::new();
         for owner in owners {

@@ -23,10 +23,10 @@ use dfs_disk::sim::Rng;
 use super::{clock, threads};
 use crate::model::history::History;
 use crate::model::names::Directory;
-use crate::model::stamp::SECTOR;
+use crate::model::stamp::{Content, SECTOR};
 use crate::model::{Actor, FileNum, Violation};
 
-pub use self::data::{FILE_SECTORS, read_whole};
+pub use self::data::{FILE_SECTORS, read_whole, write_back};
 pub use self::names::look_up_all;
 pub use self::still::write_idle;
 
@@ -119,10 +119,11 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Returns the state for programs that pause `pace` times as long as usual.
+    /// Returns the state for programs that write the seed's content, and pause `pace` times as long as usual.
     #[must_use]
-    pub fn with_pace(pace: u32) -> Shared {
-        Shared { pace, ..Shared::default() }
+    pub fn new(seed: u64, pace: u32) -> Shared {
+        let record = Record { history: History::new(Content::of_seed(seed)), ..Record::default() };
+        Shared { record: Mutex::new(record), pace, ..Shared::default() }
     }
 
     /// Locks the record. The lock is never held during a call on a mount.

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use dfs_client::{Client, Config, NoUpcalls};
+use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::Ino;
 use dfs_proto::units::{ChunkSize, IO_MAX};
@@ -49,6 +50,11 @@ async fn connect(shared: &Arc<Shared>, clients: u16) -> anyhow::Result<Client<Si
     let mut config = Config::new(format!("{:?}", new.node), new.os_boot, new.seed);
     config.memory_bytes = config.memory_bytes.min(MEMORY_BYTES / usize::from(clients));
     Ok(Client::connect(config, SimNet::new(Arc::clone(shared), new.node), Arc::new(NoUpcalls)).await?)
+}
+
+/// Returns a count of rewrites followed by its CRC32C, so that no rewrite changes a block's checksum.
+fn record(rewrites: u8) -> Bytes {
+    [rewrites].into_iter().chain(crc32c(&[rewrites]).0.to_le_bytes()).collect()
 }
 
 fn offset_of(window: u8) -> u64 {
@@ -96,7 +102,7 @@ impl Crowd {
         let (attr, handle) = writer.create(Ino::ROOT, b"hot", 0o644, BOTH, true, false, ROOT).await?;
         for window in 0..self.mib {
             let mut data = vec![window + 1; IO_MAX as usize];
-            data[STAMP] = 0;
+            data[STAMP..][..record(0).len()].copy_from_slice(&record(0));
             writer.write(&handle, offset_of(window), data.into(), false).await?;
             writer.fsync(&handle, true).await?;
         }
@@ -157,7 +163,7 @@ impl Crowd {
 async fn rewrite(writer: &Client<SimNet>, file: &File) -> anyhow::Result<()> {
     let (handle, stamp) = (writer.open(file.ino, BOTH, false, ROOT).await?, file.rewrites.load(Relaxed) + 1);
     for window in 0..file.mib {
-        writer.write(&handle, offset_of(window) + STAMP as u64, Bytes::from(vec![stamp]), false).await?;
+        writer.write(&handle, offset_of(window) + STAMP as u64, record(stamp), false).await?;
     }
     writer.fsync(&handle, false).await?;
     writer.release(handle);

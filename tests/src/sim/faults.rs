@@ -3,6 +3,8 @@
 
 mod group;
 
+use dfs_disk::sim::SimDisk;
+
 use self::group::GroupFault;
 use super::fabric::{Event, Fabric, Node};
 use super::masters::LEADER;
@@ -25,6 +27,16 @@ pub struct IoCrash {
     pub down_us: u64,
 }
 
+/// A copy of a disk, whose contents traces omit.
+#[derive(Clone)]
+pub struct Image(SimDisk);
+
+impl std::fmt::Debug for Image {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Image")
+    }
+}
+
 /// One step of a plan: a fault, or the end of one.
 #[derive(Clone, Debug)]
 pub enum Fault {
@@ -44,6 +56,9 @@ pub enum Fault {
     /// Kills all chunk servers at once. `PowerAll` also hits the masters.
     KillServers(u64),
     PowerAll(u64),
+    /// Takes an image of a server's disk, and restores it after this time.
+    TakeImage(u16, u64),
+    RestoreImage(u16, Image),
     Pause(Node, u64),
     /// Pauses a virtual machine, including its clock.
     Stall(Node, u64),
@@ -135,6 +150,11 @@ impl Plan {
     /// Draws a plan.
     #[must_use]
     pub fn draw(fabric: &mut Fabric, shape: Shape) -> Plan {
+        if shape.restores {
+            let num = u16::try_from(fabric.rng.below(shape.servers.into())).unwrap_or(0);
+            let fault = Fault::TakeImage(num, fabric.between(20_000, 600_000));
+            return Plan { steps: vec![(shape.chaos_us / 2, Some(fault))] };
+        }
         let kinds = match fabric.rng.below(10) {
             // Repeat a single kind.
             0..3 => vec![KINDS[pick(fabric, KINDS.len())]],
@@ -273,7 +293,7 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
 }
 
 impl Fault {
-    /// Returns the fault's class in reports, or `None` for a step that ends a fault.
+    /// Returns the fault's class in reports, or `None` for a step that prepares or ends a fault.
     #[must_use]
     pub fn class(&self) -> Option<&'static str> {
         Some(match self {
@@ -288,7 +308,13 @@ impl Fault {
             Fault::Cut(..) | Fault::Isolate(..) | Fault::Break(..) | Fault::CutClient(..) => "cut off",
             Fault::Slow(..) => "slow network",
             Fault::Group(fault) => fault.class(),
-            Fault::Start(_) | Fault::Resume(_) | Fault::Heal(..) | Fault::Fast(_) | Fault::FreeSpace(_) => {
+            Fault::RestoreImage(..) => "restored disk",
+            Fault::TakeImage(..)
+            | Fault::Start(_)
+            | Fault::Resume(_)
+            | Fault::Heal(..)
+            | Fault::Fast(_)
+            | Fault::FreeSpace(_) => {
                 return None;
             }
         })
@@ -342,6 +368,8 @@ impl Fault {
                 nodes.extend(world.masters.nodes());
                 nodes.into_iter().for_each(|node| go_down(world, node, true, down_us));
             }
+            Fault::TakeImage(num, age_us) => take_image(world, num, age_us),
+            Fault::RestoreImage(num, image) => restore_image(world, num, image),
             Fault::Pause(node, for_us) => pause(world, node, for_us),
             Fault::Stall(node, for_us) => stall(world, node, for_us),
             Fault::Cut(a, b, direction, for_us) => cut(world, a, b, direction, for_us),
@@ -399,6 +427,24 @@ fn go_down(world: &mut World, node: Node, power: bool, down_us: u64) {
     world.stop(node, power);
     let jitter = world.fabric.rng.below(down_us / 4 + 1);
     world.plan.add(&mut world.fabric, down_us + jitter, Fault::Start(node));
+}
+
+fn take_image(world: &mut World, num: u16, age_us: u64) {
+    let image = Image(world.servers[usize::from(num)].disk().fork(world.fabric.rng.bits()));
+    world.plan.add(&mut world.fabric, age_us, Fault::RestoreImage(num, image));
+}
+
+/// Restores a disk. In half of the runs the other servers lose power, so that its replicas have the best class.
+fn restore_image(world: &mut World, num: u16, Image(image): Image) {
+    let (restored, down_us) = (Node::Server(num), world.fabric.between(1_000, 500_000));
+    go_down(world, restored, false, down_us);
+    world.servers[usize::from(num)].restore(image);
+    world.history.server_lost_power(num);
+    if world.fabric.rng.coin() {
+        for node in all_servers(world).into_iter().filter(|node| *node != restored) {
+            go_down(world, node, true, down_us);
+        }
+    }
 }
 
 fn fill_disks(world: &mut World, of: Option<Node>, left: u64, for_us: u64) {

@@ -23,6 +23,10 @@ pub struct Options {
     pub coding: Option<bool>,
     /// Whether runs end with the degraded phase; `None` leaves it to the seed.
     pub degraded: Option<bool>,
+    /// Whether programs write only blocks with equal checksums; `None` leaves it to the seed.
+    pub twins: Option<bool>,
+    /// Restore a disk from an older image instead of injecting the usual faults, whatever the seed.
+    pub restore: bool,
     /// Run this crowd instead of the usual programs and faults.
     pub crowd: Option<super::crowd::Crowd>,
 }
@@ -40,6 +44,8 @@ impl Default for Options {
             trees: false,
             coding: None,
             degraded: None,
+            twins: None,
+            restore: false,
             crowd: None,
         }
     }

@@ -181,6 +181,12 @@ impl Server {
         running.core.serves(chunk).filter(|_| !fabric.stalled_since(self.node, requested))
     }
 
+    /// Returns the version at which the server is an active member of a chunk, with or without a lease.
+    #[must_use]
+    pub fn active_version(&self, chunk: ChunkId) -> Option<ChunkVersion> {
+        self.running.as_ref()?.core.serves(chunk)
+    }
+
     /// Returns whether the server has a valid lease by its own clock, and that clock has not been stalled.
     #[must_use]
     pub fn has_lease(&self, fabric: &Fabric) -> bool {
@@ -327,6 +333,12 @@ impl Server {
         } else {
             self.disk.crash_process();
         }
+    }
+
+    /// Replaces the disk of the stopped server with an earlier image of it.
+    pub fn restore(&mut self, image: SimDisk) {
+        image.crash_process();
+        self.disk = image;
     }
 
     /// Handles an event.

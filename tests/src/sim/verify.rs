@@ -475,7 +475,7 @@ async fn look_up_all(shared: &Arc<Shared>, client: &Client<SimNet>, owner: Actor
     }
 }
 
-/// Checks that every member's disk matches the log's record of each finalized chunk (I10).
+/// Checks that every member's disk matches the log's record of each finalized chunk (I10), and has the chunk's bytes.
 fn check_finalized(world: &mut World) {
     use dfs_chunkserver::store::StoreError;
     let finalized: Vec<_> = match world.masters.state() {
@@ -483,11 +483,10 @@ fn check_finalized(world: &mut World) {
         None => return,
     };
     for (chunk, meta) in finalized {
-        if let Some(Err(why)) = meta
-            .layout
-            .stripe()
-            .map(|stripe| world.check_stripe(&meta, stripe).and_then(|()| pieces_intact(world, chunk, &meta)))
-        {
+        world.compare_again(chunk, &meta);
+        if let Some(Err(why)) = meta.layout.stripe().map(|stripe| {
+            world.check_stripe(chunk, &meta, stripe).and_then(|()| pieces_intact(world, chunk, &meta))
+        }) {
             world.violate("closed", format!("chunk {chunk} is coded as {meta:?}: {why}"));
         }
         for server in meta.layout.replicas().iter() {

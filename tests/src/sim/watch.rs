@@ -1,5 +1,5 @@
-//! Checks invariants across the whole cluster after every event: I7, I8, I17, E1 to E3, and those that the nodes' own oracles
-//! report.
+//! Checks invariants across the whole cluster after every event: I7, I8, I17, E1 to E3, the equality of members, and those
+//! that the nodes' own oracles report.
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
 
@@ -18,6 +18,7 @@ impl World {
                 let broken = self
                     .watch_group(node)
                     .or_else(|| self.unfenced_server())
+                    .or_else(|| self.watch_members())
                     .or_else(|| self.watch_layouts());
                 broken.or_else(|| self.lease_wrongly_expired(node)).or_else(|| self.check_state())
             }
@@ -25,7 +26,7 @@ impl World {
                 if self.servers[usize::from(num)].lost_replicas() {
                     self.history.server_lost_power(num);
                 }
-                self.wrongly_deleted(usize::from(num))
+                self.wrongly_deleted(num.into()).or_else(|| self.unequal_member(num.into()))
             }
             Node::Client(_) => None,
         };

@@ -16,6 +16,7 @@ use super::coding::{self, Coding};
 use super::copies::Backfills;
 use super::crowd::Crowd;
 use super::describe;
+use super::equal::Comparisons;
 use super::fabric::{Event, Fabric, Node, NodeEvent};
 use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, IoCrash, OUTAGE_US, Plan};
 use super::geometry::Geometry;
@@ -33,6 +34,7 @@ use super::{Options, Outcome};
 use crate::model::history::History;
 use crate::model::names::Directory;
 use crate::model::shared::SharedDirectory;
+use crate::model::stamp::Content;
 use crate::model::{Actor, FileNum, Tick, Violation};
 
 /// Far more than a run writes, because full disks are a separate fault.
@@ -45,6 +47,7 @@ const RESTART_US: u64 = 1_000_000;
 pub struct Shape {
     pub crowd: Option<Crowd>,
     pub geometry: Geometry,
+    pub content: Content,
     pub masters: u16,
     /// The group forms while applications run and faults strike, instead of before.
     pub grows_late: bool,
@@ -84,8 +87,27 @@ pub struct Shape {
     pub secure: bool,
     /// Each start of a master finds its wall clock wrong by years.
     pub wrong_clocks: bool,
+    /// The only planned fault is the restore of one server's disk from an older image.
+    pub restores: bool,
     pub protection: Settings,
     pub coding: Option<coding::Settings>,
+}
+
+impl Shape {
+    /// Adds the restore of a disk. That loses synced data, so nothing else may leave a chunk with only that replica, or make
+    /// the master forget the restore.
+    fn with_restore(self) -> Shape {
+        Shape {
+            restores: true,
+            grows_late: false,
+            reshapes: false,
+            maintains: false,
+            goals: false,
+            trees: false,
+            coding: None,
+            ..self
+        }
+    }
 }
 
 /// A newly created client.
@@ -133,6 +155,7 @@ pub struct World {
     pub(super) revocations: Revocations,
     pub(super) protection: Protection,
     pub(super) coding: Coding,
+    pub(super) comparisons: Comparisons,
     pub(super) leases: Leases,
     pub(super) sites: Vec<Site>,
     pub violations: Vec<Violation>,
@@ -183,8 +206,14 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
     // Chunks need some seconds without a writer to turn cold.
     let (servers, chaos_ms) =
         coding.map_or((servers, chaos_ms), |it| (servers.max(it.servers()), chaos_ms.max(10_000)));
-    Shape {
+    let content = match options.twins {
+        None => Content::of_seed(seed),
+        Some(true) => Content::twins(seed),
+        Some(false) => Content::Mixed,
+    };
+    let shape = Shape {
         crowd: None,
+        content,
         geometry,
         masters,
         grows_late: masters > 1 && fabric.one_in(3),
@@ -211,9 +240,12 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         trees: (options.trees || ((seed % 29).is_multiple_of(2) && !outage)) && seed % 4 != 2,
         secure,
         wrong_clocks: secure && seed % 19 < 6,
+        restores: false,
         protection,
         coding,
-    }
+    };
+    let restores = options.restore || (seed % 41 == 40 && coding.is_none() && !options.trees);
+    if restores { shape.with_restore() } else { shape }
 }
 
 fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
@@ -285,7 +317,7 @@ impl World {
             pending_work: String::new(),
             stable_polls: 0,
             scrubs_due: BTreeMap::new(),
-            history: History::default(),
+            history: History::new(shape.content),
             directories: BTreeMap::new(),
             shared_dir: None,
             shared_names: SharedDirectory::default(),
@@ -294,6 +326,7 @@ impl World {
             revocations: Revocations::default(),
             protection: Protection::default(),
             coding: Coding::default(),
+            comparisons: Comparisons::default(),
             leases: Leases::default(),
             sites: Vec::new(),
             violations,

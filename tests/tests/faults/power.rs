@@ -8,7 +8,8 @@ use dfs_tests::cluster::binaries;
 use dfs_tests::real::power::{Options, Report, Spread, run};
 use dfs_tests::real::volume::FsKind;
 
-fn three_cuts(fs: FsKind, spread: Spread, masters: u16) -> Report {
+/// Seeds 1, 3 and 5 write only twins, each in another format.
+fn three_cuts(fs: FsKind, spread: Spread, masters: u16, seed: u64) -> Report {
     let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
     let options = Options {
         fs,
@@ -16,7 +17,7 @@ fn three_cuts(fs: FsKind, spread: Spread, masters: u16) -> Report {
         masters,
         conversions: false,
         cuts: 3,
-        seed: 1,
+        seed,
         dir,
         bin: binaries(),
         verbose: false,
@@ -29,16 +30,16 @@ fn three_cuts(fs: FsKind, spread: Spread, masters: u16) -> Report {
 
 #[test]
 fn synced_data_survives_cuts_of_a_single_machine_on_ext4() {
-    three_cuts(FsKind::Ext4, Spread::One, 1);
+    three_cuts(FsKind::Ext4, Spread::One, 1, 2);
 }
 
 #[test]
 fn synced_data_survives_cuts_of_everything_on_xfs() {
-    three_cuts(FsKind::Xfs, Spread::One, 3);
+    three_cuts(FsKind::Xfs, Spread::One, 3, 5);
 }
 
 #[test]
 fn group_survives_cuts_of_its_leader_and_of_everything() {
-    let report = three_cuts(FsKind::Ext4, Spread::Each, 3);
+    let report = three_cuts(FsKind::Ext4, Spread::Each, 3, 1);
     assert!(report.of_leader > 0 && report.of_all > 0, "{report}");
 }

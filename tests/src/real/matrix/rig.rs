@@ -120,7 +120,7 @@ impl Rig {
             faulty: Vec::new(),
             master_disk: None,
             network,
-            shared: Arc::new(Shared::with_pace(options.pace)),
+            shared: Arc::new(Shared::new(options.seed, options.pace)),
             report: Report { slack: options.slack, ..Report::default() },
             checks_with_fsck: false,
             options: options.clone(),
@@ -240,8 +240,9 @@ impl Rig {
     pub(super) fn verify(&mut self) -> anyhow::Result<()> {
         self.nodes.start(VERIFIER)?;
         let files = self.all_files().iter().map(|file| file.num).collect();
-        let mount = self.nodes.at(VERIFIER);
-        let verified = verify(&self.shared, &mount, &VerifyOptions { files, min_write: 2, limit: LIMIT })?;
+        let disks = (0..SERVERS).map(|server| self.disk_under(server)).collect();
+        let options = VerifyOptions { verifier: VERIFIER, files, disks, min_write: 2, limit: LIMIT };
+        let verified = verify(&self.shared, &self.nodes, &options)?;
         verified.save_timeline(self.dir.path())?;
         self.report.violations.extend(verified.violations);
         self.report.operations += verified.operations;

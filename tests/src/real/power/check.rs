@@ -77,8 +77,10 @@ impl Rig {
         let mount = self.nodes.at(VERIFIER);
         let files = self.all_files().iter().map(|file| file.num).collect();
         let min_write = if self.nodes.shape().replicas >= 3 { 2 } else { 1 };
-        let verified =
-            verify(&self.shared, &mount, &VerifyOptions { files, min_write, limit: USABLE_LIMIT })?;
+        let disks =
+            (0..self.nodes.shape().servers).map(|num| self.nodes.at(Who::Server(num)).join("disk")).collect();
+        let options = VerifyOptions { verifier: VERIFIER, files, disks, min_write, limit: USABLE_LIMIT };
+        let verified = verify(&self.shared, &self.nodes, &options)?;
         let took = clock::now().saturating_sub(began);
         verified.save_timeline(&self.dir())?;
         self.report.violations.extend(verified.violations);

@@ -113,7 +113,7 @@ impl Rig {
             nodes,
             volumes: BTreeMap::new(),
             _under: under,
-            shared: Arc::default(),
+            shared: Arc::new(Shared::new(options.seed, 1)),
             options: options.clone(),
             report: Report::default(),
             rng: Rng::new(options.seed),

@@ -54,7 +54,7 @@ fn open(program: &mut Program) -> Option<Open> {
     let at = usize::try_from(program.rng.below(program.files.len() as u64)).unwrap_or(0);
     let file = *program.files.get(at)?;
     let writable = program.rng.below(4) > 0;
-    let truncate = writable && program.rng.below(24) == 0;
+    let truncate = writable && program.rng.below(24) == 0 && may_make_hole(program);
     let actor = program.actor;
     let truncation = truncate
         .then(|| program.shared.record().history.write(actor, file.num, Stamp::ZERO, 0, FILE_SECTORS));
@@ -77,14 +77,18 @@ fn outcome_of<T>(result: &io::Result<T>) -> Outcome {
     if result.is_ok() { Outcome::Done } else { Outcome::Failed }
 }
 
+fn may_make_hole(program: &mut Program) -> bool {
+    program.rng.below(program.shared.record().history.content().hole_rarity()) == 0
+}
+
 fn step(program: &mut Program, open: &Open) -> Next {
     let (file, handle) = (open.file.num, &open.handle);
     match program.rng.below(20) {
         0..9 if open.writable => write(program, open),
-        9 if open.writable => truncate(program, open),
+        9 if open.writable && may_make_hole(program) => truncate(program, open),
         10 if open.writable => flushed(program, file, FlushKind::Fsync, || handle.sync_data()),
         11 if open.writable => flushed(program, file, FlushKind::Fsync, || handle.sync_all()),
-        13 if open.writable => punch(program, open),
+        13 if open.writable && may_make_hole(program) => punch(program, open),
         // Closing any descriptor of a file flushes it.
         12 if open.writable => flushed(program, file, FlushKind::Close, || close(handle.try_clone()?)),
         _ => {
@@ -108,13 +112,10 @@ fn draw_range(program: &mut Program) -> (u64, u64) {
 }
 
 fn write(program: &mut Program, open: &Open) -> Next {
-    let (first, len) = draw_range(program);
+    let range = draw_range(program);
     let (actor, file) = (program.actor, open.file);
-    let (stamp, written) = {
-        let mut record = program.shared.record();
-        let stamp = record.history.stamp();
-        (stamp, record.history.write(actor, file.num, stamp, first, first + len))
-    };
+    let (written, stamp, (first, len)) =
+        program.shared.record().history.draw_write(&mut program.rng, actor, file.num, range);
     let bytes = fill(stamp, file.num, first, len);
     let what = format!("writes {stamp:?} to {:?} at {first}+{len}", file.num);
     let write = || open.handle.write_all_at(&bytes, offset_of(file.num, first));
@@ -228,20 +229,37 @@ fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u64) -> Vec<Found> {
     found
 }
 
-/// Reads a whole file, writes the same data back and syncs it. The data is then durable, even if the client that wrote
-/// it never synced it.
+/// Reads a whole file. Returns its bytes and their stamps.
 ///
 /// # Errors
-/// When the file cannot be opened, read, written or synced.
-pub fn read_whole(shared: &Shared, actor: Actor, mount: &Path, file: FileNum) -> io::Result<Vec<Found>> {
-    let path = path_of(mount, file);
-    let open = || OpenOptions::new().read(true).write(true).open(&path);
+/// When the file cannot be opened or read.
+pub fn read_whole(
+    shared: &Shared,
+    actor: Actor,
+    mount: &Path,
+    file: FileNum,
+) -> io::Result<(Vec<u8>, Vec<Found>)> {
+    let open = || OpenOptions::new().read(true).write(true).open(path_of(mount, file));
     let handle = shared.call(actor, Kind::Name, format!("opens {file:?}"), open)?;
-    let (bytes, found) = read_at(shared, actor, &handle, file, (0, FILE_SECTORS))?;
+    let read = read_at(shared, actor, &handle, file, (0, FILE_SECTORS))?;
+    close(handle).map(|()| read)
+}
+
+/// Writes a file's data back and syncs it. The data is then durable, even if the client that wrote it never synced it.
+///
+/// # Errors
+/// When the file cannot be opened, written or synced.
+pub fn write_back(
+    shared: &Shared,
+    actor: Actor,
+    mount: &Path,
+    file: FileNum,
+    bytes: &[u8],
+) -> io::Result<()> {
     shared.call(actor, Kind::Write, format!("writes and syncs {file:?}"), || {
-        handle.write_all_at(&bytes, offset_of(file, 0))?;
+        let handle = OpenOptions::new().write(true).open(path_of(mount, file))?;
+        handle.write_all_at(bytes, offset_of(file, 0))?;
         handle.sync_all()?;
         close(handle)
-    })?;
-    Ok(found)
+    })
 }

@@ -9,6 +9,7 @@ use dfs_proto::coding::{encode, matches_entries, table_digest, table_from_bytes}
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::BLOCK_SIZE;
 
+use crate::replica::Replica;
 use crate::sim::World;
 use crate::sim::fabric::Node;
 
@@ -76,7 +77,7 @@ impl World {
             return Some(("E2", "two fragments are on one host".to_owned()));
         }
         match new.stripe() {
-            Some(stripe) if kept == 0 => self.check_stripe(meta, stripe).err().map(|why| ("E1", why)),
+            Some(stripe) if kept == 0 => self.check_stripe(chunk, meta, stripe).err().map(|why| ("E1", why)),
             Some(_) => None,
             None => new.replicas().iter().find_map(|server| {
                 let digest = self.store_of(server)?.table(chunk).map(|table| table.digest.0);
@@ -95,7 +96,12 @@ impl World {
     }
 
     /// Checks that the stored fragments hold the chunk's data and its parity. Passes if one of their servers is down.
-    pub(in crate::sim) fn check_stripe(&self, meta: &ChunkMeta, stripe: &Stripe) -> Result<(), String> {
+    pub(in crate::sim) fn check_stripe(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        stripe: &Stripe,
+    ) -> Result<(), String> {
         let shape = stripe.shape;
         let (span, mut stored) = ((shape.span() * BLOCK_SIZE) as usize, Vec::new());
         for (number, Fragment { id, server, .. }) in stripe.numbered() {
@@ -112,6 +118,9 @@ impl World {
         }
         let (data, parity) = stored.split_at(shape.code.data.into());
         let blocks = data.concat();
+        self.comparisons
+            .check(chunk, &Replica::of_bytes(&blocks))
+            .map_err(|why| format!("the stripe {why}"))?;
         let data: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
         for (number, bytes) in (shape.code.data..).zip(parity) {
             let entries = &table_from_bytes(&bytes[span..])[..shape.blocks as usize];

@@ -102,7 +102,7 @@ pub(super) async fn open(program: &mut Program) -> Option<Open> {
     let (file, ino) = *backfill.or_else(|| files.get(at))?;
     let writable = program.below(4) > 0 && !program.only_reads();
     let one_in = if program.crowded { 4 } else { 24 };
-    let truncate = writable && program.below(one_in) == 0;
+    let truncate = writable && program.below(one_in) == 0 && may_make_hole(program);
     open_as(program, (file, ino), writable, truncate).await
 }
 
@@ -153,31 +153,35 @@ fn outcome_of<T, E>(result: &Result<T, E>) -> Outcome {
     if result.is_ok() { Outcome::Done } else { Outcome::Failed }
 }
 
+fn may_make_hole(program: &mut Program) -> bool {
+    program.rng.below(program.shared.act(|world| world.shape.content.hole_rarity())) == 0
+}
+
 pub(super) async fn step(program: &mut Program, open: &Open) -> Next {
     let is_copied = program.backfill().is_some_and(|backfill| backfill.ino == open.ino);
     match program.below(20) {
         // Mostly read a file during its backfill.
         _ if is_copied && program.below(16) > 0 => read(program, open).await,
         0..9 if open.writable => write(program, open).await,
-        9 if open.writable => truncate(program, open).await,
+        9 if open.writable && may_make_hole(program) => truncate(program, open).await,
         10..12 => flush(program, open, FlushKind::Fsync).await,
         12 if open.writable => flush(program, open, FlushKind::Close).await,
-        13 if open.writable => punch(program, open).await,
+        13 if open.writable && may_make_hole(program) => punch(program, open).await,
         14 if open.writable => unchecked_close(program, open).await,
         _ => read(program, open).await,
     }
 }
 
 async fn write(program: &mut Program, open: &Open) -> Next {
-    let (first, len) = program.geometry.range(&mut program.rng);
+    let range = program.geometry.range(&mut program.rng);
     let (actor, file) = (program.actor, open.file);
     let before = program.client.cache_state(open.ino);
-    let (stamp, record) = program.shared.act(|world| {
-        let stamp = world.history.stamp();
+    let (record, stamp, (first, len)) = program.shared.act(|world| {
+        let drawn @ (_, stamp, (first, len)) = world.history.draw_write(&mut program.rng, actor, file, range);
         world.note([41, stamp.0, first], || {
             format!("{actor:?} writes {stamp:?} to {file:?} at {first}+{len}")
         });
-        (stamp, world.history.write(actor, file, stamp, first, first + len))
+        drawn
     });
     let bytes = fill(stamp, file, first, len);
     let count = bytes.len();
