@@ -87,6 +87,8 @@ struct World {
     rng: Rng,
     /// 0 gives every replica its own file.
     pack_limit: u32,
+    /// The only content that is written, if any.
+    twins: Option<Content>,
     store: Option<Store<SimDisk>>,
     disk: SimDisk,
     chunks: BTreeMap<ChunkId, Oracle>,
@@ -104,6 +106,7 @@ impl World {
         World {
             rng: Rng::new(seed),
             pack_limit: [0, SIZE / 2, SIZE][usize::try_from(seed % 3).unwrap()],
+            twins: (seed % 2 == 1).then(|| Content::TWINS[usize::try_from(seed / 2 % 3).unwrap()]),
             store: None,
             disk,
             chunks: BTreeMap::new(),
@@ -140,8 +143,16 @@ impl World {
         let offset = u32::try_from(self.rng.below(u64::from(SIZE))).unwrap();
         let len = 1 + self.rng.below(3 * 4096).min(u64::from(SIZE - offset) - 1);
         self.reopen(chunk)?;
-        let (fill, offset) = (self.rng.bits(), if self.rng.coin() { offset / 4096 * 4096 } else { offset });
-        let bytes: Vec<u8> = (0..len).map(|at| (fill ^ (at >> 7)).to_le_bytes()[0]).collect();
+        let offset = if self.rng.coin() { offset / 4096 * 4096 } else { offset };
+        // There are few versions, so overwritten data returns.
+        let (n, len) = (self.rng.bits(), usize::try_from(len).unwrap());
+        let (offset, bytes) = match self.twins {
+            Some(twins) => {
+                let offset = offset / 512 * 512;
+                (offset, twins.bytes(n % 4, offset as usize, len.next_multiple_of(SECTOR)))
+            }
+            None => (offset, Content::any(n).bytes(n % 31, offset as usize, len)),
+        };
         let oracle = self.chunks.get_mut(&chunk).unwrap();
         oracle.change(offset, &bytes);
         write(self.store.as_ref().unwrap(), chunk, offset, &bytes)?;
@@ -347,6 +358,7 @@ fn next_incarnation(world: &World, disk: SimDisk, seed: u64) -> World {
         disk,
         mhwm: world.mhwm,
         pack_limit: world.pack_limit,
+        twins: world.twins,
         ..World::new(seed)
     };
     let (store, _) = open(&next.disk, config(SIZE, 100));

@@ -86,7 +86,7 @@ fn parts() -> impl Strategy<Value = Vec<(u32, u32)>> {
 fn step() -> impl Strategy<Value = Step> {
     let chunk = 0..4u64;
     prop_oneof![
-        10 => (chunk.clone(), parts(), 1..=255u8)
+        10 => (chunk.clone(), parts(), 0..30u8)
             .prop_map(|(chunk, parts, fill)| Step::Write { chunk, parts, fill }),
         4 => (chunk.clone(), parts()).prop_map(|(chunk, parts)| Step::Punch { chunk, parts }),
         2 => (chunk.clone(), offset(), prop_oneof![Just(SIZE), offset()])
@@ -109,6 +109,8 @@ fn step() -> impl Strategy<Value = Step> {
 struct World {
     disk: SimDisk,
     config: StoreConfig,
+    /// The only content that is written, if any.
+    twins: Option<Content>,
     store: Option<Store<SimDisk>>,
     models: BTreeMap<ChunkId, Model>,
     /// The versions of removed replicas. A re-created replica is never older, because fences may outlive a replica.
@@ -208,11 +210,11 @@ impl World {
         if parts.is_empty() {
             return;
         }
+        let content = self.twins.unwrap_or_else(|| Content::any(fill.into()));
         let model = self.model(chunk);
         let mut sent = Vec::new();
         for (offset, len) in parts {
-            let bytes: Vec<u8> =
-                (*offset..offset + len).map(|at| fill ^ at.to_le_bytes()[0] ^ at.to_le_bytes()[1]).collect();
+            let bytes = content.bytes(fill.into(), *offset as usize, *len as usize);
             for (at, byte) in (*offset..).zip(&bytes) {
                 model.bytes.entry(at / 4096).or_insert([0; BLOCK])[at as usize % BLOCK] = *byte;
             }
@@ -297,7 +299,8 @@ proptest! {
         let disk = sim(seed);
         let (store, opened) = open(&disk, config);
         assert!(opened.clean && opened.replicas.is_empty());
-        let mut world = World { disk, config, store: Some(store), models: BTreeMap::new(), removed_versions: BTreeMap::new() };
+        let twins = Content::TWINS.get(usize::try_from(seed % 8).unwrap()).copied();
+        let mut world = World { disk, config, twins, store: Some(store), models: BTreeMap::new(), removed_versions: BTreeMap::new() };
         for step in &steps {
             world.apply(step);
         }

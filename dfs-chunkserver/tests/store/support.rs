@@ -6,8 +6,8 @@ use dfs_chunkserver::store::{
     Expect, Header, Label, Opened, ReadBlocks, ReadMode, Store, StoreConfig, StoreError, ToFinalize, Write,
 };
 use dfs_disk::Disk;
-use dfs_disk::sim::SimDisk;
-use dfs_proto::checksum::crc32c;
+use dfs_disk::sim::{Rng, SimDisk};
+use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::{
     ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, OpenNum, OsBootId, Seq, ServerId,
@@ -111,6 +111,56 @@ pub(crate) fn read_whole<D: Disk>(store: &Store<D>, id: ChunkId, size: u32) -> R
 /// Returns bytes without zeros that differ for each `n`.
 pub(crate) fn pattern(n: u64, len: usize) -> Vec<u8> {
     (0..len).map(|at| n.to_le_bytes()[at % 3].wrapping_add((at / 3).to_le_bytes()[0]).max(1)).collect()
+}
+
+/// Kinds of data that checksums handle badly. Blocks of one kind of record are *twins*: they differ, but have the same CRC32C.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Content {
+    Plain,
+    Zeros,
+    /// All blocks are identical.
+    Repeated,
+    /// Each sector ends in its CRC32C.
+    Trailing,
+    /// Each sector has a short record with its CRC32C, and then zeros.
+    Embedded,
+    /// Records of 8 bytes whose CRC32C has seed 0. They are twins of zeros, wherever a pack's sectors divide them.
+    ZeroSeeded,
+}
+
+impl Content {
+    pub(crate) const TWINS: [Content; 3] = [Content::Trailing, Content::Embedded, Content::ZeroSeeded];
+
+    /// Returns any kind, and `Plain` for half of all `n`.
+    pub(crate) fn any(n: u64) -> Content {
+        let special = Content::TWINS.into_iter().chain([Content::Zeros, Content::Repeated]);
+        special.zip(0..).find(|(_, at)| *at == n % 10).map_or(Content::Plain, |(content, _)| content)
+    }
+
+    /// Returns a range of a chunk that is filled with version `n` of this content.
+    pub(crate) fn bytes(self, n: u64, offset: usize, len: usize) -> Vec<u8> {
+        let sectors: Vec<_> =
+            (offset / 512..(offset + len).div_ceil(512)).map(|at| self.sector(n, at as u64)).collect();
+        sectors.concat()[offset % 512..][..len].to_vec()
+    }
+
+    fn sector(self, n: u64, at: u64) -> Vec<u8> {
+        let at = if self == Content::Repeated { at % 8 } else { at };
+        let word = Rng::new(n ^ at << 32).bits().to_le_bytes();
+        let with_crc = |body: &[u8]| [body, &crc32c(body).0.to_le_bytes()].concat();
+        let mut bytes = match self {
+            Content::Zeros => Vec::new(),
+            // The odd period exposes shifted bytes.
+            Content::Plain | Content::Repeated => word[..7].repeat(74),
+            Content::Trailing => with_crc(&word.repeat(64)[..508]),
+            Content::Embedded => with_crc(&word),
+            Content::ZeroSeeded => {
+                [&word[..4], &(!Crc(!0).followed_by(&word[..4]).0).to_le_bytes()].concat().repeat(64)
+            }
+        };
+        bytes.resize(512, 0);
+        bytes
+    }
 }
 
 /// Creates replica `n` with `len` bytes of its pattern.
