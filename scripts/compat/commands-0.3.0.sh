@@ -237,7 +237,7 @@ commands_of_0_3_0() {
   flags dfs-gateway
   added_config_files
   mv cluster open-cluster
-  dev up --mount "$mnt" --secure --masters 3 --gateway >/dev/null
+  dev up --mount "$mnt" --secure --masters 3 --gateway --classes ssd,hdd >/dev/null
   dev env >out
   sed 's/=.*//' out | note 'dfs dev env:'
   eval "$(<out)"

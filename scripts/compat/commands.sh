@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # Operates a cluster with the commands of the releases and checks each exit code. It also lists the flags, config keys,
 # JSON keys, routes and metrics that it sees: every recorded line must still be there, and new lines are allowed.
-# This file has the commands of 0.2.0, and commands-0.3.0.sh has the later ones.
+# This file has the commands of 0.2.0, and commands-VERSION.sh has those that a later release added.
 # Usage: scripts/compat/commands.sh check FIXTURE_DIR... | record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
 # shellcheck source=scripts/compat/commands-0.3.0.sh
 . "$(dirname "$0")/commands-0.3.0.sh"
+# shellcheck source=scripts/compat/commands-0.4.0.sh
+. "$(dirname "$0")/commands-0.4.0.sh"
 set -Eo pipefail
 trap 'echo "${0##*/}: line $LINENO failed: $BASH_COMMAND" >&2' ERR
 [[ ($# -ge 2 && $1 = check) || ($# = 2 && $1 = record) ]] || die "usage: scripts/compat/commands.sh check FIXTURE_DIR... | record FIXTURE_DIR"
@@ -208,6 +210,7 @@ online_commands
 admin_ports
 offline_commands
 commands_of_0_3_0
+commands_of_0_4_0
 
 sort -u -o observed observed
 [ "$1" = check ] || cp observed "${fixtures[0]}/interface.txt"

@@ -1,10 +1,13 @@
 #!/usr/bin/env bash
 # Opens a cluster directory that a release wrote, compares every inode with the recorded listing, and writes to it.
-# The fixture of 0.2.0 is an open cluster with one master. Later ones are secure groups that also have the state of features.sh.
+# The fixture of 0.2.0 is an open cluster with one master. Later ones are secure groups that also have the state of features.sh,
+# and from 0.4.0 on that of features-0.4.0.sh.
 # `grow` adds two masters to an open cluster while it is in use, and compares after the original master is killed.
 # Usage: scripts/compat/data.sh check|grow|record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
+# shellcheck source=scripts/compat/features-0.4.0.sh
+. "$(dirname "$0")/features-0.4.0.sh"
 set -o pipefail
 [[ $# = 2 && $1 =~ ^(check|grow|record)$ ]] || die "usage: scripts/compat/data.sh check|grow|record FIXTURE_DIR"
 fixture=$(realpath "$2")
@@ -91,14 +94,19 @@ with_gateway() (
   "$@"
 )
 # features create|verify NAME
-features() { with_gateway "$root/scripts/compat/features.sh" "$1" "$mnt" "$2-features" "$work/cluster/secrets"; }
+features() {
+  with_gateway "$root/scripts/compat/features.sh" "$1" "$mnt" "$2-features" "$work/cluster/secrets"
+  since_0_4_0 "$1_0_4_0" "$2-features"
+}
+# since_0_4_0 COMMAND...: runs the command unless the fixture is of an earlier release.
+since_0_4_0() { [[ $fixture = */0.[23].0 ]] || with_gateway "$@"; }
 list_credentials() { dfs --json --master "$master" credential list --all | jq -c '.credentials[] | [.id, .role, .name]' | sort; }
 master_dirs() { find "$work/cluster" -maxdepth 1 -name 'master*' -printf '%f\n'; }
 kill_masters() { local name; for name in $(master_dirs); do dev kill "$name"; done; }
 
 # Writes the same state twice: once it ends up in a checkpoint, and once only in the log.
 record() {
-  start_cluster --secure --masters 3 --gateway --tcp --base-port 9400
+  start_cluster --secure --masters 3 --gateway --tcp --classes ssd,hdd --base-port 9400
   dfs trash set "$mnt" --keep 36525d
   populate "$mnt/checkpoint"
   features create checkpoint
@@ -220,6 +228,7 @@ check() {
   for dir in "$mnt"/{checkpoint,log}; do
     write_at "$dir/clone" 100 modified
     echo 3001 >>"$dir/hard-link"
+    since_0_4_0 change_0_4_0 "${dir##*/}-features"
   done
   dev stop mount
   dev start mount
@@ -231,6 +240,7 @@ check() {
   large_content | cmp - "$mnt/log/.snapshots/upgraded/clone"
   seq 3000 | cmp - "$mnt/log/.snapshots/upgraded/hard-link"
   dfs --master "$master" fsck
+  since_0_4_0 verify_parity log-features
 }
 
 # Prints a free loopback address.

@@ -6,21 +6,22 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use dfs_client::client::ConnectError;
-use dfs_client::fs::{Condition, Metadata, PublishOptions};
+use dfs_client::fs::{Condition, KeyPage, KeyRange, Metadata, PublishOptions};
 use dfs_client::net::tcp::TcpConfig;
 use dfs_client::net::{LinkId, NetError, Notice, Peer};
 use dfs_client::{
-    CacheState, Caller, Changed, ChunkLocation, Config, Counts, DirPage, Error, Found, Hedging, LockAsk,
-    Patience, Publication, Seek, SetAttrs, Told, ToldAttr,
+    AtRisk, CacheState, Caller, Changed, ChunkLocation, Config, Counts, CrashedFile, DirPage, Error, Found,
+    Hedging, LockAsk, Patience, Process, Publication, QueueAtRisk, Seek, SetAttrs, SyncRisk, Told, ToldAttr,
 };
 use dfs_proto::conn::PeerAddr;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, Ino, OsBootId, ServerId, ServerNum, SizeEpoch};
 use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    Access, Attr, DirEntry, FileKind, FsStats, LockHeld, Name, Precondition, Removed, RenameMode, Renamed,
-    ServerAddr, SetTime, SetxattrMode, XattrListing,
+    Access, Attr, DirEntry, FileKind, FsStats, KeyEntry, KeyListing, ListKeys, LockHeld, Name, Precondition,
+    Removed, RenameMode, Renamed, ServerAddr, SetTime, SetxattrMode, XattrListing,
 };
+use dfs_proto::protect::SpaceReport;
 use dfs_proto::security::{Export, Squash};
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
@@ -120,4 +121,22 @@ exhaustive! {
     Condition { Any, Absent, Unchanged(Metadata { .. }) }
     Precondition { Any, Absent, Unchanged { ino, size, mtime } }
     Squash { None, Root, All { uid, gid } }
+}
+
+// Added by release 0.4.0.
+literals! {
+    AtRisk { writes: bool, locks: bool }
+    CrashedFile { ino: Ino, btime: Timespec, access: Access, executes: bool, cached: bool, at_risk: AtRisk }
+    KeyEntry { entry: DirEntry, has_slash: bool, value: Option<Name> }
+    KeyListing { entries: Vec<KeyEntry>, next: Option<Name> }
+    KeyPage { entries: _, next: Option<Vec<u8>> }
+    KeyRange { from: Vec<u8>, prefix: Vec<u8>, delimiter: Vec<u8>, limit: usize, xattr: Option<String> }
+    ListKeys { dir: Ino, from: Name, prefix: Name, delimiter: Name, max: u32, xattr: Option<Name> }
+    Process { id: u64, family: u64 }
+    QueueAtRisk { next_change: bool, next_directory_fsync: bool }
+    SpaceReport { total_bytes: u64, free_bytes: u64, inodes: u64, free_inodes: u64, limit_bytes: Option<u64> }
+}
+
+exhaustive! {
+    SyncRisk { Chunk { chunk, index, since }, Change { term, index, durable }, Loss }
 }

@@ -9,9 +9,10 @@ use dfs_proto::status::Status;
 
 use crate::scan::{Shape, shapes};
 
-const RELEASES: [(&str, &str); 2] = [
+const RELEASES: [(&str, &str); 3] = [
     ("0.2.0", include_str!("../../fixtures/0.2.0/names.txt")),
     ("0.3.0", include_str!("../../fixtures/0.3.0/names.txt")),
+    ("0.4.0", include_str!("../../fixtures/0.4.0/names.txt")),
 ];
 
 /// Tells whether a file's types are encoded only with postcard, which stores no names.
@@ -43,7 +44,7 @@ fn current_shapes() -> Vec<Shape> {
         if path.is_dir() {
             pending.extend(entries(&path));
         } else if path.extension().is_some_and(|ext| ext == "rs") && !is_postcard_only(relative) {
-            // The releases had the accounts in the gateway.
+            // Release 0.3.0 had the accounts in the gateway.
             let package =
                 relative.iter().next().unwrap().to_string_lossy().replace("dfs-accounts", "dfs-gateway");
             let found = shapes(&fs::read_to_string(&path).unwrap()).into_iter();
