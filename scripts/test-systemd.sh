@@ -192,9 +192,9 @@ upgrade() {
   done
   old=$(mount_daemon)
   put client "$1" dfs-client dfs-tools
-  # A mount of the previous release keeps its version. A later one switches, in the same processes.
+  # The mount switches to the new binary, in the same processes.
   [ "$(mount_daemon)" = "$old" ] || die "the upgrade replaced the mount"
-  [ "$kind$from" = deb/packages/previous ] || await - 20 "the new binary in the client and its supervisor" runs_installed mount.dfs
+  await - 20 "the new binary in the client and its supervisor" runs_installed mount.dfs
   same
   on client sh -ec "umount /mnt/dfs; systemctl restart $mount"
   same
