@@ -92,7 +92,11 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     match command {
         Command::List { path } => list(target, path.as_deref()),
         Command::Export { selection, source, to } => {
-            let (conn, conflicts) = selection.find(target)?;
+            let (conn, mut conflicts) = selection.find(target)?;
+            if conflicts.iter().any(is_unresolved) {
+                // The copy shows the result of a choice, which leaves repaired blocks alone.
+                conflicts.retain(is_unresolved);
+            }
             export::write(&conn, &source.assign(&conn, conflicts)?, selection.path.as_deref(), to)
         }
         Command::Choose { selection, source } => choose(target, selection, source),
@@ -250,6 +254,11 @@ fn choose(target: &Target, selection: &Selection, source: &Source) -> anyhow::Re
     ensure!(
         !conflicts.is_empty(),
         "the conflict is already resolved, and the file may have been written since; to use another version, export it and copy it over the file"
+    );
+    conflicts.retain(|conflict| conflict.state == ConflictState::Undecided || selection.chunk.is_some());
+    ensure!(
+        !conflicts.is_empty(),
+        "a version has already won, and awaits its repair; to override that, add --chunk with the ID from `dfs conflict list`"
     );
     let versions = source.assign(&conn, conflicts)?;
     // Nothing is decided unless every chosen version is readable.

@@ -14,6 +14,7 @@
 //! timeouts).
 
 pub mod trace;
+mod conflicts;
 pub mod copies;
 pub mod crowd;
 pub mod describe;

@@ -19,6 +19,7 @@ use crate::replica::Replica;
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
     checked: LogIndex,
+    is_stopped: bool,
     chunks: BTreeMap<ChunkId, Comparison>,
     /// The members that are read as soon as they serve their chunk.
     due: BTreeSet<(ServerNum, ChunkId)>,
@@ -43,13 +44,19 @@ struct Comparison {
 }
 
 impl Comparisons {
+    /// Ends the oracle, before replicas are made to differ on purpose.
+    pub(super) fn stop(&mut self) {
+        self.is_stopped = true;
+        self.due.clear();
+    }
+
     /// Schedules the reads that a chunk's logged state calls for.
     fn observe(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let ChunkMeta { version, config, open_num, open, .. } = *meta;
         let stage = Stage { version, config, open_num, is_finalized: !open };
         let comparison = self.chunks.entry(chunk).or_default();
         let before = std::mem::replace(&mut comparison.stage, stage);
-        if before == stage {
+        if before == stage || self.is_stopped {
             return;
         }
         if open || !before.is_finalized || before.open_num != open_num {
@@ -76,7 +83,7 @@ impl Comparisons {
 }
 
 /// Reads a replica, unless a fault of its disk prevents that.
-fn read(server: &Server, chunk: ChunkId) -> Option<Replica> {
+pub(super) fn read(server: &Server, chunk: ChunkId) -> Option<Replica> {
     let stored = match server.store().filter(|_| !server.is_failing())?.stored(chunk) {
         Err(StoreError::NoChunk(_)) => return Some(Replica::default()),
         stored => stored.ok()?,

@@ -321,6 +321,11 @@ fn check_status(world: &mut World, report: ClusterReport) -> bool {
             format!("{} replicas differed when they were closed", report.replicas_diverged),
         );
     }
+    if let Some(conflict) =
+        world.masters.state().and_then(|state| state.comparison.conflicts.first_key_value())
+    {
+        world.violate("equal", format!("replicas with the same writes differed: {conflict:?}"));
+    }
     let servers = u32::from(world.shape.servers);
     world.stable_polls = if report.moving > 0 { 0 } else { world.stable_polls.saturating_add(1) };
     let stable = !world.shape.small_disks || world.stable_polls > STABLE_POLLS;
@@ -331,6 +336,7 @@ fn check_status(world: &mut World, report: ClusterReport) -> bool {
         && report.chunks_recovering == 0
         && report.chunks_unavailable == 0
         && report.chunks_open == 0
+        && report.comparison.as_ref().is_some_and(|it| !it.forced && it.uncompared == 0)
         && report
             .storage
             .as_ref()

@@ -276,6 +276,8 @@ async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
             return;
         }
         protection::degraded::run(shared).await;
+    } else if shared.act(|world| world.fabric.one_in(3)) {
+        super::conflicts::run(shared).await;
     }
     shared.act(super::world::World::end);
 }

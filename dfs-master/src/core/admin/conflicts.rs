@@ -96,11 +96,13 @@ impl Core {
             up: self.cluster.servers().is_up(server, self.now.mono),
             lost: conflict.losers.contains(&server),
         };
+        // An operator must see exactly the blocks that a choice would change.
+        let undecided = conflict.disputes.iter().find(|dispute| dispute.winners.is_empty() && meta.is_some());
         Some(ConflictReport {
             id,
             path: ns.path_of(slot.ino).map_or(conflict.path.clone(), |path| path_in_words(&path)),
             offset: slot.index.0.saturating_mul(ns.chunk_size().bytes().into()),
-            runs: runs_of(&conflict.blocks.to_vec()),
+            runs: runs_of(&undecided.map_or(&conflict.blocks, |dispute| &dispute.blocks).to_vec()),
             state: match meta {
                 None => ConflictState::Deleted,
                 Some(_) if conflict.is_undecided() => ConflictState::Undecided,

@@ -4,7 +4,7 @@
 //! scan removes the surplus replicas at once, as it does after a load has ended. It also updates the goal in
 //! the headers of finalized chunks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{ChunkId, Ino};
 
@@ -20,11 +20,19 @@ pub(crate) struct ChangedGoals {
     new: BTreeMap<Ino, bool>,
     /// Changes from before the current pass, which therefore visits all of their chunks.
     scanning: BTreeMap<Ino, bool>,
+    /// Files whose lower goal the next pass must see again, and those that the current one does.
+    deferred: BTreeSet<Ino>,
+    resumed: BTreeSet<Ino>,
 }
 
 impl ChangedGoals {
     pub(super) fn begin_pass(&mut self) {
         self.scanning = std::mem::take(&mut self.new);
+        self.resumed = std::mem::take(&mut self.deferred);
+    }
+
+    pub(super) fn defer_if_lower(&mut self, ino: Ino) {
+        self.deferred.extend(self.is_lower(ino).then_some(ino));
     }
 
     fn add(&mut self, ino: Ino, lower: bool) {
@@ -33,7 +41,7 @@ impl ChangedGoals {
 
     #[must_use]
     pub(crate) fn is_lower(&self, ino: Ino) -> bool {
-        self.scanning.get(&ino).is_some_and(|lower| *lower)
+        self.scanning.get(&ino).is_some_and(|lower| *lower) || self.resumed.contains(&ino)
     }
 
     /// Returns whether the goal of the file or of its directory has changed, which outdates its back-references.

@@ -58,7 +58,12 @@ impl Core {
         } else if !self.has_replicas_to_compare(chunk, meta) {
             Compared::Equal
         } else if self.can_compare(meta) {
-            self.replication.comparisons.demand(chunk, meta, self.now.mono)
+            let reason = if meta.layout.is_below(self.state.goal_of(meta)) {
+                Reason::Repair
+            } else {
+                Reason::Demanded
+            };
+            self.replication.comparisons.demand(chunk, meta, reason, self.now.mono)
         } else {
             Compared::Failed
         }
@@ -146,7 +151,7 @@ impl Core {
 
     fn send_hash_requests(&mut self) {
         for (server, batch) in self.replication.comparisons.next_batches() {
-            let paced = batch.reason != Reason::Forced && self.is_used_by_applications(server);
+            let paced = batch.reason.is_paced() && self.is_used_by_applications(server);
             let request = HashReplicas { term: self.term(), chunks: batch.chunks.clone(), paced };
             let number = self.replication.comparisons.begin_call(server, batch);
             let pending_call = PendingCall::HashReplicas { server, number };

@@ -33,6 +33,14 @@ impl Core {
         self.blocks_request(id, BlocksAction::Read { blocks, is_saved: conflict.saved.contains(&server) })
     }
 
+    /// A new replica must not overwrite a kept one, nor go to an older server, which would serve disputed blocks.
+    pub(super) fn conflicts_allow_replica(&self, chunk: ChunkId, server: ServerNum) -> bool {
+        self.state.comparison.conflicts_of(chunk).all(|(_, conflict)| {
+            !conflict.unsaved.contains(&server)
+                && (conflict.disputes.is_empty() || self.compares_contents(server))
+        })
+    }
+
     pub(super) fn available_winners(&self, dispute: &Dispute) -> impl Iterator<Item = ServerNum> {
         dispute.winners.iter().copied().filter(|server| self.cluster.servers().is_up(*server, self.now.mono))
     }
@@ -56,10 +64,12 @@ impl Core {
     }
 
     fn report_unlogged(&mut self, chunk: ChunkId, meta: &ChunkMeta, remedy: &str) {
+        if !self.replication.comparisons.note_reported(chunk) {
+            return;
+        }
         let path = self.path_label(self.visible_slot(chunk, meta).ino);
-        let message = format!(
-            "the replicas of {path} differ (chunk {chunk}) and cannot be repaired yet; {remedy}, then run `dfs scrub start`"
-        );
+        let message =
+            format!("the replicas of {path} differ (chunk {chunk}) and cannot be repaired yet; {remedy}");
         self.event(Severity::Error, "replicas-differ", &message);
     }
 

@@ -13,6 +13,7 @@ use dfs_proto::units::Micros;
 use super::fragments::PieceFault;
 use super::remove_members;
 use crate::core::Core;
+use crate::core::state::chunks::ChunkMeta;
 
 /// How long a live member must be unresponsive to its primary, or a primary to a client, before it is excluded. Both
 /// are longer than a retry and shorter than a user would wait.
@@ -190,7 +191,7 @@ impl Core {
         let all_up = meta.layout.replicas().iter().all(|member| self.cluster.servers().is_up(member, now));
         if !all_up {
             // A member's lease is expiring, which leads to a recovery anyway.
-            self.recover_on_demand(chunk, &meta);
+            self.recover_after_report(chunk, &meta);
             return false;
         }
         // A primary reports a full secondary as unresponsive. Excluding it would cost a replica for no reason.
@@ -223,7 +224,14 @@ impl Core {
             && let Some(chunk) = report.chunk
             && let Some(meta) = self.state.chunks.get(chunk)
         {
-            self.recover_on_demand(chunk, &meta);
+            self.recover_after_report(chunk, &meta);
+        }
+    }
+
+    /// Readers of a finalized chunk need no recovery, which would have the absent replica overwritten before its first comparison.
+    fn recover_after_report(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        if meta.open || !self.is_uncompared(chunk, meta) {
+            self.recover_on_demand(chunk, meta);
         }
     }
 }

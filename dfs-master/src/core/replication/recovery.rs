@@ -90,6 +90,8 @@ struct Plan {
     repaired: Vec<(ConflictId, Dispute)>,
     /// All members were compared by content.
     is_compared: bool,
+    /// Members differ, but their conflict could not be logged.
+    is_contested: bool,
 }
 
 #[derive(Clone, Debug)]

@@ -407,7 +407,7 @@ impl Core {
         self.cluster.candidate(server).is_some()
             && !meta.layout.replicas().contains(server)
             && !self.replication.gc.is_deleting(server, chunk)
-            && self.state.comparison.unsaved(chunk).all(|unsaved| unsaved != server)
+            && self.conflicts_allow_replica(chunk, server)
     }
 
     pub(crate) fn is_at_backfill_limit(&self, server: ServerNum, most: usize) -> bool {

@@ -18,7 +18,7 @@ fn cluster() -> Cluster {
 }
 
 /// Sets a cold layout on the root, and returns the reply's note.
-pub(super) fn set_cold(cluster: &mut Cluster, code: &str, after_s: u64) -> Option<String> {
+fn set_cold(cluster: &mut Cluster, code: &str, after_s: u64) -> Option<String> {
     let changes = vec![Setting::Cold(Some(Cold { code: code.parse().unwrap(), after_s, class: None }))];
     let tool = cluster.connect(Role::Tool);
     let set = cluster.call(tool, &SetStorage { ino: Ino::ROOT, goal: None, changes, below: None }).unwrap();

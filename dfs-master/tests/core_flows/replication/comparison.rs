@@ -2,8 +2,8 @@
 
 use dfs_master::core::state::command::{COMPARISON_VERSION, VERSION};
 use dfs_proto::admin::{
-    ClusterStatus, ComparisonReport, ConflictId, ConflictReport, ConflictState, Damaged, DrainServer,
-    ListConflicts, ReadConflict, Resolution, ResolveConflict, ScrubNow,
+    ClusterStatus, Cold, ComparisonReport, ConflictId, ConflictReport, ConflictState, Damaged, DrainServer,
+    ListConflicts, ReadConflict, Resolution, ResolveConflict, ScrubNow, SetStorage, Setting,
 };
 use dfs_proto::conn::Role;
 use dfs_proto::control::{BlocksAction, DiskScrub, ServerFeatures};
@@ -11,7 +11,6 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 
-use super::coding::set_cold;
 use crate::cluster::Cluster;
 use crate::fake::Blocks;
 
@@ -231,9 +230,57 @@ fn every_scrub_period_has_a_comparison() {
 #[test]
 fn replicas_that_differ_are_not_encoded() {
     let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
-    set_cold(&mut site.cluster, "2+1", 0);
+    let changes = vec![Setting::Cold(Some(Cold { code: "2+1".parse().unwrap(), after_s: 0, class: None }))];
+    site.order(&SetStorage { ino: site.cluster.meta(site.chunk).ino, goal: None, changes, below: None })
+        .unwrap();
     site.run(120);
     site.assert_serves([Some(1), None, Some(3)]);
     site.resolve(Resolution::Choose(site.servers[1])).unwrap();
     site.cluster.until(600_000, |cluster| cluster.meta(site.chunk).is_coded());
+}
+
+#[test]
+fn no_replica_is_dropped_or_outvoted_while_the_conflict_cannot_be_logged() {
+    for is_hash_refused in [true, false] {
+        let mut site = Site::new(&[[9, 2, 3], [1, 2, 3], [1, 2, 3]]);
+        // This primary differs in its digest too.
+        site.cluster.server_mut(site.servers[0]).replicas.get_mut(&site.chunk).unwrap().digest += 1;
+        if is_hash_refused {
+            site.cluster.server_mut(site.servers[2]).refuses = |action| *action == BlocksAction::Hash;
+        } else {
+            site.cluster
+                .servers
+                .iter_mut()
+                .for_each(|server| server.refuses = |action| matches!(action, BlocksAction::Save(_)));
+        }
+        site.order(&ScrubNow { server: None }).unwrap();
+        site.run(100);
+        assert!(site.servers.iter().all(|server| site.cluster.members(site.chunk).contains(*server)));
+        assert_eq!(site.report(), ComparisonReport::default());
+        site.cluster.servers.iter_mut().for_each(|server| server.refuses = |_| false);
+        site.run(300);
+        site.assert_serves([1, 2, 3].map(Some));
+        assert_eq!(site.kept(0), [9, 1, 1]);
+    }
+}
+
+#[test]
+fn winner_that_cannot_save_its_version_stays_a_member() {
+    let mut site = Site::new(&[[9, 2, 3], [1, 2, 3], [1, 2, 3]]);
+    site.cluster.server_mut(site.servers[1]).refuses = |action| matches!(action, BlocksAction::Save(_));
+    site.scrub();
+    site.assert_serves([1, 2, 3].map(Some));
+    assert!(site.cluster.members(site.chunk).contains(site.servers[1]));
+}
+
+#[test]
+fn older_server_gets_no_replica_with_disputed_blocks() {
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
+    site.scrub();
+    let others = site.cluster.servers.iter_mut().filter(|server| !site.servers.contains(&server.num));
+    others.for_each(|server| server.features = ServerFeatures::LANES);
+    site.cluster.rejoin_all();
+    site.cluster.kill(site.servers[1]);
+    site.run(120);
+    assert_eq!(site.cluster.members(site.chunk).as_slice(), &site.servers[..1]);
 }

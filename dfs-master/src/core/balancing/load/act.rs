@@ -130,9 +130,14 @@ impl Core {
                 continue;
             }
             // Fewer replicas may have no majority.
-            if self.demand_comparison(*chunk, &meta) == Compared::Pending {
-                self.cluster.request_scan();
-                continue;
+            match self.demand_comparison(*chunk, &meta) {
+                Compared::Equal => {}
+                Compared::Failed => continue,
+                Compared::Pending => {
+                    self.balancing.goals.defer_if_lower(meta.ino);
+                    self.cluster.request_scan();
+                    continue;
+                }
             }
             self.replication.begin_shed(*chunk);
             self.balancing.load.above.insert(*chunk);

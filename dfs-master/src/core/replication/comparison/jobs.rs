@@ -17,6 +17,8 @@ const FAILED_MS: u64 = 30_000;
 /// The pause before a job's next attempt, and the most attempts that read the replicas.
 const RETRY_MS: u64 = 1_000;
 const ATTEMPTS_MAX: u32 = 3;
+/// The longest pause before another job for a chunk whose hashes differed.
+const SUSPECT_PAUSE_MAX_MS: u64 = 3_600_000;
 
 /// Who waits for a comparison. Later variants go first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,9 +27,15 @@ pub(super) enum Reason {
     First,
     Forced,
     Demanded,
+    /// The repair of a lost replica.
+    Repair,
 }
 
 impl Reason {
+    pub(super) fn is_paced(self) -> bool {
+        !matches!(self, Reason::Forced | Reason::Repair)
+    }
+
     /// Returns how many pauses a job waits for a chunk whose members do not all serve. The periodic pass waits for a reboot, because
     /// it returns to the chunk only after weeks.
     fn waits_max(self) -> u32 {
@@ -66,6 +74,14 @@ struct Job {
     attempts: u32,
 }
 
+/// A chunk whose hashes differed. It gets one job after another, until a comparison succeeds.
+#[derive(Debug, Default)]
+struct Suspect {
+    pause_ms: u64,
+    due: Micros,
+    is_reported: bool,
+}
+
 /// The replicas that one server hashes in one call.
 #[derive(Debug)]
 pub(super) struct Batch {
@@ -79,6 +95,9 @@ pub(crate) struct Comparisons {
     /// The number and the batch of each server's outstanding call.
     calls: BTreeMap<ServerNum, (u64, Batch)>,
     last_call: u64,
+    suspects: BTreeMap<ChunkId, Suspect>,
+    /// The jobs that have failed since a forced pass began.
+    pub(super) failures: u64,
     /// For demanded comparisons: the write epoch in which the replicas were equal, if they were, and when the result expires.
     results: BTreeMap<ChunkId, (Option<OpenNum>, Micros)>,
 }
@@ -95,7 +114,29 @@ impl Comparisons {
         job.reason = job.reason.max(reason);
     }
 
-    /// Has a recovery repair the chunk's decided conflicts.
+    /// Returns whether the chunk's hashes differed, and its next job is not due.
+    pub(super) fn is_deferred(&self, chunk: ChunkId, now: Micros) -> bool {
+        self.suspects.get(&chunk).is_some_and(|suspect| now < suspect.due)
+    }
+
+    pub(super) fn resume_suspects(&mut self, now: Micros) {
+        let due = self.suspects.iter().filter(|(_, suspect)| now >= suspect.due).map(|(chunk, _)| *chunk);
+        for chunk in due.take(JOBS_MAX.saturating_sub(self.jobs.len())).collect::<Vec<_>>() {
+            self.add(chunk, Reason::First);
+        }
+    }
+
+    fn suspect(&mut self, chunk: ChunkId) -> Option<&mut Suspect> {
+        (self.suspects.len() < RESULTS_MAX || self.suspects.contains_key(&chunk))
+            .then(|| self.suspects.entry(chunk).or_default())
+    }
+
+    /// Returns whether this is the first report that the chunk's conflict cannot be logged.
+    pub(crate) fn note_reported(&mut self, chunk: ChunkId) -> bool {
+        self.suspect(chunk).is_some_and(|suspect| !std::mem::replace(&mut suspect.is_reported, true))
+    }
+
+    /// Has a recovery compare the chunk's blocks, and repair its decided conflicts.
     pub(crate) fn repair(&mut self, chunk: ChunkId) {
         if !self.is_suspect(chunk) {
             self.add(chunk, Reason::Forced);
@@ -104,11 +145,18 @@ impl Comparisons {
     }
 
     /// Returns a recent result, or else starts a comparison.
-    pub(super) fn demand(&mut self, chunk: ChunkId, meta: &ChunkMeta, now: Micros) -> Compared {
+    pub(super) fn demand(
+        &mut self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        reason: Reason,
+        now: Micros,
+    ) -> Compared {
         match self.results.get(&chunk).filter(|(_, until)| now < *until) {
+            _ if self.is_deferred(chunk, now) => return Compared::Failed,
             Some((None, _)) => return Compared::Failed,
             Some((Some(epoch), _)) if *epoch == meta.open_num => return Compared::Equal,
-            _ if self.jobs.len() < JOBS_MAX || self.is_running(chunk) => self.add(chunk, Reason::Demanded),
+            _ if self.jobs.len() < JOBS_MAX || self.is_running(chunk) => self.add(chunk, reason),
             _ => {}
         }
         Compared::Pending
@@ -149,6 +197,10 @@ impl Comparisons {
     }
 
     pub(super) fn set_step(&mut self, chunk: ChunkId, step: Step) {
+        if step == Step::Suspect {
+            self.results.remove(&chunk);
+            self.suspect(chunk);
+        }
         self.jobs.entry(chunk).and_modify(|job| job.step = step);
     }
 
@@ -162,7 +214,12 @@ impl Comparisons {
         let Some(job) = self.jobs.get_mut(&chunk) else { return };
         (job.waits, job.not_before) = (job.waits + 1, now.plus_ms(RETRY_MS));
         if job.waits > job.reason.waits_max() || job.attempts >= ATTEMPTS_MAX {
-            self.finish(chunk, None, now);
+            self.failures += u64::from(job.reason >= Reason::Forced);
+            if let Some(suspect) = self.suspects.get_mut(&chunk) {
+                suspect.pause_ms = (2 * suspect.pause_ms).clamp(FAILED_MS, SUSPECT_PAUSE_MAX_MS);
+                suspect.due = now.plus_ms(suspect.pause_ms);
+            }
+            self.end_job(chunk, None, now);
         }
     }
 
@@ -172,10 +229,15 @@ impl Comparisons {
         self.wait(chunk, now);
     }
 
-    /// Ends a job. `equal_in` is the write epoch in which the replicas are equal, if they are.
+    /// Ends the comparison of a chunk whose replicas are equal in the write epoch `equal_in`, or that was deleted.
     pub(super) fn finish(&mut self, chunk: ChunkId, equal_in: Option<OpenNum>, now: Micros) {
+        self.suspects.remove(&chunk);
+        self.end_job(chunk, equal_in, now);
+    }
+
+    fn end_job(&mut self, chunk: ChunkId, equal_in: Option<OpenNum>, now: Micros) {
         self.results.remove(&chunk);
-        if self.jobs.remove(&chunk).is_some_and(|job| job.reason == Reason::Demanded) {
+        if self.jobs.remove(&chunk).is_some_and(|job| job.reason >= Reason::Demanded) {
             if self.results.len() >= RESULTS_MAX {
                 self.results.clear();
             }

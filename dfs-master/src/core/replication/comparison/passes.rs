@@ -106,6 +106,7 @@ impl Passes {
         if self.first_cursor == ChunkId(0) {
             self.first_due = now.plus_ms(REST_MS);
         }
+        slice.retain(|chunk| !jobs.is_deferred(*chunk, now));
         self.first = Slice::begin(slice, (), Reason::First, jobs);
     }
 
@@ -168,6 +169,7 @@ impl Core {
         if self.state.comparison.has_begun() && !self.engine.hold().is_active() {
             (passes.cursors, passes.forced) =
                 (Some(Cursors { forced: Some((ChunkId(0), server)), ..cursors }), Slice::default());
+            self.replication.comparisons.failures = 0;
             self.log_comparison();
         }
     }
@@ -181,7 +183,7 @@ impl Core {
         if !self.state.comparison.has_begun() {
             return;
         }
-        let (now, state) = (self.now.mono, &*self.state);
+        let (now, state, was_forced) = (self.now.mono, &*self.state, self.is_comparison_forced());
         let (passes, jobs) = (&mut self.replication.passes, &mut self.replication.comparisons);
         passes.advance_first(state, jobs, now);
         passes.advance_forced(state, jobs);
@@ -197,7 +199,16 @@ impl Core {
         }
         if now >= passes.repairs_due {
             passes.repairs_due = now.plus_ms(REVIEW_MS);
+            jobs.resume_suspects(now);
             self.resume_repairs();
+        }
+        let failures = self.replication.comparisons.failures;
+        if was_forced && !self.is_comparison_forced() && failures > 0 {
+            let message = format!(
+                "the scrub could not compare the replicas of {}; repeat it when all servers are up and upgraded, and no repair is running",
+                chunks(failures)
+            );
+            self.event(Severity::Warning, "replicas-compared", &message);
         }
     }
 

@@ -28,6 +28,8 @@ use crate::core::state::comparison::Dispute;
 const HASH_WAIT_MS: u64 = COMMAND_DEADLINE_MS as u64;
 /// The most data that one server hashes for recoveries at a time. A small replica counts as [`IO_MAX`].
 const HASHED_BYTES_MAX: u64 = 4 * CHUNK_SIZE_MAX as u64;
+/// With more recoveries than this, those that have their replies continue at the next tick, so that they share a record.
+const PROMPT_JOBS_MAX: usize = 32;
 
 /// One recovery's progress in these steps.
 #[derive(Clone, Debug, Default)]
@@ -241,7 +243,9 @@ impl Core {
     /// Handles a server's reply to one of these steps, or its failure.
     pub(crate) fn blocks_replied(&mut self, call: BlocksCall, result: Result<BlocksReply, Status>) {
         self.record_blocks(call, result);
-        self.decide(call.recovery.chunk);
+        if self.replication.recovery.jobs.len() <= PROMPT_JOBS_MAX {
+            self.decide(call.recovery.chunk);
+        }
     }
 
     fn record_blocks(
@@ -275,10 +279,12 @@ impl Core {
                 }
             }
             (CallKind::Save(server), result, _) => {
-                contents
-                    .saving
-                    .iter_mut()
-                    .for_each(|saving| saving.saved.extend(result.is_ok().then_some(server)));
+                match (&mut contents.saving, result) {
+                    (Some(saving), Ok(_)) => saving.saved.push(server),
+                    // Otherwise its replica would be kept out of service.
+                    (Some(saving), Err(_)) => saving.vote.drop_if_redundant(server),
+                    (None, _) => {}
+                }
                 self.log_saved(id);
             }
             (CallKind::Read, Ok(BlocksReply::Blocks(blocks)), Some(repair)) => {

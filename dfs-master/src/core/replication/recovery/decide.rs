@@ -314,6 +314,7 @@ impl Core {
             has_file: true,
             repaired,
             is_compared: candidates.are_compared(&members),
+            is_contested: candidates.are_contested(),
             members,
             ops: base.ops.clone(),
             seq: base.applied,
@@ -375,6 +376,7 @@ impl Core {
             lossy: true,
             repaired: Vec::new(),
             is_compared: false,
+            is_contested: false,
         })
     }
 
@@ -461,6 +463,8 @@ impl Core {
             self.notify_activated(index, chunk, &meta, &plan);
             if plan.is_compared {
                 self.note_compared(chunk, &meta);
+            } else if plan.is_contested {
+                self.replication.comparisons.repair(chunk);
             }
             self.replica_event(chunk, ReplicaEvent::Recovered { meta: &meta, excluded: &plan.left });
             if meta.layout.is_below(self.state.goal_of(&meta)) {

@@ -57,6 +57,10 @@ impl Candidate<'_> {
         self.hashes.map(|hashes| hashes.content).or(self.state.proof?.content)
     }
 
+    fn is_altered(&self) -> bool {
+        self.state.proof.is_some_and(|proof| proof.is_altered)
+    }
+
     fn is_exact(&self) -> bool {
         self.state.proof.is_none_or(|proof| proof.is_exact)
     }
@@ -77,6 +81,17 @@ pub(super) struct Vote {
     pub(super) voters: Vec<Process>,
     pub(super) disputes: Vec<Dispute>,
     pub(super) losers: Vec<ServerNum>,
+}
+
+impl Vote {
+    /// Drops a voter that has lost no block, if each of its versions is on another voter too.
+    pub(super) fn drop_if_redundant(&mut self, server: ServerNum) {
+        if self.disputes.iter().all(|dispute| dispute.winners.contains(&server) && dispute.winners.len() > 1)
+        {
+            self.voters.retain(|voter| voter.server != server);
+            self.disputes.iter_mut().for_each(|dispute| dispute.winners.retain(|winner| *winner != server));
+        }
+    }
 }
 
 impl<'a> Candidates<'a> {
@@ -137,14 +152,31 @@ impl<'a> Candidates<'a> {
         })
     }
 
-    /// Returns the base and the replicas that stay members beside it. A peer stays even if it differs, because only a logged
-    /// conflict may decide against it.
+    /// Returns whether a peer may differ from the base in blocks that no logged conflict covers.
+    fn is_contested(&self, other: &Candidate<'_>) -> bool {
+        let is_sound = other.state.bad_blocks == 0 && !other.is_altered();
+        self.is_peer(other)
+            && (is_sound || self.may_be_equal(other))
+            && self.differs(other)
+            && !self.has_equal_blocks(other)
+    }
+
+    pub(super) fn are_contested(&self) -> bool {
+        self.others.iter().any(|other| self.is_contested(other))
+    }
+
+    fn differs(&self, other: &Candidate<'_>) -> bool {
+        other.state.digest != self.base.state.digest
+            || other.content().zip(self.base.content()).is_some_and(|(theirs, ours)| theirs != ours)
+    }
+
+    /// Returns the base and the replicas that stay members beside it. A peer stays even if it differs or could not be hashed, because only
+    /// a logged conflict may decide against it.
     pub(super) fn members(&self) -> Vec<Process> {
         let stays = |other: &&Candidate<'_>| {
-            self.may_be_equal(other)
-                && (self.is_proven(other)
-                    || self.has_equal_blocks(other)
-                    || (self.is_peer(other) && other.hashes.is_some()))
+            self.is_contested(other)
+                || (self.may_be_equal(other)
+                    && (self.is_proven(other) || self.is_peer(other) || self.has_equal_blocks(other)))
         };
         std::iter::once(&self.base).chain(self.others.iter().filter(stays)).map(|it| it.process).collect()
     }
@@ -166,18 +198,15 @@ impl<'a> Candidates<'a> {
     /// Returns the replicas whose blocks must be hashed next. `is_suspect`: a scrub has found different contents.
     pub(super) fn to_hash(&self, is_suspect: bool) -> Vec<Process> {
         let base = &self.base;
-        let differs = |other: &Candidate<'_>| {
-            other.state.digest != base.state.digest
-                || other.content().zip(base.content()).is_some_and(|(theirs, ours)| theirs != ours)
-        };
-        let is_suspect = is_suspect || self.others.iter().any(|other| self.is_peer(other) && differs(other));
+        let is_suspect =
+            is_suspect || self.others.iter().any(|other| self.is_peer(other) && self.differs(other));
         let mut wanted = Vec::new();
         for other in
             self.others.iter().filter(|other| other.state.proof.is_some() && base.state.proof.is_some())
         {
             let is_open = self.may_be_equal(other) && !self.is_proven(other);
             let needs_both =
-                (is_suspect && self.is_peer(other)) || (is_open && (is_suspect || differs(other)));
+                (is_suspect && self.is_peer(other)) || (is_open && (is_suspect || self.differs(other)));
             wanted.extend(
                 [base, other]
                     .into_iter()
@@ -191,13 +220,15 @@ impl<'a> Candidates<'a> {
             .collect()
     }
 
-    /// Votes on each block in which the hashed peers differ. Returns `None` if there is no such block.
+    /// Votes on each block in which the peers differ. Returns `None` if there is no such block, or if a peer was not hashed.
     ///
     /// A version needs more than half of the votes. A corrupt block has no vote, and an altered replica has one only among its like.
     pub(super) fn vote(&self) -> Option<Vote> {
-        let peers: Vec<_> =
-            self.all().filter(|it| self.is_peer(it)).filter_map(|it| Some((it, it.hashes?))).collect();
-        let is_altered = |peer: &Candidate<'_>| peer.state.proof.is_some_and(|proof| proof.is_altered);
+        let peers: Vec<_> = self
+            .all()
+            .filter(|it| self.is_peer(it))
+            .map(|it| Some((it, it.hashes?)))
+            .collect::<Option<_>>()?;
         let (mut by_winners, mut losers) = (BTreeMap::<Vec<ServerNum>, BlockSet>::new(), BTreeSet::new());
         for block in compared_blocks(peers.iter().map(|(_, hashes)| *hashes), &self.disputed) {
             let versions = peers
@@ -207,9 +238,9 @@ impl<'a> Candidates<'a> {
             if versions.clone().is_sorted_by(|left, right| left.1 == right.1) {
                 continue;
             }
-            let are_altered = versions.clone().all(|(peer, _)| is_altered(peer));
+            let are_altered = versions.clone().all(|(peer, _)| peer.is_altered());
             let votes =
-                versions.clone().filter(|(peer, _)| are_altered || !is_altered(peer)).map(|(_, hash)| hash);
+                versions.clone().filter(|(peer, _)| are_altered || !peer.is_altered()).map(|(_, hash)| hash);
             let winner = votes
                 .clone()
                 .find(|hash| 2 * votes.clone().filter(|vote| vote == hash).count() > votes.clone().count());

@@ -25,7 +25,11 @@ impl Core {
             return None;
         }
         let discarded = self.discarded_holders(chunk);
-        let is_fit = |it: &Candidate| !is_busy(it.server) && !discarded.contains(&it.server);
+        let is_fit = |it: &Candidate| {
+            !is_busy(it.server)
+                && !discarded.contains(&it.server)
+                && self.conflicts_allow_replica(chunk, it.server)
+        };
         // A server that keeps failing, for example because the disk of its stale replica hangs, comes last.
         let avoided = failed.filter(|_| interrupted.is_none()).map(|(server, _)| server);
         let target = self
