@@ -29,7 +29,11 @@ pub struct IoCrash {
 
 /// A copy of a disk, whose contents traces omit.
 #[derive(Clone)]
-pub struct Image(SimDisk);
+pub struct Image {
+    disk: SimDisk,
+    /// The server restarted after the copy, so a restore takes its start counter back.
+    precedes_start: bool,
+}
 
 impl std::fmt::Debug for Image {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -152,7 +156,7 @@ impl Plan {
     pub fn draw(fabric: &mut Fabric, shape: Shape) -> Plan {
         if shape.restores {
             let num = u16::try_from(fabric.rng.below(shape.servers.into())).unwrap_or(0);
-            let fault = Fault::TakeImage(num, fabric.between(20_000, 600_000));
+            let fault = Fault::TakeImage(num, fabric.between(20_000, 1_000_000));
             return Plan { steps: vec![(shape.chaos_us / 2, Some(fault))] };
         }
         let kinds = match fabric.rng.below(10) {
@@ -430,17 +434,22 @@ fn go_down(world: &mut World, node: Node, power: bool, down_us: u64) {
 }
 
 fn take_image(world: &mut World, num: u16, age_us: u64) {
-    let image = Image(world.servers[usize::from(num)].disk().fork(world.fabric.rng.bits()));
+    let disk = world.servers[usize::from(num)].disk().fork(world.fabric.rng.bits());
+    let image = Image { disk, precedes_start: !world.fabric.one_in(4) };
+    if image.precedes_start {
+        go_down(world, Node::Server(num), false, 1_000);
+    }
     world.plan.add(&mut world.fabric, age_us, Fault::RestoreImage(num, image));
 }
 
-/// Restores a disk. In half of the runs the other servers lose power, so that its replicas have the best class.
-fn restore_image(world: &mut World, num: u16, Image(image): Image) {
+/// Restores a disk. If the master can detect that, the other servers may lose power, which gives its replicas the best class.
+fn restore_image(world: &mut World, num: u16, image: Image) {
+    let is_detectable = image.precedes_start && world.servers[usize::from(num)].has_lease(&world.fabric);
     let (restored, down_us) = (Node::Server(num), world.fabric.between(1_000, 500_000));
     go_down(world, restored, false, down_us);
-    world.servers[usize::from(num)].restore(image);
+    world.servers[usize::from(num)].restore(image.disk);
     world.history.server_lost_power(num);
-    if world.fabric.rng.coin() {
+    if is_detectable && !world.fabric.one_in(4) {
         for node in all_servers(world).into_iter().filter(|node| *node != restored) {
             go_down(world, node, true, down_us);
         }

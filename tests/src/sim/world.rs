@@ -101,6 +101,7 @@ impl Shape {
             restores: true,
             grows_late: false,
             reshapes: false,
+            heat: false,
             maintains: false,
             goals: false,
             trees: false,
