@@ -42,6 +42,9 @@ pub(crate) struct Args {
     /// Recover damaged chunks from unknown fragments: those of erasure coding that is newer than the restored metadata
     #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers", "list_unknown", "delete_unknown"])]
     adopt_fragments: bool,
+    /// With --adopt-fragments: also use fragments that may lack a chunk's last writes
+    #[arg(long, requires = "adopt_fragments")]
+    allow_older: bool,
     /// Permanently delete the unknown replicas, after confirmation
     #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers"])]
     delete_unknown: bool,
@@ -62,7 +65,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         return unknown::list(target);
     }
     if args.adopt_fragments {
-        return fragments::adopt(target);
+        return fragments::adopt(target, args.allow_older);
     }
     if args.delete_unknown {
         return unknown::delete(target, args.yes, args.force);

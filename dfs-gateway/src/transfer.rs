@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use crc_fast::{CrcAlgorithm, Digest};
 use dfs_client::fs::{self, File, Metadata};
+use dfs_proto::contents::Xxh3Default;
 use dfs_proto::units::IO_MAX;
 use futures_util::{Stream, StreamExt, stream};
 
@@ -69,12 +69,13 @@ fn changed() -> io::Error {
 /// One reading of a range.
 struct Pass {
     rest: Range<u64>,
-    sum: Digest,
+    /// Not a CRC, which the overwrite of a record that contains its own would keep.
+    hash: Xxh3Default,
 }
 
 impl Pass {
     fn new(range: Range<u64>) -> Pass {
-        Pass { rest: range, sum: Digest::new(CrcAlgorithm::Crc64Nvme) }
+        Pass { rest: range, hash: Xxh3Default::new() }
     }
 
     async fn read(&mut self, file: &File) -> io::Result<Bytes> {
@@ -84,7 +85,7 @@ impl Pass {
         let len = if left <= aligned.max(TAIL_MIN) { left } else { aligned.min(left - TAIL_MIN) };
         let piece = file.read_bytes_at(usize::try_from(len).unwrap_or(usize::MAX), self.rest.start).await?;
         self.rest.start += piece.len() as u64;
-        self.sum.update(&piece);
+        self.hash.update(&piece);
         if piece.is_empty() { Err(changed()) } else { Ok(piece) }
     }
 }
@@ -123,7 +124,7 @@ impl Download {
             }
             again.read(&self.file).await?;
         }
-        if again.sum.finalize() != self.sent.sum.finalize() {
+        if again.hash.digest128() != self.sent.hash.digest128() {
             return Err(changed());
         }
         Ok(self.check.take().map(|(_, tail)| tail))

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
+pub use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 use crate::units::{BLOCK_SIZE, CHUNK_SIZE_MAX};
 

@@ -15,7 +15,6 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, Weak};
 
 use dfs_disk::{Disk, DiskFile, Open};
-use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::ChunkId;
 
 pub(super) use self::format::{ChunkRecord, DATA_MAX, Data, Location, Record, Salt};
@@ -192,9 +191,11 @@ impl<D: Disk> Packs<D> {
         Salt { disk: self.label.disk, pack }
     }
 
-    /// Raises the label's format, before the first pack or index is written.
+    /// Raises the label's format, before a pack or an index is written. A disk that has packs can continue without that,
+    /// because a full one needs them to free space.
     pub(super) fn upgrade(&self) -> io::Result<()> {
-        self.upgrade_to(record::FORMAT_PACKS)
+        let has_packs = *locked(&self.format) >= record::FORMAT_PACKS;
+        self.upgrade_to(record::FORMAT).or_else(|error| if has_packs { Ok(()) } else { Err(error) })
     }
 
     pub(super) fn upgrade_to(&self, wanted: u32) -> io::Result<()> {
@@ -216,8 +217,12 @@ impl<D: Disk> Packs<D> {
         old: Option<Location>,
         reserve: Reserve,
     ) -> io::Result<(Location, Data)> {
-        let fresh =
-            bytes.map(|bytes| Data { len: small(bytes.len()), crc: crc32c(bytes).0, ..Data::default() });
+        if matches!(reserve, Reserve::Keep) {
+            self.upgrade()?;
+        }
+        // An earlier release would take a record with a hash for torn, so the label must keep it out first.
+        let describe = if *locked(&self.format) == record::FORMAT { Data::of } else { Data::with_crc };
+        let fresh = bytes.map(describe);
         let mut record = Record::Chunk(ChunkRecord { data: fresh.unwrap_or(chunk.data), ..chunk });
         let mut log = locked(&self.log);
         let location = self.append(&mut log, &mut record, bytes, reserve)?;

@@ -10,8 +10,8 @@ use super::error::OpenError;
 use super::layout::{BOOT, CLEAN, LABEL, MHWM, SUSPECT};
 
 /// The disk's format, incremented when a release uses a layout that an older one would misread.
-pub(super) const FORMAT: u32 = 3;
-/// The format with packs and an index, which a disk keeps until it gets its first fragment.
+pub(super) const FORMAT: u32 = 4;
+/// The first format with packs and an index.
 pub(super) const FORMAT_PACKS: u32 = 2;
 /// A disk keeps this format until it gets its first pack or index.
 const FORMAT_FILES_ONLY: u32 = 1;
@@ -273,6 +273,7 @@ mod tests {
         for (format, golden) in [
             (2, include_str!("../../tests/fixtures/disk-v2.json")),
             (3, include_str!("../../tests/fixtures/disk-v3.json")),
+            (4, include_str!("../../tests/fixtures/disk-v4.json")),
         ] {
             upgrade_label(&disk, &read_label(&disk).unwrap(), format).unwrap();
             assert_eq!(String::from_utf8(read_file(&disk, LABEL, 4096).unwrap()).unwrap(), golden);

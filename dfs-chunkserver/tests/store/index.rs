@@ -162,6 +162,6 @@ fn disk_keeps_format_1_until_its_first_pack_or_index() {
         put(&store, n, len_of(n));
         finalize(&store, &[id(n)]);
         maintain(&store, 1);
-        assert_eq!(format(), 2);
+        assert_eq!(format(), 4);
     }
 }

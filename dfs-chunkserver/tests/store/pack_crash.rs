@@ -55,7 +55,10 @@ fn step(store: &Store<SimDisk>, rng: &mut Rng, histories: &mut Histories) -> Res
             let len = current
                 .as_ref()
                 .map_or([100, LIMIT - 1, LIMIT][usize::try_from(rng.below(3)).unwrap()], Vec::len);
-            let bytes = pattern(rng.bits(), len);
+            // Even replicas hold only twins of zeros, which a torn record resembles.
+            let version = rng.bits();
+            let content = if n.is_multiple_of(2) { Content::ZeroSeeded } else { Content::any(version) };
+            let bytes = content.bytes(version % 31, 0, len);
             history.states.push(Some(bytes.clone()));
             if current.is_none() {
                 store.create(header(id(n)))?;

@@ -1,8 +1,10 @@
 //! Packed replicas: the size limit, space, corruption and failed syncs.
 
+use std::io::IoSlice;
+
 use dfs_chunkserver::store::{Damage, Header, Store, StoreConfig, StoreError, survey};
-use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
+use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::{ChunkId, Seq, SizeEpoch};
 
 use super::support::*;
@@ -53,6 +55,27 @@ fn replica_is_packed_up_to_the_limit_and_moves_out_above_it() {
             let expected = [pattern(n, len), vec![9]].concat();
             assert_eq!(read(&store, id(n), 0, config.pack_limit + 2).unwrap().data[..=len], expected);
         }
+    }
+}
+
+#[test]
+fn torn_record_is_dropped_although_its_checksums_match() {
+    let [old, new] = [1, 2].map(|n| Content::ZeroSeeded.bytes(n, 0, 2 * BLOCK));
+    for (lost_at, lost_len) in [(0, 2 * BLOCK), (0, 512), (2048, 512), (4096, BLOCK)] {
+        let disk = sim(1);
+        let (store, _) = open(&disk, packing());
+        store.create(header(id(1))).unwrap();
+        write(&store, id(1), 0, &old).unwrap();
+        store.sync(id(1), Seq(1)).unwrap();
+        write(&store, id(1), 0, &new).unwrap();
+        let stored = store.stored(id(1)).unwrap();
+        let pack = disk.open(&stored.data_file, Open::Existing).unwrap();
+        pack.write_at(&[IoSlice::new(&vec![0; lost_len])], stored.data.start + lost_at).unwrap();
+        pack.sync_data().unwrap();
+        assert!(
+            contents(&restart(&disk, store), id(1), old.len()) == old,
+            "{lost_len} bytes lost at {lost_at}"
+        );
     }
 }
 

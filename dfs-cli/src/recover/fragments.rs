@@ -1,12 +1,13 @@
 //! `dfs recover --adopt-fragments`: gives damaged chunks the fragments that were built after the restored metadata.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context;
 use dfs_proto::admin::{AdoptStripe, AdoptedFragment, ClusterStatus, ExamineChunk, UnknownChunk};
 use dfs_proto::coding::FragmentOf;
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, Generation};
 use dfs_proto::status::Status;
 use serde_json::json;
 
@@ -26,7 +27,7 @@ const ROUND: Duration = Duration::from_millis(500);
 /// The unknown fragments of each chunk, grouped by encoding.
 type Stripes = BTreeMap<ChunkId, Vec<AdoptStripe>>;
 
-pub(super) fn adopt(target: &Target) -> anyhow::Result<()> {
+pub(super) fn adopt(target: &Target, allow_older: bool) -> anyhow::Result<()> {
     require_upgraded_master(target, "dfs recover --adopt-fragments")?;
     let conn = target.connection(None)?;
     let unknown = fetch(&conn)?;
@@ -36,7 +37,7 @@ pub(super) fn adopt(target: &Target) -> anyhow::Result<()> {
     loop {
         let before = adopted.len();
         for (chunk, stripes) in damaged.iter().filter_map(|chunk| stripes.remove_entry(chunk)) {
-            if adopt_newest(&conn, &stripes)? {
+            if adopt_newest(&conn, stripes, allow_older)? {
                 adopted.insert(chunk);
             }
         }
@@ -66,6 +67,11 @@ pub(super) fn adopt(target: &Target) -> anyhow::Result<()> {
         say!(
             "Still damaged: {left}; see `dfs damaged`. Start or remove the servers that are down, and repeat this command."
         );
+        if !allow_older {
+            say!(
+                "If the newest data is lost for good, --allow-older also uses fragments that may lack the last writes."
+            );
+        }
     }
     Ok(())
 }
@@ -74,12 +80,19 @@ fn damaged_chunks(conn: &Connection) -> anyhow::Result<BTreeSet<ChunkId>> {
     Ok(losses(conn, None)?.iter().map(|loss| loss.chunk.chunk).collect())
 }
 
+/// Returns the generation that built a stripe. Two lost logs can have other data in the same write epoch.
+fn generation_of(stripe: &AdoptStripe) -> Option<Generation> {
+    stripe.fragments.first().map(|fragment| fragment.id.generation())
+}
+
 /// Offers the master one chunk's stripes, and returns whether it has adopted one.
-fn adopt_newest(conn: &Connection, stripes: &[AdoptStripe]) -> anyhow::Result<bool> {
-    // Fragments of an earlier write epoch must not stand in for newer data.
-    let newest = stripes.iter().map(|stripe| stripe.open_num).max();
-    for stripe in stripes.iter().filter(|stripe| Some(stripe.open_num) == newest) {
-        let Err(error) = conn.call(stripe) else { return Ok(true) };
+fn adopt_newest(conn: &Connection, mut stripes: Vec<AdoptStripe>, allow_older: bool) -> anyhow::Result<bool> {
+    stripes.sort_by_key(|stripe| Reverse((stripe.open_num, generation_of(stripe))));
+    // Fragments of an earlier write epoch must not stand in for newer data unasked.
+    let newest = stripes.first().map(|stripe| stripe.open_num);
+    for stripe in stripes.into_iter().filter(|stripe| allow_older || Some(stripe.open_num) == newest) {
+        let stripe = AdoptStripe { allow_older, ..stripe };
+        let Err(error) = conn.call(&stripe) else { return Ok(true) };
         // There are too few fragments, the chunk may have newer data, or it is no longer damaged.
         if !matches!(status_of(&error), Some(Status::NoSource | Status::Busy | Status::NoChunk)) {
             return Err(error).context(format!("cannot adopt the fragments of chunk {}", stripe.chunk));
@@ -118,9 +131,18 @@ fn find_stripes(conn: &Connection, unknown: &[UnknownChunk]) -> anyhow::Result<S
         };
         let stripes = found.entry(chunk).or_default();
         let fragment = AdoptedFragment { number, id, server, digest: own_digest };
-        match stripes.iter_mut().find(|it| (it.open_num, it.digest, it.shape) == (open_num, digest, shape)) {
+        let encoding = (open_num, digest, shape, Some(id.generation()));
+        match stripes.iter_mut().find(|it| (it.open_num, it.digest, it.shape, generation_of(it)) == encoding)
+        {
             Some(stripe) => stripe.fragments.push(fragment),
-            None => stripes.push(AdoptStripe { chunk, open_num, digest, shape, fragments: vec![fragment] }),
+            None => stripes.push(AdoptStripe {
+                chunk,
+                open_num,
+                digest,
+                shape,
+                fragments: vec![fragment],
+                allow_older: false,
+            }),
         }
     }
     Ok(found)

@@ -52,7 +52,7 @@ pub struct ConflictReport {
     pub path: String,
     /// The chunk's offset in the file.
     pub offset: u64,
-    /// The runs of blocks that differed, each as its first block and its length.
+    /// The runs of blocks that differed, each as its first block and its length. While some are undecided, only those.
     pub runs: Vec<(u32, u32)>,
     pub state: ConflictState,
     pub versions: Vec<ConflictVersion>,

@@ -133,7 +133,7 @@ impl From<SetGoal> for SetStorage {
     }
 }
 
-/// Makes unknown fragments the stripe of a damaged chunk. The fields are those of the fragments' headers.
+/// Makes unknown fragments the stripe of a damaged chunk. The fragments' headers give its epoch, digest and shape.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AdoptStripe {
     pub chunk: ChunkId,
@@ -141,6 +141,9 @@ pub struct AdoptStripe {
     pub digest: u128,
     pub shape: Shape,
     pub fragments: Vec<AdoptedFragment>,
+    /// The operator accepts that the chunk may have been written since the fragments were built.
+    #[serde(default)]
+    pub allow_older: bool,
 }
 request!(AdoptStripe => Done);
 

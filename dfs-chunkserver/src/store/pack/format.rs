@@ -5,6 +5,7 @@
 //! that user data cannot pass for a head or a footer.
 
 use dfs_proto::checksum::crc32c;
+use dfs_proto::contents::xxh3_64;
 use dfs_proto::ids::{ChunkId, DiskId};
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -68,7 +69,32 @@ pub(in crate::store) struct Data {
     pub(in crate::store) at: u32,
     pub(in crate::store) len: u32,
     /// Covers the bytes as stored, corrupt blocks included. It only tells whether a record is torn.
-    pub(in crate::store) crc: u32,
+    pub(in crate::store) hash: u32,
+}
+
+impl Data {
+    /// Describes bytes that have no location yet.
+    ///
+    /// A CRC would not do as their hash. Sectors that a power cut loses read as zeros, and records that end in a CRC32C with
+    /// seed 0 have the CRC32C of zeros.
+    pub(super) fn of(bytes: &[u8]) -> Data {
+        let hash = u32::try_from(xxh3_64(bytes) >> 32).expect("half of the bits remain");
+        Data { len: small(bytes.len()), hash, ..Data::default() }
+    }
+
+    /// Describes them as disk formats 2 and 3 do.
+    pub(super) fn with_crc(bytes: &[u8]) -> Data {
+        Data { len: small(bytes.len()), hash: crc32c(bytes).0, ..Data::default() }
+    }
+
+    /// Returns whether the bytes of its pack hold this data.
+    pub(in crate::store) fn is_in(self, pack: &[u8]) -> bool {
+        let bytes = pack.get(index(self.at)..).and_then(|rest| rest.get(..index(self.len)));
+        // Releases up to 0.4.0 stored a CRC32C. Data never ends in zero, which exposes a lost end even then.
+        bytes.is_some_and(|bytes| {
+            bytes.last() != Some(&0) && (Data::of(bytes).hash == self.hash || crc32c(bytes).0 == self.hash)
+        })
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -133,7 +159,7 @@ impl Record {
         let mut bytes = Vec::with_capacity(len.into());
         bytes.extend_from_slice(frame.as_bytes());
         if let Record::Chunk(ChunkRecord { header, table, data }) = self {
-            for word in [data.pack, data.at, data.len, data.crc, header.written_s].iter().chain(table) {
+            for word in [data.pack, data.at, data.len, data.hash, header.written_s].iter().chain(table) {
                 bytes.extend_from_slice(&word.to_le_bytes());
             }
             header::encode_compact(header, &mut bytes);
@@ -185,9 +211,9 @@ impl Record {
 }
 
 fn decode_chunk(chunk: ChunkId, blocks: usize, body: &[u8]) -> Option<ChunkRecord> {
-    let ([pack, at, len, crc, written_s], rest) = <[U32; 5]>::read_from_prefix(body).ok()?;
+    let ([pack, at, len, hash, written_s], rest) = <[U32; 5]>::read_from_prefix(body).ok()?;
     let (table, rest) = <[U32]>::ref_from_prefix_with_elems(rest, blocks).ok()?;
-    let data = Data { pack: pack.get(), at: at.get(), len: len.get(), crc: crc.get() };
+    let data = Data { pack: pack.get(), at: at.get(), len: len.get(), hash: hash.get() };
     if blocks * BLOCK > index(DATA_MAX) || data.len > DATA_MAX {
         return None;
     }
@@ -268,7 +294,7 @@ mod tests {
             note: Some(FileNote::new(b"/a/b", 5000, SizeEpoch(6), ChunkSize::DEFAULT)),
             ..Header::new(ChunkId(42), ChunkVersion(2), ConfigNum(3), OpenNum(4))
         };
-        let data = Data { pack: 2, at: 800, len: 5000, crc: 0xaabb_ccdd };
+        let data = Data { pack: 2, at: 800, len: 5000, hash: 0xaabb_ccdd };
         let chunk = Record::Chunk(ChunkRecord { header, table: vec![7, 8], data });
         [chunk, Record::Deleted(ChunkId(43)), Record::Synced(4096)]
     }
@@ -283,6 +309,16 @@ mod tests {
             parts.iter().map(hex).collect::<String>(),
             include_str!("../../../tests/fixtures/pack-v2.hex")
         );
+    }
+
+    #[test]
+    fn data_matches_its_hash_or_the_crc_of_earlier_releases() {
+        assert_eq!(Data::of(b"abc").hash, 0x78af_5f94);
+        let with_crc = Data::with_crc;
+        for data in [Data::of(b"abc"), with_crc(b"abc")] {
+            assert!(data.is_in(b"abc") && !data.is_in(b"abd") && !data.is_in(b"ab"));
+        }
+        assert!(with_crc(b"").is_in(b"") && !with_crc(&[0; 8]).is_in(&[0; 8]));
     }
 
     #[test]

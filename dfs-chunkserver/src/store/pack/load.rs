@@ -85,14 +85,6 @@ fn records_of(bytes: &[u8], salt: Salt) -> Vec<(u32, Record)> {
     records
 }
 
-impl Data {
-    /// Returns whether the bytes of its pack hold this data.
-    pub(in crate::store) fn is_in(self, pack: &[u8]) -> bool {
-        let bytes = pack.get(index(self.at)..).and_then(|rest| rest.get(..index(self.len)));
-        bytes.is_some_and(|bytes| crc32c(bytes).0 == self.crc)
-    }
-}
-
 /// The result of scanning a pack.
 #[derive(Default)]
 struct Scanned {

@@ -68,7 +68,9 @@ impl Core {
                 format!("recover --accept-metadata-loss {}", decode::<Recover>(body).ok()?.accept?)
             }
             CommandOp::AdoptStripe => {
-                format!("recover --adopt-fragments (chunk {})", decode::<AdoptStripe>(body).ok()?.chunk)
+                let AdoptStripe { chunk, allow_older, .. } = decode(body).ok()?;
+                let flag = if allow_older { " --allow-older" } else { "" };
+                format!("recover --adopt-fragments{flag} (chunk {chunk})")
             }
             CommandOp::DeleteUnknown => {
                 let request: DeleteUnknown = decode(body).ok()?;

@@ -1,6 +1,7 @@
 //! Gives a damaged chunk the unknown fragments that an operator's tool has found.
 //!
 //! A log that is restored from a backup lacks the stripes that were built since, and the replicas that it names may be deleted.
+//! Write epochs decide whether such a stripe is current. An equal digest does not, because an overwrite can keep it.
 
 use dfs_proto::admin::{AdoptStripe, AdoptedFragment, DamagedReplica, ReplicaFault};
 use dfs_proto::ids::ChunkId;
@@ -12,6 +13,21 @@ use crate::core::engine::request::Caller;
 use crate::core::state::chunks::{ChunkMeta, Fragment, Stripe};
 use crate::core::state::command::{Command, STORAGE_VERSION};
 use crate::core::state::storage::StorageCommand;
+
+/// Returns whether the log may have built this stripe after the restore that lost the offered fragments.
+fn postdates_restore(own: &Stripe, request: &AdoptStripe) -> bool {
+    let lost = request.fragments.iter().map(|fragment| fragment.id.generation()).min();
+    lost.is_some_and(|lost| own.numbered().all(|(_, fragment)| fragment.id.generation() > lost))
+}
+
+/// Returns the chunk's stripe if the offered fragments were built from the same bytes.
+///
+/// The lost log and this one can each reach a write epoch with other data, so the stripe must be from their common past.
+fn stripe_of_same_data<'a>(meta: &'a ChunkMeta, request: &AdoptStripe) -> Option<&'a Stripe> {
+    let own: &Stripe = meta.layout.stripe()?;
+    let is_same_epoch = (meta.open_num, meta.digest) == (request.open_num, request.digest);
+    (is_same_epoch && !postdates_restore(own, request)).then_some(own)
+}
 
 impl Core {
     /// # Errors
@@ -51,14 +67,14 @@ impl Core {
         self.propose(None, Command::Storage(adopt), Then::ReplyDurable(caller)).map(drop)
     }
 
-    /// Returns whether the chunk may have been written since the fragments were built, for example after the restore.
+    /// Returns whether the adoption may replace newer data. The operator can allow that only for data that cannot return.
     fn may_have_newer_data(
         &self,
         meta: &ChunkMeta,
         faults: &[DamagedReplica],
         request: &AdoptStripe,
     ) -> bool {
-        if !meta.open && meta.digest == request.digest {
+        if stripe_of_same_data(meta, request).is_some() {
             return false;
         }
         // A recovery begins a write epoch too, but nothing is written before it ends.
@@ -67,15 +83,16 @@ impl Core {
         let may_return = |fault: &DamagedReplica| {
             fault.why != ReplicaFault::Missing && !self.state.servers.is_removed(fault.server)
         };
-        last_written > request.open_num.0 || faults.iter().any(may_return)
+        let may_be_older = last_written > request.open_num.0
+            || meta.layout.stripe().is_some_and(|own| postdates_restore(own, request));
+        (may_be_older && !request.allow_older) || faults.iter().any(may_return)
     }
 
     /// Returns the chunk's own fragments of the same encoding that are not lost, completed with the unknown ones.
     fn merged_stripe(&self, chunk: ChunkId, meta: &ChunkMeta, request: &AdoptStripe) -> Stripe {
         let mut stripe =
             Stripe { shape: request.shape, fragments: vec![None; request.shape.code.width().into()] };
-        let own =
-            meta.layout.stripe().filter(|own| (own.shape, meta.digest) == (request.shape, request.digest));
+        let own = stripe_of_same_data(meta, request).filter(|own| own.shape == request.shape);
         let own = own.into_iter().flat_map(|own| {
             let health = self.health(chunk, meta, own);
             own.numbered()

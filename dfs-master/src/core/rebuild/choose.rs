@@ -2,7 +2,7 @@
 //!
 //! The configuration number increases with every membership change, and every member of the newest configuration has
 //! every acknowledged write. The members are therefore the replicas with the highest number and, for a finalized chunk,
-//! any replica with the same digest.
+//! any replica with the same write epoch and digest.
 //!
 //! Versions can differ within a configuration during a recovery, so they do not determine membership. The new state
 //! uses the highest version of all.

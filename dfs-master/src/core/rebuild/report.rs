@@ -14,6 +14,8 @@ pub enum RemarkKind {
     Missing,
     /// A chunk has replicas, but none is usable.
     Lost,
+    /// A chunk has fragments of an earlier write epoch, which may lack its last writes.
+    Older,
     /// A file has no chunk at some index. It may never have had one.
     Hole,
     /// A file could not keep its recorded path.
@@ -29,9 +31,10 @@ pub enum RemarkKind {
 
 impl RemarkKind {
     /// All kinds, the most severe first.
-    pub const ALL: [RemarkKind; 8] = [
+    pub const ALL: [RemarkKind; 9] = [
         RemarkKind::Missing,
         RemarkKind::Lost,
+        RemarkKind::Older,
         RemarkKind::Hole,
         RemarkKind::Renamed,
         RemarkKind::LostAndFound,
@@ -46,6 +49,7 @@ impl RemarkKind {
         match self {
             RemarkKind::Missing => "missing",
             RemarkKind::Lost => "lost",
+            RemarkKind::Older => "older",
             RemarkKind::Hole => "hole",
             RemarkKind::Renamed => "renamed",
             RemarkKind::LostAndFound => "lost+found",

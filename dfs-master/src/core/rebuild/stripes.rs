@@ -1,8 +1,8 @@
 //! Assembles stripes from the headers of their fragments.
 //!
-//! Fragments with the same chunk, digest, geometry and number hold the same bytes, so any of them will do. A stripe is used
-//! if it has k fragments and no replica is from a later write epoch. That would be one of a chunk that was converted back and
-//! written.
+//! Fragments with the same chunk, write epoch, digest, geometry and number hold the same bytes, so any of them will do. A
+//! stripe is used if it has k fragments and no replica is from a later write epoch. That would be one of a chunk that was
+//! converted back and written. Such a write can keep the digest, so an equal digest never shows that a piece is current.
 
 use std::collections::BTreeMap;
 
@@ -46,27 +46,14 @@ pub(super) fn assemble<'a>(
         chosen.chunks.drain(..).map(|chunk| (chunk.id, chunk)).collect();
     for (id, candidates) in by_chunk {
         let all: Vec<FoundReplica<'a>> = candidates.values().flatten().map(|(_, held)| *held).collect();
-        let newest =
-            candidates.keys().map(|(open_num, digest, _)| (*open_num, *digest)).max().unwrap_or_default();
-        let coded = candidates
-            .iter()
-            .filter_map(|(key, held)| chunk_of(id, *key, held, replicas.get(&id).map_or(&[], Vec::as_slice)));
-        let coded = coded
-            .filter(|coded| coded.digest == Some(Digest(newest.1)))
-            .max_by_key(|coded| coded.stripe.as_ref().map(spare));
-        let is_current =
-            |chunk: &Chunk<'_>| chunk.open_num > newest.0 || chunk.digest == Some(Digest(newest.1));
-        let is_rewritten =
-            |chunk: &Chunk<'_>| chunk.open_num > newest.0 && chunk.digest != Some(Digest(newest.1));
-        match coded.filter(|_| !chunks.get(&id).is_some_and(is_rewritten)) {
-            Some(coded) => {
+        let held = replicas.get(&id).map_or(&[][..], Vec::as_slice);
+        match newest_layout(id, &candidates, held, chunks.remove(&id), remarks) {
+            Some(chunk) => {
                 chosen.lost.retain(|lost| lost.id != id);
-                chunks.insert(id, coded);
+                chunks.insert(id, chunk);
             }
-            None if chunks.get(&id).is_some_and(is_current) => {}
             // Older replicas must not stand in for the data that was coded.
             None => {
-                chunks.remove(&id);
                 chosen.lost.retain(|lost| lost.id != id);
                 chosen.lost.extend(all.first().map(|held| Lost {
                     id,
@@ -84,6 +71,41 @@ pub(super) fn assemble<'a>(
             .for_each(|held| aside(remarks, held, "no complete stripe needs the fragment"));
     }
     chosen.chunks = chunks.into_values().collect();
+}
+
+/// Chooses among a chunk's stripes and its `replicated` layout. Returns `None` if its newest data is incomplete.
+fn newest_layout<'a>(
+    id: ChunkId,
+    candidates: &Candidates<'a>,
+    replicas: &[FoundReplica<'a>],
+    replicated: Option<Chunk<'a>>,
+    remarks: &mut Remarks,
+) -> Option<Chunk<'a>> {
+    let &(epoch, digest, shape) = candidates.keys().next_back()?;
+    let replicated_epoch = replicated.as_ref().map(|chunk| chunk.open_num);
+    if replicated_epoch > Some(epoch) {
+        return replicated;
+    }
+    let complete = || {
+        let alike = candidates.iter().filter(|((_, other, _), _)| *other == digest);
+        alike.filter_map(|(key, held)| Some((key.0, key.2, chunk_of(id, *key, held, replicas)?)))
+    };
+    let coded = complete().filter(|(of, ..)| *of == epoch).map(|(.., coded)| coded);
+    let replicated =
+        replicated.filter(|chunk| (chunk.open_num, chunk.digest) == (epoch, Some(Digest(digest))));
+    if let Some(current) = coded.max_by_key(|coded| coded.stripe.as_ref().map(spare)).or(replicated) {
+        return Some(current);
+    }
+    // An adoption can raise the epoch without a write, and a fragment that is replaced later has the new one. Headers do not
+    // distinguish that from a rewrite, so the operator gets the data and a warning.
+    let (older, _, coded) =
+        complete().rfind(|(of, other, _)| *other == shape && Some(*of) >= replicated_epoch)?;
+    let what = format!(
+        "write epoch {} has too few fragments; those of epoch {} are used, and may lack the last writes",
+        epoch.0, older.0
+    );
+    remarks.add(RemarkKind::Older, format!("chunk {id} of inode {}", coded.ino.0), what);
+    Some(coded)
 }
 
 fn is_complete(held: &FoundReplica<'_>) -> bool {

@@ -2,6 +2,7 @@
 
 use dfs_proto::admin::Goal;
 use dfs_proto::checksum::Digest;
+use dfs_proto::coding::{FragmentOf, Shape};
 use dfs_proto::ids::{ChunkVersion, ConfigNum, DiskId, OpenNum, Seq, SizeEpoch};
 use dfs_proto::listing::{ListedFile, Text};
 use dfs_proto::note::NotedGoals;
@@ -364,4 +365,47 @@ fn mismatched_disks_are_rejected() {
     assert!(matches!(rebuild(&empty, Options::default(), NOW), Err(RebuildError::NoChunkSize)));
     let options = Options { chunk_size: Some(ChunkSize::DEFAULT), goal: Some(3) };
     assert_eq!(rebuild(&empty, options, NOW).unwrap().report.files, 0);
+}
+
+/// Returns a replica of chunk 1. It has the same digest in every write epoch, as with records that contain their own CRC32C.
+fn twin(epoch: u32) -> ListedReplica {
+    ListedReplica { open_num: OpenNum(epoch), ..replica(1, 10, 0, "/f", 8192) }
+}
+
+/// Returns a fragment of a 2+1 stripe of [`twin`]. The digits of its id are the epoch and the number.
+fn fragment(epoch: u32, number: u8) -> ListedReplica {
+    let mut fragment = replica(u64::from(10 * epoch) + u64::from(number), 10, 0, "/f", 8192);
+    let shape = Shape { code: "2+1".parse().unwrap(), blocks: 2 };
+    let of = FragmentOf { chunk: chunk_id(1), open_num: OpenNum(epoch), digest: 1, shape, number };
+    fragment.file.as_mut().unwrap().fragment = Some(Box::new(of));
+    fragment
+}
+
+/// Rebuilds from one server for each piece. Returns the ids of the pieces that chunk 1 gets, and whether a remark doubts them.
+fn chosen_pieces(pieces: &[ListedReplica]) -> (Vec<u64>, bool) {
+    let servers: Vec<_> = pieces.iter().map(|piece| vec![piece.clone()]).collect();
+    let RebuildResult { report, state } = RebuildResult::of(&disks(&servers));
+    let ids = state.chunks.get(chunk_id(1)).map(|meta| {
+        let fragments = meta.layout.fragments().map(|fragment| fragment.id.counter());
+        meta.layout.replicas().iter().map(|_| 1).chain(fragments).collect()
+    });
+    (ids.unwrap_or_default(), report.remarks.iter().any(|remark| remark.kind == RemarkKind::Older))
+}
+
+#[test]
+fn latest_write_epoch_wins_among_equal_digests() {
+    let old = [0, 1, 2].map(|number| fragment(1, number));
+    let beside_old = |new: &[ListedReplica]| chosen_pieces(&[&old, new].concat());
+    assert_eq!(beside_old(&[twin(1)]), (vec![10, 11, 12], false));
+    assert_eq!(beside_old(&[twin(2)]), (vec![1], false));
+    assert_eq!(beside_old(&[twin(2), fragment(2, 0)]), (vec![1], false));
+    assert_eq!(beside_old(&[fragment(2, 0), fragment(2, 2)]), (vec![20, 22], false));
+}
+
+#[test]
+fn earlier_write_epoch_never_stands_in_silently() {
+    assert_eq!(chosen_pieces(&[twin(1), fragment(2, 0)]), (vec![], false));
+    assert_eq!(chosen_pieces(&[fragment(1, 1), fragment(2, 0)]), (vec![], false));
+    assert_eq!(chosen_pieces(&[fragment(1, 1), fragment(1, 2), twin(2), fragment(3, 0)]), (vec![], false));
+    assert_eq!(chosen_pieces(&[fragment(1, 1), fragment(1, 2), fragment(2, 0)]), (vec![11, 12], true));
 }

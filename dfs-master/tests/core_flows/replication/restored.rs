@@ -4,7 +4,7 @@ use dfs_proto::admin::{AdoptStripe, AdoptedFragment, Damaged, Recover, RepairChu
 use dfs_proto::coding::Shape;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Generation, OpenNum};
-use dfs_proto::meta::Commit;
+use dfs_proto::meta::{CloseSession, Commit};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Cluster, RW, commit};
@@ -26,15 +26,26 @@ fn accept_lost_records(cluster: &mut Cluster, deleted: &[ChunkId]) {
 
 /// Gives the first three servers an unknown 2+1 stripe of the chunk's first write epoch.
 fn plant_stripe(cluster: &mut Cluster, chunk: ChunkId) -> AdoptStripe {
+    plant_stripe_from(cluster, chunk, 0)
+}
+
+fn plant_stripe_from(cluster: &mut Cluster, chunk: ChunkId, first_server: u8) -> AdoptStripe {
     let plant = |number: u8| {
-        let id = ChunkId::new(Generation(1), (1 << 40) + u64::from(number));
-        let server = &mut cluster.servers[usize::from(number)];
+        let id = ChunkId::new(Generation(1), (1 << 40) + u64::from(first_server + number));
+        let server = &mut cluster.servers[usize::from(first_server + number)];
         server.write(id, ChunkVersion(1), ConfigNum(1), 1, 5);
         server.replicas.get_mut(&id).unwrap().closed = true;
         AdoptedFragment { number, id, server: server.num, digest: 5 }
     };
     let shape = Shape { code: "2+1".parse().unwrap(), blocks: 1 };
-    AdoptStripe { chunk, open_num: OpenNum(1), digest: 11, shape, fragments: (0..3).map(plant).collect() }
+    AdoptStripe {
+        chunk,
+        open_num: OpenNum(1),
+        digest: 11,
+        shape,
+        allow_older: false,
+        fragments: (0..3).map(plant).collect(),
+    }
 }
 
 fn adopt(cluster: &mut Cluster, stripe: &AdoptStripe) -> Result<(), Status> {
@@ -100,6 +111,57 @@ fn fragments_do_not_replace_data_that_was_written_after_the_restore() {
     // The lost records may have reached the same write epoch.
     let same_epoch = AdoptStripe { open_num: cluster.meta(chunk).open_num, ..stripe };
     assert_eq!(adopt(&mut cluster, &same_epoch), Err(Status::Busy));
+}
+
+#[test]
+fn equal_digest_does_not_make_older_fragments_current() {
+    let mut cluster = Cluster::new(5, 2);
+    let chunk = cluster.finalized_files("f", 1)[0];
+    let (members, digest) = (cluster.members(chunk), cluster.meta(chunk).digest);
+    cluster.servers.sort_by_key(|server| members.contains(server.num));
+    let stripe = AdoptStripe { digest, ..plant_stripe(&mut cluster, chunk) };
+    accept_lost_records(&mut cluster, &[]);
+    let (client, ino) = (cluster.client(), cluster.meta(chunk).ino);
+    cluster.open(client, ino, 1, RW).unwrap();
+    let location = cluster.map_write(client, ino, 0).unwrap();
+    cluster.write(&location, 2, digest);
+    cluster.call(client.conn, &CloseSession { settled: true }).unwrap();
+    cluster.clients.pop();
+    cluster.until(60_000, |cluster| !cluster.meta(chunk).open);
+
+    members.iter().for_each(|server| cluster.kill(server));
+    cluster.run(20_000);
+    assert_eq!(adopt(&mut cluster, &stripe), Err(Status::Busy));
+    let same_epoch = AdoptStripe { open_num: cluster.meta(chunk).open_num, ..stripe.clone() };
+    assert_eq!(adopt(&mut cluster, &same_epoch), Err(Status::Busy));
+    let allowed = AdoptStripe { allow_older: true, ..stripe.clone() };
+    assert_eq!(adopt(&mut cluster, &allowed), Err(Status::Busy), "the newer replicas may return");
+
+    for server in members.iter() {
+        cluster.server_mut(server).replicas.remove(&chunk);
+        cluster.revive(server, false);
+    }
+    cluster.run(60_000);
+    assert_eq!(adopt(&mut cluster, &stripe), Err(Status::Busy));
+    assert_eq!(adopt(&mut cluster, &allowed), Ok(()));
+}
+
+#[test]
+fn fragments_of_another_write_epoch_do_not_complete_a_stripe() {
+    let mut cluster = Cluster::new(6, 2);
+    let chunk = cluster.finalized_files("f", 1)[0];
+    let own = AdoptStripe { open_num: OpenNum(5), ..plant_stripe(&mut cluster, chunk) };
+    let mut other = plant_stripe_from(&mut cluster, chunk, 3);
+    other.fragments.truncate(1);
+    accept_lost_records(&mut cluster, &[chunk]);
+    assert_eq!(adopt(&mut cluster, &own), Ok(()));
+    own.fragments[..2].iter().for_each(|fragment| cluster.kill(fragment.server));
+    cluster.run(20_000);
+
+    for (epoch, expected) in [(4, Err(Status::Busy)), (6, Err(Status::Busy)), (5, Ok(()))] {
+        let offered = AdoptStripe { open_num: OpenNum(epoch), allow_older: true, ..other.clone() };
+        assert_eq!(adopt(&mut cluster, &offered), expected, "epoch {epoch}");
+    }
 }
 
 #[test]
