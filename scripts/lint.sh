@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs shellcheck, ruff and eslint, and outside test directories also mypy and tsc. Installs them on first use.
+# Runs shellcheck, ruff and eslint, and also mypy and tsc in tests/applications and outside test directories. Installs them on first use.
 # Usage: scripts/lint.sh [FILE...]     Default: every file of the repository that is not in scripts/lint/exempt.txt.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -12,7 +12,7 @@ failed=()
 
 # check TOOL ARGUMENT...: notes a failure and continues, so that one run shows all findings.
 check() { "$@" || failed+=("${1##*/}"); }
-without_tests() { printf '%s\n' "$@" | sed -E '\,(^|/)tests/,d'; }
+typed_sources() { printf '%s\n' "$@" | sed -E -e '\,(^|/)tests/applications/,b' -e '\,(^|/)tests/,d'; }
 
 lint_shell() {
   need_packages shellcheck
@@ -28,7 +28,7 @@ lint_python() {
     echo "${python_packages[*]}" >"$venv/installed"
   fi
   check "$venv/bin/ruff" check --quiet --no-cache "$@"
-  mapfile -t sources < <(without_tests "$@")
+  mapfile -t sources < <(typed_sources "$@")
   # One at a time: scripts in different directories may have the same module name.
   for file in "${sources[@]}"; do
     check "$venv/bin/mypy" --strict --follow-imports=silent --no-error-summary --cache-dir "$venv/cache" "$file"
@@ -50,7 +50,7 @@ lint_javascript() {
   cd "$copies"
   mapfile -t sources <.files
   check "$node/node_modules/.bin/eslint" --max-warnings 0 "${sources[@]}"
-  mapfile -t sources < <(without_tests "${sources[@]}")
+  mapfile -t sources < <(typed_sources "${sources[@]}")
   [ ${#sources[@]} = 0 ] ||
     check "$node/node_modules/.bin/tsc" --noEmit --allowJs --checkJs --strict --skipLibCheck --module nodenext "${sources[@]}"
 }

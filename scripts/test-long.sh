@@ -32,6 +32,8 @@ MOUNT_OPTIONS=writebehind scripts/posix.sh
 "$bin/differential" --writebehind --files --seed 2 --steps 2000
 "$bin/differential" --writebehind --data --defaults --steps 800
 scripts/test-compat.sh mounts
+say "rolling upgrades from each release"
+scripts/test-compat.sh upgrade
 say "snapshot mirrors: long histories, many kills, and a cluster of 0.3.0"
 test_cargo test --profile dev --workspace --locked --quiet --test protection -- --ignored --test-threads 2 mirror::
 scripts/test-compat.sh mirror
@@ -41,6 +43,8 @@ say "stress tools"
 scripts/stress.sh
 say "databases on a group of masters"
 MASTERS=3 scripts/databases.sh 6
+say "an hour of applications under faults"
+scripts/test-applications.sh --seed 2 --minutes 60
 say "200 restarts and 200 crashes of a client under load"
 DFS_RESTARTS=200 test_cargo test --profile dev --workspace --locked --quiet --test faults -- --test-threads 1 restart::load
 say "a gateway that is killed during a concat"

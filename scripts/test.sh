@@ -5,7 +5,7 @@
 #        scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
 #                                 power cuts and network faults; the POSIX suites, databases, the gateway, the CSI driver and compatibility
 #        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the longest
-#                                 fault tests, and load
+#                                 fault tests, applications under faults, and load
 # scripts/test-long.sh has the runs that do not fit into CI.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -122,6 +122,7 @@ system_tests() {
   # What was built is packed; a release build would take longer than the rest of it.
   beside packages scripts/test-systemd.sh prepare
   stage long-tests rust_tests system --ignore-default-filter --filterset 'not default()'
+  beside applications scripts/test-applications.sh
   stage manual scripts/test-manual.sh
   hear_of packages
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
