@@ -45,7 +45,8 @@ start_old_cluster() {
   local production=(--masters 3 --secure)
   bin=$old masters=(master1 master2 master3)
   [ "$("$old/dfs" --version)" != "dfs 0.2.0" ] || production=() masters=(master)
-  start_cluster "${production[@]}" --tcp --servers 3 --replicas 3 -- master --close-after 5
+  # On a slow machine, the default repair delay would drop the replicas of the servers that read_replicas stops.
+  start_cluster "${production[@]}" --tcp --servers 3 --replicas 3 -- master --close-after 5 --repair-delay 900
   data=$mnt/data expected=$work/expected
   trap clean_up EXIT
   # The user may have no access to the source tree.
