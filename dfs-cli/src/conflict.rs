@@ -50,7 +50,7 @@ pub(crate) enum Command {
     },
     /// Copy one server's version of the undecided blocks to all replicas
     ///
-    /// The other versions are kept until `dfs conflict release`.
+    /// The choice is final, and also applies to snapshots and clones that share the chunk. The other versions can be exported until `dfs conflict release`.
     Choose {
         #[command(flatten)]
         selection: Selection,
@@ -120,6 +120,9 @@ fn fetch(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<Option<Vec<Confl
 }
 
 fn conflicts_of(target: &Target, path: Option<&Path>) -> anyhow::Result<(Connection, Vec<ConflictReport>)> {
+    if let Some(dir) = path.filter(|path| path.is_dir()) {
+        bail!("{} is a directory; name a file, or run `dfs conflict list` without a path", shown(dir));
+    }
     let ino = path.map(|path| target.inode_of(path)).transpose()?;
     let conn = target.connection(path)?;
     let conflicts =
@@ -235,7 +238,10 @@ fn print(conflicts: &[ConflictReport]) {
 }
 
 fn list(target: &Target, path: Option<&Path>) -> anyhow::Result<()> {
-    let (_, conflicts) = conflicts_of(target, path)?;
+    let (conn, conflicts) = conflicts_of(target, path)?;
+    if conn.call(&ClusterStatus {})?.comparison.is_some_and(|comparison| comparison.uncompared > 0) {
+        warn("some chunks have not been compared yet, so this list may be incomplete; see `dfs status`");
+    }
     if target.json {
         return print_json(&conflicts);
     }
@@ -281,7 +287,7 @@ fn choose(target: &Target, selection: &Selection, source: &Source) -> anyhow::Re
     }
     drop(progress);
     say!(
-        "{} can be read again; the other versions are kept until `dfs conflict release`",
+        "resolved the conflict in {}; the other versions are kept until `dfs conflict release`",
         versions[0].conflict.path
     );
     Ok(())

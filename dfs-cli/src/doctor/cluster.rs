@@ -221,6 +221,11 @@ fn chunks(status: &ClusterReport, findings: &mut Findings) {
             "run `dfs damaged`; see docs/guide/disaster-recovery.md",
         ),
         (
+            status.comparison.as_ref().map_or(0, |comparison| comparison.unresolved),
+            "conflicts among replicas are unresolved",
+            "run `dfs conflict list`; see docs/guide/conflicts.md",
+        ),
+        (
             status.chunks_below_goal,
             "chunks have fewer replicas than their goal",
             "follow the repair with `dfs status`",

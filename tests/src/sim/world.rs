@@ -300,10 +300,9 @@ impl World {
             }
         }
         // A cluster that is mostly up lets the builder reach far more of its own faults.
-        let is_spared = shape.trees && (seed % 31).is_multiple_of(3);
-        let plan =
-            if options.faults && !is_spared { Plan::draw(&mut fabric, shape) } else { Plan::default() };
+        let is_spared = !options.faults || (shape.trees && (seed % 31).is_multiple_of(3));
         let mut world = World {
+            plan: if is_spared { Plan::default() } else { Plan::draw(&mut fabric, shape) },
             fabric,
             shape,
             masters: Masters::new(first),
@@ -331,7 +330,6 @@ impl World {
             leases: Leases::default(),
             sites: Vec::new(),
             violations,
-            plan,
             armed_crashes: BTreeMap::new(),
             operations: 0,
             faults: BTreeMap::new(),

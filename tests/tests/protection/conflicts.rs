@@ -123,6 +123,7 @@ fn tie_blocks_reads_and_encoding_until_the_operator_chooses() {
         fails 'is down' dfs conflict choose d/file --from {current}
         dev start {leader}; dev start {current}
         eventually fails 'differ' dfs damaged d/file; fails 'dfs conflict list' dfs --master "$(address)" fsck
+        fails 'is a directory' dfs conflict list d; fails 'are unresolved' dfs --master "$(address)" doctor
         fails 'not resolved' dfs conflict release d/file --yes
         dfs conflict export d/file --from {stale} --to $LOCAL/first; cmp $LOCAL/first $LOCAL/stale
         dfs conflict export d/file --from {current} --to $LOCAL/second; cmp $LOCAL/second $LOCAL/d/file

@@ -37,7 +37,11 @@ impl Cluster {
     /// Moves a new cluster's admin credential to the top, where it survives the loss of the first master.
     pub(super) fn adopt_admin_credential(&self, first: &MasterDir) -> anyhow::Result<()> {
         let created = first.files().admin_credential();
+        // The master's directory may be on another filesystem.
         std::fs::rename(&created, self.dir.join(ADMIN))
+            .or_else(|_| {
+                std::fs::copy(&created, self.dir.join(ADMIN)).and_then(|_| std::fs::remove_file(&created))
+            })
             .with_context(|| format!("cannot move {}", shown(&created)))
     }
 
