@@ -83,6 +83,7 @@ impl Core {
                 Timer::HighWater => self.persist_high_water(out),
                 Timer::Scrub { disk } => self.scrub(now, disk, out),
                 Timer::Hash { job, disk } => self.hash_next(now, job, disk, out),
+                Timer::HashStall { job } => self.drop_stalled_disks(now, job, out),
                 Timer::Repair { chunk } => self.repair_due(now, chunk, out),
                 Timer::Recheck { disk } => self.next_recheck(now, disk, out),
                 Timer::Stranded => self.report_stranded(now, out),

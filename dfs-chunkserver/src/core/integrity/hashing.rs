@@ -19,6 +19,8 @@ use crate::core::work::timers::Timer;
 
 /// A job begins no further replica after this long, so that the master can put more urgent ones first.
 const JOB_MS: u64 = 3_000;
+/// A disk that completes no step between two checks at this interval is dropped from the job, so that the others' results are sent.
+const STALL_MS: u64 = 10_000;
 const STEP_BLOCKS: u64 = (IO_MAX / BLOCK_SIZE) as u64;
 
 #[derive(Debug)]
@@ -35,6 +37,8 @@ struct DiskQueue {
     /// Positions in the request. The first is being read.
     replicas: VecDeque<usize>,
     progress: Progress,
+    /// No step has completed since the last check.
+    is_stalled: bool,
 }
 
 #[derive(Debug, Default)]
@@ -53,7 +57,8 @@ impl HashJob {
 
     /// Records the hashes of a step, or that the replica is unavailable.
     fn record(&mut self, disk: DiskIx, hashes: Option<&[BlockHash]>) {
-        let Some(DiskQueue { replicas, progress }) = self.disks.get_mut(&disk) else { return };
+        let Some(DiskQueue { replicas, progress, is_stalled }) = self.disks.get_mut(&disk) else { return };
+        *is_stalled = false;
         if let Some(hashes) = hashes {
             progress.content = progress.content.extended(progress.offset / BLOCK_SIZE, hashes);
             progress.is_corrupt |= hashes.contains(&BlockHash::UNKNOWN);
@@ -102,7 +107,17 @@ impl Core {
         let used: Vec<DiskIx> = disks.keys().copied().collect();
         let job = self.hash_jobs.add(HashJob { call, request, until: now.plus_ms(JOB_MS), results, disks });
         used.into_iter().for_each(|disk| self.hash_next(now, job, disk, out));
-        self.complete_hashing(job, out);
+        self.drop_stalled_disks(now, job, out);
+    }
+
+    /// Reports the replicas on stalled disks as unavailable, and schedules the next check.
+    pub(crate) fn drop_stalled_disks(&mut self, now: Micros, id: JobId, out: &mut Vec<Effect>) {
+        let Some(HashJob { disks, results, .. }) = self.hash_jobs.get_mut(id) else { return };
+        for (_, queue) in disks.extract_if(.., |_, queue| std::mem::replace(&mut queue.is_stalled, true)) {
+            queue.replicas.into_iter().for_each(|at| results[at] = ReplicaHash::Unavailable);
+        }
+        self.timers.add(now.plus_ms(STALL_MS), Timer::HashStall { job: id });
+        self.complete_hashing(id, out);
     }
 
     /// Starts a disk's next step, or ends its part of the job.

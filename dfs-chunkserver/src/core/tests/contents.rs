@@ -11,7 +11,7 @@ use dfs_proto::control::{
 use dfs_proto::ids::{ChunkVersion, Seq};
 use dfs_proto::status::Status;
 
-use super::bench::{Bench, CHUNK, Packet, TERM, active, is_forward_to, num, write_of};
+use super::bench::{Bench, CHUNK, Packet, TERM, active, is_disk_of, is_forward_to, num, write_of};
 use crate::core::io::{CallToken, Input, PeerReply, Reply};
 
 fn twin(byte: u8) -> Vec<u8> {
@@ -129,6 +129,20 @@ fn hashes_of_serving_replicas_differ_until_both_have_a_write() {
         assert_eq!(hash(&mut bench, 1, 1), hash(&mut bench, 2, 1));
         assert_eq!(hash(&mut bench, 1, 2), ReplicaHash::Unavailable);
     }
+}
+
+#[test]
+fn hash_job_ends_although_its_disk_hangs() {
+    let mut bench = written(Bench::new(2));
+    bench.hold(|packet| is_disk_of(packet, 1));
+    let body = HashReplicas { term: TERM, chunks: vec![(CHUNK, ChunkVersion(1))], paced: false };
+    let call = bench.request(1, |call| Input::HashReplicas { call, body });
+    bench.pass(9_999, &[1, 2]);
+    assert!(!bench.replies.contains_key(&call));
+    bench.pass(1, &[1, 2]);
+    bench.release();
+    let Reply::Hashes(reply) = &bench.replies[&call] else { panic!("no hashes") };
+    assert_eq!(reply.results, [ReplicaHash::Unavailable]);
 }
 
 #[test]

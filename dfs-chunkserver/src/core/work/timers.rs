@@ -26,6 +26,8 @@ pub(crate) enum Timer {
     Scrub { disk: DiskIx },
     /// Start the next step of a hash job on one disk.
     Hash { job: JobId, disk: DiskIx },
+    /// Check a hash job for stalled disks.
+    HashStall { job: JobId },
     /// Repair a chunk's corrupt blocks.
     Repair { chunk: ChunkId },
     /// Report the replicas on read-only disks to the master.
