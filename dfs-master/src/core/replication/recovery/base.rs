@@ -108,11 +108,13 @@ mod tests {
     }
 
     #[test]
-    fn most_common_digest_wins_among_intact_replicas() {
+    fn most_common_state_wins_among_intact_replicas() {
         use ReplicaClass::{Intact, Rebooted};
         let state = |class, applied, digest| ReplicaState { digest, ..state(class, applied, applied, 1, 0) };
         let [alone, first, second] = [state(Intact, 9, 1), state(Intact, 7, 2), state(Intact, 8, 2)];
-        assert_eq!(best(&[alone.clone(), first.clone(), second]), Some((2, false)));
+        assert_eq!(best(&[alone.clone(), first.clone(), first.clone()]), Some((1, false)));
+        // The later write may have changed the data and kept the digest.
+        assert_eq!(best(&[alone.clone(), first.clone(), second]), Some((0, false)));
         assert_eq!(best(&[first, alone]), Some((1, false)));
         assert_eq!(
             best(&[state(Rebooted, 7, 2), state(Rebooted, 7, 2), state(Rebooted, 9, 1)]),
