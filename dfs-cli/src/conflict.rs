@@ -270,7 +270,12 @@ fn choose(target: &Target, selection: &Selection, source: &Source) -> anyhow::Re
     // Nothing is decided unless every chosen version is readable.
     versions.iter().try_for_each(|version| version.read(&conn, |_| Ok(())))?;
     for Version { conflict, server } in &versions {
-        conn.call(&ResolveConflict { id: conflict.id, resolution: Resolution::Choose(server.addr.num) })?;
+        let choice = if conflict.state == ConflictState::Undecided {
+            Resolution::Choose
+        } else {
+            Resolution::Override
+        };
+        conn.call(&ResolveConflict { id: conflict.id, resolution: choice(server.addr.num) })?;
     }
     let progress = Progress::show("repairing the replicas");
     for id in versions.iter().map(|version| version.conflict.id) {
@@ -321,7 +326,7 @@ fn release(target: &Target, selection: &Selection, yes: bool) -> anyhow::Result<
     Ok(())
 }
 
-/// Warns if a drained server still keeps versions of conflicts, which a drain does not move.
+/// Warns if a drained server still keeps versions of resolved conflicts, which a drain does not move.
 pub(crate) fn warn_of_versions_on(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
     let conflicts = fetch(&target.connection(None)?, None)?.unwrap_or_default();
     let count = conflicts
@@ -331,7 +336,7 @@ pub(crate) fn warn_of_versions_on(target: &Target, server: &ServerReport) -> any
         .count();
     if count > 0 {
         warn(&format!(
-            "it keeps its versions of {}; resolve or export them first: see `dfs conflict list`",
+            "it keeps its versions of {}; export those that you need first: see `dfs conflict list`",
             counted(count as u64, "conflict", "conflicts")
         ));
     }

@@ -58,7 +58,7 @@ pub(crate) enum Command {
     Remove {
         /// Server name or number, as shown by `dfs server list`
         server: String,
-        /// Remove it even if some chunks have no available replica elsewhere
+        /// Remove it even if some chunks have no available replica elsewhere, or a conflict needs its version
         #[arg(long)]
         force: bool,
     },

@@ -117,7 +117,7 @@ fn left(server: &ServerReport, estimate: Option<Duration>) -> String {
 
 /// Describes the chunks that cannot move at present, with the reasons.
 fn describe_obstacles(server: &ServerReport) -> Option<String> {
-    let ServerStake { no_server, no_space, no_disk, unready, uncompared, .. } = server.stake?;
+    let ServerStake { no_server, no_space, no_disk, unready, uncompared, conflicts, .. } = server.stake?;
     let why = [
         (no_server, "cannot move: every available server already has a replica; add a server"),
         (no_space, "cannot move: the other servers are full; add a disk or a server"),
@@ -126,6 +126,10 @@ fn describe_obstacles(server: &ServerReport) -> Option<String> {
         (
             uncompared,
             "move after their replicas are compared, which needs all masters and chunk servers upgraded",
+        ),
+        (
+            conflicts,
+            "have a conflict that may need this server's version; resolve it: see `dfs conflict list`",
         ),
     ];
     let parts: Vec<String> = why

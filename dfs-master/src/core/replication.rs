@@ -28,7 +28,7 @@ mod layouts;
 pub(crate) mod comparison;
 mod conflicts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::chunk::Lane;
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
@@ -105,6 +105,8 @@ pub(crate) struct Replication {
     departures: Departures,
     comparisons: Comparisons,
     passes: Passes,
+    /// Inodes whose cached data must be recalled when their grace period ends.
+    stale_caches: BTreeSet<Ino>,
 }
 
 impl Replication {

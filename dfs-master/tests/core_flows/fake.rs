@@ -52,6 +52,8 @@ pub(crate) struct Replica {
     /// Independent of the digest, like blocks that end in their own CRC.
     pub(crate) blocks: Blocks,
     pub(crate) disputed: BlockSet,
+    /// The numbers of the writes in its table of operations.
+    pub(crate) ops: Vec<u64>,
     pub(crate) open_num: OpenNum,
     /// It is finalized: it refuses writes of this write epoch, and its header has its digest.
     pub(crate) closed: bool,
@@ -302,6 +304,7 @@ impl FakeServer {
                 digest,
                 blocks: Blocks::default(),
                 disputed: BlockSet::default(),
+                ops: Vec::new(),
                 open_num: OpenNum(1),
                 closed: false,
                 zeroed: None,
@@ -481,6 +484,7 @@ impl FakeServer {
                     digest: digest_of(&[]).0,
                     blocks: Blocks::default(),
                     disputed: BlockSet::default(),
+                    ops: Vec::new(),
                     open_num: OpenNum(1),
                     closed: false,
                     zeroed: None,
@@ -541,7 +545,7 @@ impl FakeServer {
             good_blocks: 1,
             bad_blocks: replica.bad_blocks,
             digest: replica.digest,
-            ops: Vec::new(),
+            ops: replica.op_records(),
             proof: self.features.has(ServerFeatures::CONTENTS).then(|| replica.proof()),
         })
     }

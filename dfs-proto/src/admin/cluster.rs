@@ -233,6 +233,9 @@ pub struct ServerStake {
     /// For a draining server, the chunks that move only after their first comparison by content.
     #[serde(default)]
     pub uncompared: u64,
+    /// For a draining server, the unresolved conflicts of which it keeps a version.
+    #[serde(default)]
+    pub conflicts: u64,
     /// For a draining server, the chunks that are still being backfilled to it.
     #[serde(default)]
     pub coming: u64,
@@ -324,7 +327,7 @@ request!(DrainServer => OrderReport);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RemoveServer {
     pub server: ServerNum,
-    /// Proceed even if some chunks have no available replica elsewhere.
+    /// Proceed even if some chunks have no available replica elsewhere, or a conflict needs the server's version.
     pub force: bool,
 }
 request!(RemoveServer => OrderReport);

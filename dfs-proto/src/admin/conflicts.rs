@@ -103,8 +103,10 @@ request!(ResolveConflict => Done);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Resolution {
-    /// Makes this server's version win the blocks without a majority. If there are none, it wins all that await their repair.
+    /// Makes this server's version win the blocks without a majority.
     Choose(ServerNum),
+    /// The same, but if there are no such blocks, it wins all that await their repair.
+    Override(ServerNum),
     /// Deletes the kept versions of a conflict that is resolved.
     Release,
 }

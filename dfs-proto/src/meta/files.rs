@@ -254,7 +254,7 @@ pub enum Suspicion {
     Corrupt { block: u32 },
     /// It has no file for a chunk that the master considers written.
     Missing,
-    /// Its replica of an idle chunk differs from the others, although each matches its own checksums.
+    /// Its replica of an idle chunk differs from the others, although each matches its own checksums. Sent by releases up to 0.4.0.
     Diverged,
     /// It refused a write because its disk has become read-only. The replica is still readable.
     ReadOnly,

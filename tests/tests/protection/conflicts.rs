@@ -107,6 +107,27 @@ fn scrub_repairs_outvoted_blocks_of_files_snapshots_and_the_trash() {
 }
 
 #[test]
+fn clients_drop_cached_data_that_is_outvoted() {
+    let cluster = start(3, "new large 2M; new small 8K; snapshot one");
+    let reader = cluster.mount_again();
+    let reads_current = || {
+        ["d/large", "d/small", "d/.snapshots/one/large", "d/.snapshots/one/small"].into_iter().all(|name| {
+            let local = cluster.local(&name.replace(".snapshots/one/", ""));
+            fs::read(reader.0.join(name)).unwrap() == fs::read(local).unwrap()
+        })
+    };
+    for name in ["d/large", "d/small"] {
+        // The listing gives the client a lease on the directory.
+        assert_eq!(fs::read_dir(reader.0.join("d")).unwrap().count(), 2);
+        assert!(reads_current());
+        (0..2).for_each(|member| diverge(&cluster, name, member, 4100));
+        change_keeping_crc(&cluster.local(name), 4100).unwrap();
+        run(&cluster, r#"dfs --master "$(address)" scrub start --wait"#);
+        cluster.wait_for("reads of the winning data", |_| reads_current());
+    }
+}
+
+#[test]
 fn tie_blocks_reads_and_encoding_until_the_operator_chooses() {
     let cluster = start(2, "new file 9M; cp $LOCAL/d/file $LOCAL/stale");
     let [stale, current] = cluster.holders(&cluster.path("d/file")).try_into().unwrap();

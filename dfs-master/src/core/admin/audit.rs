@@ -103,7 +103,7 @@ impl Core {
     fn describe_resolution(&self, ResolveConflict { id, resolution }: ResolveConflict) -> Option<String> {
         let (path, chunk) = (&self.state.comparison.conflicts.get(&id)?.path, id.chunk);
         Some(match resolution {
-            Resolution::Choose(server) => {
+            Resolution::Choose(server) | Resolution::Override(server) => {
                 format!("conflict choose {path} (chunk {chunk}) --from {}", self.server_label(server))
             }
             Resolution::Release => format!("conflict release {path} (chunk {chunk})"),

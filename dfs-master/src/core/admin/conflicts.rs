@@ -6,6 +6,7 @@ use dfs_proto::admin::{
 };
 use dfs_proto::control::{BlocksAction, BlocksReply, runs_of};
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
@@ -25,20 +26,15 @@ impl Core {
     pub(super) fn comparison_report(&self, counted: Option<u64>) -> ComparisonReport {
         let comparison = &self.state.comparison;
         let is_complete = comparison.has_begun() && comparison.uncompared_from(ChunkId(0)).next().is_none();
-        let is_old =
-            |server| self.cluster.servers().is_up(server, self.now.mono) && !self.compares_contents(server);
-        let unresolved = comparison
-            .conflicts
-            .iter()
-            .filter(|(id, conflict)| self.state.is_unresolved(**id, conflict))
-            .count();
+        let unresolved = self.state.unresolved_conflicts().count();
         ComparisonReport {
             uncompared: if is_complete {
                 0
             } else {
                 counted.unwrap_or(u64::MAX).max(1).min(self.state.chunks.len())
             },
-            awaits_upgrade: !comparison.has_begun() || self.listed_servers().any(|server| is_old(server.num)),
+            awaits_upgrade: !comparison.has_begun()
+                || self.listed_servers().any(|server| self.awaits_upgrade(server.num)),
             unverifiable: comparison.unverifiable,
             forced: self.is_comparison_forced(),
             unresolved: unresolved as u64,
@@ -159,7 +155,12 @@ impl Core {
     ) -> Result<(), Status> {
         let (command, saved) = match (resolution, self.state.comparison.conflicts.get(&id)) {
             _ if !self.state.comparison.has_begun() => return Err(Status::NotFound),
-            (Resolution::Choose(server), _) => {
+            // A repeated request must not override the blocks that have a majority.
+            (Resolution::Choose(_), Some(conflict)) if !conflict.is_undecided() => {
+                self.reply(caller, &Done {});
+                return Ok(());
+            }
+            (Resolution::Choose(server) | Resolution::Override(server), _) => {
                 (self.conflict_on(id, server).map(|_| ComparisonCommand::Choose(id, server))?, Vec::new())
             }
             (Resolution::Release, Some(conflict)) if self.state.is_unresolved(id, conflict) => {

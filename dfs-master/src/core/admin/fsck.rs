@@ -73,13 +73,7 @@ impl Core {
     }
 
     fn check_conflicts(&self) -> impl Iterator<Item = Finding> {
-        let unresolved = self
-            .state
-            .comparison
-            .conflicts
-            .iter()
-            .filter(|(id, conflict)| self.state.is_unresolved(**id, conflict));
-        unresolved.take(FINDINGS_MAX).map(|(id, conflict)| Finding {
+        self.state.unresolved_conflicts().take(FINDINGS_MAX).map(|(id, conflict)| Finding {
             kind: FindingKind::Replica,
             object: format!("chunk {}", id.chunk),
             what: format!("the replicas of {} differ (`dfs conflict list`)", conflict.path),

@@ -20,6 +20,7 @@ impl Core {
         let sole =
             self.cluster.census().impact(server).filter(|_| !may_be_connecting).map(|impact| impact.sole);
         let is_up = self.cluster.servers().is_up(server, self.now.mono);
+        let versions = self.unresolved_versions_on(server);
         let why = match sole {
             _ if is_up && self.is_removable(server) => "it is running; stop it, then remove it".to_owned(),
             _ if is_up => {
@@ -29,6 +30,10 @@ impl Core {
             Some(sole @ 1..) if !request.force && self.state.chunks.replicas_on(server) > 0 => format!(
                 "no other server has an available replica of {}; start it again, or see `dfs damaged` and use --force",
                 chunks(sole)
+            ),
+            _ if versions > 0 && !request.force => format!(
+                "it keeps its version of {} with an unresolved conflict; start it again and see `dfs conflict list`, or use --force",
+                chunks(versions)
             ),
             _ => {
                 let command = Command::RemoveServer { server, removed: true };

@@ -1,8 +1,8 @@
 //! Read-only reports on the cluster, its servers, sessions and files.
 
 use dfs_proto::admin::{
-    ChunkReport, ClusterReport, FileReport, ReplicaReport, ServerReport, ServerReports, SessionReport,
-    SessionReports, Traffic,
+    ChunkReport, ClusterReport, FileReport, ReplicaReport, ServerReport, ServerReports, ServerStake,
+    SessionReport, SessionReports, Traffic,
 };
 use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
@@ -102,7 +102,10 @@ impl Core {
                 waiting: self.is_waiting(server.num),
                 removed: self.state.servers.is_removed(server.num),
                 maintenance_ms: self.maintenance_left_ms(server.num),
-                stake: self.cluster.census().impact(server.num),
+                stake: self.cluster.census().impact(server.num).map(|stake| ServerStake {
+                    conflicts: if server.draining { self.unresolved_versions_on(server.num) } else { 0 },
+                    ..stake
+                }),
                 removable: self.is_removable(server.num),
                 given_up: self.discarded_replicas_on(server.num),
                 traffic: Traffic {

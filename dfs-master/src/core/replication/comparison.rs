@@ -34,6 +34,11 @@ impl Core {
         self.cluster.servers().get(server).is_some_and(|live| live.features.has(ServerFeatures::CONTENTS))
     }
 
+    /// Returns whether the server is up, and runs release 0.4.0 or an earlier one.
+    pub(crate) fn awaits_upgrade(&self, server: ServerNum) -> bool {
+        self.cluster.servers().is_up(server, self.now.mono) && !self.compares_contents(server)
+    }
+
     fn can_compare(&self, meta: &ChunkMeta) -> bool {
         self.state.comparison.has_begun()
             && meta.layout.replicas().iter().all(|server| self.compares_contents(server))
@@ -86,6 +91,7 @@ impl Core {
         if self.engine.hold().is_active() {
             return;
         }
+        self.recall_stale_caches();
         self.advance_passes();
         let now = self.now.mono;
         let lost = self
@@ -211,7 +217,11 @@ impl Core {
 
     /// Records that the chunk's members are equal, apart from the blocks of logged conflicts.
     pub(super) fn note_compared(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        self.replication.comparisons.finish(chunk, Some(meta.open_num), self.now.mono);
+        if self.awaits_repair(chunk) {
+            self.replication.comparisons.back_off(chunk, self.now.mono);
+        } else {
+            self.replication.comparisons.finish(chunk, Some(meta.open_num), self.now.mono);
+        }
         self.replication.passes.note_compared(&self.state, chunk);
     }
 }

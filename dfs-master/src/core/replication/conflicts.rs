@@ -45,6 +45,11 @@ impl Core {
         dispute.winners.iter().copied().filter(|server| self.cluster.servers().is_up(*server, self.now.mono))
     }
 
+    /// Returns whether the chunk has a disputed block whose winning version is on a running server.
+    pub(super) fn awaits_repair(&self, chunk: ChunkId) -> bool {
+        self.state.comparison.disputes(chunk).any(|dispute| self.available_winners(dispute).next().is_some())
+    }
+
     /// Returns a slot under which an operator finds the chunk, if need be in a snapshot.
     pub(crate) fn visible_slot(&self, chunk: ChunkId, meta: &ChunkMeta) -> ChunkSlot {
         self.state.visible_slots(chunk, meta).next().unwrap_or(ChunkSlot { ino: meta.ino, index: meta.index })
@@ -54,6 +59,10 @@ impl Core {
     pub(super) fn may_log_conflict(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let remedy = match &self.state.comparison {
             comparison if !comparison.has_begun() => "upgrade all masters",
+            // Such a server has no vote, and would go on serving the disputed blocks.
+            _ if meta.layout.replicas().iter().any(|server| self.awaits_upgrade(server)) => {
+                "upgrade all chunk servers"
+            }
             comparison if comparison.conflicts.len() >= CONFLICTS_MAX => {
                 "release earlier conflicts with `dfs conflict release`"
             }
@@ -61,6 +70,15 @@ impl Core {
         };
         self.report_unlogged(chunk, meta, remedy);
         false
+    }
+
+    /// Handles the report of an older server's scrub that the digests of a chunk's replicas differ. That server lets the primary win a
+    /// tie, so its verdict is not used.
+    pub(super) fn digests_differ(&mut self, chunk: ChunkId) {
+        if let Some(meta) = self.state.chunks.get(chunk) {
+            self.replication.comparisons.repair(chunk);
+            self.may_log_conflict(chunk, &meta);
+        }
     }
 
     fn report_unlogged(&mut self, chunk: ChunkId, meta: &ChunkMeta, remedy: &str) {
@@ -114,6 +132,8 @@ impl Core {
             }
             ComparisonCommand::Choose(id, _) => self.replication.comparisons.repair(id.chunk),
             ComparisonCommand::Repair(activation, _) => {
+                // The leader that logged the conflict may have failed before its recalls.
+                self.recall_cached_data(activation.chunk);
                 self.activate_applied(index, std::slice::from_ref(activation))
             }
             ComparisonCommand::Release(_) => self.cluster.request_scan(),
@@ -152,10 +172,22 @@ impl Core {
         self.event(severity, "replicas-differ", &message);
     }
 
-    /// Recalls the grants under which clients cache a chunk whose data has changed without a write.
+    /// Recalls the grants and leases under which clients cache a chunk whose data changes without a write.
     pub(crate) fn recall_cached_data(&mut self, chunk: ChunkId) {
-        let Some(meta) = self.state.chunks.get(chunk) else { return };
-        for ChunkSlot { ino, .. } in meta.slots() {
+        if let Some(meta) = self.state.chunks.get(chunk) {
+            self.replication.stale_caches.extend(self.state.inos_showing(chunk, &meta));
+            self.recall_stale_caches();
+        }
+    }
+
+    /// Sends the recalls, except for inodes whose holders a new leader does not know yet.
+    pub(super) fn recall_stale_caches(&mut self) {
+        for ino in std::mem::take(&mut self.replication.stale_caches) {
+            if self.is_in_grace(ino) {
+                self.replication.stale_caches.insert(ino);
+                continue;
+            }
+            self.revoke_dir_leases_for_writer(ino, None);
             if self.clear_grants(ino, SessionId(0), true).is_err() {
                 log::info!("inode {ino}: recalling grants");
             }

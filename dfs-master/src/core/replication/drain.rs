@@ -1,6 +1,7 @@
 //! Decides when a drained server can be removed.
 //!
-//! Invariant: a server is reported as removable only when durably no configuration in the log includes it.
+//! Invariant: a server is reported as removable only when durably no configuration in the log includes it, and no unresolved conflict
+//! needs its version.
 
 use dfs_proto::ids::ServerNum;
 
@@ -16,7 +17,13 @@ impl Core {
         let copying = self.replication.backfills.count_by_target().contains_key(&server)
             || self.replication.backfills.builds_on(server) > 0
             || self.cluster.census().impact(server).is_none_or(|impact| impact.coming > 0);
-        !copying
+        !copying && self.unresolved_versions_on(server) == 0
+    }
+
+    /// Counts the unresolved conflicts of which the server keeps a version. Each may be the only one with the current data.
+    pub(crate) fn unresolved_versions_on(&self, server: ServerNum) -> u64 {
+        let conflicts = self.state.unresolved_conflicts();
+        conflicts.filter(|(_, conflict)| conflict.keepers().any(|keeper| keeper == server)).count() as u64
     }
 
     /// Returns whether the server is down and was emptied on purpose, so that nothing waits for it.

@@ -104,11 +104,8 @@ impl Core {
                 }
                 Suspicion::Diverged => {
                     if let Some(chunk) = report.chunk {
-                        log::error!(
-                            chunk:%, server:% = report.server;
-                            "a replica differs from the others and will be rebuilt"
-                        );
-                        self.exclude(chunk, report.server);
+                        log::error!(chunk:%, server:% = report.server; "a replica differs from the others");
+                        self.digests_differ(chunk);
                     }
                 }
                 Suspicion::ReadOnly => {

@@ -441,12 +441,15 @@ impl Core {
 
     /// Starts a recovery for members that applied the same writes but have different digests.
     fn replicas_differ(&mut self, chunk: ChunkId, server: ServerNum) {
+        self.finalize_failed(chunk);
+        if self.replication.comparisons.is_known_to_differ(chunk) {
+            return;
+        }
         self.replication.finalizer.diverged += 1;
         log::error!(
             chunk:%, server:%;
             "a replica differs from its primary although both applied every write; starting recovery"
         );
-        self.finalize_failed(chunk);
         if let Some(meta) = self.state.chunks.get(chunk) {
             self.recover_anyway(chunk, &meta);
         }

@@ -351,14 +351,13 @@ impl Core {
             self.request_reports(chunk, &meta);
         }
         let is_awaited = self.lacks_space(chunk, source);
-        let is_drain_only = !is_awaited
-            && !meta.layout.is_below(self.state.goal_of(&meta))
-            && self.all_serve(chunk, &meta, None);
-        if !is_awaited && self.all_serve(chunk, &meta, None) {
+        let has_goal = !meta.layout.is_below(self.state.goal_of(&meta));
+        let is_drain_only = !is_awaited && has_goal && self.all_serve(chunk, &meta, None);
+        if !is_awaited {
             // A new replica would repeat the vote of the member from which it copies a block.
             match self.demand_first_comparison(chunk, &meta) {
                 Compared::Pending => return Step::Later,
-                Compared::Failed if is_drain_only && !self.has_refusing_disk(chunk, &meta) => {
+                Compared::Failed if has_goal && !self.has_refusing_disk(chunk, &meta) => {
                     return Step::Done;
                 }
                 Compared::Failed | Compared::Equal => {}

@@ -28,7 +28,7 @@ pub enum ComparisonCommand {
     Advance(Cursors),
     /// A recovery has found a conflict.
     Found(ConflictId, Box<Conflict>),
-    /// See [`dfs_proto::admin::Resolution`].
+    /// See [`dfs_proto::admin::Resolution::Override`].
     Choose(ConflictId, ServerNum),
     /// Completes a recovery whose members have all received the winning versions of these disputes.
     Repair(Activation, Vec<(ConflictId, Dispute)>),
@@ -192,6 +192,10 @@ impl State {
     #[must_use]
     pub fn is_unresolved(&self, id: ConflictId, conflict: &Conflict) -> bool {
         !conflict.disputes.is_empty() && self.chunks.contains(id.chunk)
+    }
+
+    pub fn unresolved_conflicts(&self) -> impl Iterator<Item = (&ConflictId, &Conflict)> {
+        self.comparison.conflicts.iter().filter(|(id, conflict)| self.is_unresolved(**id, conflict))
     }
 
     pub(super) fn apply_comparison(&mut self, command: &ComparisonCommand, wall: Timespec) -> CommandResult {

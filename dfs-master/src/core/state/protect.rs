@@ -244,6 +244,17 @@ impl State {
             || (!planted!(TombstoneForHeldChunk) && self.ns.is_saved_chunk(slot.ino, slot.index, chunk))
     }
 
+    /// Returns the inodes through which clients may read the chunk: the files that reference it, and their numbers in snapshots.
+    pub(crate) fn inos_showing<'a>(
+        &'a self,
+        chunk: ChunkId,
+        meta: &'a ChunkMeta,
+    ) -> impl Iterator<Item = Ino> + 'a {
+        let in_snapshots =
+            meta.slots().flat_map(move |slot| self.ns.numbers_holding(slot.ino, slot.index, chunk));
+        meta.slots().map(|slot| slot.ino).chain(in_snapshots)
+    }
+
     /// Returns, for each reference to the chunk, an inode that shows it: the live file, or else one in a snapshot.
     pub(crate) fn visible_slots<'a>(
         &'a self,

@@ -32,20 +32,6 @@ fn corrupt_block_causes_no_reconfiguration() {
 }
 
 #[test]
-fn diverged_replica_is_excluded_and_backfilled() {
-    let (mut cluster, chunk, server) = reported(Suspicion::Diverged);
-    let meta = cluster.meta(chunk);
-    assert_eq!(meta.version, ChunkVersion(2));
-    assert!(!meta.layout.replicas().contains(server));
-    let primary = meta.layout.replicas().primary().unwrap();
-    cluster.until(20_000, |cluster| {
-        let backfilled = cluster.finish_learners(primary);
-        backfilled.iter().for_each(|backfilled| assert!(cluster.members(chunk).contains(*backfilled)));
-        cluster.members(chunk).len() == 3
-    });
-}
-
-#[test]
 fn scrub_reports_are_listed_and_summed() {
     let mut cluster = Cluster::new(2, 2);
     let tool = cluster.connect(Role::Tool);

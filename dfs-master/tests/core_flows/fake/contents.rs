@@ -2,9 +2,10 @@
 
 use dfs_proto::contents::{BlockData, BlockHash, ContentHash};
 use dfs_proto::control::{
-    BlocksAction, BlocksReply, ContentProof, HashReplicas, ReplicaBlocks, ReplicaClass, ReplicaHash,
-    ReplicaHashes, ServerFeatures,
+    BlocksAction, BlocksReply, ContentProof, HashReplicas, OpRecord, ReplicaBlocks, ReplicaClass,
+    ReplicaHash, ReplicaHashes, ServerFeatures,
 };
+use dfs_proto::ids::{OpId, Seq, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 
 use super::{FakeServer, Replica};
@@ -12,6 +13,16 @@ use super::{FakeServer, Replica};
 impl Replica {
     fn hashes(&self) -> Vec<BlockHash> {
         self.blocks.iter().map(|byte| BlockHash::of(&[*byte])).collect()
+    }
+
+    pub(super) fn op_records(&self) -> Vec<OpRecord> {
+        let record = |seq: &u64| OpRecord {
+            session: SessionId(1),
+            op: OpId(*seq),
+            seq: Seq(*seq),
+            size_epoch: SizeEpoch(0),
+        };
+        self.ops.iter().map(record).collect()
     }
 
     pub(super) fn proof(&self) -> ContentProof {

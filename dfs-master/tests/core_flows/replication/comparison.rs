@@ -3,15 +3,17 @@
 use dfs_master::core::state::command::{COMPARISON_VERSION, VERSION};
 use dfs_proto::admin::{
     ClusterStatus, Cold, ComparisonReport, ConflictId, ConflictReport, ConflictState, Damaged, DrainServer,
-    ListConflicts, ReadConflict, Resolution, ResolveConflict, ScrubNow, SetStorage, Setting,
+    Events, ListConflicts, ReadConflict, RemoveServer, Resolution, ResolveConflict, ScrubNow, ServerList,
+    SetStorage, Setting,
 };
 use dfs_proto::conn::Role;
-use dfs_proto::control::{BlocksAction, DiskScrub, ServerFeatures};
-use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::request::Request;
+use dfs_proto::control::{BlocksAction, DiskScrub, ReportTrouble, ServerFeatures};
+use dfs_proto::ids::{ChunkId, Handle, ServerNum};
+use dfs_proto::meta::{GrantKind, OpenClaim, SuspectReport, Suspicion};
+use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, RO};
 use crate::fake::Blocks;
 
 /// A cluster with a finalized chunk, and the chunk's first members.
@@ -64,6 +66,15 @@ impl Site {
 
     fn report(&mut self) -> ComparisonReport {
         self.order(&ClusterStatus {}).unwrap().comparison.unwrap()
+    }
+
+    fn has_event(&mut self, text: &str) -> bool {
+        self.order(&Events { most: 1000 }).unwrap().events.iter().any(|event| event.message.contains(text))
+    }
+
+    fn set_features(&mut self, server: ServerNum, features: ServerFeatures) {
+        self.cluster.server_mut(server).features = features;
+        self.cluster.rejoin_all();
     }
 
     fn conflict(&mut self) -> ConflictReport {
@@ -204,8 +215,23 @@ fn upgrade_compares_each_chunk_once_and_a_drain_waits_for_it() {
     site.run(120);
     assert_eq!(site.report(), ComparisonReport { unresolved: 1, ..ComparisonReport::default() });
     assert!(!site.cluster.members(site.chunk).contains(site.servers[1]));
-    site.resolve(Resolution::Choose(site.servers[1])).unwrap();
+    // The drained server has the only version with the current data.
+    let server = site.servers[1];
+    let drain = |site: &mut Site| {
+        let list = site.order(&ServerList {}).unwrap().servers;
+        let report = list.into_iter().find(|report| report.addr.num == server).unwrap();
+        (report.replicas, report.stake.unwrap().conflicts, report.removable)
+    };
+    assert_eq!(drain(&mut site), (0, 1, false));
+    site.cluster.kill(server);
+    site.run(30);
+    let refusal = site.order(&RemoveServer { server, force: false }).unwrap().refused.unwrap();
+    assert!(refusal.contains("unresolved conflict"), "{refusal}");
+    site.cluster.revive(server, true);
+    site.run(5);
+    site.resolve(Resolution::Choose(server)).unwrap();
     site.assert_serves([1, 2, 3].map(Some));
+    assert_eq!(drain(&mut site), (0, 0, true));
 
     site.cluster.servers.iter_mut().for_each(|server| server.hashed = 0);
     site.restart();
@@ -283,4 +309,103 @@ fn older_server_gets_no_replica_with_disputed_blocks() {
     site.cluster.kill(site.servers[1]);
     site.run(120);
     assert_eq!(site.cluster.members(site.chunk).as_slice(), &site.servers[..1]);
+}
+
+#[test]
+fn vote_waits_for_the_upgrade_of_every_member() {
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3], [1, 2, 3]]);
+    let [stale, _, older] = site.servers.clone().try_into().unwrap();
+    site.set_features(older, ServerFeatures::LANES);
+    // This header needs a recovery, which compares the two upgraded members.
+    site.cluster.server_mut(stale).replicas.get_mut(&site.chunk).unwrap().open_num.0 = 0;
+    site.cluster.kill(stale);
+    site.cluster.revive(stale, false);
+    site.run(60);
+    assert!(site.has_event("cannot be repaired yet; upgrade all chunk servers"));
+    assert_eq!(site.report(), ComparisonReport { awaits_upgrade: true, ..ComparisonReport::default() });
+    site.set_features(older, ServerFeatures::ALL);
+    site.run(300);
+    site.assert_serves([1, 2, 3].map(Some));
+    assert_eq!(site.kept(1), [7, 2, 2]);
+}
+
+#[test]
+fn older_primary_does_not_win_a_tie() {
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
+    let [primary, other] = site.servers.clone().try_into().unwrap();
+    site.set_features(primary, ServerFeatures::LANES);
+    let (boot, conn) = (site.cluster.member(other).boot, site.cluster.server(primary).conn);
+    let report = SuspectReport { server: other, boot, chunk: Some(site.chunk), what: Suspicion::Diverged };
+    site.cluster.call(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
+    site.run(60);
+    assert!(site.has_event("the replicas of /f1 differ"));
+    site.set_features(primary, ServerFeatures::ALL);
+    site.run(300);
+    site.assert_serves([Some(1), None, Some(3)]);
+    assert_eq!(site.kept(1), [7, 2]);
+}
+
+#[test]
+fn drain_does_not_copy_an_uncompared_replica_while_the_other_is_away() {
+    let mut site = Site::of_format(COMPARISON_VERSION - 1, &[[1, 7, 3], [1, 2, 3]]);
+    let [stale, current] = site.servers.clone().try_into().unwrap();
+    site.cluster.kill(current);
+    site.order(&DrainServer { server: stale, drain: true, force: true }).unwrap();
+    site.run(120);
+    assert_eq!(site.cluster.members(site.chunk).as_slice(), site.servers);
+}
+
+#[test]
+fn repair_without_a_readable_winner_backs_off_and_can_be_overridden() {
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
+    site.scrub();
+    let [first, second] = site.servers.clone().try_into().unwrap();
+    site.cluster.server_mut(first).saved.clear();
+    let before = site.cluster.meta(site.chunk).version;
+    site.resolve(Resolution::Choose(first)).unwrap();
+    site.run(1_000);
+    let recoveries = site.cluster.meta(site.chunk).version.0 - before.0;
+    assert!((2..=7).contains(&recoveries), "{recoveries} recoveries");
+    site.resolve(Resolution::Choose(second)).unwrap();
+    site.assert_serves([Some(1), None, Some(3)]);
+    site.resolve(Resolution::Override(second)).unwrap();
+    site.assert_serves([1, 2, 3].map(Some));
+}
+
+#[test]
+fn finalization_does_not_repeat_the_recovery_of_replicas_that_are_known_to_differ() {
+    let mut cluster = Cluster::new(2, 2);
+    let chunk = cluster.idle_files("f", 1)[0];
+    let replica = cluster.servers[0].replicas.get_mut(&chunk).unwrap();
+    (replica.digest, replica.blocks) = (99, [9, 0, 0]);
+    cluster.servers.iter_mut().for_each(|it| it.refuses = |action| matches!(action, BlocksAction::Save(_)));
+    cluster.run(1_000_000);
+    let recoveries = cluster.meta(chunk).version.0 - 1;
+    assert!((2..=21).contains(&recoveries), "{recoveries} recoveries");
+    assert_eq!(cluster.members(chunk).len(), 2);
+}
+
+#[test]
+fn cached_data_is_recalled_after_the_grace_period() {
+    let mut site = Site::new(&[[9, 2, 3], [1, 2, 3], [1, 2, 3]]);
+    let (client, ino) = (site.cluster.client(), site.cluster.meta(site.chunk).ino);
+    site.cluster.open(client, ino, 1, RO).unwrap();
+    site.cluster.restart(0);
+    site.cluster.rejoin_all();
+    site.order(&ScrubNow { server: None }).unwrap();
+    site.run(2);
+    site.assert_serves([1, 2, 3].map(Some));
+    let claim = OpenClaim { ino, handle: Handle(1), write: false, write_only: false, grant: GrantKind::Read };
+    let client = site.cluster.resume(client, vec![claim]);
+    site.run(1);
+    assert!(site.cluster.notified.iter().any(|(conn, op, _)| (*conn, *op) == (client.conn, Op::Recall)));
+}
+
+#[test]
+fn periodic_pass_reports_the_chunks_that_it_could_not_compare() {
+    let mut site = Site::new(&[[1, 2, 3]; 3]);
+    site.set_features(site.servers[1], ServerFeatures::LANES);
+    site.cluster.servers[0].scrub.disks = vec![DiskScrub { period_s: 100, ..DiskScrub::default() }];
+    site.run(1_400);
+    assert!(site.has_event("the scrub could not compare the replicas of"));
 }

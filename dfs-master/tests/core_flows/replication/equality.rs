@@ -45,6 +45,22 @@ fn member_that_missed_a_write_in_flight_is_excluded() {
 }
 
 #[test]
+fn older_server_stays_unless_it_lacks_an_operation_of_the_base() {
+    // An upgraded server has lost its table with its restart.
+    for (of_base, of_older, count) in
+        [(vec![], vec![1, 2], 2), (vec![1, 2], vec![1, 2], 2), (vec![1, 2], vec![2], 1)]
+    {
+        let (mut cluster, chunk, [primary, older, behind]) = one_behind(ServerFeatures::ALL);
+        cluster.server_mut(older).features = ServerFeatures::LANES;
+        cluster.rejoin_all();
+        cluster.server_mut(primary).replicas.get_mut(&chunk).unwrap().ops = of_base;
+        cluster.server_mut(older).replicas.get_mut(&chunk).unwrap().ops = of_older;
+        cluster.kill(behind);
+        assert_eq!(recovered(&mut cluster, chunk).len(), count);
+    }
+}
+
+#[test]
 fn members_that_differ_after_a_power_cut_do_not_both_stay() {
     let (mut cluster, chunk, servers) = one_behind(ServerFeatures::ALL);
     cluster.servers.iter_mut().for_each(|server| server.replicas.get_mut(&chunk).unwrap().applied = Seq(1));

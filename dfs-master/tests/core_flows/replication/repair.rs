@@ -16,13 +16,12 @@ fn target_whose_backfills_fail_is_eventually_skipped() {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
     let (_, location) = cluster.written_file(client, "f");
-    let (primary, old) = (location.members[0].server, location.members[2]);
+    let (chunk, old) = (location.chunk(), location.members[2]);
     // This server has a stale replica, which makes it the first choice.
     cluster.server_mut(old.server).backfills_fail = true;
-    let (server, boot, chunk) = (old.server, old.boot, location.chunk());
-    let report = SuspectReport { server, boot, chunk: Some(chunk), what: Suspicion::Diverged };
-    let conn = cluster.server(primary).conn;
-    cluster.call(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
+    cluster.kill(old.server);
+    cluster.server_mut(old.server).replicas.get_mut(&chunk).unwrap().digest = 99;
+    cluster.revive(old.server, true);
     cluster.until(5_000, |cluster| cluster.members(chunk).len() == 2);
     cluster.until(30_000, |cluster| {
         backfill(cluster);

@@ -171,9 +171,7 @@ impl Core {
     /// Notifies the clients that have the file open of a changed chunk location. This hint saves a redirect, or puts a
     /// new replica to use at once.
     pub(crate) fn push_location(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        let in_snapshots =
-            meta.slots().flat_map(|slot| self.state.ns.numbers_holding(slot.ino, slot.index, chunk));
-        let inos = meta.slots().map(|slot| slot.ino).chain(in_snapshots);
+        let inos = self.state.inos_showing(chunk, meta);
         let sessions: BTreeSet<SessionId> =
             inos.flat_map(|ino| self.coherence.grants().sessions_of(ino)).collect();
         for session in sessions {

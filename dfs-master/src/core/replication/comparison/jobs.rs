@@ -98,6 +98,8 @@ pub(crate) struct Comparisons {
     suspects: BTreeMap<ChunkId, Suspect>,
     /// The jobs that have failed since a forced pass began.
     pub(super) failures: u64,
+    /// The failed jobs of the periodic pass that are not reported yet.
+    pub(super) skipped: u64,
     /// For demanded comparisons: the write epoch in which the replicas were equal, if they were, and when the result expires.
     results: BTreeMap<ChunkId, (Option<OpenNum>, Micros)>,
 }
@@ -117,6 +119,11 @@ impl Comparisons {
     /// Returns whether the chunk's hashes differed, and its next job is not due.
     pub(super) fn is_deferred(&self, chunk: ChunkId, now: Micros) -> bool {
         self.suspects.get(&chunk).is_some_and(|suspect| now < suspect.due)
+    }
+
+    /// Returns whether the chunk's replicas are known to differ, so that it gets jobs at its own pace.
+    pub(crate) fn is_known_to_differ(&self, chunk: ChunkId) -> bool {
+        self.suspects.contains_key(&chunk)
     }
 
     pub(super) fn resume_suspects(&mut self, now: Micros) {
@@ -215,12 +222,18 @@ impl Comparisons {
         (job.waits, job.not_before) = (job.waits + 1, now.plus_ms(RETRY_MS));
         if job.waits > job.reason.waits_max() || job.attempts >= ATTEMPTS_MAX {
             self.failures += u64::from(job.reason >= Reason::Forced);
-            if let Some(suspect) = self.suspects.get_mut(&chunk) {
-                suspect.pause_ms = (2 * suspect.pause_ms).clamp(FAILED_MS, SUSPECT_PAUSE_MAX_MS);
-                suspect.due = now.plus_ms(suspect.pause_ms);
-            }
-            self.end_job(chunk, None, now);
+            self.skipped += u64::from(job.reason == Reason::Periodic);
+            self.back_off(chunk, now);
         }
+    }
+
+    /// Ends the chunk's job without a result. If its hashes differed, doubles the pause before the next one.
+    pub(super) fn back_off(&mut self, chunk: ChunkId, now: Micros) {
+        if let Some(suspect) = self.suspects.get_mut(&chunk) {
+            suspect.pause_ms = (2 * suspect.pause_ms).clamp(FAILED_MS, SUSPECT_PAUSE_MAX_MS);
+            suspect.due = now.plus_ms(suspect.pause_ms);
+        }
+        self.end_job(chunk, None, now);
     }
 
     /// Counts a failed attempt, and continues with `step` after a pause.

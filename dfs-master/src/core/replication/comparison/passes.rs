@@ -187,7 +187,8 @@ impl Core {
         let (passes, jobs) = (&mut self.replication.passes, &mut self.replication.comparisons);
         passes.advance_first(state, jobs, now);
         passes.advance_forced(state, jobs);
-        if passes.end_periodic(state, jobs) && now >= passes.periodic_due {
+        // The next slice waits for the report about the last one.
+        if passes.end_periodic(state, jobs) && jobs.skipped == 0 && now >= passes.periodic_due {
             let disks = self.cluster.servers().iter().flat_map(|(_, live)| &live.scrub.disks);
             let period_ms =
                 disks.map(|disk| disk.period_s.saturating_mul(1000) / 100 * PLANNED_PERCENT).min();
@@ -202,10 +203,19 @@ impl Core {
             jobs.resume_suspects(now);
             self.resume_repairs();
         }
-        let failures = self.replication.comparisons.failures;
-        if was_forced && !self.is_comparison_forced() && failures > 0 {
+        self.report_uncompared(was_forced && !self.is_comparison_forced());
+    }
+
+    /// Raises an event for the chunks that a forced pass, or a slice of the periodic one, has ended without comparing.
+    fn report_uncompared(&mut self, has_forced_ended: bool) {
+        let jobs = &mut self.replication.comparisons;
+        let mut failures = if has_forced_ended { jobs.failures } else { 0 };
+        if self.replication.passes.periodic.chunks.is_empty() {
+            failures += std::mem::take(&mut jobs.skipped);
+        }
+        if failures > 0 {
             let message = format!(
-                "the scrub could not compare the replicas of {}; repeat it when all servers are up and upgraded, and no repair is running",
+                "the scrub could not compare the replicas of {}; run `dfs scrub start` when all servers are up and upgraded, and no repair is running",
                 chunks(failures)
             );
             self.event(Severity::Warning, "replicas-compared", &message);
@@ -214,16 +224,10 @@ impl Core {
 
     /// Retries the repairs that have failed, or that an earlier leader has left.
     fn resume_repairs(&mut self) {
-        let unresolved = self
-            .state
-            .comparison
-            .conflicts
-            .iter()
-            .filter(|(id, conflict)| self.state.is_unresolved(**id, conflict));
-        let decided = unresolved.filter(|(_, conflict)| {
-            conflict.disputes.iter().any(|it| self.available_winners(it).next().is_some())
+        let due = self.state.unresolved_conflicts().map(|(id, _)| id.chunk).filter(|chunk| {
+            self.awaits_repair(*chunk) && !self.replication.comparisons.is_deferred(*chunk, self.now.mono)
         });
-        for chunk in decided.map(|(id, _)| id.chunk).take(SLICE).collect::<Vec<_>>() {
+        for chunk in due.take(SLICE).collect::<Vec<_>>() {
             self.replication.comparisons.repair(chunk);
         }
     }

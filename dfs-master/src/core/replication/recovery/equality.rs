@@ -10,7 +10,7 @@ use std::sync::Arc;
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::contents::{BlockHash, BlockSet, ContentHash};
 use dfs_proto::control::{ReplicaClass, ReplicaState};
-use dfs_proto::ids::ServerNum;
+use dfs_proto::ids::{Seq, ServerNum};
 use dfs_proto::planted;
 
 use super::Process;
@@ -102,10 +102,16 @@ impl<'a> Candidates<'a> {
     fn has_same_writes(&self, other: &Candidate<'_>) -> bool {
         let (base, state) = (self.base.state, other.state);
         // Older servers report no gaps. A write that is missing below the last one shows in the table of operations.
-        let has_no_gap = (base.proof.is_some() && state.proof.is_some()) || base.ops == state.ops;
+        let has_no_gap = |state: &ReplicaState, witness: &ReplicaState| {
+            state.proof.is_some() || {
+                let applied: BTreeSet<Seq> = state.ops.iter().map(|op| op.seq).collect();
+                witness.ops.iter().all(|op| applied.contains(&op.seq))
+            }
+        };
         self.base.is_exact()
             && other.is_exact()
-            && has_no_gap
+            && has_no_gap(base, state)
+            && has_no_gap(state, base)
             && (base.version, base.applied) == (state.version, state.applied)
     }
 
