@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use dfs_chunkserver::store::Stored;
 use dfs_disk::real::RealDisk;
 use dfs_proto::ids::ChunkId;
@@ -51,10 +51,14 @@ impl ServerDisk<'_> {
     }
 }
 
-/// Fails if running members of a chunk keep differing. The files must be idle.
+/// Fails if running members of a chunk keep differing, or if dfs has had to repair a conflict. The files must be idle.
 pub(super) fn compare(nodes: &Nodes, options: &VerifyOptions) -> anyhow::Result<()> {
     let equal = clock::poll_slowly(LIMIT, || Ok(compare_once(nodes, options).ok()))?;
-    equal.map_or_else(|| compare_once(nodes, options), Ok)
+    equal.map_or_else(|| compare_once(nodes, options), Ok)?;
+    let conflicts = nodes.tool(options.verifier, &["conflict", "list"])?;
+    let is_empty = conflicts.as_array().is_some_and(Vec::is_empty);
+    ensure!(is_empty, "equal: members differed until dfs compared them: {conflicts}");
+    Ok(())
 }
 
 fn compare_once(nodes: &Nodes, options: &VerifyOptions) -> anyhow::Result<()> {
