@@ -181,6 +181,13 @@ impl Cluster {
         signal(self.dir.path(), member, with);
     }
 
+    /// Returns what `dfs dev addr` prints. Polls would otherwise start twice as many processes.
+    fn master_addrs(&self) -> String {
+        let names = std::iter::once("master".to_owned()).chain((1..=9).map(|n| format!("master{n}")));
+        let read = |name| std::fs::read_to_string(self.local(&format!("cluster/run/{name}.addr"))).ok();
+        names.filter_map(read).map(|addr| addr.trim().to_owned()).collect::<Vec<_>>().join(",")
+    }
+
     /// Runs `dfs ARGS` against the cluster's master, and returns its output.
     ///
     /// # Panics
@@ -196,9 +203,7 @@ impl Cluster {
     /// When `dfs` cannot be run.
     #[must_use]
     pub fn try_dfs(&self, args: &[&str]) -> Output {
-        let master = self.dev("addr", &[]);
-        let mut run = self.command("dfs");
-        run.args(args).env("DFS_MASTER", master.trim()).output().expect("dfs runs")
+        self.command("dfs").args(args).env("DFS_MASTER", self.master_addrs()).output().expect("dfs runs")
     }
 
     /// Runs `dfs --json ARGS`, and parses its output.

@@ -47,7 +47,9 @@ fn space_freed_by_rm_or_truncation_is_usable_at_once() {
     assert!(stored >> 20 >= empty * 7 / 10, "{stored} bytes of {empty} MiB");
     assert_within(20, || assert_enospc(&sandbox, &write("more", 40)));
 
-    sandbox.sh("rm mnt/big mnt/more; dfs trash list mnt | grep big");
+    // The purge can begin at once, because the disks are still short of space.
+    sandbox.sh("rm mnt/big mnt/more
+        dfs trash list mnt | grep big || dfs --master localhost events --kind trash-purged | grep early");
     let freed = available_mib(&sandbox);
     assert!(freed.abs_diff(empty) < empty / 5, "{freed} MiB of {empty}");
     // Without a writer's demand, the deletion would start after 60 s.

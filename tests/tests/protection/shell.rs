@@ -21,7 +21,7 @@ fails() { exits 1 "$@"; }
 as() { PATH=$LOCAL/public:$PATH setpriv --reuid "$1" --regid "$1" --clear-groups env "${@:2}"; }
 # json FILTER ARGS...: selects from the output of dfs --json.
 json() { dfs --json "${@:2}" | jq -rc "$1"; }
-address() { dfs dev addr --dir "$LOCAL/cluster"; }
+address() { local file all=; for file in "$LOCAL"/cluster/run/master*.addr; do all+=,$(<"$file"); done; echo "${all#,}"; }
 status() { json "$1" --master "$(address)" status; }
 eventually() { for _ in $(seq 600); do ("$@") 2>/dev/null && return; sleep 0.1; done; "$@"; }
 # put FILE TEXT: writes a line, and reports errors of close too.
