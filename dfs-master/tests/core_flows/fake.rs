@@ -337,15 +337,7 @@ impl FakeServer {
             }
             Op::Withdraw if self.ignores_withdraw => return Err(Status::Deadline),
             Op::Withdraw => encode(&self.withdraw(&decode(body))),
-            Op::Reconcile => {
-                let request: Reconcile = decode(body);
-                let replica = self.replicas.get_mut(&request.chunk).ok_or(Status::NoChunk)?;
-                replica.reconciled.push(request.settle);
-                let settles = request.settle != Settle::Keep;
-                let torn_resolved = if settles { std::mem::take(&mut replica.bad_blocks) } else { 0 };
-                replica.digest += u128::from(settles);
-                encode(&Reconciled { digest: replica.digest, torn_resolved })
-            }
+            Op::Reconcile => encode(&self.reconcile(&decode(body))?),
             Op::AddLearner => {
                 let request: AddLearner = decode(body);
                 self.replicas.get(&request.chunk).filter(|r| r.active).ok_or(Status::NoChunk)?;
@@ -387,6 +379,15 @@ impl FakeServer {
             }
             other => panic!("the master called {other:?}"),
         })
+    }
+
+    fn reconcile(&mut self, request: &Reconcile) -> Result<Reconciled, Status> {
+        let replica = self.replicas.get_mut(&request.chunk).ok_or(Status::NoChunk)?;
+        replica.reconciled.push(request.settle);
+        let settles = request.settle != Settle::Keep;
+        let torn_resolved = if settles { std::mem::take(&mut replica.bad_blocks) } else { 0 };
+        replica.digest += u128::from(settles);
+        Ok(Reconciled { digest: replica.digest, torn_resolved })
     }
 
     fn close(&mut self, close: &Close) -> Bytes {
