@@ -123,6 +123,12 @@ fn conflicts_of(target: &Target, path: Option<&Path>) -> anyhow::Result<(Connect
     if let Some(dir) = path.filter(|path| path.is_dir()) {
         bail!("{} is a directory; name a file, or run `dfs conflict list` without a path", shown(dir));
     }
+    if let Some(missing) = path.filter(|path| matches!(path.try_exists(), Ok(false))) {
+        bail!(
+            "{} does not exist; give the file's path on a mount, or only --chunk if it was deleted",
+            shown(missing)
+        );
+    }
     let ino = path.map(|path| target.inode_of(path)).transpose()?;
     let conn = target.connection(path)?;
     let conflicts =
@@ -140,7 +146,11 @@ impl Selection {
             .into_iter()
             .chain(self.path.as_ref().map(shown))
             .collect();
-        ensure!(!conflicts.is_empty(), "{} has no conflict; see `dfs conflict list`", names.join(" of "));
+        ensure!(
+            !conflicts.is_empty(),
+            "{} has no conflict; see `dfs conflict list`, and give only --chunk for a file that was deleted or replaced",
+            names.join(" of ")
+        );
         Ok((conn, conflicts))
     }
 }

@@ -128,6 +128,21 @@ fn clients_drop_cached_data_that_is_outvoted() {
 }
 
 #[test]
+fn export_does_not_mix_a_replaced_file_with_its_old_blocks() {
+    let cluster = start(2, "new file 2M; new backup 1M");
+    diverge(&cluster, "d/file", 0, 8200);
+    run(
+        &cluster,
+        r#"dfs --master "$(address)" scrub start --wait; is 1 status .comparison.unresolved
+        server=$(json '.[0].versions[0].name' conflict list d/file)
+        both 'cp backup file; sync file'; agrees
+        fails 'has no conflict' dfs conflict export d/file --from $server --to $LOCAL/export
+        fails 'path on a mount' dfs conflict export /d/file --from $server --to $LOCAL/export
+        [ ! -e $LOCAL/export ]"#,
+    );
+}
+
+#[test]
 fn tie_blocks_reads_and_encoding_until_the_operator_chooses() {
     let cluster = start(2, "new file 9M; cp $LOCAL/d/file $LOCAL/stale");
     let [stale, current] = cluster.holders(&cluster.path("d/file")).try_into().unwrap();

@@ -79,11 +79,11 @@ impl Core {
             Some(ino) => {
                 let mut slots =
                     meta.iter().flat_map(|meta| meta.slots()).map(|slot| ChunkSlot { ino, ..slot });
-                slots.find(|slot| ns.chunk_at(ino, slot.index) == Ok(Some(id.chunk))).or((conflict
-                    .slot
-                    .ino
-                    == ino)
-                    .then_some(conflict.slot))?
+                // After a repair, a write may have given the file a copy of the chunk. Before it, the file has been replaced.
+                let was_here = conflict.slot.ino == ino && conflict.disputes.is_empty();
+                slots
+                    .find(|slot| ns.chunk_at(ino, slot.index) == Ok(Some(id.chunk)))
+                    .or(was_here.then_some(conflict.slot))?
             }
         };
         let version = |server| ConflictVersion {
