@@ -12,7 +12,8 @@ target=$root/target/planted
 source=dfs-proto/src/planted.rs
 recorded=docs/evidence/reliability/planted.jsonl
 # Those of a few seeds each, from each part of the protocol.
-few=(AckOneShort SkipDataSync ServeWithoutLease NewMasterDoesNotWait SkipZero ReuseIds)
+few=(AckOneShort SkipDataSync ServeWithoutLease NewMasterDoesNotWait SkipZero ReuseIds
+  BackfillTrustsCrc RecoveryTrustsDigest PowerCutTrustsDigest RestoredDiskTrustsDigest)
 # What the simulator can't reach, or not within the seeds here, is a test's: package, target, name.
 declare -A tests=(
   [SkipReadBound]="dfs-client --test client stale_or_corrupt_reads_are_retried_on_another_replica"
