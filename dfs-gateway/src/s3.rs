@@ -4,7 +4,7 @@
 //! 1. [`guard`] and [`body`] enforce the limits that `s3s` lacks.
 //! 2. `s3s` verifies the signature with the secret from [`access`].
 //! 3. [`access`] finds the account and enforces the key's scope. [`supported`] refuses what must not be ignored.
-//! 4. [`service`] runs the operation.
+//! 4. [`service`] runs the operation, which parses its XML with [`document`].
 //!
 //! Preflight requests ([`cors`]) and form uploads ([`form`]) do not pass through `s3s`.
 
@@ -18,6 +18,7 @@ mod copy;
 mod cors;
 mod delete;
 mod dirs;
+mod document;
 mod error;
 mod expiry;
 mod form;

@@ -1,6 +1,7 @@
 """Tags, lifecycle rules, conditional deletes, and emptying a bucket."""
 
 import datetime
+import hashlib
 import itertools
 import json
 import os
@@ -8,8 +9,10 @@ import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import botocore.auth
 import pytest
 import requests
+from botocore.awsrequest import AWSRequest
 from botocore.exceptions import ClientError
 from harness import Cluster, run, until
 from s3_support import Bucket, refused
@@ -173,6 +176,58 @@ def test_rules_that_cannot_be_enforced_are_refused_whole(bucket):
         bucket.get_bucket_lifecycle_configuration()
     set_rules(bucket, *[{"Prefix": "", **abort}] * 1000)
     bucket.delete_bucket_lifecycle()
+
+
+def rule_xml(conditions, beside=""):
+    rule = f"<Rule>{conditions}<Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>"
+    return f"<LifecycleConfiguration>{beside}{rule}</LifecycleConfiguration>".encode()
+
+
+def test_handwritten_xml_never_widens_a_rule(bucket):
+    for xml in [
+        rule_xml("<Filter>tmp/</Filter>"),
+        rule_xml('<Filter Prefix="tmp/"/>'),
+        rule_xml("<Filter><ObjectSizeGreaterThan>10MB</ObjectSizeGreaterThan></Filter>"),
+        rule_xml("", beside="<Filter><Prefix>tmp/</Prefix></Filter>"),
+    ]:
+        assert bucket.raw("PUT", "/data?lifecycle=", xml).code == "MalformedXML", xml
+    xml = rule_xml("<Filter><Prefix><![CDATA[tmp/]]></Prefix></Filter>")
+    chunked, kind = b"%x\r\n%s\r\n0\r\n\r\n" % (len(xml), xml), "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+    headers = {"x-amz-trailer": "x-amz-checksum-crc32", "x-amz-decoded-content-length": str(len(xml))}
+    assert bucket.raw("PUT", "/data?lifecycle=", chunked, headers, kind).status == 400
+    # With signature version 2, nothing removes the framing of the chunks.
+    request = AWSRequest("PUT", f"{bucket.gateway.s3_url}/data/?lifecycle", headers={"x-amz-content-sha256": kind})
+    botocore.auth.HmacV1Auth(bucket.signer.credentials).add_auth(request)
+    assert bucket.send(request, chunked).status == 400
+    with refused("NoSuchLifecycleConfiguration"):
+        bucket.get_bucket_lifecycle_configuration()
+    for prefix in ["<![CDATA[tmp/]]>", "t<!-- comment -->&#109;<?target?><![CDATA[p]]>/"]:
+        xml = rule_xml(f"<Filter><Prefix>{prefix}</Prefix></Filter>")
+        assert bucket.raw("PUT", "/data?lifecycle=", xml, payload=hashlib.sha256(xml).hexdigest()).status == 200
+        assert bucket.get_bucket_lifecycle_configuration()["Rules"][0]["Filter"] == {"Prefix": "tmp/"}
+
+
+def test_cdata_is_text_in_every_document(bucket):
+    def send(method, path, xml):
+        assert bucket.raw(method, path, xml.replace("[[", "<![CDATA[").replace("]]", "]]>").encode()).status in (200, 204), xml
+
+    bucket.put("a")
+    bucket.put("a&b")
+    send("POST", "/data?delete=", "<Delete><Object><Key>a[[&b]]</Key></Object></Delete>")
+    assert bucket.keys() == ["a"]
+    for path in ["/data/a?tagging=", "/data?tagging="]:
+        send("PUT", path, "<Tagging><TagSet><Tag><Key>k</Key><Value>[[v]]</Value></Tag></TagSet></Tagging>")
+    assert (tags_of(bucket, "a"), bucket.get_bucket_tagging()["TagSet"]) == ({"k": "v"}, [{"Key": "k", "Value": "v"}])
+    rule = "<AllowedMethod>GET</AllowedMethod><AllowedOrigin>*[[.example.com]]</AllowedOrigin>"
+    send("PUT", "/data?cors=", f"<CORSConfiguration><CORSRule>{rule}</CORSRule></CORSConfiguration>")
+    assert bucket.get_bucket_cors()["CORSRules"][0]["AllowedOrigins"] == ["*.example.com"]
+    grantee = f'<Grantee xsi:type="CanonicalUser"><ID>[[{bucket.account.name}]]</ID></Grantee>'
+    grants = f"<AccessControlList><Grant>{grantee}<Permission>FULL_CONTROL</Permission></Grant></AccessControlList>"
+    send("PUT", "/data/a?acl=", f"<AccessControlPolicy>{grants}</AccessControlPolicy>")
+    upload = bucket.upload("joined", [b"part"])
+    part = f"<Part><PartNumber>1</PartNumber><ETag>[[{upload['MultipartUpload']['Parts'][0]['ETag']}]]</ETag></Part>"
+    send("POST", f"/data/joined?uploadId={upload['UploadId']}", f"<CompleteMultipartUpload>{part}</CompleteMultipartUpload>")
+    assert bucket.get("joined") == b"part"
 
 
 def test_conditional_deletes(bucket, second_gateway):

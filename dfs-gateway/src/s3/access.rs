@@ -10,6 +10,7 @@ use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 
 use super::body::XML_MAX;
+use super::document::Document;
 use super::error::{Error, Result, ensure, error};
 use super::guard::{Query, header};
 use super::public::{self, Visitor};
@@ -58,6 +59,7 @@ impl Admission {
             settings,
             query,
             headers,
+            document: Document::default(),
             trailers,
             region,
             _peer: Some(peer),

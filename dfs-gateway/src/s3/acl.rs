@@ -7,7 +7,7 @@ use super::error::{Result, ensure, error};
 use super::guard::header;
 use super::object::Object;
 use super::service::Call;
-use super::{buckets, public, write};
+use super::{buckets, document, public, write};
 
 const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
 
@@ -28,10 +28,10 @@ pub(super) fn of_request(headers: &HeaderMap) -> Result<Option<bool>> {
 }
 
 /// Like [`of_request`], but also accepts the grants that mean the same. s3cmd sends those.
-fn requested(call: &Call<'_>, document: Option<dto::AccessControlPolicy>) -> Result<bool> {
-    let grants = match (of_request(&call.headers)?, document) {
-        (Some(is_public), None) => return Ok(is_public),
-        (None, Some(document)) => document.grants.unwrap_or_default(),
+fn requested(call: &Call<'_>, has_document: bool) -> Result<bool> {
+    let grants = match (of_request(&call.headers)?, has_document) {
+        (Some(is_public), false) => return Ok(is_public),
+        (None, true) => document::of_request::<dto::AccessControlPolicy>(call)?.grants.unwrap_or_default(),
         _ => return Err(error!(InvalidRequest, "the request needs either x-amz-acl or an ACL in its body")),
     };
     let (mut has_owner, mut is_public, mut has_others) = (false, false, false);
@@ -94,7 +94,7 @@ pub(super) async fn put_of_bucket(
     call: &Call<'_>,
     input: dto::PutBucketAclInput,
 ) -> Result<dto::PutBucketAclOutput> {
-    if requested(call, input.access_control_policy)? {
+    if requested(call, input.access_control_policy.is_some())? {
         publish_bucket(call).await?;
     } else {
         public::withdraw(call, |publication| publication.has_acl = false).await?;
@@ -112,7 +112,7 @@ pub(super) async fn get(call: &Call<'_>, input: dto::GetObjectAclInput) -> Resul
 }
 
 pub(super) async fn put(call: &Call<'_>, input: dto::PutObjectAclInput) -> Result<dto::PutObjectAclOutput> {
-    let is_public = requested(call, input.access_control_policy)?;
+    let is_public = requested(call, input.access_control_policy.is_some())?;
     if is_public {
         publish_object(call).await?;
     }

@@ -14,6 +14,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use ring::digest::{SHA256, digest};
 
 use super::checksum::{Claims, Hasher};
+use super::document::Document;
 use super::error::{Error, Result, ensure, error};
 use super::guard::{Query, header};
 use super::payload::{incomplete, sha256_mismatch};
@@ -46,12 +47,13 @@ impl Rejection {
 }
 
 pub(super) fn checked(
-    head: &Parts,
+    head: &mut Parts,
     query: &Query,
     body: Body,
     translation: Option<Translation>,
 ) -> (s3s::Body, Rejection) {
-    let rejection = Rejection::default();
+    let (rejection, document) = (Rejection::default(), Document::default());
+    head.extensions.insert(document.clone());
     let payload = header(&head.headers, "x-amz-content-sha256").unwrap_or_default();
     let has_document = head.method == Method::POST || DOCUMENTS.iter().any(|name| query.get(name).is_some());
     let body = if let Some(translation) = translation.filter(|_| payload.starts_with("STREAMING-AWS4-")) {
@@ -68,14 +70,14 @@ pub(super) fn checked(
                 .filter_map(|name| Some((name.parse().ok()?, headers.remove(name)?)))
                 .collect();
         }
-        rejection.watch(stream::once(verified_xml(body, headers)))
+        rejection.watch(stream::once(verified_xml(body, headers, document)))
     } else {
         body
     };
     (s3s::Body::http_body_unsync(body), rejection)
 }
 
-async fn verified_xml(body: Body, headers: HeaderMap) -> Result<Bytes> {
+async fn verified_xml(body: Body, headers: HeaderMap, document: Document) -> Result<Bytes> {
     let claims = Claims::of(&headers)?;
     let (mut pieces, mut xml) = (body.into_data_stream(), Vec::new());
     while let Some(piece) = pieces.try_next().await.map_err(incomplete)? {
@@ -94,7 +96,7 @@ async fn verified_xml(body: Body, headers: HeaderMap) -> Result<Bytes> {
     let mut hasher = Hasher::new(claims.algorithm);
     hasher.update(&xml);
     claims.verify(&hasher.finish(), None)?;
-    Ok(xml.into())
+    Ok(document.0.get_or_init(|| Bytes::from(xml)).clone())
 }
 
 fn reframe(body: BodyDataStream, chunks: Chunks) -> impl Stream<Item = Result<Bytes>> {

@@ -6,6 +6,7 @@ use ring::digest::{Context, SHA256};
 use s3s::dto::{self, CompletedPart, ETag};
 
 use super::checksum::{Algorithm, Checksum, Hasher, with_checksum};
+use super::document;
 use super::error::{Result, ensure, error};
 use super::guard::header;
 use super::list::{Encoding, echoed};
@@ -24,10 +25,10 @@ const RUNS_MAX: usize = 256;
 
 pub(super) async fn complete(
     call: &Call<'_>,
-    mut input: dto::CompleteMultipartUploadInput,
+    input: dto::CompleteMultipartUploadInput,
 ) -> Result<dto::CompleteMultipartUploadOutput> {
     let location = Location::new(&input.bucket, &input.key)?;
-    let listed = input.multipart_upload.take().and_then(|upload| upload.parts).unwrap_or_default();
+    let listed = document::of_request::<dto::CompletedMultipartUpload>(call)?.parts.unwrap_or_default();
     ensure!(!listed.is_empty(), MalformedXML, "a completion must list at least one part");
     let completion = fingerprint(&input, &listed);
     let mut upload = None;

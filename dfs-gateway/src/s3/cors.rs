@@ -9,6 +9,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use s3s::dto::{self, CORSRule};
 
+use super::document;
 use super::error::{Error, Result, ensure, error};
 use super::guard::header;
 use super::service::Call;
@@ -25,11 +26,12 @@ pub(super) async fn get(call: &Call<'_>, _: dto::GetBucketCorsInput) -> Result<d
     }
 }
 
-pub(super) async fn put(call: &Call<'_>, input: dto::PutBucketCorsInput) -> Result<dto::PutBucketCorsOutput> {
-    let rules = &input.cors_configuration.cors_rules;
+pub(super) async fn put(call: &Call<'_>, _: dto::PutBucketCorsInput) -> Result<dto::PutBucketCorsOutput> {
+    let configuration: dto::CORSConfiguration = document::of_request(call)?;
+    let rules = &configuration.cors_rules;
     ensure!(rules.len() <= RULES_MAX, InvalidRequest, "a bucket can have at most {RULES_MAX} CORS rules");
     rules.iter().try_for_each(check)?;
-    let cors = Xml::new(input.cors_configuration)?;
+    let cors = Xml::new(configuration)?;
     settings::change(call, |settings| settings.cors = Some(cors.clone())).await?;
     Ok(dto::PutBucketCorsOutput::default())
 }

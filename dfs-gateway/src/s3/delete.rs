@@ -11,7 +11,7 @@ use super::list::echoed;
 use super::location::Location;
 use super::object::{Object, signed, timestamp};
 use super::service::Call;
-use super::{buckets, dirs, supported};
+use super::{buckets, dirs, document, supported};
 use crate::conditions;
 
 const KEYS_MAX: usize = 1000;
@@ -41,7 +41,8 @@ pub(super) async fn many(
     call: &Call<'_>,
     input: dto::DeleteObjectsInput,
 ) -> Result<dto::DeleteObjectsOutput> {
-    let (bucket, dto::Delete { objects, quiet }) = (input.bucket.as_str(), input.delete);
+    let bucket = input.bucket.as_str();
+    let dto::Delete { objects, quiet } = document::of_request::<dto::Delete>(call)?;
     ensure!(
         (1..=KEYS_MAX).contains(&objects.len()),
         MalformedXML,

@@ -176,12 +176,16 @@ pub(super) const WRONG_SIGNATURE: &str = "the signature is wrong; check the secr
      Signature version 2 also covers Content-Type";
 
 /// Messages for the errors that `s3s` sends without one.
-const EXPLANATIONS: [(&str, &str); 6] = [
+const EXPLANATIONS: [(&str, &str); 7] = [
     ("SignatureDoesNotMatch", WRONG_SIGNATURE),
     (
         "InvalidBucketName",
         "a bucket name must have 3 to 63 lower-case letters, digits, dots and hyphens, must start and end with a \
          letter or digit, and must not be an IP address",
+    ),
+    (
+        "IncompleteBody",
+        "the document does not have its stated length, or is aws-chunked; send it as a plain body",
     ),
     ("KeyTooLongError", "the key exceeds 1024 bytes"),
     ("InvalidURI", "the path is not valid UTF-8"),

@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use s3s::dto::{self, ExpirationStatus, LifecycleRule, Timestamp, TimestampFormat};
 
-use super::error::{Result, ensure, error};
+use super::document;
+use super::error::{Result, ensure};
 use super::list::Encoding;
 use super::object::printable;
 use super::service::Call;
@@ -37,8 +38,8 @@ pub(super) async fn put(
     call: &Call<'_>,
     input: dto::PutBucketLifecycleConfigurationInput,
 ) -> Result<dto::PutBucketLifecycleConfigurationOutput> {
-    let mut configuration =
-        input.lifecycle_configuration.ok_or_else(|| error!(MalformedXML, "the request has no rules"))?;
+    ensure!(input.lifecycle_configuration.is_some(), MalformedXML, "the request has no rules");
+    let mut configuration: dto::BucketLifecycleConfiguration = document::of_request(call)?;
     ensure!(
         configuration.rules.len() <= RULES_MAX,
         InvalidRequest,

@@ -12,6 +12,7 @@ use s3s::{S3ErrorCode, dto};
 use serde::{Deserialize, Serialize};
 
 use super::buckets;
+use super::document;
 use super::error::{Error, Result, ensure, error};
 use super::guard::Query;
 use super::object::Object;
@@ -277,9 +278,9 @@ pub(super) async fn get_block(
 
 pub(super) async fn put_block(
     call: &Call<'_>,
-    input: dto::PutPublicAccessBlockInput,
+    _: dto::PutPublicAccessBlockInput,
 ) -> Result<dto::PutPublicAccessBlockOutput> {
-    let given = input.public_access_block_configuration;
+    let given: dto::PublicAccessBlockConfiguration = document::of_request(call)?;
     let block = Block {
         new_acls: given.block_public_acls == Some(true),
         new_policy: given.block_public_policy == Some(true),

@@ -134,7 +134,7 @@ impl Handler {
                 }
             }
         }
-        let (body, rejection) = body::checked(&head, &query, body, translation);
+        let (body, rejection) = body::checked(&mut head, &query, body, translation);
         let is_attributes = query.get("attributes").is_some();
         head.extensions.insert(query);
         let mut response = self.s3s.call(Request::from_parts(head, body)).await;

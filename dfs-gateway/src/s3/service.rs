@@ -6,6 +6,7 @@ use axum::http::HeaderMap;
 use s3s::{S3, S3Request, S3Response, S3Result, TrailingHeaders, dto};
 
 use super::access::Admission;
+use super::document::Document;
 use super::error::{Result, ensure};
 use super::expiry::ChangedRules;
 use super::guard::Query;
@@ -40,6 +41,7 @@ pub(super) struct Call<'a> {
     pub(super) settings: Arc<Settings>,
     pub(super) query: Query,
     pub(super) headers: HeaderMap,
+    pub(super) document: Document,
     /// Present if the body is `aws-chunked`.
     pub(super) trailers: Option<TrailingHeaders>,
     /// The region for which the request is signed.
@@ -60,6 +62,7 @@ impl<'a> Call<'a> {
             settings: Arc::default(),
             query: Query::default(),
             headers: HeaderMap::new(),
+            document: Document::default(),
             trailers: None,
             region: None,
             _peer: None,
@@ -93,6 +96,7 @@ impl Service {
             request.extensions.remove().expect("the access check has admitted the request");
         let call = Call {
             query: request.extensions.remove().unwrap_or_default(),
+            document: request.extensions.remove().unwrap_or_default(),
             trailers: request.trailing_headers,
             region: request.extensions.remove().map(|Region(name)| name).filter(|name| !name.is_empty()),
             ..admission.into_call(self, request.headers)

@@ -9,7 +9,7 @@ use super::error::{Result, ensure, error};
 use super::guard::{Query, header};
 use super::object::Object;
 use super::service::Call;
-use super::{settings, write};
+use super::{document, settings, write};
 
 /// Keys with their values, sorted by key.
 pub(super) type Tags = Vec<(String, String)>;
@@ -45,9 +45,9 @@ fn checked(mut tags: Tags, max: usize) -> Result<Tags> {
     Ok(tags)
 }
 
-fn of_document(document: dto::Tagging, max: usize) -> Result<Tags> {
+fn of_document(tagging: dto::Tagging, max: usize) -> Result<Tags> {
     let pair = |tag: dto::Tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default());
-    checked(document.tag_set.into_iter().map(pair).collect(), max)
+    checked(tagging.tag_set.into_iter().map(pair).collect(), max)
 }
 
 /// Returns the tags in the header `x-amz-tagging`.
@@ -61,9 +61,10 @@ pub(super) fn of_request(headers: &HeaderMap) -> Result<Tags> {
 
 /// Returns the tags in the field `tagging` of a form.
 pub(super) fn of_form(xml: &str) -> Result<Tags> {
-    let document = settings::from_xml(xml)
-        .ok_or_else(|| error!(MalformedXML, "the field tagging is not a Tagging document"))?;
-    of_document(document, OBJECT_TAGS_MAX)
+    let tagging = document::parse::<dto::Tagging>(xml.as_bytes()).map_err(|cause| {
+        error!(MalformedXML, "the field tagging is not a Tagging document: {}", cause.message())
+    })?;
+    of_document(tagging, OBJECT_TAGS_MAX)
 }
 
 fn tag_set(tags: &Tags) -> dto::TagSet {
@@ -82,7 +83,7 @@ pub(super) async fn put(
     call: &Call<'_>,
     input: dto::PutObjectTaggingInput,
 ) -> Result<dto::PutObjectTaggingOutput> {
-    let tags = of_document(input.tagging, OBJECT_TAGS_MAX)?;
+    let tags = of_document(document::of_request(call)?, OBJECT_TAGS_MAX)?;
     write::change_headers(call, &input.key, |headers| headers.tags = tags).await?;
     Ok(dto::PutObjectTaggingOutput::default())
 }
@@ -106,9 +107,9 @@ pub(super) async fn get_of_bucket(
 
 pub(super) async fn put_of_bucket(
     call: &Call<'_>,
-    input: dto::PutBucketTaggingInput,
+    _: dto::PutBucketTaggingInput,
 ) -> Result<dto::PutBucketTaggingOutput> {
-    let tags = of_document(input.tagging, BUCKET_TAGS_MAX)?;
+    let tags = of_document(document::of_request(call)?, BUCKET_TAGS_MAX)?;
     settings::change(call, |settings| settings.tags.clone_from(&tags)).await?;
     Ok(dto::PutBucketTaggingOutput::default())
 }
