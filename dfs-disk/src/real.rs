@@ -301,8 +301,10 @@ impl DiskFile for RealFile {
             }
             let mut rest = [IoSliceMut::new(&mut buf[done..])];
             match rustix::io::preadv2(&self.file, &mut rest, offset + done as u64, ReadWriteFlags::NOWAIT) {
-                // A short read may have stopped at the first uncached page. Only an empty read is the end of the file.
-                Ok(0) => break,
+                // Linux 5.9 and 5.10 also return 0 for an uncached page (readv(2), BUGS), so only the file's length
+                // proves its end.
+                Ok(0) => return Ok((offset + done as u64 >= self.len()?).then_some(done)),
+                // A short read may have stopped at the first uncached page.
                 Ok(n) => done += n,
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return Ok(None),
@@ -433,6 +435,67 @@ mod tests {
         if let Some(n) = file.read_cached_at(&mut back, 10).unwrap() {
             assert_eq!(n, 5000);
         }
+    }
+
+    /// Makes this thread's preadv2 calls return 0, except at offset 0.
+    fn make_preadv2_return_zero() {
+        // The offsets in `seccomp_data` of the call's number, and of the low half of its fourth argument.
+        const NUMBER: u32 = 0;
+        const OFFSET: u32 = if cfg!(target_endian = "little") { 40 } else { 44 };
+        let step = |code: u32, k: u32, jt: u8, jf: u8| libc::sock_filter {
+            code: u16::try_from(code).unwrap(),
+            jt,
+            jf,
+            k,
+        };
+        let mut filter = [
+            step(libc::BPF_LD | libc::BPF_ABS, NUMBER, 0, 0),
+            step(libc::BPF_JMP | libc::BPF_JEQ, u32::try_from(libc::SYS_preadv2).unwrap(), 0, 3),
+            step(libc::BPF_LD | libc::BPF_ABS, OFFSET, 0, 0),
+            step(libc::BPF_JMP | libc::BPF_JEQ, 0, 1, 0),
+            // With the error number 0, the call is skipped and returns 0.
+            step(libc::BPF_RET, libc::SECCOMP_RET_ERRNO, 0, 0),
+            step(libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0, 0),
+        ];
+        let program =
+            libc::sock_fprog { len: u16::try_from(filter.len()).unwrap(), filter: filter.as_mut_ptr() };
+        let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+        let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
+        // SAFETY: the first call takes only integers. The second only reads `program` and `filter`, which outlive it.
+        let codes = unsafe {
+            [
+                libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused),
+                libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program),
+            ]
+        };
+        assert_eq!(codes, [0, 0], "{}", io::Error::last_os_error());
+    }
+
+    #[test]
+    fn empty_nowait_read_is_the_end_only_at_the_file_length() {
+        const LEN: usize = 1 << 20;
+        let (_dir, disk) = disk();
+        let file = disk.open("f", Open::New).unwrap();
+        // Small writes keep the page cache from using one large folio, whose tail could not be evicted.
+        for at in (0..LEN).step_by(PAGE) {
+            file.write_at(&[IoSlice::new(&[7; PAGE])], at as u64).unwrap();
+        }
+        file.sync_data().unwrap();
+        let reader = std::thread::spawn(move || {
+            make_preadv2_return_zero();
+            let mut back = vec![0; LEN + PAGE];
+            for (at, expected) in
+                [(1, None), (PAGE, None), (LEN - 1, None), (LEN, Some(0)), (LEN + 1, Some(0))]
+            {
+                assert_eq!(file.read_cached_at(&mut back, at as u64).unwrap(), expected, "{at}");
+            }
+            // The kernel now reads only the cached half, and the call for the rest returns 0.
+            rustix::fs::fadvise(&file.file, LEN as u64 / 2, None, rustix::fs::Advice::DontNeed).unwrap();
+            let read = file.read_cached_at(&mut back, 0).unwrap();
+            assert!(matches!(read, None | Some(LEN)), "{read:?}");
+            assert_eq!(file.read_at(&mut back, 0).unwrap(), LEN);
+        });
+        reader.join().unwrap();
     }
 
     #[test]
