@@ -18,6 +18,10 @@ const MESSAGE_MAX: usize = 16 << 10;
 const MINOR: (usize, usize) = (44, 20);
 const FLAGS: (usize, usize) = (52, 28);
 const FLAGS2: (usize, usize) = (56, 48);
+/// The offset of `max_pages` in the reply.
+const MAX_PAGES_AT: usize = 44;
+/// The pages or iovecs that one request may have, and thus one atomic append. This is the kernel's default limit.
+const REQUEST_PAGES: u16 = 256;
 
 /// The result of the kernel's handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -30,6 +34,14 @@ pub(crate) struct Handshake {
 
 fn field(message: &[u8], at: usize) -> u32 {
     message.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_ne_bytes(*bytes))
+}
+
+/// Raises the reply's `max_pages` to [`REQUEST_PAGES`]. fuser derives it from the write size, which gives only 16 with
+/// 64 KiB pages. `max_write` still limits the bytes of a write.
+fn raise_max_pages(reply: &mut [u8]) {
+    if let Some(bytes) = reply.get_mut(MAX_PAGES_AT..).and_then(|rest| rest.first_chunk_mut::<2>()) {
+        *bytes = u16::from_ne_bytes(*bytes).max(REQUEST_PAGES).to_ne_bytes();
+    }
 }
 
 impl Handshake {
@@ -69,7 +81,8 @@ pub(super) fn start(
     // The kernel checks access to the mount. fuser would check again, and wrongly refuse the close of a descriptor
     // that another user's process inherited.
     let session = fuser::Session::from_fd(adapter, theirs, fuser::SessionACL::All, config)?;
-    let reply = receive(&mut ours)?;
+    let mut reply = receive(&mut ours)?;
+    raise_max_pages(&mut reply);
     // SAFETY: both descriptors are open, and fuser keeps the ownership of its number.
     if unsafe { libc::dup3(kernel.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) } == -1 {
         return Err(io::Error::last_os_error());
@@ -99,6 +112,20 @@ mod tests {
         let mut message = vec![0; len];
         fields.iter().for_each(|(at, value)| message[*at..at + 4].copy_from_slice(&value.to_ne_bytes()));
         message
+    }
+
+    #[test]
+    fn reply_allows_256_pages_with_any_page_size() {
+        // The header has 16 bytes, and `fuse_init_out` has 28 before `max_pages`.
+        let reply = |pages: u16| [vec![7; 16 + 28], pages.to_ne_bytes().to_vec(), vec![7; 34]].concat();
+        for (derived, sent) in [(16, 256), (64, 256), (256, 256), (512, 512)] {
+            let mut message = reply(derived);
+            raise_max_pages(&mut message);
+            assert_eq!(message, reply(sent));
+        }
+        let mut refusal = [7; 16];
+        raise_max_pages(&mut refusal);
+        assert_eq!(refusal, [7; 16]);
     }
 
     #[test]
