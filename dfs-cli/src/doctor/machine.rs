@@ -16,6 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn check(etc: &Path, findings: &mut Findings) {
     fuse(etc, findings);
+    request_timeouts(|name| std::fs::read_to_string(format!("/proc/sys/fs/fuse/{name}")).ok(), findings);
     clock(findings);
     mounts(findings);
 }
@@ -53,6 +54,24 @@ fn fuse(etc: &Path, findings: &mut Findings) {
     } else {
         let todo = "add this line if non-root users need to mount with allow_other";
         findings.advice("fuse.conf", "has no user_allow_other", todo);
+    }
+}
+
+/// Warns about the kernel's timeouts for FUSE requests. `read` returns a setting in `fs.fuse`, if the kernel has it.
+fn request_timeouts(read: impl Fn(&str) -> Option<String>, findings: &mut Findings) {
+    for name in ["default_request_timeout", "max_request_timeout"] {
+        let seconds = read(name).and_then(|text| text.trim().parse::<u32>().ok()).unwrap_or(0);
+        if seconds > 0 {
+            findings.advice(
+                &format!("fs.fuse.{name}"),
+                format!(
+                    "is {seconds} s; the kernel aborts a mount if an outage or a wait for a lock lasts longer"
+                ),
+                &format!(
+                    "run `sysctl fs.fuse.{name}=0`, remove the setting from /etc/sysctl.d, and mount again"
+                ),
+            );
+        }
     }
 }
 
@@ -105,4 +124,26 @@ fn probe(at: PathBuf) -> Option<std::io::Result<Option<Status>>> {
         sender.send(std::fs::read_dir(&at).map(|_| mount_status::read(&at, STATUS_XATTR).ok()))
     });
     receiver.recv_timeout(TIMEOUT).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::doctor::Level;
+
+    #[test]
+    fn warns_about_each_request_timeout_that_is_set() {
+        let warnings = |default: Option<&str>, max: Option<&str>| {
+            let mut findings = Findings::default();
+            let read =
+                |name: &str| (if name == "max_request_timeout" { max } else { default }).map(str::to_owned);
+            request_timeouts(read, &mut findings);
+            assert!(findings.0.iter().all(|finding| finding.level == Level::Advice));
+            findings.0.into_iter().map(|finding| finding.what).collect::<Vec<_>>()
+        };
+        assert!(warnings(None, None).is_empty());
+        assert!(warnings(Some("0\n"), Some("0\n")).is_empty());
+        assert_eq!(warnings(Some("60\n"), Some("0\n")), ["fs.fuse.default_request_timeout"]);
+        assert_eq!(warnings(Some("0\n"), Some("600\n")), ["fs.fuse.max_request_timeout"]);
+    }
 }
