@@ -48,6 +48,18 @@ for name in dfs-master dfs-chunkserver dfs-client dfs-gateway dfs-tools; do
   echo "$name: $(files "$work/$name.rpm" | wc -l) files and $scripts scripts in both"
 done
 
+client=$work/dfs-client.deb
+for helper in mount.dfs mount.fuse.dfs umount.fuse.dfs; do
+  [ "$client/usr/sbin/$helper" -ef "$client/usr/bin/dfs-fuse" ] || die "dfs-client: /usr/sbin/$helper is not a link to dfs-fuse"
+done
+
+# needrestart evaluates this file as Perl. It must exempt only the mounts' units, and keep the existing exemptions.
+exempt=$(perl -e 'our %nrconf = (override_rc => {qr(^dbus) => 0}); defined do shift or die "$@$!";
+  my $rules = $nrconf{override_rc};
+  print join " ", grep { my $unit = $_; grep { $unit =~ $_ && !$rules->{$_} } keys %$rules } @ARGV' \
+  "$client/etc/needrestart/conf.d/dfs-client.conf" dbus.service dfs-fuse@a.service dfs-master.service dfs-chunkserver@a.service)
+[ "$exempt" = "dbus.service dfs-fuse@a.service" ] || die "dfs-client: needrestart exempts the wrong units: $exempt"
+
 # The client package adds fuse.dfs to updatedb's PRUNEFS once, and its removal restores the file.
 mkdir "$work/etc"
 client_script() {

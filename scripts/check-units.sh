@@ -32,6 +32,11 @@ for unit in "${units[@]}"; do
   [ "$((10#$tenths))" -le $most ] || die "$unit: rated worse than 2.0"
 done
 
+say "out-of-memory kills"
+for unit in dfs-fuse@.service dfs-gateway.service; do
+  grep -qx OOMPolicy=continue "$root/packaging/systemd/$unit" || die "$unit: the kill of a child process would stop it"
+done
+
 say "mount namespaces"
 # systemd.exec(5): whatever of these is set gives the processes a view of their own.
 makes='ProtectSystem|ProtectHome|ProtectKernel|ProtectControlGroups|ProtectProc|ProcSubset|PrivateTmp|PrivateDevices|PrivateMounts'

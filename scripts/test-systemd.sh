@@ -219,7 +219,8 @@ purge() {
   on master "$@" dfs-master dfs-tools
   for name in master "${servers[@]}" client; do
     # shellcheck disable=SC2016
-    left=$(on "$name" sh -c 'ls /usr/bin/dfs* /usr/sbin/mount.dfs /usr/lib/systemd/system/dfs* /etc/systemd/system/*.wants/dfs* \
+    left=$(on "$name" sh -c 'ls /usr/bin/dfs* /usr/sbin/*mount*.dfs /usr/lib/systemd/system/dfs* /etc/systemd/system/*.wants/dfs* \
+      /etc/needrestart/conf.d/dfs* \
       /usr/lib/systemd/system-generators/dfs* /usr/lib/sysusers.d/dfs* /usr/lib/tmpfiles.d/dfs* /etc/dfs/master.toml; pgrep -a dfs || true' 2>/dev/null) || true
     [ -z "$left" ] || die "$name: left by the purge: $left"
   done
