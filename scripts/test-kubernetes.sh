@@ -48,6 +48,10 @@ install_driver() {
   eventually "the snapshot API" kubectl get volumesnapshots,volumesnapshotclasses
   sed -i "s/master1, master2, master3/$DFS_MASTER/" dfs-values.yaml
   helm lint --strict packaging/helm/dfs-csi -f dfs-values.yaml
+  helm template packaging/helm/dfs-csi -f dfs-values.yaml --kube-version 1.29.0 >/dev/null
+  if helm template packaging/helm/dfs-csi -f dfs-values.yaml --kube-version 1.28.15 >/dev/null 2>&1; then
+    die "the chart accepts Kubernetes 1.28, whose kubelet cannot register the node plugin"
+  fi
   helm template dfs-csi packaging/helm/dfs-csi -n kube-system -f dfs-values.yaml --api-versions snapshot.storage.k8s.io/v1 |
     kubectl create --dry-run=server -f - >/dev/null
   printf '%s\n' 'sidecars: {enabled: false}' 'storageClass: {parameters: {goal: 3, trashRetention: 1h}}' >>dfs-values.yaml

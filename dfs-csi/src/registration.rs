@@ -18,7 +18,7 @@ pub(crate) struct Registration {
 /// Warns about a socket that the kubelet cannot call.
 ///
 /// The kubelet sends the percent-encoded path as the HTTP/2 authority. The `http` crate accepts a percent sign only in
-/// the user information, which ends at an `@`.
+/// the user information, which ends at an `@`. Kubelets before 1.29 do not encode the path, so no name works for them.
 pub(crate) fn check_socket_name(socket: &Path) {
     if !socket.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'@')) {
         log::warn!(

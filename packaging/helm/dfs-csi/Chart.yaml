@@ -3,4 +3,5 @@ name: dfs-csi
 description: The CSI driver for a dfs cluster that runs outside Kubernetes
 type: application
 version: 0.1.0
-kubeVersion: ">=1.26.0-0"
+# Older kubelets cannot call the node plugin's registration socket.
+kubeVersion: ">=1.29.0-0"
