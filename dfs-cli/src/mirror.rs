@@ -3,6 +3,7 @@
 //! The subcommands sequence their steps on the main thread. Each step that touches files runs to its end on the [`driver::Driver`].
 
 mod changes;
+mod choice;
 mod compare;
 mod copy;
 mod driver;

@@ -22,6 +22,8 @@ use crate::snapshot::{take, with_temporary};
 
 /// The paths that a message names.
 const EXAMPLES: usize = 3;
+/// The start of the names of the snapshots that [`save`] takes.
+pub(super) const SAVED_PREFIX: &str = "overwritten-";
 
 /// The differences of the live target from one of its snapshots.
 pub(super) struct Changes {
@@ -123,7 +125,7 @@ pub(super) fn beside_source(
 /// Saves the live target in a snapshot that no retention deletes, and returns its name.
 pub(super) fn save(site: &Site) -> anyhow::Result<String> {
     let name =
-        free_name(&site.snapshots()?, &format!("overwritten-{}", compact_date(crate::clock::now().sec)));
+        free_name(&site.snapshots()?, &format!("{SAVED_PREFIX}{}", compact_date(crate::clock::now().sec)));
     take(&site.conn, site.root, Some(Name::from(name.as_bytes())))
         .with_context(|| format!("cannot save the contents of {}", site.name))?;
     warn(&format!("Saved the previous contents of {} as snapshot {name}.", site.name));

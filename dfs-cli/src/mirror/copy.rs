@@ -15,13 +15,14 @@ use std::rc::Rc;
 use dfs_client::Error;
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::meta::{Attr, FileKind, Name};
-use dfs_proto::protect::{DiffEntry, SNAPSHOTS_DIR};
+use dfs_proto::protect::{DiffEntry, DirectoryId, MIRROR_XATTR, SNAPSHOTS_DIR};
 use tokio::sync::Mutex;
 
 pub(super) use self::plan::{PLAN_MAX, Plan};
-use super::failure::Result;
+use super::failure::{Failure, Result};
 use super::fs::Fs;
 use super::metadata::{Metadata, PROGRESS_XATTR};
+use super::state::shows_unfinished_run;
 use super::tasks::{Tasks, Work};
 use super::trail::Trail;
 use super::transfer::Transfer;
@@ -226,6 +227,10 @@ impl Copier {
         let (wanted, old) =
             tokio::join!(Metadata::read(&self.source, source), Metadata::read(&self.target, target));
         let mut wanted = wanted?;
+        let id = DirectoryId { cluster: self.source_cluster, ino: source.ino.live() };
+        if wanted.xattrs.get(MIRROR_XATTR.as_bytes()).is_some_and(|value| shows_unfinished_run(value, id)) {
+            return Err(Failure::unfinished_mirror());
+        }
         wanted.xattrs.remove(PROGRESS_XATTR);
         wanted.apply(&self.target, old?, self.stamp(&source)).await
     }

@@ -25,13 +25,20 @@ pub(super) struct Failure {
     pub(super) error: Error,
     /// Below the mirrored directory.
     path: Option<PathBuf>,
+    /// The path is the target of another mirror, and the snapshot shows an unfinished run to it.
+    is_unfinished_mirror: bool,
 }
 
 pub(super) type Result<T> = std::result::Result<T, Failure>;
 
 impl Failure {
     pub(super) fn new(side: Side, error: Error) -> Failure {
-        Failure { side, error, path: None }
+        Failure { side, error, path: None, is_unfinished_mirror: false }
+    }
+
+    /// Returns the failure for a directory with an unfinished run. Like an unreadable file, it needs a newer snapshot.
+    pub(super) fn unfinished_mirror() -> Failure {
+        Failure { is_unfinished_mirror: true, ..Failure::new(Side::Source, Error::Io) }
     }
 
     /// Adds the path, unless a deeper one is known.
@@ -53,11 +60,14 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Failure { side, error, path } = self;
+        let Failure { side, error, path, is_unfinished_mirror } = self;
         if let Some(path) = path {
             write!(f, "{}: ", shown(path))?;
         }
         match (error, side) {
+            _ if *is_unfinished_mirror => f.write_str(
+                "it is the target of a mirror, and the snapshot shows an unfinished run; complete that run or promote that target, and take a new snapshot of the source",
+            ),
             (Error::NoSpace, _) => write!(
                 f,
                 "the {side}'s cluster is full; add space there, or remove old copies with `dfs snapshot remove`"

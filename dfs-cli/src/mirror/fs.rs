@@ -81,6 +81,15 @@ impl Fs {
         Ok(self.find(Error::NotFound, self.client.path_of(top, ino)).await?.is_some())
     }
 
+    /// Returns the names that lead from the directory `top` down to `ino`.
+    pub(super) async fn path_of(&self, top: Ino, ino: Ino) -> Result<Vec<Name>> {
+        self.call(self.client.path_of(top, ino)).await
+    }
+
+    pub(super) async fn parent(&self, dir: Ino) -> Result<Ino> {
+        self.call(self.client.parent(dir)).await
+    }
+
     pub(super) async fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
         self.call(self.client.readlink(ino)).await
     }

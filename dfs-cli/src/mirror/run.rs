@@ -5,12 +5,13 @@ use std::rc::Rc;
 
 use anyhow::{Context, anyhow, ensure};
 use dfs_proto::meta::Name;
-use dfs_proto::protect::{MirrorPhase, MirrorState, Pairing, SNAPSHOTS_DIR, SnapshotReport};
+use dfs_proto::protect::{MirrorPhase, MirrorState, Pairing, SNAPSHOTS_DIR, SnapshotId, SnapshotReport};
 use dfs_proto::words::in_words;
 use serde::Serialize;
 
 use super::RunArgs;
 use super::changes::{self, examples, free_name, shown_name};
+use super::choice::Choice;
 use super::copy::{Copier, Job, PLAN_MAX, Plan};
 use super::driver::Driver;
 use super::failure::{Failure, Side};
@@ -95,18 +96,20 @@ fn attempt(
     report: &mut Report,
 ) -> anyhow::Result<Option<Restart>> {
     let source = Site::source(driver, (&args.source, None), &args.reading, args.target.timeout)?;
-    let snapshots = source.snapshots()?;
-    let newest = snapshots.last().with_context(|| {
-        format!(
-            "{} has no snapshot to copy; at the source, run `dfs snapshot create` or `dfs snapshot schedule`",
-            source.name
-        )
-    })?;
+    let Choice { snapshots, unfinished, newest, is_inherited } = source.choose()?;
     let target = Site::target(driver, options, &args.target, Some(&source))?;
     let lock = Lock::take(&target)?;
     let run = Run {
-        ends: Ends { source: &source, target: &target, lock: &lock, snapshots: &snapshots, newest },
+        ends: Ends {
+            source: &source,
+            target: &target,
+            lock: &lock,
+            snapshots: &snapshots,
+            unfinished: &unfinished,
+            newest: &newest,
+        },
         args,
+        inherited: is_inherited.then(|| id_of(&newest)),
     };
     log::info!("step: checking the target");
     if args.repair {
@@ -144,12 +147,18 @@ fn attempt(
 struct Run<'a> {
     ends: Ends<'a>,
     args: &'a RunArgs,
+    /// The newest snapshot, if it belongs to a directory above the source.
+    inherited: Option<SnapshotId>,
 }
 
 impl Run<'_> {
     /// Returns the changes from the state's base to its snapshot, if they can be had.
     fn plan(&self, state: &MirrorState) -> anyhow::Result<Option<Plan>> {
         let (source, Some(base)) = (self.ends.source, state.base) else { return Ok(None) };
+        if self.inherited == Some(state.snapshot) {
+            // The master compares only snapshots of the same directory.
+            return Ok(None);
+        }
         let is_kept = || Ok::<_, anyhow::Error>(find_snapshot(&source.snapshots()?, base).is_some());
         let fetch =
             || Diff::fetch(&source.conn, source.root, [base.id, state.snapshot.id], Pairing::Inode, PLAN_MAX);
@@ -293,7 +302,7 @@ impl Run<'_> {
         if failure.map_or_else(|| status_of(error).is_none(), is_outage) {
             return None;
         }
-        if find_snapshot(&self.ends.source.snapshots().ok()?, id_of(snapshot)).is_none() {
+        if find_snapshot(&self.ends.source.snapshots_at_or_above().ok()?, id_of(snapshot)).is_none() {
             return Some(Restart(format!("the source has deleted snapshot {name} during its copy")));
         }
         // The file that is unreadable or too large may be gone by now.

@@ -205,8 +205,12 @@ impl<'d> Site<'d> {
 
     /// Returns the snapshots, oldest first.
     pub(super) fn snapshots(&self) -> anyhow::Result<Vec<SnapshotReport>> {
-        let list =
-            snapshot::list_all(&self.conn, ListSnapshots { dir: self.root, recursive: false, from: 0 });
+        self.snapshots_of(self.root)
+    }
+
+    /// Like [`Site::snapshots`], for this directory or one above it.
+    pub(super) fn snapshots_of(&self, dir: Ino) -> anyhow::Result<Vec<SnapshotReport>> {
+        let list = snapshot::list_all(&self.conn, ListSnapshots { dir, recursive: false, from: 0 });
         Ok(list.with_context(|| format!("cannot list the snapshots of {}", self.name))?.snapshots)
     }
 

@@ -37,8 +37,10 @@ pub(super) struct Ends<'a> {
     pub(super) source: &'a Site<'a>,
     pub(super) target: &'a Site<'a>,
     pub(super) lock: &'a Lock<'a>,
-    /// The source's snapshots.
+    /// The source's snapshots that a run may read.
     pub(super) snapshots: &'a [SnapshotReport],
+    /// Its other snapshots, which show an unfinished run of another mirror.
+    pub(super) unfinished: &'a [SnapshotId],
     pub(super) newest: &'a SnapshotReport,
 }
 
@@ -103,7 +105,9 @@ impl Ends<'_> {
         let (saved, is_restored, baseline) = match ours.as_ref().zip(changes) {
             Some((_, changes)) if changes.paths.is_empty() => (None, true, changes.baseline),
             Some((ours, changes)) => {
-                (Some(changes::save(self.target)?), changes.undo(self.target, self.lock, ours)?, None)
+                let saved = changes::save(self.target)?;
+                self.ensure_state(&saved)?;
+                (Some(saved), changes.undo(self.target, self.lock, ours)?, None)
             }
             None => (Some(changes::save(self.target)?), false, None),
         };
@@ -135,6 +139,15 @@ impl Ends<'_> {
             }))?;
         }
         Ok((Start::Overwritten(Overwritten { base, baseline, last, has_false_stamps }), saved))
+    }
+
+    /// Gives a state to a target that has none, so that a partly restored tree does not pass for an ordinary directory.
+    fn ensure_state(&self, saved: &str) -> anyhow::Result<()> {
+        if self.target.state()?.is_some() {
+            return Ok(());
+        }
+        let last = Some(MirrorCopy { name: saved.to_owned(), taken: clock::now() });
+        self.target.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, last, ..self.new_state()? }))
     }
 
     /// Returns a snapshot of the source and one of the target, of which either is a copy of the other.

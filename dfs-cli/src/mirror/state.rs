@@ -2,7 +2,9 @@
 
 use anyhow::{Context, ensure};
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{MIRROR_VERSION, MIRROR_XATTR, MirrorPhase, MirrorState, SnapshotReport};
+use dfs_proto::protect::{
+    DirectoryId, MIRROR_VERSION, MIRROR_XATTR, MirrorPhase, MirrorState, SnapshotReport,
+};
 use futures_util::future::join_all;
 use serde::Deserialize;
 
@@ -20,9 +22,23 @@ pub(super) struct Copy {
 impl Copy {
     /// Returns whether it is the result of the run that `live` describes.
     pub(super) fn completes(&self, live: &MirrorState) -> bool {
-        matches!(live.phase, MirrorPhase::Copied | MirrorPhase::Done)
-            && (self.state.token, &self.state.next) == (live.token, &live.next)
+        !is_unfinished(live) && (self.state.token, &self.state.next) == (live.token, &live.next)
     }
+}
+
+/// Returns whether a tree with this state can have missing or truncated files.
+pub(super) fn is_unfinished(state: &MirrorState) -> bool {
+    !matches!(state.phase, MirrorPhase::Copied | MirrorPhase::Done)
+}
+
+/// Returns whether a value of [`MIRROR_XATTR`] is the directory's own state, and that of an unfinished run.
+pub(super) fn shows_unfinished_run(value: &[u8], dir: DirectoryId) -> bool {
+    serde_json::from_slice::<MirrorState>(value).is_ok_and(|it| it.target == dir && is_unfinished(&it))
+}
+
+/// Returns whether a run has taken the snapshot, which has `state` inside it.
+pub(super) fn is_copy(snapshot: &SnapshotReport, state: &MirrorState) -> bool {
+    state.phase == MirrorPhase::Copied && state.next.name.as_bytes() == &snapshot.name[..]
 }
 
 /// The part of the state that every version has.
@@ -32,14 +48,16 @@ struct Versioned {
 }
 
 impl Site<'_> {
-    fn parse(&self, value: Option<Vec<u8>>) -> anyhow::Result<Option<MirrorState>> {
+    fn parse(&self, dir: Ino, value: Option<Vec<u8>>) -> anyhow::Result<Option<MirrorState>> {
         let Some(value) = value else { return Ok(None) };
+        let above = if dir == self.root { "" } else { "a directory above " };
+        let name = format!("{above}{}", self.name);
         let invalid =
-            || format!("the attribute {MIRROR_XATTR} of {} is invalid; remove it with setfattr", self.name);
+            || format!("the attribute {MIRROR_XATTR} of {name} is invalid; remove it with setfattr");
         let Versioned { version } = serde_json::from_slice(&value).with_context(invalid)?;
-        ensure!(version <= MIRROR_VERSION, "a later release has mirrored to {}; upgrade dfs", self.name);
+        ensure!(version <= MIRROR_VERSION, "a later release has mirrored to {name}; upgrade dfs");
         let state: MirrorState = serde_json::from_slice(&value).with_context(invalid)?;
-        Ok((state.target == self.id()).then_some(state))
+        Ok((state.target == DirectoryId { ino: dir, ..self.id() }).then_some(state))
     }
 
     /// Returns the live directory's state, if it is the target of a mirror.
@@ -49,7 +67,12 @@ impl Site<'_> {
 
     /// Returns the state of the directory or of one of its snapshots.
     pub(super) fn state_in(&self, dir: Ino) -> anyhow::Result<Option<MirrorState>> {
-        self.parse(self.driver.run(self.fs.xattr(dir, MIRROR_XATTR.as_bytes()))?)
+        self.state_of(self.root, dir)
+    }
+
+    /// Returns the state of `dir`, which is this directory or one above it. `version` is `dir` or one of its snapshots.
+    pub(super) fn state_of(&self, dir: Ino, version: Ino) -> anyhow::Result<Option<MirrorState>> {
+        self.parse(dir, self.driver.run(self.fs.xattr(version, MIRROR_XATTR.as_bytes()))?)
     }
 
     /// Like [`Site::state`], but fails if there is none.
@@ -61,6 +84,20 @@ impl Site<'_> {
 
     /// Returns those of the snapshots that are copies, in the same order.
     pub(super) fn copies(&self, snapshots: &[SnapshotReport]) -> anyhow::Result<Vec<Copy>> {
+        let copies =
+            snapshots.iter().zip(self.states(self.root, snapshots)?).filter_map(|(snapshot, state)| {
+                let state = state.filter(|state| is_copy(snapshot, state))?;
+                Some(Copy { snapshot: snapshot.clone(), state })
+            });
+        Ok(copies.collect())
+    }
+
+    /// Returns the state inside each of these snapshots of `dir`. An invalid one counts as none, because nobody can remove it.
+    pub(super) fn states(
+        &self,
+        dir: Ino,
+        snapshots: &[SnapshotReport],
+    ) -> anyhow::Result<Vec<Option<MirrorState>>> {
         let read = |ino: Ino| async move {
             match self.fs.xattr(ino, MIRROR_XATTR.as_bytes()).await {
                 // It was deleted meanwhile.
@@ -70,13 +107,7 @@ impl Site<'_> {
         };
         let all = async { join_all(snapshots.iter().map(|it| read(it.ino))).await.into_iter().collect() };
         let values: Vec<_> = self.driver.run::<_, failure::Failure>(all)?;
-        let copies = snapshots.iter().zip(values).filter_map(|(snapshot, value)| {
-            let state = self.parse(value).ok()??;
-            let is_copy =
-                state.phase == MirrorPhase::Copied && state.next.name.as_bytes() == &snapshot.name[..];
-            is_copy.then(|| Copy { snapshot: snapshot.clone(), state })
-        });
-        Ok(copies.collect())
+        Ok(values.into_iter().map(|value| self.parse(dir, value).ok().flatten()).collect())
     }
 
     /// Stores the state durably, or removes it.

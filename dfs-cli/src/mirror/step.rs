@@ -48,6 +48,10 @@ impl<'a> Ends<'a> {
     }
 
     fn is_behind(&self, copy: &Copy) -> bool {
+        // Release 0.4.0 has copied such snapshots. A complete one replaces that copy, even if it is older.
+        if self.unfinished.contains(&copy.state.snapshot) {
+            return false;
+        }
         // A clock can go back, and so can the ids of a restored cluster.
         self.newest.id < copy.state.snapshot.id && self.newest.created < copy.state.snapshot.created
     }
@@ -107,7 +111,7 @@ impl<'a> Ends<'a> {
     }
 
     /// Returns the state of a run that compares the target with the newest snapshot.
-    fn new_state(&self) -> anyhow::Result<MirrorState> {
+    pub(super) fn new_state(&self) -> anyhow::Result<MirrorState> {
         // If the source is a mirror too, its snapshot is newer than its contents.
         let upstream = self.source.copies(std::slice::from_ref(self.newest))?.pop();
         let taken = upstream.map_or(self.newest.created, |copy| copy.state.next.taken).min(clock::now());

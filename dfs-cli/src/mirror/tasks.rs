@@ -8,10 +8,11 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinSet};
 
 use super::failure::Result;
+use super::transfer::allocated;
 
 /// The most small files in progress. Each needs about three round trips to the source.
 const FILES_MAX: usize = 256;
-/// A file counts as one more for each such part of its size, up to [`WEIGHT_MAX`]. Few large files are thus open at once.
+/// A file counts as one more for each such part of its data, up to [`WEIGHT_MAX`]. Few large files are thus open at once.
 const WEIGHT_BYTES: u64 = 256 << 10;
 const WEIGHT_MAX: u32 = 32;
 /// The most directories that are walked beside the first.
@@ -39,8 +40,8 @@ impl Tasks {
             let permit = if attr.kind == FileKind::Dir {
                 Arc::clone(&self.directories).try_acquire_owned().ok()
             } else {
-                let weight =
-                    u32::try_from(1 + attr.size / WEIGHT_BYTES).map_or(WEIGHT_MAX, |it| it.min(WEIGHT_MAX));
+                let weight = u32::try_from(1 + allocated(&attr) / WEIGHT_BYTES)
+                    .map_or(WEIGHT_MAX, |it| it.min(WEIGHT_MAX));
                 Arc::clone(&self.files).acquire_many_owned(weight).await.ok()
             };
             if permit.is_some() {

@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
+use dfs_proto::ids::Ino;
 use dfs_proto::protect::SnapshotReport;
 
 use super::compare::{Comparison, Depth};
 use super::driver::Driver;
 use super::site::{Site, find_snapshot, id_of};
-use super::state::Copy;
+use super::state::{Copy, is_unfinished};
 use super::transfer::Transfer;
 use super::{SourceArgs, VerifyArgs};
 use crate::connect::Target;
@@ -39,7 +40,7 @@ pub(super) fn run(driver: &Driver, options: &Target, args: &VerifyArgs) -> anyho
         args.target.timeout,
     )?;
     ensure!(source.id() == origin.id, "{} is now another cluster than the one that was copied", source.name);
-    let snapshots = source.snapshots()?;
+    let snapshots = source.snapshots_at_or_above()?;
     let mut pairs = copies.iter().rev().filter(|copy| copy.state.source.id == origin.id);
     let pair = pairs.find_map(|copy| Some((find_snapshot(&snapshots, copy.state.snapshot)?, copy)));
     let (snapshot, copy) = pair.with_context(|| {
@@ -53,13 +54,14 @@ pub(super) fn run(driver: &Driver, options: &Target, args: &VerifyArgs) -> anyho
         ));
     }
 
+    let root = complete_root(&source, snapshot, copy)?;
     let depth = if args.metadata_only { Depth::Metadata } else { Depth::Data };
     let comparison = Comparison::new(
         [source.fs.clone(), target.fs.clone()],
         depth,
         Transfer::new(reading.bwlimit, snapshot.bytes),
     );
-    let compared = driver.run(comparison.trees([snapshot.ino, copy.snapshot.ino]));
+    let compared = driver.run(comparison.trees([root, copy.snapshot.ino]));
     let (entries, read) = (comparison.transfer.entries.get(), comparison.transfer.read.get());
     let (listed, count) = comparison.differences();
     drop(comparison);
@@ -72,9 +74,23 @@ pub(super) fn run(driver: &Driver, options: &Target, args: &VerifyArgs) -> anyho
     Ok(if count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Returns the source's directory in the snapshot of a copy. Fails if it shows an unfinished run, which is no backup even if equal.
+fn complete_root(source: &Site, snapshot: &SnapshotReport, copy: &Copy) -> anyhow::Result<Ino> {
+    let name = &copy.state.next.name;
+    let states = source.states(snapshot.ino.live(), std::slice::from_ref(snapshot))?;
+    ensure!(
+        !states.iter().flatten().any(is_unfinished),
+        "the copy {name} is incomplete, because its snapshot at the source shows an unfinished run; run the mirror again"
+    );
+    source.root_in(snapshot)?.with_context(|| {
+        format!("{} was moved after the copy {name}; take a snapshot of it, and run the mirror", source.name)
+    })
+}
+
 /// Fails if the snapshot has been deleted.
 fn require(site: &Site, snapshot: &SnapshotReport) -> anyhow::Result<()> {
-    let is_gone = site.snapshots().is_ok_and(|all| find_snapshot(&all, id_of(snapshot)).is_none());
+    let is_gone =
+        site.snapshots_at_or_above().is_ok_and(|all| find_snapshot(&all, id_of(snapshot)).is_none());
     ensure!(
         !is_gone,
         "the {} has deleted the snapshot during the comparison; repeat the command",

@@ -4,6 +4,7 @@ mod copies;
 mod faults;
 mod interruptions;
 mod refusals;
+mod restores;
 
 use std::path::Path;
 

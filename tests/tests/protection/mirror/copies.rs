@@ -8,6 +8,30 @@ const UNCONFINED: &str = r#"
 RUN=(dfs mirror run "${SOURCE}project" "$T" --source-credential "$LOCAL/cluster/admin.credential")
 "#;
 
+/// rsync would read the holes, so this compares each file's size, and its text at all offsets that were ever written.
+const HUGE_SPARSE_FILES: &str = r#"
+S=$MNT/outside T=$BACKUP/mnt/sparse; cd "$S"; RUN=(timeout 120 dfs mirror run "$S" "$T")
+max=9223372036854775807; middle=$((1 << 50)) late=$((max - (32 << 20)))
+poke() { printf %s "$3" | dd of="$1" seek="$2" oflag=seek_bytes conv=notrunc,fsync status=none; }
+probe() {
+  local at; stat --printf '%s ' "$1"
+  for at in 0 $middle $late; do dd if="$1" bs=4K skip=$at count=1 iflag=skip_bytes status=none | tr -d '\0'; printf ,; done
+}
+holds() { is "$3" probe "$S/.snapshots/$1/$2"; is "$3" probe "$T/.snapshots/$1/$2"; }
+truncate -s 1E empty{1..20}; truncate -s $max ends shrinks; poke grows 0 a
+for file in ends shrinks; do poke $file 0 a; poke $file $late z; done
+snap one; mirror; holds one empty20 "$((1 << 60)) ,,,"; holds one ends "$max a,,z,"
+
+poke ends $middle m; fallocate -p -o $late -l 4096 ends; poke grows $late z; truncate -s $middle shrinks; truncate -s 1E shrinks
+snap two; is true copied .incremental
+holds two ends "$max a,m,,"; holds two grows "$((late + 1)) a,,z,"; holds two shrinks "$((1 << 60)) a,,,"
+
+# A comparison of the whole trees searches the target's files too.
+truncate -s 1 ends; truncate -s $max ends; poke ends $late y; dfs snapshot remove . two; snap three
+is false copied .incremental; holds three ends "$max a,,y,"; says equals timeout 120 dfs mirror verify "$T"
+is $late python3 -c "import os; print(os.lseek(os.open('$T/.snapshots/three/ends', os.O_RDONLY), 1 << 30, os.SEEK_DATA))"
+"#;
+
 fn follow_random_changes(source: &[&str], target: &[&str], seeds: &str) {
     let sites = Sites::unconfined(source, target);
     sites.run(&format!(
@@ -74,6 +98,7 @@ fn run_reads_only_what_has_changed() {
         curl -fsS --noproxy '*' -H "Authorization: Bearer $(dfs --master "$TARGET" page --bearer)" "http://$(at_target admin $leader)/metrics" |
           grep -E '^dfs_master_directory_mirror_age_seconds\{inode="[0-9]+",source="'"$SOURCE"'"\} [1-9][0-9]{0,2}\.0$'"#,
     );
+    sites.run(HUGE_SPARSE_FILES);
 }
 
 #[test]
