@@ -309,7 +309,7 @@ fn held<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<FencedReplica, Stor
 
 fn finalize<D: Disk>(store: &Store<D>, items: &[FinalizeItem]) -> DiskDone {
     let one = |result: Result<Option<Contents>, StoreError>| match result {
-        Ok(held) => Ok(held.map(|held| (held.digest.0, held.blocks))),
+        Ok(held) => Ok(held.map(|held| (held.digest.0, held.blocks, held.extent))),
         Err(error) => Err(fault_of(&error)),
     };
     let to_finalize = |item: &FinalizeItem| ToFinalize {

@@ -144,6 +144,7 @@ pub struct Store<D: Disk> {
     fences: Mutex<Fences<D::File>>,
     mhwm: Mutex<Mhwm>,
     hb_ctr: Mutex<u64>,
+    was_clean: bool,
     space_budget: SpaceBudget,
     pool: Arc<Pool>,
     counters: Counters,
@@ -314,6 +315,12 @@ impl<D: Disk> Store<D> {
             *mhwm = new;
         }
         Ok(())
+    }
+
+    /// Returns whether the previous process shut down with everything synced.
+    #[must_use]
+    pub fn was_clean(&self) -> bool {
+        self.was_clean
     }
 
     /// Returns the start counter, which [`Store::begin`] and [`Store::next_hb_ctr`] raise. It decreases only if the

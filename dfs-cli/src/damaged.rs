@@ -1,12 +1,13 @@
 //! `dfs damaged`: lists the byte ranges that have no good replica, and the fault of each replica.
 
+mod crash_losses;
 mod holder;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use dfs_proto::admin::{Damaged, DamagedChunk, DamagedReplica, ReplicaFault};
+use dfs_proto::admin::{CrashLoss, Damaged, DamagedChunk, DamagedReplica, ReplicaFault};
 use dfs_proto::control::runs_of;
 use dfs_proto::ids::Ino;
 use dfs_proto::units::{BLOCK_SIZE, ChunkSize};
@@ -24,6 +25,9 @@ const FAILED: u8 = 2;
 pub(crate) struct Args {
     /// Check only this file on a dfs mount
     path: Option<PathBuf>,
+    /// Keep the files that a crash may have left with zeros or torn blocks as they are, and stop listing them
+    #[arg(long)]
+    acknowledge: bool,
 }
 
 /// A chunk without a good replica, and the affected part of its file.
@@ -43,53 +47,67 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
 fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     let ino = args.path.as_deref().map(|path| target.inode_of(path)).transpose()?;
     let conn = target.connection(args.path.as_deref())?;
-    let losses = losses(&conn, ino)?;
-    let mut files: BTreeMap<Ino, Vec<Loss>> = BTreeMap::new();
-    for loss in losses {
-        files.entry(loss.chunk.ino).or_default().push(loss);
-    }
-    let (any, has_coded) =
-        (!files.is_empty(), files.values().flatten().any(|loss| loss.chunk.lost_runs.is_some()));
-    let has = |conflict| files.values().flatten().any(|loss| loss.chunk.conflict == conflict);
-    let (has_conflict, has_loss) = (has(true), has(false));
+    let (losses, crash_losses) = all_damage(&conn, ino)?;
+    let mut files: BTreeMap<Ino, (Vec<Loss>, Vec<CrashLoss>)> = BTreeMap::new();
+    losses.iter().for_each(|loss| files.entry(loss.chunk.ino).or_default().0.push(loss.clone()));
+    crash_losses.iter().for_each(|loss| files.entry(loss.ino).or_default().1.push(*loss));
     let mut json = Vec::new();
     let holders = holders(&conn, files.keys().copied());
-    for (ino, losses) in files {
+    for (ino, (losses, crash_losses)) in &files {
         if target.json {
-            json.push(to_json(ino, &holders[&ino], &losses));
+            json.push(to_json(*ino, &holders[ino], losses, crash_losses));
         } else {
-            print_file(&title(ino, &holders[&ino]), &losses);
+            print_file(&title(*ino, &holders[ino]), losses, crash_losses);
         }
     }
-    match (target.json, any) {
-        (true, _) => print_json(&json)?,
-        (false, true) => {
-            if has_loss {
-                print_advice(holders.values(), has_coded);
-            }
-            if has_conflict {
-                say!("{}", crate::conflict::ADVICE);
-            }
-        }
-        (false, false) => say!("no damage: every chunk has a good replica"),
+    if args.acknowledge {
+        crash_losses::acknowledge(&conn, &crash_losses)?;
     }
-    Ok(any)
+    if target.json {
+        print_json(&json)?;
+    } else if files.is_empty() {
+        say!("no damage: every chunk has a good replica");
+    } else {
+        if losses.iter().any(|loss| !loss.chunk.conflict) {
+            let of_losses = losses.iter().map(|loss| &holders[&loss.chunk.ino]);
+            print_advice(of_losses, losses.iter().any(|loss| loss.chunk.lost_runs.is_some()));
+        }
+        if losses.iter().any(|loss| loss.chunk.conflict) {
+            say!("{}", crate::conflict::ADVICE);
+        }
+        if !crash_losses.is_empty() {
+            say!("{}", if args.acknowledge { crash_losses::ACKNOWLEDGED } else { crash_losses::ADVICE });
+        }
+    }
+    Ok(!losses.is_empty() || !(crash_losses.is_empty() || args.acknowledge))
 }
 
 /// Returns the chunks without a good replica, of one file or of all, sorted by inode and offset.
 pub(crate) fn losses(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<Vec<Loss>> {
-    let mut all = Vec::new();
+    Ok(all_damage(conn, ino)?.0)
+}
+
+/// Returns those chunks, and the readable ranges whose data a crash may have lost.
+pub(crate) fn all_damage(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<(Vec<Loss>, Vec<CrashLoss>)> {
+    let (mut all, mut crash_losses) = (Vec::new(), Vec::new());
     let (mut from, progress) = (Some(0), Progress::show("searching for damage"));
     while let Some(at) = from {
         let part = conn.call(&Damaged { ino, from: at })?;
         let size = part.chunk_size;
         all.extend(part.chunks.into_iter().map(|chunk| Loss { ranges: ranges(&chunk, size), chunk }));
+        crash_losses.extend(part.crash_losses);
         from = part.next;
-        progress.say(format!("searching for damage: {} chunks found", all.len()));
+        progress.say(format!("searching for damage: {} chunks found", all.len() + crash_losses.len()));
     }
     // The master lists by chunk ID, and IDs are not assigned in offset order.
     all.sort_by_key(|loss| (loss.chunk.ino, loss.chunk.index));
-    Ok(all)
+    crash_losses.sort_by_key(|loss: &CrashLoss| (loss.ino, loss.index));
+    Ok((all, crash_losses))
+}
+
+/// Returns the name of each file, as this command prints it.
+pub(crate) fn titles(conn: &Connection, inos: impl Iterator<Item = Ino>) -> Vec<String> {
+    holders(conn, inos).iter().map(|(ino, holder)| title(*ino, holder)).collect()
 }
 
 /// Returns the affected byte ranges of the file.
@@ -133,7 +151,7 @@ fn print_advice<'a>(holders: impl Iterator<Item = &'a Holder> + Clone, has_coded
     );
     if has_coded {
         say!(
-            "A chunk that was encoded recently may still have a former replica: try `--from-stale SERVER` with each server, without --yes."
+            "After a restore of the metadata, or if a chunk was encoded recently, first run `dfs recover --adopt-fragments`."
         );
     }
     if holders.clone().any(|holder| matches!(holder, Holder::Snapshot(_))) {
@@ -148,9 +166,10 @@ fn print_advice<'a>(holders: impl Iterator<Item = &'a Holder> + Clone, has_coded
     }
 }
 
-fn print_file(path: &str, losses: &[Loss]) {
+fn print_file(path: &str, losses: &[Loss], crash_losses: &[CrashLoss]) {
     println!("{}", paint(path, Tone::Bad, colour()));
     losses.iter().for_each(|loss| say!("  {}", describe(loss)));
+    crash_losses.iter().for_each(|loss| say!("  {}", crash_losses::describe(loss)));
 }
 
 /// Formats the byte ranges, the chunk and the faults of its replicas.
@@ -198,7 +217,7 @@ fn fault(replica: &DamagedReplica, piece: &str) -> String {
     }
 }
 
-fn to_json(ino: Ino, holder: &Holder, losses: &[Loss]) -> serde_json::Value {
+fn to_json(ino: Ino, holder: &Holder, losses: &[Loss], crash_losses: &[CrashLoss]) -> serde_json::Value {
     // A trashed file's former path may now name an intact file, so it has a key of its own.
     let (path, trash_path) = match holder {
         Holder::File(path) | Holder::Snapshot(path) => (Some(path_in_words(path)), None),
@@ -224,7 +243,8 @@ fn to_json(ino: Ino, holder: &Holder, losses: &[Loss]) -> serde_json::Value {
         "trash_path": trash_path,
         "in_snapshot": ino.is_in_snapshot(),
         "inode": ino,
-        "size": losses.first().map(|loss| loss.chunk.size),
+        "size": losses.first().map(|loss| loss.chunk.size).or(crash_losses.first().map(|loss| loss.size)),
+        "crash_losses": crash_losses.iter().map(crash_losses::to_json).collect::<Vec<_>>(),
         "damage": losses.iter().map(loss).collect::<Vec<_>>(),
     })
 }

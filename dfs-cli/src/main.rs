@@ -51,6 +51,7 @@ mod signals;
 mod snapshot;
 mod status;
 mod support;
+mod sync;
 mod token;
 mod top;
 mod trash;
@@ -93,6 +94,11 @@ enum Command {
     Status,
     /// Show the space and inodes that a tree uses, without walking it
     Du(du::Args),
+    /// Make everything that was written through a mount durable
+    ///
+    /// sync(1) does not reach dfs on most kernels, unless it is given a file. This command waits until all writes and changes are on
+    /// the cluster's disks, and fails if any were lost since its last call.
+    Sync(sync::Args),
     /// List and restore deleted files and earlier versions
     #[command(subcommand)]
     Trash(trash::Command),
@@ -308,6 +314,7 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Policy(command) => policy::run(&target, &command),
         Command::Goal(command) => goal::run(&target, &command),
         Command::Du(args) => return output::ended(du::run(&target, &args), ExitCode::FAILURE),
+        Command::Sync(args) => sync::run(&args),
         Command::Quota(command) => quota::run(&target, &command),
         Command::Trash(command) => trash::run(&target, &command),
         Command::Snapshot(command) => snapshot::run(&target, &command),

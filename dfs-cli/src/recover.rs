@@ -9,6 +9,7 @@ use anyhow::bail;
 use dfs_proto::admin::{Recover, RecoverReport};
 use dfs_proto::ids::LogIndex;
 
+pub(crate) use self::fragments::recoverable;
 use crate::connect::Target;
 use crate::output::{Table, Tone, pairs, print_json};
 
@@ -39,10 +40,10 @@ pub(crate) struct Args {
     /// List unknown replicas: those that belong to no file, usually after a restore
     #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers", "delete_unknown", "yes", "force"])]
     list_unknown: bool,
-    /// Recover damaged chunks from unknown fragments: those of erasure coding that is newer than the restored metadata
+    /// Recover damaged chunks from fragments and replicas that were made after the restored metadata
     #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers", "list_unknown", "delete_unknown"])]
     adopt_fragments: bool,
-    /// With --adopt-fragments: also use fragments that may lack a chunk's last writes
+    /// With --adopt-fragments: also use copies that may lack a chunk's last writes
     #[arg(long, requires = "adopt_fragments")]
     allow_older: bool,
     /// Permanently delete the unknown replicas, after confirmation
@@ -88,7 +89,9 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     }
     println!("The hold has ended. Generation {} starts at record {}.", after.generation, after.last_index);
     println!("Unknown replicas are kept; see `dfs recover --list-unknown`.");
-    println!("If the cluster uses erasure coding, run `dfs recover --adopt-fragments` next.");
+    println!(
+        "When all servers are up, run `dfs recover --adopt-fragments` to find the data that has moved since."
+    );
     Ok(())
 }
 

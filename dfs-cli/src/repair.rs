@@ -14,7 +14,7 @@ use dfs_proto::words::printable;
 
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target};
-use crate::damaged::{Loss, byte_ranges, describe, format_ranges, losses};
+use crate::damaged::{Loss, all_damage, byte_ranges, describe, format_ranges, losses};
 use crate::output::{self, confirm};
 use crate::progress::Progress;
 
@@ -44,7 +44,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let shown = output::shown(path);
     let ino = target.inode_of(path)?;
     let conn = target.connection(Some(path))?;
-    let found = losses(&conn, Some(ino))?;
+    let (found, crash_losses) = all_damage(&conn, Some(ino))?;
     if found.iter().any(|loss| loss.chunk.conflict) {
         bail!(
             "the replicas of {shown} differ, which needs nothing discarded; resolve that first: see `dfs conflict list`"
@@ -52,12 +52,24 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     }
     if found.is_empty() {
         println!("{shown}: nothing to discard; every chunk has a good replica or is being recovered");
+        if !crash_losses.is_empty() {
+            println!(
+                "It can be read as the crash left it; `dfs damaged --acknowledge {shown}` stops listing it."
+            );
+        }
         return Ok(());
     }
     let stale = args.from_stale.as_deref().map(|name| server_of(&conn, name)).transpose()?;
     let size = conn.call(&ClusterStatus {})?.chunk_size;
     let steps =
         found.into_iter().map(|loss| plan(&conn, loss, size, stale)).collect::<anyhow::Result<Vec<_>>>()?;
+    let zeroed = steps.iter().filter(|step| step.way == RepairWay::Zeros).map(|step| &step.loss.chunk);
+    if let Some(chunk) = crate::recover::recoverable(&conn, &zeroed.collect::<Vec<_>>())? {
+        bail!(
+            "nothing was discarded, because the servers still have the data of chunk {chunk} of {shown}; \
+             run `dfs recover --adopt-fragments`"
+        );
+    }
     println!("{shown}:");
     steps
         .iter()
@@ -129,7 +141,17 @@ fn describe_effect(step: &Step) -> String {
                 format_ranges(&step.loss.ranges)
             )
         }
-        RepairWay::Zeros => format!("the whole chunk becomes zeros: {}", format_ranges(&step.loss.ranges)),
+        RepairWay::Zeros => {
+            let stale = step.loss.chunk.stale.iter().flatten().next();
+            let hint =
+                stale.map(|server| format!("; `--from-stale {server}` may give its older data instead"));
+            format!(
+                "the whole chunk becomes zeros: {}{}",
+                format_ranges(&step.loss.ranges),
+                hint.unwrap_or_default()
+            )
+        }
+        RepairWay::Acknowledge => "the data is kept".to_owned(),
         RepairWay::BadBlocks => {
             format!("the corrupt blocks become zeros: {}; the rest is kept", format_ranges(&step.loss.ranges))
         }

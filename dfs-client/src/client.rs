@@ -95,6 +95,7 @@ impl<N: Net> Client<N> {
         shared.env.spawn(Arc::clone(&shared).keep_session(notices));
         shared.env.spawn(Arc::clone(&shared).serve_notices(incoming));
         shared.env.spawn(Arc::clone(&shared).run_timers());
+        shared.env.spawn(Arc::clone(&shared.io).sync_aged());
         shared.env.spawn(Arc::clone(&shared.files).send_releases());
         Client { shared }
     }
@@ -115,6 +116,11 @@ impl<N: Net> Client<N> {
     /// ahead, holds no read back, and asks other servers only after a quarter of [`Config::chunk_deadline`].
     pub fn read_in_bulk(&self) {
         self.shared.env.reads_in_bulk.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Exempts this client's opens from the check that an LMDB database is not open on one client while another writes it.
+    pub fn allow_shared_databases(&self) {
+        self.shared.env.shares_databases.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Returns how often queued changes were lost. Only one call fails for each loss, so this tells all other callers of it.
@@ -149,7 +155,8 @@ impl<N: Net> Client<N> {
         self.shared.session.lease_left(self.shared.env.now())
     }
 
-    /// Flushes all files and queued changes, closes the session and stops the client, within `deadline`.
+    /// Flushes all files and queued changes, closes the session and stops the client, within `deadline`. Call [`Client::sync_all`]
+    /// first to make them durable too.
     ///
     /// # Errors
     /// If buffered data or queued changes could not be written in time. They are lost.

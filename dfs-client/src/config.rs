@@ -153,6 +153,11 @@ pub trait Upcalls: Send + Sync + 'static {
     /// Reports whether a crash would now lose queued changes that have returned, or the report of such a loss. It is called
     /// before a change returns, under a lock, and may repeat a value.
     fn queue_at_risk(&self, _at_risk: QueueAtRisk) {}
+
+    /// Reports that a reason has begun or ended why the inode's next fsync would have to fail after a crash: a queued change of it or
+    /// in it, or an unreported loss of one. An inode can have several reasons. It is called under a lock. See
+    /// [`Handover::with_lost_changes`](crate::Handover::with_lost_changes).
+    fn change_at_risk(&self, _ino: Ino, _begins: bool) {}
 }
 
 /// The result of [`Upcalls::process`].

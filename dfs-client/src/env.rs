@@ -25,6 +25,8 @@ pub(crate) struct Env<N: Net> {
     pub(crate) counts: Counters,
     /// See [`Client::read_in_bulk`](crate::Client::read_in_bulk).
     pub(crate) reads_in_bulk: AtomicBool,
+    /// See [`Client::allow_shared_databases`](crate::Client::allow_shared_databases).
+    pub(crate) shares_databases: AtomicBool,
     counter: AtomicU64,
 }
 
@@ -37,6 +39,7 @@ impl<N: Net> Env<N> {
             rng: Mutex::new(Rng::new(config.seed)),
             counts: Counters::default(),
             reads_in_bulk: AtomicBool::new(false),
+            shares_databases: AtomicBool::new(false),
             counter: AtomicU64::new(0),
             config,
             net,

@@ -210,4 +210,12 @@ impl Handover {
             },
         }
     }
+
+    /// Makes the next fsync of each of these files and directories fail. Give it the inodes that still had a reason from
+    /// [`Upcalls::change_at_risk`](crate::Upcalls::change_at_risk) when the client crashed.
+    #[must_use]
+    pub fn with_lost_changes(mut self, inos: impl IntoIterator<Item = Ino>) -> Handover {
+        self.dirs.lost.extend(inos);
+        self
+    }
 }

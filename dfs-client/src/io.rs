@@ -17,6 +17,7 @@ mod reflink;
 mod seek;
 mod server_copy;
 mod sync;
+mod sync_all;
 mod unsynced_closed;
 mod write;
 mod writeback;
@@ -111,6 +112,14 @@ impl<N: Net> Io<N> {
     /// Returns that state to the inode when the file is opened again.
     pub(crate) fn restore_unsynced(&self, ino: Ino, state: &mut State) {
         lock(&self.unsynced).take(ino).pass_to(state);
+    }
+
+    /// Records that the log record at `index` changed an inode.
+    pub(crate) fn note_applied(&self, ino: Ino, index: LogIndex) {
+        match self.inodes.get(ino) {
+            Some(inode) => inode.lock().sync.note_change(index),
+            None => self.note_change(ino, index, self.session.log_seen().1),
+        }
     }
 
     /// Records that the log record at `index` changed an inode that is not in the table.

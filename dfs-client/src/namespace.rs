@@ -33,6 +33,9 @@ use crate::prefetch::Prefetch;
 use crate::rpc::Rpc;
 use crate::session::Session;
 
+/// A file is remembered as synced until at least this many others were synced.
+const FSYNCED_MAX: usize = 1 << 15;
+
 /// The folders that this one uses, and its own state.
 pub(crate) struct Namespace<N: Net> {
     env: Arc<Env<N>>,
@@ -47,6 +50,8 @@ pub(crate) struct Namespace<N: Net> {
     prefetch: Arc<Prefetch<N>>,
 
     dir_changes: Mutex<DirChanges>,
+    /// The files that were synced lately, in two generations.
+    fsynced: Mutex<[std::collections::BTreeSet<Ino>; 2]>,
     removers: Mutex<Removers>,
     /// Whether the master on this link knows quotas.
     has_quotas: Mutex<Option<(LinkId, bool)>>,
@@ -78,6 +83,7 @@ impl<N: Net> Namespace<N> {
             files: Arc::clone(files),
             prefetch: Arc::clone(prefetch),
             dir_changes: Mutex::default(),
+            fsynced: Mutex::default(),
             removers: Mutex::default(),
             has_quotas: Mutex::default(),
         })
@@ -85,7 +91,8 @@ impl<N: Net> Namespace<N> {
 
     /// Marks the directory changes after `durable` as lost.
     pub(crate) fn tail_lost(&self, durable: LogIndex) {
-        lock(&self.dir_changes).tail_lost(durable);
+        let changed = lock(&self.dir_changes).take_changed_after(durable);
+        self.note_lost(changed);
         self.dirs.fail_queued();
     }
 
@@ -97,7 +104,46 @@ impl<N: Net> Namespace<N> {
 
     /// Adopts a predecessor's [`Namespace::save_changes`].
     pub(crate) fn restore_changes(&self, changed: Vec<(Ino, LogIndex)>, lost: Vec<Ino>) {
-        lock(&self.dir_changes).restore(changed, lost);
+        lock(&self.dir_changes).restore(changed);
+        self.note_lost(lost);
+    }
+
+    pub(crate) fn has_unsynced_changes(&self) -> bool {
+        !self.save_changes().0.is_empty()
+    }
+
+    pub(crate) fn unreported_losses(&self) -> Vec<Ino> {
+        self.save_changes().1
+    }
+
+    /// Makes the next fsync of each inode fail.
+    fn note_lost(&self, inos: impl IntoIterator<Item = Ino>) {
+        let mut changes = lock(&self.dir_changes);
+        inos.into_iter()
+            .filter(|ino| changes.lose(*ino))
+            .for_each(|ino| self.env.upcalls.change_at_risk(ino, true));
+    }
+
+    /// Returns whether a change of the inode, or in it, was lost. It does so once per loss, to a caller that is still waiting.
+    pub(crate) fn report_loss(&self, ino: Ino) -> bool {
+        let mut changes = lock(&self.dir_changes);
+        let is_lost = self.env.upcalls.caller_waits() && changes.report(ino);
+        if is_lost {
+            self.env.upcalls.change_at_risk(ino, false);
+        }
+        is_lost
+    }
+
+    /// Records an fsync of a file. Its removal is then not queued, because it may be a commit.
+    pub(crate) fn note_fsync(&self, ino: Ino) {
+        let [newer, older] = &mut *lock(&self.fsynced);
+        if newer.insert(ino) && newer.len() >= FSYNCED_MAX {
+            *older = std::mem::take(newer);
+        }
+    }
+
+    fn was_fsynced(&self, ino: Ino) -> bool {
+        lock(&self.fsynced).iter().any(|files| files.contains(&ino))
     }
 
     /// Records that the log record at `index` changed the directory.

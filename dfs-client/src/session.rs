@@ -79,6 +79,8 @@ pub(crate) struct Facts {
     pub(crate) directory_leases: bool,
     /// The master knows listings in key order, conditional unlinks and uploads in parts.
     pub(crate) format_11: bool,
+    /// The master finalizes written chunks on request.
+    pub(crate) finalizes_written: bool,
     /// The master lets the holder of a write grant decide the file's locks.
     pub(crate) local_locks: bool,
 }
@@ -113,6 +115,7 @@ impl Session {
             promise_ms: 0,
             directory_leases: false,
             format_11: false,
+            finalizes_written: false,
             local_locks: false,
         };
         let state = State {
@@ -323,6 +326,7 @@ impl Session {
             promise_ms: opened.promise_ms,
             directory_leases: opened.directory_leases,
             format_11: opened.format_11,
+            finalizes_written: opened.finalizes_written,
             local_locks: opened.local_locks,
         };
         state.follow(opened.term);
@@ -340,6 +344,7 @@ impl Session {
         state.facts.lease_ms = resumed.lease_ms;
         state.facts.directory_leases = resumed.directory_leases;
         state.facts.format_11 = resumed.format_11;
+        state.facts.finalizes_written = resumed.finalizes_written;
         state.facts.local_locks = resumed.local_locks;
         // Another leader may grant a shorter lease than the previous one.
         state.lease_until = lease_until(sent, resumed.lease_ms);

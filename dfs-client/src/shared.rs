@@ -41,6 +41,8 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) namespace: Arc<Namespace<N>>,
     /// Held while the start, resume or end of a session is applied to the folders. It is taken before any other lock.
     pub(crate) session_change: Mutex<()>,
+    /// The inodes whose loss [`Client::sync_all`](crate::Client::sync_all) has reported.
+    pub(crate) losses_reported: Mutex<std::collections::BTreeMap<dfs_proto::ids::Ino, u64>>,
 }
 
 impl<N: Net> std::fmt::Debug for Shared<N> {
@@ -84,6 +86,7 @@ impl<N: Net> Shared<N> {
             prefetch,
             namespace,
             session_change: Mutex::default(),
+            losses_reported: Mutex::default(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The extended attributes through which commands query and restart a mount's client. It serves them without the cluster.
+//! The extended attributes through which commands query, restart and sync a mount's client.
 
 use std::path::Path;
 
@@ -9,6 +9,8 @@ const STATUS_MAX: usize = 16 << 10;
 
 /// Reading it starts a restart, and fails with EBUSY during another one. Setting an attribute would need a writable mount.
 pub const RESTART_XATTR: &str = "security.dfs-restart";
+/// Reading it makes all of the mount's writes and changes durable. Unlike the other two, it needs the cluster.
+pub const SYNC_XATTR: &str = "security.dfs-sync";
 /// The [`Status`] as JSON.
 pub const STATUS_XATTR: &str = "security.dfs-client";
 
@@ -28,7 +30,7 @@ pub struct Status {
     pub error: Option<String>,
 }
 
-/// Reads one of the two attributes at a path on a mount.
+/// Reads [`RESTART_XATTR`] or [`STATUS_XATTR`] at a path on a mount. The client serves them without the cluster.
 ///
 /// # Errors
 /// Those of getxattr(2). ENODATA also stands for a value that is not a status.
@@ -36,4 +38,12 @@ pub fn read(path: &Path, name: &str) -> Result<Status, Errno> {
     let mut value = vec![0; STATUS_MAX];
     let len = rustix::fs::getxattr(path, name, &mut value[..])?;
     serde_json::from_slice(&value[..len]).map_err(|_| Errno::NODATA)
+}
+
+/// Syncs the mount that a path is on.
+///
+/// # Errors
+/// Those of getxattr(2). EIO means that writes or changes were lost, and ENODATA that the client predates this request.
+pub fn sync(path: &Path) -> Result<(), Errno> {
+    rustix::fs::getxattr(path, SYNC_XATTR, &mut [0; 1][..]).map(drop)
 }

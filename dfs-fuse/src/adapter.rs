@@ -40,6 +40,7 @@ mod space;
 mod squash;
 mod sync_mount;
 mod tasks;
+mod wal_index;
 mod xattrs;
 
 use std::collections::HashMap;
@@ -98,6 +99,8 @@ pub(crate) struct Shared {
     opened_by: Mutex<HashMap<u64, restart::OpenedBy>>,
     risks: risks::Risks,
     pub(crate) gate: gate::Gate,
+    /// See [`wal_index`].
+    guards_databases: bool,
     pub(crate) control: control::Control,
     readdir_cache: ReaddirCache,
     appends: Arc<appends::Appends>,
@@ -149,6 +152,7 @@ impl Shared {
             dirs: Handles::new(),
             opened_by: Mutex::default(),
             risks: risks::Risks::new(recalls.saved.clone()),
+            guards_databases: !options.shared_wal,
             gate: gate::Gate::default(),
             control: control::Control::default(),
             readdir_cache: ReaddirCache::default(),

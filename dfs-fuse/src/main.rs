@@ -7,6 +7,7 @@
 //! - [`adapter`] handles each request.
 //! - [`inodes`], [`page_cache`], [`notify`], [`callbacks`] and [`device`] keep the kernel's caches coherent.
 //! - [`saved`] keeps what the next client needs, [`restart`] requests one, and [`exec`] starts it.
+//! - [`unmount`] is the helper of umount(8).
 //! - [`stats`] and [`admin`] provide monitoring.
 
 mod adapter;
@@ -30,6 +31,7 @@ mod saved;
 mod serve;
 mod stats;
 mod supervise;
+mod unmount;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -47,6 +49,9 @@ use supervise::Channel;
 const MOUNT_FAILED: u8 = 32;
 
 fn main() -> ExitCode {
+    if std::env::args_os().next().is_some_and(unmount::is_helper) {
+        return unmount::run();
+    }
     exec::program();
     if let Some(inherited) = exec::inherited() {
         return inherited.and_then(continue_as).unwrap_or_else(|error| fail(&in_words(error.as_ref())));

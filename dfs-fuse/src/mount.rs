@@ -11,6 +11,7 @@ mod submounts;
 mod live_flags;
 mod point;
 mod table;
+mod utab;
 
 use std::ffi::{CString, OsString};
 use std::fs::{File, OpenOptions};
@@ -21,6 +22,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use helper::unmount as unmount_as_user;
 pub(crate) use live_flags::LiveFlags;
 pub(crate) use point::MountPoint;
 pub(crate) use submounts::Submounts;
@@ -129,6 +131,9 @@ impl Mount {
         let device = table::top_at(point.path()).ok().flatten();
         let device = device.ok_or_else(|| MountError::Vanished(point.path().to_owned()))?;
         let initial_flags = device.flags(point.path());
+        if !through_helper {
+            utab::add(point.path(), options);
+        }
         Ok((Mount { path: point.path().into(), device, through_helper, initial_flags }, fd))
     }
 

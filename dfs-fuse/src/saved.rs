@@ -6,6 +6,7 @@
 //! A later release reads the state of an earlier one. Any change that an earlier release would misread needs a new [`VERSION`].
 
 mod cached;
+mod changes;
 mod records;
 mod unsynced;
 
@@ -26,6 +27,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use cached::Cached;
+pub(crate) use changes::ChangeRecords;
 pub(crate) use records::{Entry, Record, flag};
 pub(crate) use unsynced::UnsyncedRecords;
 

@@ -206,13 +206,23 @@ impl Base {
         let (notify, page_jobs) = notify::channel();
         let (callbacks, name_jobs) = callbacks::channel(&inodes);
         let pages = PageCache::new(&inodes, notify);
-        let recalls = Recalls { inodes, pages, callbacks, saved, runtime: runtime.clone() };
+        let recalls = Recalls {
+            inodes,
+            pages,
+            callbacks,
+            saved,
+            changes: Default::default(),
+            runtime: runtime.clone(),
+        };
         Base { recalls, page_jobs, name_jobs, channel }
     }
 
     /// Creates the adapter's state for a mount of the directory `root`.
     fn shared(&self, client: Client<TcpNet>, root: Ino, config: &Config) -> Arc<Shared> {
         client.lease_directories(config.options.queueing());
+        if config.options.shared_wal {
+            client.allow_shared_databases();
+        }
         let shared = Shared::new(client, &self.recalls, root, self.recalls.runtime.clone(), config);
         if let Some(channel) = self.channel.clone() {
             shared.control.watch_supervisor(move || channel.is_open());

@@ -61,6 +61,9 @@ pub struct Register {
     pub max_chunk: Option<ChunkId>,
     #[serde(default)]
     pub features: ServerFeatures,
+    /// The previous process completed its writes and synced every disk before it exited.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped_cleanly: bool,
 }
 request!(Register => Registered);
 
@@ -557,6 +560,9 @@ pub enum CloseAnswer {
         /// The number of blocks that are not holes; `None` if the table was not read.
         #[serde(default)]
         blocks: Option<u32>,
+        /// The end of the replica's data, if it was read.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        extent: Option<u32>,
     },
     /// An operation on the chunk is in progress, or the server does not serve the chunk as the request describes it.
     Refused(Status),

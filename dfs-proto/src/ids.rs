@@ -138,6 +138,20 @@ impl ChunkId {
 impl Handle {
     const REOPEN: u64 = 1 << 63;
     const EXECUTE: u64 = 1 << 62;
+    const SHARED_DATABASE: u64 = 1 << 61;
+
+    /// Marks the handle as exempt from the check that an LMDB database is written on one client only. A master that does not know the
+    /// mark sees an ordinary number.
+    #[must_use]
+    pub fn for_shared_database(self) -> Handle {
+        Handle(self.0 | Self::SHARED_DATABASE)
+    }
+
+    /// Returns whether the handle has the mark of [`Handle::for_shared_database`].
+    #[must_use]
+    pub fn may_share_database(self) -> bool {
+        self.0 & Self::SHARED_DATABASE != 0
+    }
 
     /// Marks the handle as that of a running program, which excludes other sessions' writers. A master that does not know the mark
     /// sees an ordinary number.

@@ -45,6 +45,7 @@ pub mod protect;
 pub mod relay;
 pub mod conn;
 pub mod values;
+pub mod wal_index;
 pub mod words;
 pub mod trace;
 pub mod planted;

@@ -24,6 +24,7 @@ pub mod leases;
 mod ledger;
 pub mod master;
 pub mod masters;
+mod restore;
 mod rot;
 pub mod server;
 pub mod client;
@@ -96,6 +97,8 @@ pub struct Outcome {
     pub judged: protection::Judged,
     pub conversions: coding::Conversions,
     pub reached: leases::Reached,
+    /// The adoptions after a restore of the metadata: of a chunk's stripe, its successor's stripe, its replicas and its successor's.
+    pub adoptions: [u64; 4],
     pub simulated_us: u64,
     /// The last events, if the options enabled text.
     pub tail: Vec<String>,

@@ -446,6 +446,9 @@ pub struct FinalizeItem {
     pub note: Option<FileNote>,
 }
 
+/// The digest, the number of data blocks and the extent of a finalized chunk.
+pub type FinalContents = (u128, u32, u32);
+
 /// The result of a disk operation.
 #[derive(Clone, PartialEq, Debug)]
 pub enum DiskDone {
@@ -454,8 +457,8 @@ pub enum DiskDone {
     Synced(Vec<Result<(), DiskFault>>),
     Fenced(Vec<Result<FencedReplica, DiskFault>>),
     Digest(u128),
-    /// For each chunk, its digest and number of data blocks, or `None` if it was written again meanwhile.
-    Finalized(Vec<Result<Option<(u128, u32)>, DiskFault>>),
+    /// For each chunk, its contents, or `None` if it was written again meanwhile.
+    Finalized(Vec<Result<Option<FinalContents>, DiskFault>>),
     /// Runs of whole blocks, in order.
     Blocks(Vec<BlockRun>),
     /// One entry per block.

@@ -161,6 +161,7 @@ impl Link {
             max_meta_index: index,
             max_chunk: self.server.with_core(|core| core.newest_chunk()),
             features: ServerFeatures::ALL,
+            stopped_cleanly: self.server.disks.iter().all(|disk| disk.store.was_clean()),
         };
         let registered = conn.call(&register, CALL_LIMIT).await?.body;
         log::info!("registered as {} in term {}", registered.num, registered.term);

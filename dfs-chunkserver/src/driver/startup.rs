@@ -287,6 +287,7 @@ async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result
         boot: ids.boot,
         os_boot: ids.os_boot,
         hb_ctr: 0,
+        stopped_cleanly: false,
         name: config.name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tcp: public_addr(config, addr),

@@ -10,11 +10,13 @@ use dfs_proto::ids::ChunkId;
 use super::Store;
 use super::chunk::{Holes, State};
 use super::error::{Damage, StoreError};
+use super::evidence::BadPart;
 use super::finalized::may_be_torn;
 use super::header::{Header, HeaderChange};
-use super::layout::BLOCK;
+use super::layout::{BLOCK, data_at};
 use super::packed::Cause;
 use super::read::{ReadMode, matches, read_unverified};
+use super::repair::evidence_of;
 use super::table::{HOLE, entry_of, sector_of};
 use super::write::write_sectors;
 
@@ -57,7 +59,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Accepts a torn block's current bytes and recomputes its checksum, because no member has a matching copy (rule
-    /// B3). The caller must know that the process crashed or restarted.
+    /// B3). The caller must know that the process crashed or restarted. The old checksum is saved as evidence first.
     ///
     /// Returns false if the block already matches, or if no write can have torn it. In the second case it stays
     /// corrupt.
@@ -78,6 +80,12 @@ impl<D: Disk> Store<D> {
         }
         if matches(body.table.get(block), &bytes).is_ok() {
             return Ok(false);
+        }
+        let stored = body.table.get(block);
+        let evidence = evidence_of(&state, BadPart::Block, data_at(block), stored, bytes.to_vec());
+        // The bytes stay, and the master lists the file, so a full disk need not hold up the recovery.
+        if let Err(error) = self.save_evidence(&mut [evidence]) {
+            log::warn!("chunk {id}: cannot save the old checksum of block {block}: {error}");
         }
         self.set_entry(&mut state, block, entry_of(crc32c(&bytes)))?;
         self.counters.torn_resolved.add(1);

@@ -27,6 +27,8 @@ pub struct Contents {
     pub digest: Digest,
     /// The number of blocks that are not holes.
     pub blocks: u32,
+    /// The offset at which the written data ends.
+    pub extent: u32,
 }
 
 impl<D: Disk> Store<D> {
@@ -83,7 +85,8 @@ impl<D: Disk> Store<D> {
             }
         }
         self.header_to_file(&mut state)?;
-        Ok(Some(Contents { digest, blocks: state.body.as_ref().map_or(0, |body| body.table.data_blocks()) }))
+        let blocks = state.body.as_ref().map_or(0, |body| body.table.data_blocks());
+        Ok(Some(Contents { digest, blocks, extent: state.header.extent }))
     }
 
     fn is_finalized(&self, id: ChunkId, open_num: OpenNum) -> Result<bool, StoreError> {

@@ -176,6 +176,7 @@ pub(super) fn load<D: Disk>(
         label,
         mhwm: Mutex::new(mhwm),
         hb_ctr: Mutex::new(hb_ctr),
+        was_clean: clean,
         open: OpenFiles::new(config.open_files),
         fences: Mutex::new(log),
         space_budget: Default::default(),

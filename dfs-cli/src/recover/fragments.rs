@@ -1,20 +1,19 @@
-//! `dfs recover --adopt-fragments`: gives damaged chunks the fragments that were built after the restored metadata.
+//! `dfs recover --adopt-fragments`: gives damaged chunks the fragments and replicas that were made after the restored metadata.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::Context;
-use dfs_proto::admin::{AdoptStripe, AdoptedFragment, ClusterStatus, ExamineChunk, UnknownChunk};
-use dfs_proto::coding::FragmentOf;
-use dfs_proto::ids::{ChunkId, Generation};
+use anyhow::{Context, bail};
+use dfs_manage::adoption::Copies;
+use dfs_proto::admin::{AdoptedCopy, ClusterStatus, DamagedChunk, ExamineChunk, ServerList, UnknownChunk};
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::status::Status;
 use serde_json::json;
 
 use super::unknown::fetch;
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target, status_of};
-use crate::damaged::losses;
+use crate::damaged::{losses, titles};
 use crate::output::{counted, print_json, say};
 use crate::progress::Progress;
 use crate::status::require_upgraded_master;
@@ -24,126 +23,195 @@ use crate::status::require_upgraded_master;
 const QUIET: Duration = Duration::from_secs(10);
 const ROUND: Duration = Duration::from_millis(500);
 
-/// The unknown fragments of each chunk, grouped by encoding.
-type Stripes = BTreeMap<ChunkId, Vec<AdoptStripe>>;
+/// Has the servers verify the replicas and fragments that may hold the data of damaged chunks.
+struct Search<'a> {
+    conn: &'a Connection,
+    unknown: Vec<UnknownChunk>,
+    copies: Copies,
+    examined: BTreeSet<(ChunkId, ServerNum)>,
+    unresponsive: BTreeSet<ServerNum>,
+}
+
+impl Search<'_> {
+    fn new(conn: &Connection) -> anyhow::Result<Search<'_>> {
+        let (examined, unresponsive) = Default::default();
+        Ok(Search { conn, unknown: fetch(conn)?, copies: Copies::default(), examined, unresponsive })
+    }
+
+    fn examine_for(&mut self, damaged: &[&DamagedChunk]) -> anyhow::Result<()> {
+        let slots: BTreeSet<_> = damaged.iter().map(|it| (it.index, it.ino)).collect();
+        let indexes: BTreeSet<_> = damaged.iter().map(|it| it.index).collect();
+        // A fragment is on one server. That of a shared chunk names only one of its files.
+        let may_fit = |it: &&UnknownChunk| {
+            slots.contains(&(it.index, it.ino)) || (it.servers.len() == 1 && indexes.contains(&it.index))
+        };
+        let unknown = self.unknown.iter().filter(may_fit).map(|it| (it.chunk, &it.servers));
+        let stale = damaged.iter().filter_map(|it| Some((it.chunk, it.stale.as_ref()?)));
+        let all = unknown
+            .chain(stale)
+            .flat_map(|(chunk, servers)| servers.iter().map(move |server| (chunk, *server)));
+        let wanted: Vec<_> = all.filter(|piece| self.examined.insert(*piece)).collect();
+        let progress = Progress::show("verifying the unknown replicas");
+        for (done, &(chunk, server)) in wanted.iter().enumerate() {
+            progress.say(format!("verifying the unknown replicas: {done} of {}", wanted.len()));
+            if !self.unresponsive.contains(&server) {
+                self.examine(chunk, server)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn examine(&mut self, chunk: ChunkId, server: ServerNum) -> anyhow::Result<()> {
+        match self.conn.call(&ExamineChunk { chunk, server }) {
+            Ok(examined) => self.copies.add(server, &examined),
+            // The other pieces may suffice, unless it is the master that has failed.
+            Err(error) => {
+                self.conn.call(&ClusterStatus {}).context("cannot verify the unknown replicas")?;
+                eprintln!("dfs: warning: cannot verify replica {chunk} on {server}: {error:#}");
+                if matches!(status_of(&error), Some(Status::Deadline | Status::Disconnected)) {
+                    eprintln!("dfs: warning: skipping the other unknown replicas on {server}");
+                    self.unresponsive.insert(server);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Offers the master the copies of a chunk, and returns the chunk that it has accepted.
+    fn offer(
+        &self,
+        damaged: &DamagedChunk,
+        allow_older: bool,
+        is_trial: bool,
+    ) -> anyhow::Result<Option<ChunkId>> {
+        for offer in self.copies.offers(damaged, allow_older, is_trial) {
+            let adopted = offer.copy.age().0;
+            let result = match &offer.copy {
+                AdoptedCopy::Stripe(stripe) if adopted == damaged.chunk && !is_trial => {
+                    self.conn.call(stripe)
+                }
+                // The master knows no other kind of adoption.
+                _ if damaged.stale.is_none() => continue,
+                _ => self.conn.call(&offer),
+            };
+            let Err(error) = result else { return Ok(Some(adopted)) };
+            // There are too few pieces, the chunk may have newer data, or it is no longer damaged.
+            if !matches!(
+                status_of(&error),
+                Some(
+                    Status::NoSource
+                        | Status::Busy
+                        | Status::NoChunk
+                        | Status::WrongChunkVersion
+                        | Status::NotSupported
+                )
+            ) {
+                return Err(error).context(format!("cannot adopt a copy of chunk {}", damaged.chunk));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns one of these chunks that has a complete and current copy.
+pub(crate) fn recoverable(conn: &Connection, damaged: &[&DamagedChunk]) -> anyhow::Result<Option<ChunkId>> {
+    if damaged.iter().all(|chunk| chunk.stale.is_none()) {
+        return Ok(None);
+    }
+    let mut search = Search::new(conn)?;
+    search.examine_for(damaged)?;
+    let servers =
+        if search.unresponsive.is_empty() { Vec::new() } else { conn.call(&ServerList {})?.servers };
+    if let Some(server) = servers.iter().find(|it| it.up && search.unresponsive.contains(&it.addr.num)) {
+        bail!(
+            "server {} may have a copy of the data, but does not respond; repeat this command later",
+            server.addr.num
+        );
+    }
+    for chunk in damaged {
+        if search.offer(chunk, false, true)?.is_some() {
+            return Ok(Some(chunk.chunk));
+        }
+    }
+    Ok(None)
+}
+
+/// Fails if an unknown or stale copy can recover any damaged chunk, also one that only a snapshot or a clone has.
+pub(super) fn check_none_recoverable(conn: &Connection) -> anyhow::Result<()> {
+    let (limit, mut listed) = (Deadline::after(QUIET), losses(conn, None)?);
+    while !limit.passed() && conn.call(&ClusterStatus {})?.chunks_unavailable > listed.len() as u64 {
+        std::thread::sleep(ROUND);
+        listed = losses(conn, None)?;
+    }
+    let damaged: Vec<_> = listed.iter().map(|loss| &loss.chunk).filter(|it| !it.conflict).collect();
+    if let Some(chunk) = recoverable(conn, &damaged)? {
+        bail!(
+            "nothing was deleted, because the servers still have the data of the damaged chunk {chunk}; run `dfs recover --adopt-fragments`"
+        );
+    }
+    Ok(())
+}
 
 pub(super) fn adopt(target: &Target, allow_older: bool) -> anyhow::Result<()> {
     require_upgraded_master(target, "dfs recover --adopt-fragments")?;
     let conn = target.connection(None)?;
-    let unknown = fetch(&conn)?;
-    let mut damaged = damaged_chunks(&conn)?;
-    let mut stripes = if damaged.is_empty() { Stripes::new() } else { find_stripes(&conn, &unknown)? };
-    let (mut adopted, mut quiet) = (BTreeSet::new(), Deadline::after(QUIET));
-    loop {
+    let mut search = Search::new(&conn)?;
+    // Each adopted chunk, and the files that now have a later one.
+    let (mut adopted, mut newer) = (BTreeSet::<ChunkId>::new(), BTreeSet::<Ino>::new());
+    let (mut offered, mut quiet) = (BTreeSet::new(), Deadline::after(QUIET));
+    let left = loop {
+        let listed = losses(&conn, None)?;
+        // An adopted chunk is listed as damaged until its servers have reported their pieces.
+        let damaged = || listed.iter().map(|loss| &loss.chunk).filter(|it| !it.conflict);
+        let new: Vec<&DamagedChunk> = damaged().filter(|it| offered.insert((it.chunk, it.ino))).collect();
+        search.examine_for(&new)?;
         let before = adopted.len();
-        for (chunk, stripes) in damaged.iter().filter_map(|chunk| stripes.remove_entry(chunk)) {
-            if adopt_newest(&conn, stripes, allow_older)? {
-                adopted.insert(chunk);
+        for chunk in new {
+            if let Some(copy) = adopted
+                .get(&chunk.chunk)
+                .map_or_else(|| search.offer(chunk, allow_older, false), |_| Ok(None))?
+            {
+                adopted.insert(copy);
+                newer.extend((copy != chunk.chunk).then_some(chunk.ino));
             }
         }
+        let left: BTreeSet<ChunkId> =
+            damaged().map(|it| it.chunk).filter(|it| !adopted.contains(it)).collect();
         if adopted.len() > before {
             quiet = Deadline::after(QUIET);
-        } else if stripes.is_empty()
-            || quiet.passed()
-            || conn.call(&ClusterStatus {})?.chunks_unavailable <= damaged.len() as u64
-        {
-            break;
+        } else if conn.call(&ClusterStatus {})?.chunks_unavailable <= left.len() as u64 {
+            break left.len();
+        } else if quiet.passed() {
+            eprintln!(
+                "dfs: warning: some unavailable chunks have not been examined yet; repeat this command later"
+            );
+            break left.len();
         }
         std::thread::sleep(ROUND);
-        damaged = damaged_chunks(&conn)?;
-    }
-    // An adopted chunk is listed as damaged until its servers have reported the fragments.
-    let (left, adopted) = (damaged.difference(&adopted).count(), adopted.len() as u64);
-    if adopted == 0 && conn.call(&ClusterStatus {})?.chunks_unavailable > left as u64 {
-        eprintln!(
-            "dfs: warning: some unavailable chunks have not been examined yet; repeat this command later"
-        );
-    }
+    };
     if target.json {
-        return print_json(&json!({ "adopted": adopted, "damaged": left }));
+        return print_json(&json!({ "adopted": adopted.len(), "damaged": left, "newer_inodes": newer }));
     }
-    say!("Recovered {} from unknown fragments.", counted(adopted, "chunk", "chunks"));
+    print_result(adopted.len() as u64, &titles(&conn, newer.into_iter()), left, allow_older);
+    Ok(())
+}
+
+fn print_result(adopted: u64, newer: &[String], left: usize, allow_older: bool) {
+    say!("Recovered {} from unknown fragments and replicas.", counted(adopted, "chunk", "chunks"));
+    if !newer.is_empty() {
+        say!(
+            "These files were written after the restored metadata. They have their earlier size, with the later contents:"
+        );
+        newer.iter().for_each(|file| say!("  {file}"));
+    }
     if left > 0 {
         say!(
             "Still damaged: {left}; see `dfs damaged`. Start or remove the servers that are down, and repeat this command."
         );
         if !allow_older {
             say!(
-                "If the newest data is lost for good, --allow-older also uses fragments that may lack the last writes."
+                "If the newest data is lost for good, --allow-older also uses copies that may lack the last writes."
             );
         }
     }
-    Ok(())
-}
-
-fn damaged_chunks(conn: &Connection) -> anyhow::Result<BTreeSet<ChunkId>> {
-    Ok(losses(conn, None)?.iter().map(|loss| loss.chunk.chunk).collect())
-}
-
-/// Returns the generation that built a stripe. Two lost logs can have other data in the same write epoch.
-fn generation_of(stripe: &AdoptStripe) -> Option<Generation> {
-    stripe.fragments.first().map(|fragment| fragment.id.generation())
-}
-
-/// Offers the master one chunk's stripes, and returns whether it has adopted one.
-fn adopt_newest(conn: &Connection, mut stripes: Vec<AdoptStripe>, allow_older: bool) -> anyhow::Result<bool> {
-    stripes.sort_by_key(|stripe| Reverse((stripe.open_num, generation_of(stripe))));
-    // Fragments of an earlier write epoch must not stand in for newer data unasked.
-    let newest = stripes.first().map(|stripe| stripe.open_num);
-    for stripe in stripes.into_iter().filter(|stripe| allow_older || Some(stripe.open_num) == newest) {
-        let stripe = AdoptStripe { allow_older, ..stripe };
-        let Err(error) = conn.call(&stripe) else { return Ok(true) };
-        // There are too few fragments, the chunk may have newer data, or it is no longer damaged.
-        if !matches!(status_of(&error), Some(Status::NoSource | Status::Busy | Status::NoChunk)) {
-            return Err(error).context(format!("cannot adopt the fragments of chunk {}", stripe.chunk));
-        }
-    }
-    Ok(false)
-}
-
-/// Has the servers verify the unknown replicas, and groups the intact fragments into stripes.
-fn find_stripes(conn: &Connection, unknown: &[UnknownChunk]) -> anyhow::Result<Stripes> {
-    let progress = Progress::show("verifying the unknown replicas");
-    let (mut found, mut unresponsive) = (Stripes::new(), BTreeSet::new());
-    for (done, entry) in unknown.iter().enumerate() {
-        // A fragment is on one server.
-        let (id, &[server]) = (entry.chunk, &entry.servers[..]) else { continue };
-        if unresponsive.contains(&server) {
-            continue;
-        }
-        progress.say(format!("verifying the unknown replicas: {done} of {}", unknown.len()));
-        let examined = match conn.call(&ExamineChunk { chunk: id, server }) {
-            Ok(examined) => examined,
-            // The stripe's other fragments may suffice, unless it is the master that has failed.
-            Err(error) => {
-                conn.call(&ClusterStatus {}).context("cannot verify the unknown replicas")?;
-                eprintln!("dfs: warning: cannot verify replica {id} on {server}: {error:#}");
-                if matches!(status_of(&error), Some(Status::Deadline | Status::Disconnected)) {
-                    eprintln!("dfs: warning: skipping the other unknown replicas on {server}");
-                    unresponsive.insert(server);
-                }
-                continue;
-            }
-        };
-        let Some((FragmentOf { chunk, open_num, digest, shape, number }, own_digest)) = examined.fragment
-        else {
-            continue;
-        };
-        let stripes = found.entry(chunk).or_default();
-        let fragment = AdoptedFragment { number, id, server, digest: own_digest };
-        let encoding = (open_num, digest, shape, Some(id.generation()));
-        match stripes.iter_mut().find(|it| (it.open_num, it.digest, it.shape, generation_of(it)) == encoding)
-        {
-            Some(stripe) => stripe.fragments.push(fragment),
-            None => stripes.push(AdoptStripe {
-                chunk,
-                open_num,
-                digest,
-                shape,
-                fragments: vec![fragment],
-                allow_older: false,
-            }),
-        }
-    }
-    Ok(found)
 }

@@ -67,6 +67,9 @@ pub(super) fn delete(target: &Target, yes: bool, force: bool) -> anyhow::Result<
     require_upgraded_master(target, "dfs recover --delete-unknown")?;
     let chunks = fetch(&target.connection(None)?)?;
     let (count, replicas) = (chunks.len(), chunks.iter().map(|chunk| chunk.servers.len()).sum::<usize>());
+    if force && count > 0 {
+        super::fragments::check_none_recoverable(&target.connection(None)?)?;
+    }
     if !yes && count > 0 {
         println!("{count} unknown chunks have {replicas} replicas; `dfs recover --list-unknown` lists them.");
         println!(

@@ -54,6 +54,13 @@ pub(crate) struct Entry {
     pub(super) verdict: Option<Verdict>,
 }
 
+impl Entry {
+    /// Returns the inodes whose fsync must report the loss of this change.
+    pub(crate) fn at_risk(&self) -> impl Iterator<Item = Ino> + '_ {
+        self.dirs.iter().chain(&self.inos).copied().filter(|_| self.is_visible)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     entries: VecDeque<Entry>,
@@ -165,6 +172,7 @@ impl<N: Net> Dirs<N> {
         if state.queue.entries.is_empty() {
             self.wake.notify_one();
         }
+        entry.at_risk().for_each(|ino| self.env.upcalls.change_at_risk(ino, true));
         let ticket = state.queue.push(entry);
         self.env.upcalls.queue_at_risk(state.queue.at_risk());
         ticket
@@ -338,6 +346,7 @@ impl<N: Net> Dirs<N> {
         (state.queue.in_flight, state.queue.idle_since) = (0, self.env.now());
         for entry in state.queue.resolve(applied) {
             entry.dirs.iter().chain(&entry.inos).for_each(|ino| state.tables.mark(*ino));
+            entry.at_risk().for_each(|ino| self.env.upcalls.change_at_risk(ino, false));
         }
         if applied > 0 && applied == batch.entries.len() {
             self.env.upcalls.queue_at_risk(state.queue.at_risk());

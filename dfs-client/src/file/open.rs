@@ -96,7 +96,9 @@ impl<N: Net> Files<N> {
         let truncate = if let OpenMode::Truncate(how) = mode { Some(how) } else { None };
         loop {
             let handle = self.session.handle();
+            let shares = self.env.shares_databases.load(std::sync::atomic::Ordering::Relaxed);
             let handle = match mode {
+                OpenMode::Plain | OpenMode::Truncate(_) if shares => handle.for_shared_database(),
                 OpenMode::Plain | OpenMode::Truncate(_) => handle,
                 OpenMode::Execute => handle.for_execute(),
                 OpenMode::Reopen { executes: false } => handle.for_reopen(),

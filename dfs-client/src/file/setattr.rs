@@ -36,12 +36,7 @@ impl<N: Net> Files<N> {
         let make = |creds| Setattr { ino, handle, mode, uid, gid, size, atime, mtime, creds };
         let bare = self.cache.stays_bare(ino, self.cache.bare_lease(ino));
         let reply = self.rpc.call_as(caller, scope, until, make).await?;
-        match self.inodes.get(ino) {
-            Some(inode) => {
-                inode.lock().sync.note_change(reply.index);
-            }
-            None => self.io.note_change(ino, reply.index, self.session.log_seen().1),
-        }
+        self.io.note_applied(ino, reply.index);
         self.cache.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&reply.body)));
         Ok(reply)
     }

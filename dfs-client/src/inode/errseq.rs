@@ -67,6 +67,11 @@ impl ErrSeq {
         self.last.is_some() && !self.is_reported
     }
 
+    /// Returns the number of errors, if the last one has not been reported.
+    pub(crate) fn unreported_count(&self) -> Option<u64> {
+        self.is_unreported().then_some(self.count)
+    }
+
     /// Returns the state of a handle that is opened now. It skips the errors that were already reported.
     pub(crate) fn now(&self) -> Seen {
         let before = self.count - u64::from(self.is_unreported());

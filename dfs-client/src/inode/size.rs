@@ -59,6 +59,11 @@ impl SizeState {
         (self.acked_end > self.committed).then_some(self.acked_end)
     }
 
+    /// Returns the size without the writes that no server has acknowledged.
+    pub(crate) fn acknowledged(&self) -> u64 {
+        self.acked_end.max(self.committed)
+    }
+
     /// Returns whether the next commit extends the file.
     pub(crate) fn needs_commit(&self) -> bool {
         self.uncommitted_end().is_some()

@@ -274,7 +274,7 @@ impl State {
     /// Records that all members of `place` have acknowledged a write that ends at file offset `end`.
     pub(crate) fn note_ack(&mut self, place: &ChunkPlace, end: u64) {
         if !self.writeback.is_discarded() {
-            self.size.note_acked(place.capability.size_epoch, end);
+            self.note_acked_end(place, end);
             self.sync.note_write(place);
         }
     }
@@ -282,24 +282,33 @@ impl State {
     /// Works like [`State::note_ack`] for a write that all members have also synced, together with those in `earlier`.
     pub(crate) fn note_durable_ack(&mut self, place: &ChunkPlace, end: u64, earlier: Option<Unsynced>) {
         if !self.writeback.is_discarded() {
-            self.size.note_acked(place.capability.size_epoch, end);
+            self.note_acked_end(place, end);
             self.sync.note_durable_write(place, earlier);
         }
     }
 
-    /// Builds the commit of the size, the mtime and the deferred change.
+    fn note_acked_end(&mut self, place: &ChunkPlace, end: u64) {
+        if end > self.size.committed() {
+            self.sync.note_growth(place.index);
+        }
+        self.size.note_acked(place.capability.size_epoch, end);
+    }
+
+    /// Builds the commit of the size, the mtime and the deferred change. `size` is the file's size when the sync of `synced` began.
     pub(crate) fn begin_commit(
         &self,
         ino: Ino,
         durable: bool,
-        synced: &[SyncedChunk],
+        (synced, size): (&[SyncedChunk], u64),
     ) -> (Commit, CommitScope) {
+        let may_have_grown = !synced.is_empty() && (self.is_shared() || self.size.acknowledged() > size);
         let pending = self.attrs.pending();
         let commit = Commit {
             size_at_least: self.size.uncommitted_end(),
             mtime: self.attrs.is_touched().then_some(SetTime::Now),
             synced: synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
             durable,
+            synced_size: may_have_grown.then_some(size),
             set: pending.map(Pending::to_commit),
             ..Commit::nothing(ino, self.size.epoch())
         };
@@ -307,7 +316,12 @@ impl State {
     }
 
     /// Applies the reply to a commit. Changes that were made while it was in flight stay uncommitted.
-    pub(crate) fn end_commit(&mut self, scope: CommitScope, synced: Vec<SyncedChunk>, reply: &Reply<Attr>) {
+    pub(crate) fn end_commit(
+        &mut self,
+        scope: CommitScope,
+        (synced, size): (Vec<SyncedChunk>, u64),
+        reply: &Reply<Attr>,
+    ) {
         self.sync.note_change(reply.index);
         self.attrs.note_change();
         if self.writeback.writes() == scope.writes {
@@ -315,7 +329,10 @@ impl State {
         }
         self.attrs.resolve_pending(scope.pending);
         self.attrs.set_newly_created(false);
-        self.sync.note_recorded(synced);
+        self.sync.note_recorded(&synced);
+        if self.size.acknowledged() > size {
+            synced.iter().for_each(|(index, _)| self.sync.note_growth(*index));
+        }
         self.take_reply(reply);
     }
 

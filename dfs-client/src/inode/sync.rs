@@ -3,6 +3,7 @@
 //! Invariant: a chunk stays unsynced until a sync that began after its last acknowledged write has ended, or it leaves the file.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, GrantId, LogIndex};
 use dfs_proto::meta::ChunkPlace;
@@ -12,6 +13,10 @@ use dfs_proto::units::ChunkIndex;
 /// twice and then closed.
 const UNWATCHED_SYNCS: u32 = 2;
 
+/// Numbers acknowledged writes, so that a sync can detect those that came after it began, even if their inode was evicted and
+/// opened again. The writes of a predecessor have the number 1.
+static NEXT_WRITE: AtomicU64 = AtomicU64::new(2);
+
 /// A chunk with acknowledged writes that may not be on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Unsynced {
@@ -19,7 +24,7 @@ pub(crate) struct Unsynced {
     pub(crate) index: ChunkIndex,
     /// The lowest chunk version under which one of them was acknowledged.
     pub(crate) since: ChunkVersion,
-    /// The inode's count of acknowledged writes at the last of them.
+    /// The number of the last of them.
     pub(crate) last: u64,
 }
 
@@ -29,8 +34,6 @@ pub(crate) type SyncedChunk = (ChunkIndex, (ChunkId, ChunkVersion));
 #[derive(Debug, Default)]
 pub(crate) struct SyncState {
     unsynced: BTreeMap<ChunkId, Unsynced>,
-    /// Counts acknowledged writes, so that a sync can detect those that came after it began.
-    acks: u64,
     /// The chunks that the master has recorded as synced.
     synced: BTreeMap<ChunkIndex, (ChunkId, ChunkVersion)>,
     /// The chunks that a durable write or a publication has synced, until the master has recorded that.
@@ -60,6 +63,16 @@ impl SyncState {
     /// Returns whether the master has recorded an earlier sync of this chunk version.
     pub(crate) fn is_recorded(&self, chunk: &Unsynced) -> bool {
         self.synced.get(&chunk.index) == Some(&(chunk.chunk, chunk.since))
+    }
+
+    /// Returns whether writes from the version of an earlier state of the chunk are still unsynced.
+    pub(crate) fn has_write_since(&self, earlier: &Unsynced) -> bool {
+        self.unsynced.get(&earlier.chunk).is_some_and(|now| now.since <= earlier.since)
+    }
+
+    /// Records that the file grows in this slot. The master must learn of its next sync, or it would report a loss after a power cut.
+    pub(super) fn note_growth(&mut self, index: ChunkIndex) {
+        self.synced.remove(&index);
     }
 
     /// Returns whether the master has recorded a sync, and knows of all that have completed.
@@ -105,16 +118,15 @@ impl SyncState {
     }
 
     fn mark_unsynced(&mut self, chunk: ChunkId, index: ChunkIndex, version: ChunkVersion) {
-        self.acks += 1;
+        let number = NEXT_WRITE.fetch_add(1, Ordering::Relaxed);
         let entry = self.unsynced.entry(chunk).or_insert(Unsynced { chunk, index, since: version, last: 0 });
-        assert!(entry.last < self.acks, "a sync in flight could miss a write to chunk {chunk}");
-        (entry.since, entry.last) = (entry.since.min(version), self.acks);
+        assert!(entry.last < number, "a sync in flight could miss a write to chunk {chunk}");
+        (entry.since, entry.last) = (entry.since.min(version), number);
     }
 
     /// Takes over the unsynced chunks of an evicted inode.
     pub(crate) fn adopt(&mut self, chunks: &[Unsynced]) {
         for old in chunks {
-            self.acks = self.acks.max(old.last);
             let entry = self.unsynced.entry(old.chunk).or_insert(*old);
             entry.since = entry.since.min(old.since);
         }
@@ -159,8 +171,8 @@ impl SyncState {
         self.unrecorded.iter().map(|(index, chunk)| (*index, *chunk)).collect()
     }
 
-    pub(super) fn note_recorded(&mut self, chunks: Vec<SyncedChunk>) {
-        for (index, chunk) in chunks {
+    pub(super) fn note_recorded(&mut self, chunks: &[SyncedChunk]) {
+        for &(index, chunk) in chunks {
             // A durable write may have synced the slot's next chunk during the commit.
             if self.unrecorded.get(&index).is_some_and(|synced| *synced <= chunk) {
                 self.unrecorded.remove(&index);

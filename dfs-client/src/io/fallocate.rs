@@ -85,6 +85,7 @@ impl<N: Net> Io<N> {
                 }
             }
             next = ChunkIndex(next.0.saturating_add(u64::from(MAP_MAX)));
+            next = map.next.map_or(next, |data| data.max(next));
             if chunk_size.start_of(next) >= end {
                 return Ok(emptied);
             }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_proto::chunk::Range;
-use dfs_proto::meta::MAP_MAX;
+use dfs_proto::meta::{MAP_MAX, ReadMap};
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
 use crate::chunk::{MapView, Source};
@@ -82,6 +82,7 @@ impl<N: Net> Io<N> {
                 }
                 index = ChunkIndex(index.0 + 1);
             }
+            index = skip_hole(&map, index);
             if index.0 >= chunk.chunks_for(map.size) {
                 return Ok(end_of(target, map.size));
             }
@@ -113,10 +114,10 @@ impl<N: Net> Io<N> {
                     return Ok(found);
                 }
             }
-            if next.0 >= chunk.chunks_for(end) {
+            first = skip_hole(&map, next);
+            if first.0 >= chunk.chunks_for(end) {
                 return Ok(Vec::new());
             }
-            first = next;
         }
     }
 
@@ -163,6 +164,11 @@ impl<N: Net> Io<N> {
             }
         }
     }
+}
+
+/// Returns where a search for data continues after a map that ends at `end`. The largest hole would otherwise take 2^29 maps or more.
+fn skip_hole(map: &ReadMap, end: ChunkIndex) -> ChunkIndex {
+    map.next.map_or(end, |next| next.max(end))
 }
 
 fn end_of(target: Seek, size: u64) -> Option<u64> {

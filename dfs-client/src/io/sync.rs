@@ -47,12 +47,12 @@ impl<N: Net> Io<N> {
         if inode.lock().sync.last_change() <= self.session.log_seen().1 {
             return Ok(());
         }
-        self.commit(inode, Extra { durable: true, synced: Vec::new() }, until).await
+        self.commit(inode, Extra::DURABLE, until).await
     }
 
     async fn sync_open(self: &Arc<Self>, inode: &Arc<Inode>, datasync: bool, until: Until) -> Result<()> {
         self.write_dirty(inode, datasync, until).await?;
-        let (seen_durable, chunks, known, grows, touched, shared) = {
+        let (seen_durable, (chunks, size), known, grows, touched, shared) = {
             let state = inode.lock();
             let (_, durable) = self.session.log_seen();
             let chunks = state.sync.unsynced();
@@ -60,7 +60,14 @@ impl<N: Net> Io<N> {
                 && chunks.iter().all(|chunk| state.sync.is_recorded(chunk));
             let grows = state.size.needs_commit();
             let shared = state.is_shared();
-            (state.sync.last_change() <= durable, chunks, known, grows, state.attrs.need_commit(), shared)
+            (
+                state.sync.last_change() <= durable,
+                (chunks, state.size.acknowledged()),
+                known,
+                grows,
+                state.attrs.need_commit(),
+                shared,
+            )
         };
         let own: BTreeSet<ChunkId> = chunks.iter().map(|unsynced| unsynced.chunk).collect();
         let others = async { if shared { self.sync_others(inode, own, until).await } else { Ok(()) } };
@@ -68,19 +75,27 @@ impl<N: Net> Io<N> {
         let metadata = grows || shared || !seen_durable || (touched && !datasync);
         if known && !grows {
             // The commit does not depend on this data, so the three steps can run concurrently.
-            let durable = Extra { durable: true, synced: Vec::new() };
-            let commit = async { if metadata { self.commit(inode, durable, until).await } else { Ok(()) } };
+            let commit =
+                async { if metadata { self.commit(inode, Extra::DURABLE, until).await } else { Ok(()) } };
             let sync = self.chunks.sync_chunks(inode, chunks, until);
             let (synced, committed, others) = tokio::join!(biased; sync, commit, others);
             return synced.map(drop).and(committed).and(others);
         }
-        let own = async {
-            let synced = self.chunks.sync_chunks(inode, chunks, until).await?;
-            let synced = [inode.lock().sync.unrecorded(), synced].concat();
-            self.commit(inode, Extra { durable: true, synced }, until).await
-        };
-        let (own, others) = tokio::join!(biased; own, others);
+        let (own, others) = tokio::join!(biased; self.sync_and_record(inode, chunks, size, until), others);
         others.and(own)
+    }
+
+    /// Syncs chunks, and tells the master that they are durable up to `synced_size`.
+    pub(super) async fn sync_and_record(
+        &self,
+        inode: &Arc<Inode>,
+        chunks: Vec<Unsynced>,
+        synced_size: u64,
+        until: Until,
+    ) -> Result<()> {
+        let synced = self.chunks.sync_chunks(inode, chunks, until).await?;
+        let synced = [inode.lock().sync.unrecorded(), synced].concat();
+        self.commit(inode, Extra { durable: true, synced, synced_size }, until).await
     }
 
     /// Sends the dirty data (F1). If it only overwrites, the commit does not depend on it and travels at the same time.
@@ -98,7 +113,7 @@ impl<N: Net> Io<N> {
         if !commits {
             return self.drain_durably(inode, until).await;
         }
-        let commit = self.commit(inode, Extra { durable: true, synced: Vec::new() }, until);
+        let commit = self.commit(inode, Extra::DURABLE, until);
         let (written, committed) = tokio::join!(biased; self.drain_durably(inode, until), Box::pin(commit));
         written.and(committed)
     }

@@ -3,9 +3,8 @@
 //! After write, close and reopen, `fsync` must still make the earlier writes durable. It must also report any change to
 //! the file that the master lost with its log tail.
 //!
-//! Applications never sync most files. The cluster writes them to disk soon but does not notify the client. When the
-//! table exceeds `Config::owed_files`, the client therefore syncs the oldest entries itself. Their data is already on
-//! disk, so this adds no disk I/O.
+//! Applications never sync most files, so [`super::sync_all`] removes their entries after half a minute. When the table exceeds
+//! `Config::owed_files` before that, the client syncs the oldest entries at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +17,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::deadline::Until;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::handover::{SavedUnsynced, SyncRisk};
 use crate::inode::{Inode, State, Unsynced};
 use crate::io::Io;
+use crate::io::sync_all::FileChunks;
 use crate::mutex::lock;
 use crate::net::Net;
 
@@ -60,7 +60,7 @@ impl UnsyncedFile {
 
 /// This client's metadata changes to an inode.
 #[derive(Clone, Copy, Debug, Default)]
-struct Change {
+pub(super) struct Change {
     /// The log index of the last change.
     last: LogIndex,
     /// As in [`UnsyncedFile`].
@@ -122,6 +122,40 @@ impl UnsyncedFiles {
         let chunks = self.chunks.remove(&ino).unwrap_or_default();
         self.chunk_count -= chunks.len();
         chunks
+    }
+
+    pub(super) fn files(&self) -> impl Iterator<Item = FileChunks> + '_ {
+        self.chunks.iter().map(|(ino, chunks)| FileChunks {
+            ino: *ino,
+            chunks: chunks.to_vec(),
+            has_writer: false,
+        })
+    }
+
+    pub(super) fn losses(&self) -> impl Iterator<Item = Ino> + '_ {
+        self.changes.iter().filter(|(_, change)| change.lost).map(|(ino, _)| *ino)
+    }
+
+    pub(super) fn has_change_after(&self, durable: LogIndex) -> bool {
+        self.changes.values().any(|change| change.last > durable)
+    }
+
+    /// Works like `SyncState::sync_ended` for an evicted inode.
+    pub(super) fn end_chunk_sync(
+        &mut self,
+        ino: Ino,
+        synced: &Unsynced,
+        version: ChunkVersion,
+        is_lost: bool,
+    ) {
+        let mut chunks = self.take_chunks(ino).into_vec();
+        let is_covered = |it: &Unsynced| it.chunk == synced.chunk && it.since <= synced.since;
+        if is_lost && chunks.iter().any(is_covered) {
+            self.note_loss(ino);
+        }
+        chunks.retain(|it| it != synced);
+        chunks.iter_mut().filter(|it| is_covered(it)).for_each(|it| it.since = it.since.max(version));
+        self.add_chunks(ino, chunks.into_iter());
     }
 
     /// Returns whether there are more than `most` files, or too many chunks.
@@ -245,7 +279,7 @@ impl<N: Net> Io<N> {
     }
 
     /// Returns the unsynced state of an inode, evicted or not.
-    fn unsynced_state(&self, ino: Ino) -> (Vec<Unsynced>, Change) {
+    pub(super) fn unsynced_state(&self, ino: Ino) -> (Vec<Unsynced>, Change) {
         // These locks keep an eviction or an open from moving the state meanwhile.
         let inodes = self.inodes.lock();
         let state = inodes.get(ino).map(Inode::lock);
@@ -297,22 +331,38 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// Syncs one inode's chunks. No commit is needed: the master learns of it when it finalizes the idle chunks.
-    async fn sync_evicted(self: Arc<Self>, Due { ino, number, chunks }: Due) {
-        let late = Instant::now() + SYNC_TIMEOUT;
+    /// Syncs an evicted inode's chunks, and returns those that are left. No commit is needed: the master learns of it when it
+    /// finalizes the idle chunks.
+    async fn sync_apart(&self, ino: Ino, chunks: &[Unsynced], until: Until) -> (UnsyncedFile, Result<()>) {
         // This inode is not in the table, so a concurrent open still finds the unsynced state here. Without a handle or
         // a grant it requests read locations, which do not reopen a finalized chunk.
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
-        let requested = chunks.to_vec();
-        inode.lock().sync.adopt(&chunks);
-        let synced = self.chunks.sync_chunks(&inode, requested, Until::within(SYNC_TIMEOUT)).await;
-        let left = {
-            let mut state = inode.lock();
-            let left = state.sync.take_unsynced();
-            // A deleted file will not be synced again.
-            let chunks = if synced == Err(Error::Stale) { Chunks::default() } else { left.collect() };
-            UnsyncedFile { chunks, lost: state.errors.is_unreported(), ..UnsyncedFile::default() }
-        };
+        inode.lock().sync.adopt(chunks);
+        let synced = self.chunks.sync_chunks(&inode, chunks.to_vec(), until).await.map(drop);
+        let mut state = inode.lock();
+        let left = state.sync.take_unsynced();
+        // A deleted file will not be synced again.
+        let chunks = if synced == Err(Error::Stale) { Chunks::default() } else { left.collect() };
+        (UnsyncedFile { chunks, lost: state.errors.is_unreported(), ..UnsyncedFile::default() }, synced)
+    }
+
+    /// Syncs chunks of an inode that was not in the table when the call began.
+    pub(super) async fn sync_without_inode(
+        &self,
+        ino: Ino,
+        chunks: Vec<Unsynced>,
+        until: Until,
+    ) -> Result<()> {
+        let (left, synced) = self.sync_apart(ino, &chunks, until).await;
+        for done in chunks.iter().filter(|it| left.chunks.iter().all(|other| other.chunk != it.chunk)) {
+            self.end_chunk_sync(ino, done, done.since, left.lost);
+        }
+        synced
+    }
+
+    async fn sync_evicted(self: Arc<Self>, Due { ino, number, chunks }: Due) {
+        let late = Instant::now() + SYNC_TIMEOUT;
+        let (left, _) = self.sync_apart(ino, &chunks, Until::within(SYNC_TIMEOUT)).await;
         if !left.chunks.is_empty() {
             // An immediate refusal must not cause an immediate retry.
             tokio::time::sleep_until(late).await;

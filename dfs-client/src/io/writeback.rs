@@ -27,6 +27,12 @@ pub(super) const SCATTERED_MAX: u64 = 8 << 20;
 pub(crate) struct Extra {
     pub(crate) durable: bool,
     pub(crate) synced: Vec<SyncedChunk>,
+    /// The file's size when their sync began.
+    pub(crate) synced_size: u64,
+}
+
+impl Extra {
+    pub(super) const DURABLE: Extra = Extra { durable: true, synced: Vec::new(), synced_size: 0 };
 }
 
 /// The sync that a batch requests with its write.
@@ -263,7 +269,7 @@ impl<N: Net> Io<N> {
                 if state.is_dead() || !(state.must_commit() || extra.durable) {
                     return Ok(None);
                 }
-                state.begin_commit(inode.ino, extra.durable, &extra.synced)
+                state.begin_commit(inode.ino, extra.durable, (&extra.synced, extra.synced_size))
             };
             match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
                 Ok(reply) => break (reply, scope),
@@ -285,7 +291,7 @@ impl<N: Net> Io<N> {
         };
         self.cache.note_written(inode.ino);
         let mut state = inode.lock();
-        state.end_commit(scope, extra.synced, &reply);
+        state.end_commit(scope, (extra.synced, extra.synced_size), &reply);
         if state.is_flushed() {
             state.writeback.mark_clean();
             lock(&self.dirty).remove(&inode.ino);

@@ -109,6 +109,12 @@ impl<N: Net> Namespace<N> {
         self.files.register_named((request.parent, &request.name), true, until).await?;
         let removed = self.dirs.remove(request, (victim, self.is_open(victim)), caller);
         self.request_grants_below(request.parent);
+        // SQLite commits by unlinking the journal that it has synced.
+        if let Some(ticket) =
+            self.dirs.last_change(request.parent).filter(|_| removed.is_some() && self.was_fsynced(victim))
+        {
+            until.bound(self.dirs.apply(ticket)).await.inspect_err(|_| self.cache.invalidate_all())??;
+        }
         Ok(removed)
     }
 

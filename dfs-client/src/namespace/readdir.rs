@@ -141,8 +141,7 @@ impl<N: Net> Namespace<N> {
             Ok(()) => self.sync_dir(dir.inner.ino).await,
             failed => failed,
         };
-        let is_lost = self.env.upcalls.caller_waits() && lock(&self.dir_changes).report(dir.inner.ino);
-        let synced = if is_lost { Err(Error::Io) } else { synced };
+        let synced = if self.report_loss(dir.inner.ino) { Err(Error::Io) } else { synced };
         if synced == Err(Error::Io) {
             // The caller checks next what was lost, and must not find those names in the kernel's cache.
             self.cache.invalidate_all_after_loss().await;

@@ -8,7 +8,6 @@ use dfs_proto::meta::{Change, FileKind};
 use crate::deadline::Until;
 use crate::dirs::Entry;
 use crate::error::Error;
-use crate::mutex::lock;
 use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::Scope;
@@ -77,13 +76,14 @@ impl<N: Net> Namespace<N> {
         let visible = || lost.iter().filter(|entry| entry.is_visible);
         for entry in visible() {
             self.close_staged(entry);
-            entry.dirs.iter().for_each(|dir| lock(&self.dir_changes).lose(*dir));
+            self.note_lost(entry.dirs.iter().copied());
             for ino in &entry.inos {
                 match self.inodes.get(*ino) {
                     Some(inode) => inode.lock().errors.set(Error::Io),
                     None => self.io.note_loss(*ino),
                 }
             }
+            entry.at_risk().for_each(|ino| self.env.upcalls.change_at_risk(ino, false));
         }
         if visible().next().is_some() {
             log::error!(changes = visible().count(); "queued changes are lost: {reason}; the next change and fsync fail with EIO");

@@ -13,6 +13,7 @@ const PRUNE_AT: usize = 1024;
 pub(super) struct DirChanges {
     /// The log index of each directory's last change.
     last: BTreeMap<Ino, LogIndex>,
+    /// After a crash, this also has the files whose queued changes may be lost.
     lost: BTreeSet<Ino>,
 }
 
@@ -26,10 +27,10 @@ impl DirChanges {
         *last = index.max(*last);
     }
 
-    /// Marks the changes after `durable` as lost.
-    pub(super) fn tail_lost(&mut self, durable: LogIndex) {
+    /// Drops all changes, and returns the directories with one after `durable`.
+    pub(super) fn take_changed_after(&mut self, durable: LogIndex) -> Vec<Ino> {
         let last = std::mem::take(&mut self.last);
-        self.lost.extend(last.into_iter().filter(|(_, last)| *last > durable).map(|(dir, _)| dir));
+        last.into_iter().filter(|(_, last)| *last > durable).map(|(dir, _)| dir).collect()
     }
 
     pub(super) fn save(&self, durable: LogIndex) -> (Vec<(Ino, LogIndex)>, Vec<Ino>) {
@@ -37,13 +38,13 @@ impl DirChanges {
         (changed.collect(), self.lost.iter().copied().collect())
     }
 
-    pub(super) fn restore(&mut self, changed: Vec<(Ino, LogIndex)>, lost: Vec<Ino>) {
+    pub(super) fn restore(&mut self, changed: Vec<(Ino, LogIndex)>) {
         self.last.extend(changed);
-        self.lost.extend(lost);
     }
 
-    pub(super) fn lose(&mut self, dir: Ino) {
-        self.lost.insert(dir);
+    /// Records a loss. Returns false if an earlier one is still unreported.
+    pub(super) fn lose(&mut self, dir: Ino) -> bool {
+        self.lost.insert(dir)
     }
 
     /// Returns whether a change of the directory was lost, once per loss.
@@ -61,7 +62,8 @@ mod tests {
         let mut changes = DirChanges::default();
         changes.note(Ino(2), LogIndex(5), LogIndex(4));
         changes.note(Ino(3), LogIndex(9), LogIndex(4));
-        changes.tail_lost(LogIndex(7));
+        assert_eq!(changes.take_changed_after(LogIndex(7)), [Ino(3)]);
+        assert!(changes.lose(Ino(3)) && !changes.lose(Ino(3)));
         assert!(!changes.report(Ino(2)));
         assert!(changes.report(Ino(3)));
         assert!(!changes.report(Ino(3)));

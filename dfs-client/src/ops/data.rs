@@ -114,10 +114,12 @@ impl<N: Net> Client<N> {
             self.shared.io.sync_inode(&open.inode, datasync, until).await
         };
         let synced = self.shared.files.across_sessions(handle, until, sync).await;
+        self.shared.namespace.note_fsync(handle.ino());
+        let lost_change = self.shared.namespace.report_loss(handle.ino());
         if self.shared.env.upcalls.caller_waits() {
             handle.open().report().inspect_err(|_| self.shared.files.note_loss_reported(handle))?;
         }
-        synced
+        if lost_change { Err(Error::Io) } else { synced }
     }
 
     /// Zeroes `len` bytes at `offset` on all replicas, and frees the space of whole blocks. The file's size does not

@@ -20,6 +20,14 @@ impl<N: Net> Client<N> {
         }
     }
 
+    /// Returns the owners on this client that have locked a part of `range`. Sends no request.
+    #[must_use]
+    pub fn lock_owners(&self, file: &FileHandle, range: Range) -> Vec<u64> {
+        let open = file.open();
+        let state = open.inode.lock();
+        state.locks.held().iter().filter(|held| held.range.overlaps(range)).map(|held| held.owner).collect()
+    }
+
     /// Locks a range, replacing the owner's locks in it (F_SETLK, F_SETLKW). With `interrupted`, it waits for
     /// conflicting locks until that future resolves. Without it, a conflict is [`Error::Locked`].
     ///

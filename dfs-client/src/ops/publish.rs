@@ -137,7 +137,11 @@ impl<N: Net> Client<N> {
         }
         let mut state = inode.lock();
         state.handles.note_published();
-        state.end_commit(scope, synced, &Reply { body: attr, index, link, sent, dirs: None, told });
+        state.end_commit(
+            scope,
+            (synced, written.size),
+            &Reply { body: attr, index, link, sent, dirs: None, told },
+        );
         Ok(attr)
     }
 

@@ -91,9 +91,9 @@ impl<N: Net> Client<N> {
         shared.cache.changed_attrs(ino);
         let bare = shared.cache.stays_bare(ino, told);
         let make = |creds| Setxattr { ino, name: name.clone(), value: value.clone(), mode, creds };
-        let done = shared.rpc.call_for(caller, make).await;
+        let done = shared.rpc.call_as(caller, Scope::Any, shared.env.default_deadline(), make).await;
         shared.cache.changed_but_bare(ino, bare.filter(|_| done.is_ok()));
-        done.map(|_| ())
+        done.map(|reply| shared.io.note_applied(ino, reply.index))
     }
 
     /// Returns the empty list if the inode is known to have no extended attributes. On `None`, call
@@ -118,8 +118,8 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         let make = |creds| Removexattr { ino, name: Name::from(name), creds };
-        let done = shared.rpc.call_for(caller, make).await;
+        let done = shared.rpc.call_as(caller, Scope::Any, shared.env.default_deadline(), make).await;
         shared.cache.changed_attrs(ino);
-        done.map(|_| ())
+        done.map(|reply| shared.io.note_applied(ino, reply.index))
     }
 }

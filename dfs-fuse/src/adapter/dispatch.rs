@@ -429,6 +429,13 @@ impl Filesystem for Adapter {
         self.guarded(req, Kind::Fsyncdir, ino, || dirs::fsyncdir(&self.shared, req.pid(), fh, reply));
     }
 
+    fn syncfs(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Fsyncdir, ino, || {
+            let client = self.shared.client.clone();
+            self.shared.tasks.run(req.pid(), async move { client.sync_all(None).await }, super::empty(reply));
+        });
+    }
+
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
         self.guarded(req, Kind::Access, ino, || {
             squash::access(&self.shared, caller(req), self.inode(ino), mask.bits(), reply)

@@ -357,7 +357,9 @@ pub(crate) fn write(
     // Another descriptor or a mapping may use the cached pages that a direct write bypasses. Mapped writeback is
     // exempt: its data is already in the page, and an invalidation would wait for this very write.
     let has_cached_pages = !mapped && file.direct && shared.inodes.has_pages(ino);
+    let is_guarded = mapped && shared.may_be_foreign_index(&file);
     if no_privileges
+        && !is_guarded
         && in_order
         && !syncs
         && !has_cached_pages
@@ -380,7 +382,9 @@ pub(crate) fn write(
             let change = DataChange { appends: append, unprivileged: Some(drops_privileges) };
             fs.before_data_change(ino, caller, change).await?;
         }
-        let result = fs.client.write(&file, offset, data, append).await;
+        let (len, write) = (data.len(), fs.client.write(&file, offset, data, append));
+        let result =
+            if is_guarded { Box::pin(fs.write_index_pages(&file, len, write)).await } else { write.await };
         drop((holds_pages, ticket));
         fs.inodes.written(ino, end);
         fs.note_write(&file);

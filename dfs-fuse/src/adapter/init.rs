@@ -32,7 +32,11 @@ const CAPABILITIES: &[InitFlags] = &[
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
     InitFlags::FUSE_EXPORT_SUPPORT,
+    HAS_SYNCFS,
 ];
+
+/// Makes the kernel pass on sync(2) and syncfs(2), for a mount by root. fuser has no name for it, and Linux 7.3 lacks it.
+const HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 43);
 
 /// Enables cluster-wide locks. Without these flags, the kernel's own locks apply within this mount.
 const LOCKS: &[InitFlags] = &[InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];

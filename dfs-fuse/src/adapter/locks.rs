@@ -65,8 +65,9 @@ pub(crate) fn set(
     }
     let Some(request) = lock.request() else { return reply.error(Errno::EINVAL) };
     let signal = waits.then(|| shared.tasks.interrupts.any_signal());
+    let fs = Arc::clone(shared);
     let operation =
-        async move { client.lock(&file, request, signal).await.inspect(|()| _ = file.record.mark(LOCKED)) };
+        async move { fs.lock_range(&file, request, signal).await.inspect(|()| _ = file.record.mark(LOCKED)) };
     acquire(shared, thread, waits, operation, reply);
 }
 

@@ -14,7 +14,7 @@ use crate::inodes::Inodes;
 use crate::notify::KernelCache;
 use crate::page_cache::PageCache;
 use crate::procfs;
-use crate::saved::Saved;
+use crate::saved::{ChangeRecords, Saved};
 
 /// Receives the library's upcalls. It is created before the mount.
 #[derive(Clone, Debug)]
@@ -23,6 +23,7 @@ pub(crate) struct Recalls {
     pub(crate) pages: PageCache,
     pub(crate) callbacks: Callbacks,
     pub(crate) saved: Saved,
+    pub(crate) changes: ChangeRecords,
     pub(crate) runtime: Handle,
 }
 
@@ -74,6 +75,10 @@ impl Upcalls for Recalls {
 
     fn queue_at_risk(&self, at_risk: dfs_client::QueueAtRisk) {
         self.saved.set_queue_at_risk(at_risk);
+    }
+
+    fn change_at_risk(&self, ino: Ino, begins: bool) {
+        self.changes.update(&self.saved, ino, begins);
     }
 }
 

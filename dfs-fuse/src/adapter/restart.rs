@@ -98,7 +98,12 @@ impl Inherited {
             _ => None,
         });
         let risks: Vec<_> = recorded.chain(lost.iter().map(|ino| (*ino, SyncRisk::Loss))).collect();
-        let client = dfs_client::Handover::after_crash(saved.session(), &open, &risks, queue);
+        let changed = records.iter().filter_map(|(entry, _)| match *entry {
+            Entry::Changed { ino } => Some(ino),
+            _ => None,
+        });
+        let client = dfs_client::Handover::after_crash(saved.session(), &open, &risks, queue)
+            .with_lost_changes(changed);
         (Inherited { records, handles, held: Vec::new(), lost, has_crashed: true }, client)
     }
 }
@@ -180,6 +185,8 @@ impl Shared {
                 }
                 Entry::Inode { ino, generation } => self.inodes.inherit(ino, generation, record),
                 Entry::Snapshot { .. } => self.numbers.inherit(entry, record),
+                // The library has reported the inode again if it is still at risk.
+                Entry::Changed { .. } => unanswered.needless.push(record),
                 Entry::Request { id } => {
                     unanswered.waiting.push(id);
                     unanswered.needless.push(record);

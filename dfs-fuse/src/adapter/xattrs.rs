@@ -1,12 +1,13 @@
 //! Serves extended attributes. A request with size 0 queries the size of the value.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use dfs_client::fs::common::{READ, current_attr};
 use dfs_client::{Caller, Error};
-use dfs_daemon::mount_status::{RESTART_XATTR, STATUS_XATTR};
+use dfs_daemon::mount_status::{RESTART_XATTR, STATUS_XATTR, SYNC_XATTR};
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, InodeFlags, SetxattrMode};
@@ -67,6 +68,19 @@ pub(crate) fn get(
         // A query of the size starts nothing.
         let requested = if size == 0 { Ok(()) } else { shared.request_restart(caller) };
         return respond(requested.and_then(|()| shared.status()), size, reply);
+    }
+    if name == SYNC_XATTR.as_bytes() {
+        let (client, pages) = (shared.client.clone(), shared.pages.clone());
+        let mappable = shared.files.select(|file| file.access().read && file.access().write);
+        let mappable: BTreeSet<Ino> = mappable.into_iter().map(|(_, file)| file.ino()).collect();
+        let sync = async move {
+            // Only an invalidation waits for the writeback of pages that are dirty in a shared mapping.
+            for ino in mappable {
+                pages.invalidate(ino).await;
+            }
+            client.sync_all(None).await.map(|()| Vec::new())
+        };
+        return shared.tasks.run(pid, sync, move |result| respond(result, size, reply));
     }
     if name == MASTER {
         return respond(Ok(shared.client.masters().join(",").into_bytes()), size, reply);

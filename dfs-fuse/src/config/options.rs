@@ -48,6 +48,8 @@ pub(crate) struct Options {
     pub(crate) locks: bool,
     /// `close` and `rename` do not wait in a directory that no other client uses.
     pub(crate) write_behind: bool,
+    /// A SQLite database in WAL mode, or an LMDB database, may be written here while another mount has it open.
+    pub(crate) shared_wal: bool,
     /// Other filesystems may be mounted inside this one, in namespaces that this process cannot see.
     pub(crate) submounts: bool,
     /// Never use the Unix socket of a master or a chunk server, even on this machine.
@@ -194,6 +196,7 @@ impl Options {
             busy_poll: true,
             locks: true,
             write_behind: false,
+            shared_wal: false,
             submounts: false,
             tcp_only: false,
             sub: None,
@@ -253,6 +256,8 @@ impl Options {
             "nolock" => self.locks = false,
             "writebehind" => self.write_behind = true,
             "nowritebehind" => self.write_behind = false,
+            "sharedwal" => self.shared_wal = true,
+            "nosharedwal" => self.shared_wal = false,
             "submounts" => self.submounts = true,
             "tcp" => self.tcp_only = true,
             "nonempty" => self.non_empty = true,

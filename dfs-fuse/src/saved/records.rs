@@ -86,6 +86,10 @@ pub(crate) enum Entry {
         ino: Ino,
         risk: SyncRisk,
     },
+    /// A file or directory with a change that is queued, or lost and unreported.
+    Changed {
+        ino: Ino,
+    },
 }
 
 impl Entry {
@@ -100,6 +104,7 @@ impl Entry {
                 let (dir, name) = series.unwrap_or_default();
                 [4, number, ino.0, generation, dir, name, 0, 0]
             }
+            Entry::Changed { ino } => [9, ino.0, 0, 0, 0, 0, 0, 0],
             Entry::Request { id } => [5, id, 0, 0, 0, 0, 0, 0],
             Entry::Unsynced { ino, risk } => match risk {
                 SyncRisk::Chunk { chunk, index, since } => {
@@ -130,6 +135,7 @@ impl Entry {
             }
             7 => unsynced(SyncRisk::Change { term: Term(b), index: LogIndex(c), durable: LogIndex(d) }),
             8 => unsynced(SyncRisk::Loss),
+            9 => Entry::Changed { ino: Ino(a) },
             _ => return None,
         })
     }
@@ -185,7 +191,9 @@ impl Saved {
         let most = match entry {
             Entry::Inode { .. } | Entry::Snapshot { .. } => FOR_ANY_ENTRY,
             Entry::Unsynced { .. } => FOR_SYNC_RISKS,
-            Entry::File { .. } | Entry::Dir { .. } | Entry::Request { .. } => CAPACITY,
+            Entry::File { .. } | Entry::Dir { .. } | Entry::Request { .. } | Entry::Changed { .. } => {
+                CAPACITY
+            }
         };
         let index = {
             let (mut free, used) = (self.free(), self.records_used());

@@ -1,17 +1,20 @@
 //! Ends a mount after a signal, an external unmount or a device failure.
 //!
 //! A signal ends the process within 10 s, regardless of the cluster's state. A normal unmount gets 3 s, a lazy unmount
-//! of a busy mount 1 s, and writeback 4 s. Finally, an abort of the FUSE connection releases every application and
+//! of a busy mount 1 s, and the final sync the time that is left. Finally, an abort of the FUSE connection releases every application and
 //! thread that still hangs in the mount.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_client::net::tcp::TcpNet;
+use dfs_client::{Client, Error};
 use dfs_daemon::notify as manager;
 use dfs_proto::words::in_words;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::{Live, handover};
 use crate::config::Config;
@@ -22,7 +25,13 @@ const GENTLE_LIMIT: Duration = Duration::from_secs(3);
 const LAZY_LIMIT: Duration = Duration::from_secs(1);
 /// The time that a successful `umount -f` gets between aborting the connection and detaching the mount.
 const DETACH_WAIT: Duration = Duration::from_millis(200);
-const WRITE_BACK_LIMIT: Duration = Duration::from_secs(4);
+/// The final sync ends this long after a signal, and at most this long after an unmount.
+const SIGNAL_SYNC_LIMIT: Duration = Duration::from_secs(8);
+const UNMOUNT_SYNC_LIMIT: Duration = Duration::from_secs(80);
+/// It also ends once no master has been reachable for this long.
+const DISCONNECTED_LIMIT: Duration = Duration::from_secs(3);
+const LINK_POLL: Duration = Duration::from_millis(100);
+const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
 /// The termination signals.
 pub(crate) struct Signals {
@@ -38,7 +47,7 @@ pub(crate) struct Signals {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum End {
     Clean,
-    /// Buffered writes may not have reached the cluster.
+    /// Writes or changes may not be on disk.
     BytesLost,
     /// The mount broke and was detached.
     MountLost,
@@ -122,11 +131,12 @@ pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -
     let ended = serve(&mut live, signals).await;
     // From now on, the mount must end with this process.
     live.channel.iter().for_each(|channel| channel.send(Message::Ending));
-    let (served, queued) = match ended {
-        Some(ended) => (
-            diagnose_exit(&live.mount, live.channel.is_some(), ended).await,
-            live.config.options.write_behind,
-        ),
+    let stopped = Instant::now();
+    let (served, is_unmounted) = match ended {
+        Some(ended) => {
+            let end = diagnose_exit(&live.mount, live.channel.is_some(), ended).await;
+            (end, end == End::Clean)
+        }
         None => {
             log::info!("received a termination signal; unmounting");
             manager::stopping();
@@ -139,15 +149,33 @@ pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -
         }
     };
     let client = &live.shared.client;
-    // After an unmount, closed files get as long as their `close` would have, unless a signal comes.
-    let drained = tokio::select! {
-        drained = client.sync_attrs(client.export().root), if queued && served == End::Clean => drained,
-        () = signals.any(), if queued && served == End::Clean => Ok(()),
-        else => Ok(()),
+    let sync = async {
+        // Closed files get as long as their `close` would have.
+        let has_queue = is_unmounted && live.config.options.write_behind;
+        let drained = if has_queue { client.sync_attrs(client.export().root).await } else { Ok(()) };
+        let limit = if is_unmounted {
+            UNMOUNT_SYNC_LIMIT
+        } else {
+            SIGNAL_SYNC_LIMIT.saturating_sub(stopped.elapsed())
+        };
+        tokio::select! {
+            biased;
+            synced = client.sync_all(Some(limit)) => drained.and(synced),
+            () = disconnected(client) => Err(Error::TimedOut),
+        }
     };
-    let written = client.shutdown(WRITE_BACK_LIMIT).await.and(drained);
+    let interrupted = async {
+        signals.any().await;
+        tokio::time::sleep(if is_unmounted { GENTLE_LIMIT } else { Duration::ZERO }).await;
+    };
+    let synced = tokio::select! {
+        biased;
+        synced = sync => synced,
+        () = interrupted => Err(Error::TimedOut),
+    };
+    let written = client.shutdown(CLOSE_LIMIT).await.and(synced);
     if let Err(error) = &written {
-        log::error!("final flush failed: {error}; buffered writes may be lost");
+        log::error!("final flush failed: {error}; recent writes and changes may be lost");
     }
     // A mount that was only detached must be aborted for its remaining users, and for this process's threads that wait
     // in the kernel. Never abort after the reader threads have ended: the mount is gone then, and another one may have
@@ -162,6 +190,17 @@ pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -
     match (served, written) {
         (End::Clean, Err(_)) => End::BytesLost,
         (end, _) => end,
+    }
+}
+
+/// Returns once no master has been reachable for [`DISCONNECTED_LIMIT`].
+async fn disconnected(client: &Client<TcpNet>) {
+    let mut linked = Instant::now();
+    while linked.elapsed() < DISCONNECTED_LIMIT {
+        tokio::time::sleep(LINK_POLL).await;
+        if client.session_left().is_some() {
+            linked = Instant::now();
+        }
     }
 }
 

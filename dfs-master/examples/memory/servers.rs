@@ -56,6 +56,7 @@ impl Servers {
             max_term: Term(0),
             max_meta_index: LogIndex(0),
             max_chunk: None,
+            stopped_cleanly: false,
             features: dfs_proto::control::ServerFeatures::ALL,
         }
     }

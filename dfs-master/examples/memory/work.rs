@@ -103,6 +103,7 @@ impl Work {
             unused: Vec::new(),
             set: None,
             hole: false,
+            synced_size: None,
         };
         live.client(cost, &request);
     }

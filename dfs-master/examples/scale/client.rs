@@ -209,6 +209,7 @@ impl Client {
             unused: Vec::new(),
             set: None,
             hole: false,
+            synced_size: None,
         };
         self.change(&commit).await?;
         self.close(ino, handle, opened.grant.id).await

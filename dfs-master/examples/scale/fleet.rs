@@ -218,7 +218,7 @@ impl Replicas {
         let answer = |&CloseChunk { chunk, open_num, .. }| {
             let Some(old) = self.get(chunk) else { return CloseAnswer::Refused(Status::NoChunk) };
             self.set(chunk, Some(ReplicaInfo { open_num, closed: Some(DIGEST), ..old }));
-            CloseAnswer::Closed { digest: DIGEST, seq: Seq(1), blocks: None }
+            CloseAnswer::Closed { digest: DIGEST, seq: Seq(1), blocks: None, extent: None }
         };
         Closed { answers: close.chunks.iter().map(answer).collect() }
     }

@@ -92,6 +92,7 @@ impl Server {
             max_term: Term(0),
             max_meta_index: LogIndex(0),
             max_chunk: None,
+            stopped_cleanly: false,
             features: ServerFeatures::ALL,
         };
         self.fleet.at(self.num).applied = 0;

@@ -70,6 +70,8 @@ pub struct CoreConfig {
     pub cold_min_bytes: u64,
     /// Chunks that the pass over all chunks examines in one tick.
     pub scan_slice: usize,
+    /// The most recoveries without a replica that stay in progress. Further ones take less memory, but start again more slowly.
+    pub parked_max: usize,
     /// How long a recovery that would lose acknowledged bytes waits for offline members.
     pub lossy_wait_ms: u64,
     /// How long a tombstone waits before its replicas are deleted.
@@ -132,6 +134,7 @@ impl CoreConfig {
             cold_min_bytes: 4 << 20,
             // About two milliseconds.
             scan_slice: 4096,
+            parked_max: 65_536,
             // Half of the minute within which a cluster must be usable again after a power cut.
             lossy_wait_ms: 30_000,
             gc_delay_ms: 3_600_000,

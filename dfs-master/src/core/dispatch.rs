@@ -138,6 +138,7 @@ impl Core {
         self.scan_slice();
         self.recovery_tick();
         self.comparison_tick();
+        self.crash_losses_tick();
         self.load_tick();
         self.coding_tick();
         self.repair_tick();

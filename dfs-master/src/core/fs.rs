@@ -18,6 +18,7 @@ pub(crate) mod truncate;
 mod reflink;
 mod unshare;
 mod holes;
+mod written;
 mod allocation;
 mod allowances;
 pub(crate) mod recount;

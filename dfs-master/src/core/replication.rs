@@ -27,6 +27,7 @@ pub(crate) mod fragments;
 mod layouts;
 pub(crate) mod comparison;
 mod conflicts;
+mod crash_losses;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -104,6 +105,7 @@ pub(crate) struct Replication {
     pieces: Pieces,
     departures: Departures,
     comparisons: Comparisons,
+    crash_losses: crash_losses::CrashLosses,
     passes: Passes,
     /// Inodes whose cached data must be recalled when their grace period ends.
     stale_caches: BTreeSet<Ino>,

@@ -23,6 +23,8 @@ pub mod security;
 pub mod protect;
 pub mod storage;
 pub mod comparison;
+pub mod durability;
+pub mod adoption;
 pub mod uploads;
 mod sparse;
 pub mod check;
@@ -41,6 +43,7 @@ use self::claims::Claims;
 use self::command::Origin;
 use self::comparison::Comparison;
 use self::dir_grants::DirGrants;
+use self::durability::Durability;
 use self::group::Group;
 use self::namespace::{Namespace, RootSpec};
 use self::security::Security;
@@ -80,6 +83,7 @@ pub struct State {
     pub dir_grants: DirGrants,
     pub storage: Storage,
     pub comparison: Comparison,
+    pub durability: Durability,
     pub security: Arc<Security>,
     /// The principal of each session that was not opened in plaintext.
     pub session_owners: Arc<BTreeMap<SessionId, PrincipalId>>,
@@ -117,6 +121,7 @@ impl State {
             dir_grants: DirGrants::default(),
             storage: Storage::default(),
             comparison: Comparison::default(),
+            durability: Durability::default(),
             security: Arc::default(),
             session_owners: Arc::default(),
             truncations: Arc::default(),

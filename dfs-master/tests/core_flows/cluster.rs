@@ -112,6 +112,7 @@ pub(crate) fn commit(ino: Ino) -> Commit {
         unused: Vec::new(),
         set: None,
         hole: false,
+        synced_size: None,
     }
 }
 

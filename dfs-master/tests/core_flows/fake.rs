@@ -68,6 +68,7 @@ pub(crate) struct FakeServer {
     pub(crate) name: String,
     pub(crate) tcp: String,
     pub(crate) boot: BootId,
+    pub(crate) stopped_cleanly: bool,
     pub(crate) conn: ConnId,
     pub(crate) features: ServerFeatures,
     pub(crate) alive: bool,
@@ -116,6 +117,8 @@ pub(crate) struct FakeServer {
     pub(crate) starts: u64,
     pub(crate) keys: Vec<IssuedKey>,
     pub(crate) scrub: ScrubReport,
+    /// The extent that it reports for each finalized replica.
+    pub(crate) extent: Option<u32>,
     pub(crate) copy: CopyReport,
     /// The number of scrub requests received.
     pub(crate) scrub_requests: u32,
@@ -183,6 +186,7 @@ impl FakeServer {
             starts: 1,
             keys: Vec::new(),
             scrub: ScrubReport::default(),
+            extent: None,
             copy: CopyReport::default(),
             scrub_requests: 0,
             max_meta_index: LogIndex(0),
@@ -196,6 +200,7 @@ impl FakeServer {
             load: ServerLoad::default(),
             hot: Vec::new(),
             hot_detail: Vec::new(),
+            stopped_cleanly: false,
         }
     }
 
@@ -230,6 +235,7 @@ impl FakeServer {
             max_meta_index: self.max_meta_index,
             max_chunk: self.replicas.keys().max().copied(),
             features: self.features,
+            stopped_cleanly: self.stopped_cleanly,
         }
     }
 
@@ -399,7 +405,12 @@ impl FakeServer {
                     self.header_goals.insert(request.chunk, note.goals);
                 }
                 (replica.open_num, replica.closed) = (request.open_num, true);
-                CloseAnswer::Closed { digest: replica.digest, seq: replica.applied, blocks: Some(1) }
+                CloseAnswer::Closed {
+                    digest: replica.digest,
+                    seq: replica.applied,
+                    blocks: Some(1),
+                    extent: self.extent,
+                }
             }
             Some(_) | None => CloseAnswer::Refused(Status::NoChunk),
         };
@@ -447,6 +458,8 @@ impl FakeServer {
         let bad = replica.map_or(0, |replica| replica.bad_blocks);
         Examined {
             fragment: None,
+            epoch: None,
+            is_fragment: false,
             replica: replica.map(|replica| held(chunk, replica)),
             class: replica.map_or(ReplicaClass::Rebooted, |replica| replica.class),
             applied: replica.map_or(Seq(0), |replica| replica.applied),

@@ -64,6 +64,7 @@ mod balancing {
 mod replication {
     mod coding;
     mod comparison;
+    mod crash_losses;
     mod equality;
     mod finalize;
     mod garbage;

@@ -21,6 +21,9 @@ request!(Damaged => DamagedPart);
 pub struct DamagedPart {
     pub chunk_size: ChunkSize,
     pub chunks: Vec<DamagedChunk>,
+    /// The readable ranges in this part whose data a crash may have lost.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub crash_losses: Vec<CrashLoss>,
     /// The start of the next request; `None` at the end.
     pub next: Option<u64>,
 }
@@ -45,6 +48,23 @@ pub struct DamagedChunk {
     /// The listed blocks are not corrupt: they differ among the replicas. See [`super::ListConflicts`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub conflict: bool,
+    /// The servers with a replica that is not a member. `None` from a master that does not know [`super::AdoptChunk`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<Vec<ServerNum>>,
+}
+
+/// A range of a file that can be read, but may not hold the data that was written there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CrashLoss {
+    pub ino: Ino,
+    pub index: ChunkIndex,
+    pub chunk: ChunkId,
+    /// The file's size in bytes.
+    pub size: u64,
+    /// The half-open range of the file.
+    pub range: (u64, u64),
+    /// Blocks that did not match their checksums were accepted as torn writes. Otherwise unsynced data may read as zeros.
+    pub is_torn: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -95,4 +115,6 @@ pub enum RepairWay {
     BadBlocks,
     /// Continues from the outdated replica on this server.
     Stale(ServerNum),
+    /// Keeps the data as it is, and drops the chunk's [`CrashLoss`]. The version and the configuration are ignored.
+    Acknowledge,
 }

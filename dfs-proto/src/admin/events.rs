@@ -9,8 +9,9 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 36] = [
+pub const EVENT_KINDS: [&str; 38] = [
     "command",
+    "crash-loss",
     "credential-joined",
     "credential-revoked",
     "disk-failed",
@@ -41,6 +42,7 @@ pub const EVENT_KINDS: [&str; 36] = [
     "server-replaced",
     "server-stopped",
     "server-up",
+    "shared-database",
     "snapshot-created",
     "snapshot-expired",
     "snapshot-failed",

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Goal, GoalSet, ReplicaReport, SetGoal};
 use crate::coding::{Code, Shape};
-use crate::ids::{ChunkId, Ino, OpenNum, ServerNum};
+use crate::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, OpenNum, ServerNum};
 use crate::meta::{Done, request};
 use crate::request::{Op, Request};
+use crate::units::ChunkIndex;
 use crate::words::duration_in_words;
 
 /// The server label that names its storage class.
@@ -153,6 +154,51 @@ pub struct AdoptedFragment {
     pub id: ChunkId,
     pub server: ServerNum,
     pub digest: u128,
+}
+
+/// Gives a damaged chunk's slot a copy that the log does not count: replicas of the chunk that are not members, or a chunk that
+/// replaced it in records that a restore has lost.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AdoptChunk {
+    pub ino: Ino,
+    pub index: ChunkIndex,
+    /// The damaged chunk.
+    pub chunk: ChunkId,
+    pub copy: AdoptedCopy,
+    /// The operator accepts that the copy may lack the chunk's last writes.
+    pub allow_older: bool,
+    /// Changes nothing, and succeeds if the copy is complete and lacks no logged write.
+    pub is_trial: bool,
+}
+request!(AdoptChunk => Done);
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AdoptedCopy {
+    Replicas(AdoptedReplicas),
+    Stripe(AdoptStripe),
+}
+
+impl AdoptedCopy {
+    /// Returns the chunk that this is a copy of, and its write epoch. A later copy of one slot compares greater.
+    #[must_use]
+    pub fn age(&self) -> (ChunkId, OpenNum) {
+        match self {
+            AdoptedCopy::Replicas(replicas) => (replicas.chunk, replicas.open_num),
+            AdoptedCopy::Stripe(stripe) => (stripe.chunk, stripe.open_num),
+        }
+    }
+}
+
+/// Replicas with the same writes, and the highest values in their headers.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AdoptedReplicas {
+    pub chunk: ChunkId,
+    pub version: ChunkVersion,
+    pub config: ConfigNum,
+    pub open_num: OpenNum,
+    /// Set if they were finalized in that write epoch.
+    pub digest: Option<u128>,
+    pub servers: Vec<ServerNum>,
 }
 
 /// The cluster's data by layout, as of the last chunk scan.

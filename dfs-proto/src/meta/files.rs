@@ -134,6 +134,9 @@ pub struct ReadMap {
     pub size_epoch: SizeEpoch,
     /// The locations of the chunks that exist. An index that is not listed is a hole.
     pub places: Vec<ChunkPlace>,
+    /// If `places` is empty, the index of the file's next chunk, or `u64::MAX` if it has none. Masters up to release 0.4.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<ChunkIndex>,
 }
 
 /// Requests a chunk's location with the right to write, and allocates the chunk if the index is a hole. Fails with
@@ -194,8 +197,47 @@ pub struct Commit {
     /// The commit may otherwise set only times.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hole: bool,
+    /// The file's size when the sync of the chunks in `synced` began, if the file may have grown since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub synced_size: Option<u64>,
 }
 request!(Commit => Attr);
+
+/// The most chunks in one [`FinalizeWritten`].
+pub const FINALIZE_WRITTEN_MAX: usize = 512;
+
+/// Has the master finalize chunks of closed files now, which makes their writes durable in batches. The client repeats the request
+/// for the chunks that are pending.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FinalizeWritten {
+    pub chunks: Vec<WrittenChunk>,
+}
+request!(FinalizeWritten => WrittenStates);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WrittenChunk {
+    pub ino: Ino,
+    pub chunk: ChunkId,
+    /// The lowest version under which an unsynced write was acknowledged.
+    pub since: ChunkVersion,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WrittenStates {
+    /// In the order of the request.
+    pub states: Vec<WrittenState>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WrittenState {
+    /// The writes are on the disks of all members as of this version, or the chunk has left the file.
+    Durable(ChunkVersion),
+    /// The recovery to this version or an earlier one may have lost the writes (F2).
+    Lost(ChunkVersion),
+    Pending,
+    /// The chunk cannot be finalized now, so the client must sync it.
+    NeedsSync,
+}
 
 impl Commit {
     /// Returns a commit that changes nothing.
@@ -212,6 +254,7 @@ impl Commit {
             unused: Vec::new(),
             set: None,
             hole: false,
+            synced_size: None,
         }
     }
 }

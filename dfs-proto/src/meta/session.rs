@@ -67,6 +67,9 @@ pub struct SessionOpened {
     /// The master knows the requests of record version 11: listings in key order, conditional unlinks and uploads in parts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub format_11: bool,
+    /// The master knows [`FinalizeWritten`](super::FinalizeWritten).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finalizes_written: bool,
 }
 
 /// Resumes a session on a new connection. It reclaims the session's opens and grants, which are not in the master's
@@ -139,6 +142,9 @@ pub struct SessionResumed {
     /// See [`SessionOpened::format_11`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub format_11: bool,
+    /// See [`SessionOpened::finalizes_written`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finalizes_written: bool,
 }
 
 /// Ends a session and releases its opens, locks and grants.

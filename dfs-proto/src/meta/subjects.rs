@@ -69,7 +69,7 @@ impl Subjects {
         let reach = match op {
             // The first of these belong to the data path, for which a queued commit may be waiting.
             O::MapRead | O::MapWrite | O::OpenChunks | O::Reserve | O::TellSize => return None,
-            O::Release | O::GrantBack | O::StatfsAt | O::ApplyChanges => return None,
+            O::Release | O::GrantBack | O::StatfsAt | O::ApplyChanges | O::FinalizeWritten => return None,
             O::SetLock | O::TestLock | O::CancelLock => return None,
             O::Open | O::Commit => None,
             O::Lookup | O::Getattr | O::Readlink | O::Getxattr | O::Listxattr | O::PathOf => {

@@ -93,6 +93,7 @@ ops! {
     CalledBack = 76:        Client Safe     No      Refuse   No     No      No      CLIENT | ADMIN | OPEN;
     TellSize = 77:          Client Safe     No      Refuse   No     Inodes  Inode   CLIENT | ADMIN | OPEN;
     ShareChunk = 78:        Client Mutation No      Refuse   No     Inodes  Inode   CLIENT | ADMIN | OPEN;
+    FinalizeWritten = 79:   Client Safe     No      Refuse   No     Inodes  No      CLIENT | ADMIN | OPEN;
 
     // Master to client.
     //                      route  retry    audit   hold     freeze export  subject callers
@@ -215,6 +216,7 @@ ops! {
     ListConflicts = 248:    Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
     ReadConflict = 249:     Tool   Reads    No      Serve    No     Path    No      ADMIN | OPEN;
     ResolveConflict = 250:  Tool   Safe     Command Serve    No     Path    No      ADMIN | OPEN;
+    AdoptChunk = 251:       Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
 
     // Tools to chunk servers.
     //                      route  retry    audit   hold     freeze export  subject callers

@@ -60,6 +60,9 @@ struct Cli {
     /// Restore a disk from an older image instead of injecting the usual faults; few seeds do when it is not given
     #[arg(long, conflicts_with_all = ["trees", "coding"])]
     restore: bool,
+    /// Restore a backup of the metadata instead of running the usual programs and faults
+    #[arg(long)]
+    restore_metadata: bool,
     /// Run only a crowd that reads one file over rate-limited links. With --calm, print its share of the clients' links
     #[arg(long, value_name = "CLIENTS,SERVERS,MIB,MBIT", value_parser = crowd)]
     crowd: Option<Crowd>,
@@ -178,6 +181,7 @@ fn main() -> ExitCode {
         degraded: cli.degraded,
         twins: cli.twins,
         restore: cli.restore,
+        restore_metadata: cli.restore_metadata,
         crowd: cli.crowd,
     };
     let started = tokio::time::Instant::now();
@@ -290,5 +294,6 @@ fn flags(cli: &Cli) -> String {
     let coding = cli.coding.map(|wanted| format!(" --coding {wanted}")).unwrap_or_default();
     let twins = cli.twins.map(|wanted| format!(" --twins {wanted}")).unwrap_or_default();
     let restore = if cli.restore { " --restore" } else { "" };
+    let restore = if cli.restore_metadata { " --restore-metadata" } else { restore };
     format!("{calm}{chaos}{masters}{secure}{snapshots}{trees}{coding}{degraded}{twins}{restore}")
 }

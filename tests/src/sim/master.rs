@@ -165,6 +165,12 @@ impl Master {
         &self.disk
     }
 
+    /// Replaces the disk of a stopped master with an image that was taken while it ran.
+    pub(super) fn with_disk(self, disk: SimDisk) -> Master {
+        disk.crash_process();
+        Master { disk, unsynced_since: None, ..self }
+    }
+
     #[must_use]
     pub fn node(&self) -> Node {
         self.node

@@ -48,8 +48,8 @@ impl Masters {
         self.all.insert(master.node(), master);
     }
 
-    pub(super) fn discard(&mut self, node: Node) {
-        self.all.remove(&node);
+    pub(super) fn take(&mut self, node: Node) -> Option<Master> {
+        self.all.remove(&node)
     }
 
     pub(super) fn nodes(&self) -> Vec<Node> {

@@ -27,6 +27,8 @@ pub struct Options {
     pub twins: Option<bool>,
     /// Restore a disk from an older image instead of injecting the usual faults, whatever the seed.
     pub restore: bool,
+    /// Restore a backup of the metadata instead of running the usual programs and faults.
+    pub restore_metadata: bool,
     /// Run this crowd instead of the usual programs and faults.
     pub crowd: Option<super::crowd::Crowd>,
 }
@@ -46,6 +48,7 @@ impl Default for Options {
             degraded: None,
             twins: None,
             restore: false,
+            restore_metadata: false,
             crowd: None,
         }
     }

@@ -11,6 +11,7 @@ impl World {
     /// Checks the invariants after an event at `node`.
     pub(super) fn watch(&mut self, node: Node) {
         let broken = match node {
+            _ if self.is_rolled_back => None,
             Node::Master(_) => {
                 self.track_backfills();
                 self.record_sole_members();

@@ -205,6 +205,9 @@ pub(super) async fn script(shared: Arc<Shared>) {
     if let Some(crowd) = shape.crowd {
         return crowd.run(&shared).await;
     }
+    if shape.restores_metadata {
+        return super::restore::run(&shared).await;
+    }
     let chaos_ends_us = shared.act(|world| {
         world.plan.schedule(&mut world.fabric);
         world.fabric.now_us() + shape.chaos_us

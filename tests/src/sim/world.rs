@@ -89,11 +89,19 @@ pub struct Shape {
     pub wrong_clocks: bool,
     /// The only planned fault is the restore of one server's disk from an older image.
     pub restores: bool,
+    /// The run is the restore of a metadata backup.
+    pub restores_metadata: bool,
     pub protection: Settings,
     pub coding: Option<coding::Settings>,
 }
 
 impl Shape {
+    /// Adapts the drawn shape to a run that replaces the usual programs.
+    fn for_scenario(self, fabric: &mut Fabric, options: &Options) -> Shape {
+        let shape = options.crowd.map_or(self, |crowd| crowd.shape(self, fabric));
+        if options.restore_metadata { super::restore::shape(shape) } else { shape }
+    }
+
     /// Adds the restore of a disk. That loses synced data, so nothing else may leave a chunk with only that replica, or make
     /// the master forget the restore.
     fn with_restore(self) -> Shape {
@@ -182,6 +190,9 @@ pub struct World {
     pub(super) crowd_us: u64,
     /// The last log record that the oracles have checked.
     pub(super) watched: LogIndex,
+    /// The master has been restored from a backup.
+    pub(super) is_rolled_back: bool,
+    pub(super) adoptions: [u64; 4],
 }
 
 fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
@@ -242,6 +253,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         secure,
         wrong_clocks: secure && seed % 19 < 6,
         restores: false,
+        restores_metadata: false,
         protection,
         coding,
     };
@@ -281,8 +293,7 @@ impl World {
     #[must_use]
     pub fn new(seed: u64, options: &Options) -> World {
         let mut fabric = Fabric::new(seed, Trace::new(options.text, options.echo));
-        let shape = shape_of(seed, &mut fabric, options);
-        let shape = options.crowd.map_or(shape, |crowd| crowd.shape(shape, &mut fabric));
+        let shape = shape_of(seed, &mut fabric, options).for_scenario(&mut fabric, options);
         fabric.heat = shape.heat;
         fabric.disks_of = shape.small_disks.then_some(16 * u64::from(shape.geometry.chunk_size.bytes()));
         let config = core_config(&mut fabric, shape);
@@ -343,6 +354,8 @@ impl World {
             crowd_us: 0,
             over: false,
             watched: LogIndex(0),
+            is_rolled_back: false,
+            adoptions: [0; 4],
         };
         world.note([0, 0, 0], || format!("{shape:?}"));
         if shape.secure {
@@ -514,7 +527,7 @@ impl World {
     /// Stops a master and discards its directory.
     pub(super) fn lose_master(&mut self, node: Node) {
         self.stop(node, false);
-        self.masters.discard(node);
+        self.masters.take(node);
     }
 
     fn start_server(&mut self, num: usize) {
@@ -743,6 +756,7 @@ impl World {
             judged: self.protection.judged,
             conversions: self.coding.conversions,
             reached: self.leases.reached,
+            adoptions: self.adoptions,
             simulated_us: self.fabric.now_us(),
             tail: self.fabric.trace.tail(usize::MAX),
         }

@@ -121,7 +121,7 @@ impl Core {
             && let Some(digest) = replica.digest
         {
             replica.finalized = true;
-            return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None }));
+            return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None, extent: None }));
         }
         // Writing the finalized header to a read-only disk would fail a replica that is still readable.
         writable?;
@@ -134,7 +134,7 @@ impl Core {
             // A power cut on every member lost all of its data before a sync, so there is nothing to persist.
             let digest = digest_of(&[]).0;
             (replica.finalized, replica.digest) = (true, Some(digest));
-            return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None }));
+            return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None, extent: None }));
         }
         replica.finalized = true;
         // A fence waits for this operation, so that its header cannot overwrite a later one.
@@ -176,13 +176,18 @@ impl Core {
     }
 
     /// Records the digest and returns the reply, unless the chunk has changed meanwhile.
-    fn record_finalized(&mut self, job: JobId, chunk: ChunkId, held: Option<(u128, u32)>) -> CloseAnswer {
+    fn record_finalized(
+        &mut self,
+        job: JobId,
+        chunk: ChunkId,
+        held: Option<(u128, u32, u32)>,
+    ) -> CloseAnswer {
         let part = self
             .membership
             .finalize_jobs
             .get_mut(job)
             .and_then(|pending| pending.chunks.iter().find(|part| part.chunk == chunk));
-        let (Some(part), Some((digest, blocks))) = (part, held) else {
+        let (Some(part), Some((digest, blocks, extent))) = (part, held) else {
             return CloseAnswer::Refused(Status::Recovering);
         };
         let (version, open_num, seq) = (part.version, part.open_num, part.seq);
@@ -194,7 +199,7 @@ impl Core {
                     && replica.applied.highest() == seq =>
             {
                 replica.digest = Some(digest);
-                CloseAnswer::Closed { digest, seq, blocks: Some(blocks) }
+                CloseAnswer::Closed { digest, seq, blocks: Some(blocks), extent: Some(extent) }
             }
             Some(_) | None => CloseAnswer::Refused(Status::Recovering),
         }

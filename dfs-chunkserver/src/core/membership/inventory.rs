@@ -166,6 +166,7 @@ impl Core {
         let mut report = examined(self.replicas.get(&chunk).as_deref());
         match done {
             DiskDone::Examined { synced, good, bad, digest, is_unchanged, fragment, .. } => {
+                report.is_fragment = fragment.is_some();
                 report.fragment = fragment.filter(|_| is_unchanged && bad.is_empty()).map(|of| (*of, digest));
                 (report.synced, report.good_blocks, report.bad) = (synced, good, runs_of(&bad));
             }
@@ -211,5 +212,7 @@ fn examined(replica: Option<&Replica>) -> Examined {
         good_blocks: 0,
         bad: Vec::new(),
         fragment: None,
+        is_fragment: false,
+        epoch: replica.map(|replica| (replica.open_num, replica.digest)),
     }
 }

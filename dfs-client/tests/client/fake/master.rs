@@ -323,6 +323,7 @@ impl Master {
         SessionOpened {
             directory_leases: false,
             format_11: false,
+            finalizes_written: false,
             session,
             cluster: ClusterId(1),
             generation: Generation(1),
@@ -348,6 +349,7 @@ impl Master {
         Ok(SessionResumed {
             directory_leases: false,
             format_11: false,
+            finalizes_written: false,
             term: Term(self.term.into()),
             lease_ms: 30_000,
             tail_lost: std::mem::take(&mut self.tail_lost),
@@ -467,7 +469,7 @@ impl Master {
             place.members.clear();
             place.capability.rights.write = false;
         }
-        Ok(ReadMap { size, size_epoch, places })
+        Ok(ReadMap { size, size_epoch, places, next: None })
     }
 
     /// Does not check that the chunks are empty: the client under test must name only empty ones.

@@ -1,9 +1,9 @@
 //! Events for administrative commands. Requests that only read are not recorded.
 
 use dfs_proto::admin::{
-    AdoptStripe, DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy, Recover,
-    RemoveServer, RepairChunk, RepairWay, Resolution, ResolveConflict, ScrubNow, SetGoal, SetStorage,
-    Severity,
+    AdoptChunk, AdoptStripe, DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy,
+    Recover, RemoveServer, RepairChunk, RepairWay, Resolution, ResolveConflict, ScrubNow, SetGoal,
+    SetStorage, Severity,
 };
 use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
 use dfs_proto::request::CommandOp;
@@ -12,6 +12,11 @@ use dfs_proto::status::Status;
 use crate::core::engine::labels::chunks;
 use crate::core::engine::request::{Caller, decode};
 use crate::core::{Core, Effect};
+
+fn describe_adoption(chunk: dfs_proto::ids::ChunkId, allow_older: bool) -> String {
+    let flag = if allow_older { " --allow-older" } else { "" };
+    format!("recover --adopt-fragments{flag} (chunk {chunk})")
+}
 
 impl Core {
     /// Records a tool's request that has just been accepted or refused.
@@ -69,8 +74,12 @@ impl Core {
             }
             CommandOp::AdoptStripe => {
                 let AdoptStripe { chunk, allow_older, .. } = decode(body).ok()?;
-                let flag = if allow_older { " --allow-older" } else { "" };
-                format!("recover --adopt-fragments{flag} (chunk {chunk})")
+                describe_adoption(chunk, allow_older)
+            }
+            CommandOp::AdoptChunk => {
+                let AdoptChunk { chunk, allow_older, .. } =
+                    decode(body).ok().filter(|it: &AdoptChunk| !it.is_trial)?;
+                describe_adoption(chunk, allow_older)
             }
             CommandOp::DeleteUnknown => {
                 let request: DeleteUnknown = decode(body).ok()?;
@@ -113,6 +122,7 @@ impl Core {
     fn describe_discard(&self, RepairChunk { chunk, way, .. }: RepairChunk) -> String {
         let path = self.state.chunks.get(chunk).map(|meta| self.path_label(meta.ino)).unwrap_or_default();
         let action = match way {
+            RepairWay::Acknowledge => return format!("damaged --acknowledge {path} (chunk {chunk})"),
             RepairWay::Zeros => "zero all data".to_owned(),
             RepairWay::BadBlocks => "zero the corrupt blocks".to_owned(),
             RepairWay::Stale(server) => {

@@ -1,7 +1,8 @@
 //! Lists and examines chunks without a good replica, and discards their data at an operator's request.
 
 use dfs_proto::admin::{
-    Damaged, DamagedChunk, DamagedPart, DamagedReplica, ExamineChunk, RepairChunk, RepairWay, ReplicaFault,
+    CrashLoss, Damaged, DamagedChunk, DamagedPart, DamagedReplica, ExamineChunk, RepairChunk, RepairWay,
+    ReplicaFault,
 };
 use dfs_proto::control::{Examine, Examined, ServerEvent, runs_of};
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
@@ -15,6 +16,7 @@ use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::Caller;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{AcceptDataLoss, Command, CommandResult};
+use crate::core::state::durability::{DurabilityCommand, Loss};
 
 /// Chunks examined per request.
 const SLICE: usize = 4096;
@@ -27,7 +29,7 @@ impl Core {
     /// Lists the chunks without a good replica, in one slice of the cluster's chunks or of one file's.
     pub(crate) fn damaged(&self, request: Damaged) -> Result<DamagedPart, Status> {
         let chunk_size = self.state.ns.chunk_size();
-        let mut part = DamagedPart { chunk_size, chunks: Vec::new(), next: None };
+        let mut part = DamagedPart { chunk_size, chunks: Vec::new(), crash_losses: Vec::new(), next: None };
         match request.ino {
             Some(ino) => {
                 let all = self.state.ns.chunks(ino, ChunkIndex(request.from), u64::MAX)?;
@@ -53,20 +55,27 @@ impl Core {
     ) {
         let mut conflicts = 0;
         for (at, key, chunk, meta) in chunks {
-            if at >= SLICE || conflicts >= CONFLICTS_LISTED_MAX || part.chunks.len() >= LISTED_MAX {
+            if at >= SLICE
+                || conflicts >= CONFLICTS_LISTED_MAX
+                || part.chunks.len() + part.crash_losses.len() >= LISTED_MAX
+            {
                 part.next = Some(key);
                 return;
+            }
+            // Report every file that references the chunk.
+            let slots = || match of {
+                Some(ino) => vec![ChunkSlot { ino, index: ChunkIndex(key) }],
+                None => self.state.visible_slots(chunk, &meta).collect(),
+            };
+            if let Some(loss) = self.state.durability.loss(chunk) {
+                part.crash_losses
+                    .extend(slots().into_iter().filter_map(|slot| self.crash_loss(slot, chunk, loss)));
             }
             let faults = self.faults(chunk, &meta);
             let conflict = faults.is_none();
             let Some(replicas) = faults.or_else(|| self.disputed_replicas(chunk)) else { continue };
             conflicts += usize::from(conflict);
-            // Report every file that references the chunk.
-            let slots: Vec<ChunkSlot> = match of {
-                Some(ino) => vec![ChunkSlot { ino, index: ChunkIndex(key) }],
-                None => self.state.visible_slots(chunk, &meta).collect(),
-            };
-            part.chunks.extend(slots.into_iter().map(|ChunkSlot { ino, index }| DamagedChunk {
+            part.chunks.extend(slots().into_iter().map(|ChunkSlot { ino, index }| DamagedChunk {
                 ino,
                 index,
                 chunk,
@@ -77,8 +86,22 @@ impl Core {
                 replicas: replicas.clone(),
                 lost_runs: self.lost_runs(chunk, &meta),
                 conflict,
+                stale: Some(self.replication.gc().stale_holders(chunk).collect()),
             }));
         }
+    }
+
+    /// Returns the part of a loss that the file still has.
+    fn crash_loss(
+        &self,
+        ChunkSlot { ino, index }: ChunkSlot,
+        chunk: ChunkId,
+        loss: Loss,
+    ) -> Option<CrashLoss> {
+        let size = self.state.ns.getattr(ino).ok()?.size;
+        let start = index.0.saturating_mul(self.state.ns.chunk_size().bytes().into());
+        let range = (start.saturating_add(loss.from.into()), start.saturating_add(loss.to.into()).min(size));
+        (range.0 < range.1).then_some(CrashLoss { ino, index, chunk, size, range, is_torn: loss.is_torn })
     }
 
     /// Returns the blocks in a coded chunk's data fragments that do not serve intact.
@@ -112,6 +135,10 @@ impl Core {
     /// Discards a damaged chunk's data at an operator's request.
     pub(crate) fn repair_chunk(&mut self, caller: Caller, request: RepairChunk) -> Result<(), Status> {
         let RepairChunk { chunk, version, config, way } = request;
+        if way == RepairWay::Acknowledge {
+            let acknowledge = Command::Durability(DurabilityCommand::Acknowledge(chunk));
+            return self.propose(None, acknowledge, Then::ReplyDurable(caller)).map(drop);
+        }
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         if (meta.fence(), meta.config) != (version, config) {
             return Err(Status::WrongChunkVersion);
@@ -139,6 +166,7 @@ impl Core {
                 self.reply(caller, &Done {});
                 return Ok(());
             }
+            RepairWay::Acknowledge => return Err(Status::Invalid),
             RepairWay::Zeros => self.empty_members(chunk, &meta, &faults)?,
             RepairWay::Stale(server) => {
                 let gc = self.replication.gc();

@@ -31,6 +31,8 @@ pub(crate) struct ServerProcess {
     pub(crate) boot_is_new: bool,
     /// Its disks were restored from an older image.
     pub(crate) is_restored: bool,
+    /// See [`LiveServer::follows_clean_stop`](super::liveness::LiveServer::follows_clean_stop).
+    pub(crate) follows_clean_stop: bool,
     pub(crate) disks: Vec<DiskReport>,
     pub(crate) features: ServerFeatures,
 }
@@ -129,7 +131,7 @@ impl Core {
         server: ServerNum,
         process: ServerProcess,
     ) -> bool {
-        let ServerProcess { boot, boot_is_new, is_restored, disks, features } = process;
+        let ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, disks, features } = process;
         let key = self.key_of(server);
         if self.cluster.is_large() && self.cluster.servers.expect(server).incarnation.0 == 0 {
             self.cluster.servers.last_arrival = self.now.mono;
@@ -141,7 +143,7 @@ impl Core {
         let same = live.boot == Some(boot);
         live.registered(conn, boot, boot_is_new);
         if !same {
-            live.is_restored = is_restored;
+            (live.is_restored, live.follows_clean_stop) = (is_restored, follows_clean_stop);
             live.boot_registered = self.now.mono;
         }
         live.heard = self.now.mono;

@@ -33,6 +33,8 @@ pub(crate) struct LiveServer {
     pub(crate) boot_is_new: bool,
     /// Its disks were restored from an older image, so its replicas may lack acknowledged writes.
     pub(crate) is_restored: bool,
+    /// Its previous process was confirmed for all its chunks and stopped cleanly, so a bad block is corrupt and not torn (B3).
+    pub(crate) follows_clean_stop: bool,
     /// Increases with each registration, and is 0 before the first. After registering, a server serves nothing until it
     /// is confirmed again.
     pub(crate) incarnation: Incarnation,
@@ -90,6 +92,7 @@ impl LiveServer {
             boot: None,
             boot_is_new: false,
             is_restored: false,
+            follows_clean_stop: false,
             incarnation: Incarnation(0),
             boot_since: Incarnation(0),
             boot_registered: elected,

@@ -5,6 +5,7 @@
 //! filesystem, a new request without a conflict does not queue behind them.
 
 mod closing;
+mod databases;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +14,8 @@ use dfs_proto::locks::{LockClass, LockKind, Locked, Range, RecordLocks, SESSION_
 use dfs_proto::meta::{CancelLock, LockClaim, LockGiven, LockHeld, LockSet, LockTested, SetLock, TestLock};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+use dfs_proto::wal_index;
 
 use self::closing::{Closing, Query};
 use crate::core::Core;
@@ -74,6 +77,7 @@ pub(crate) struct FileLocks {
     /// The number of locks and waiting requests of each session.
     counts: BTreeMap<SessionId, usize>,
     closing: Closing,
+    next_database_event: Micros,
 }
 
 impl FileLocks {
@@ -123,6 +127,9 @@ impl FileLocks {
             inode.waiting.retain(|waiting| waiting.owner.session != session || Some(waiting.number) != wait);
             weaker
         });
+        if range == wal_index::WRITER {
+            self.outdate_connections(ino);
+        }
         Ok(LockSet { held: true })
     }
 
@@ -164,7 +171,7 @@ impl FileLocks {
         claims: &[LockClaim],
         granted: &mut Vec<GrantedLock>,
     ) -> Result<(), ()> {
-        let had = self.inodes_of(session);
+        let (had, outdated) = (self.inodes_of(session), self.outdated_owners(session));
         for ino in &had {
             self.change(*ino, session, &mut Vec::new(), |inode| {
                 inode.waiting.retain(|waiting| waiting.owner.session != session);
@@ -190,7 +197,9 @@ impl FileLocks {
             if has_conflict {
                 return Err(());
             }
+            self.outdate_connections(ino);
         }
+        self.keep_outdated(outdated);
         // Serve the waiters only now, because the session has held the claimed ranges throughout.
         for ino in had {
             self.change(ino, session, granted, |_| true);
@@ -334,6 +343,7 @@ impl Core {
             self.propose(None, claim, Then::Nothing)?;
             return Err(Status::Recalling);
         }
+        self.check_wal_lock(client.session, request)?;
         if let SetLock { ino, owner, pid, range, kind: Some(kind), wait: None } = *request {
             let wanted = Locked { owner: Owner { session: client.session, owner }, pid, range, kind };
             if self.defer_for_close(client.caller, ino, wanted, Query::Set) {

@@ -83,6 +83,7 @@ impl Core {
             servers: self.state.servers.directory(None),
             directory_leases: true,
             format_11: true,
+            finalizes_written: true,
         }
     }
 
@@ -126,6 +127,7 @@ impl Core {
             servers: self.state.servers.directory(request.known_servers),
             directory_leases: true,
             format_11: true,
+            finalizes_written: true,
         };
         self.reply(caller, &resumed);
         self.reader_resumed(session);

@@ -14,6 +14,7 @@ use crate::core::cluster::liveness;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
 use crate::core::state::command::{Command, CommandResult};
+use crate::core::state::durability::DurabilityCommand;
 use crate::core::state::servers::{Server, ServerInfo};
 
 /// A registration whose record is proposed.
@@ -76,7 +77,14 @@ impl Core {
         let lacks_a_disk = request.disks.iter().any(|disk| disk.disk == DiskId(0) && disk.failed.is_some());
         let is_restored =
             !lacks_a_disk && known.is_some_and(|server| boot_is_new && request.hb_ctr <= server.info.hb_ctr);
-        if is_restored {
+        let num = known.map(|server| server.num);
+        // Only a process that held all its replicas, and completed its writes, leaves none that can be torn.
+        let follows_clean_stop = request.stopped_cleanly
+            && known.is_some_and(|server| server.reconciled && request.hb_ctr == server.info.hb_ctr + 1);
+        let logged = known.map(|server| server.info.clone());
+        if let Some(num) = num.filter(|_| is_restored) {
+            // The evidence is gone once the new start counter is logged.
+            self.propose_durability(DurabilityCommand::ServerRestored(num));
             log::warn!(
                 server = request.name.as_str();
                 "the server's start counter decreased: its disks were restored from an older image"
@@ -85,9 +93,11 @@ impl Core {
         let Register { server: id, boot, os_boot, hb_ctr, name, version, tcp, unix, labels, disks, .. } =
             request;
         let info = ServerInfo { id, boot, os_boot, hb_ctr, name, tcp, unix, labels, version };
-        let process = ServerProcess { boot, boot_is_new, is_restored, disks, features: request.features };
+        let is_restored = is_restored || num.is_some_and(|num| self.state.durability.is_restored(num));
+        let features = request.features;
+        let process = ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, disks, features };
         let registration = Registration { caller, server: id, process };
-        match known.filter(|server| server.info == info).map(|server| server.num) {
+        match num.filter(|_| logged.as_ref() == Some(&info)) {
             Some(num) => self.server_logged(registration, &CommandResult::Server(num), self.state.applied),
             None => {
                 self.propose(None, Command::RegisterServer(info), Then::Register(Box::new(registration)))?;

@@ -94,6 +94,7 @@ impl Core {
             return Err(Status::Hold);
         }
         let refused = if request.force { None } else { self.why_keep_unknown() };
+        let refused = refused.or_else(|| request.chunks.iter().find_map(|chunk| self.why_keep_copy(*chunk)));
         if refused.is_some() {
             self.reply(caller, &OrderReport { refused, notes: Vec::new() });
             return Ok(());
@@ -106,6 +107,18 @@ impl Core {
             self.config.gc_delay_ms / 1000
         );
         self.propose(None, Command::DeleteUnknown { chunks }, Then::Ordered(caller, vec![note])).map(drop)
+    }
+
+    /// Returns the reason to keep an unknown chunk that was made for the slot of a damaged one. No flag overrides it.
+    fn why_keep_copy(&self, unknown: ChunkId) -> Option<String> {
+        let &UnknownChunk { ino, index, .. } = self.control.unknown.chunks.get(&unknown)?;
+        let chunk = self.state.ns.chunk_at(ino, index).ok()??;
+        self.faults(chunk, &self.state.chunks.get(chunk)?)?;
+        Some(format!(
+            "unknown chunk {unknown} may hold the data of the damaged file {}; run `dfs recover --adopt-fragments`, \
+             or first give up that data with `dfs discard-damaged`",
+            self.path_label(ino)
+        ))
     }
 
     /// Returns a reason why the unknown replicas may still be needed.

@@ -10,6 +10,7 @@ use crate::core::replication::gc::ChunkSizes;
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::{Command, CommandResult, Record};
 use crate::core::state::dir_grants::DirCommand;
+use crate::core::state::durability::DurabilityCommand;
 use crate::core::state::group::GroupCommand;
 use crate::core::state::ops::SetGoal;
 use crate::core::state::storage::StorageCommand;
@@ -226,6 +227,14 @@ impl Core {
                 self.stop_awaiting_returns();
             }
             Command::Comparison(command) => self.comparison_applied(index, command, &outcome.result),
+            Command::Durability(
+                DurabilityCommand::ReportUnsynced(chunk) | DurabilityCommand::ReportTorn(chunk),
+            ) => self.announce_crash_loss(*chunk),
+            Command::Durability(DurabilityCommand::Adopt(adoption))
+                if outcome.result == CommandResult::Done =>
+            {
+                self.copy_adopted(adoption)
+            }
             Command::SetLogMirrors { .. } => self.log_mirrors_applied(),
             Command::LogEvents { .. } => self.engine.events_logged(),
             Command::Storage(StorageCommand::Adopt { chunk, stripe, .. })
@@ -235,6 +244,7 @@ impl Core {
             }
             Command::DeleteUnknown { .. } => self.unknown_deleted(index, &outcome.dropped),
             Command::FinalizeChunks { chunks } => {
+                self.trim_tails(chunks);
                 self.finalize_applied(chunks);
                 self.offer_finalized(chunks);
                 self.wake_snapshot();
@@ -278,6 +288,7 @@ impl Core {
             | Command::Group(_)
             | Command::Security(_)
             | Command::Storage(_)
+            | Command::Durability(_)
             | Command::Upload(_)
             | Command::StateHash(_) => {}
         }

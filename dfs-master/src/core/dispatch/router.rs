@@ -235,6 +235,7 @@ impl Core {
             Op::MapWrite => self.map_write(client, &decode(body)?),
             Op::Commit => self.commit(client, decode(body)?),
             Op::OpenChunks => self.open_chunks(client, &decode(body)?),
+            Op::FinalizeWritten => self.finalize_written(client, &decode(body)?),
             Op::DropHoles => self.drop_holes(client, &decode(body)?),
             Op::ShareChunk => self.share_chunk(client, &decode(body)?),
             Op::SetLock => self.set_lock(client, &decode(body)?),

@@ -91,6 +91,7 @@ impl Core {
             Op::ListUnknown => self.reply(caller, &self.control.unknown().list(decode(body)?)),
             Op::DeleteUnknown => return self.delete_unknown(caller, &decode(body)?),
             Op::AdoptStripe => return self.adopt_stripe(caller, &decode(body)?),
+            Op::AdoptChunk => return self.adopt_chunk(caller, &decode(body)?),
             Op::JoinMaster => return self.join_master(caller, decode(body)?),
             Op::RemoveMaster => return self.remove_master(caller, decode(body)?),
             Op::HandOver => return self.hand_over(caller, decode(body)?),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use dfs_proto::ids::{LogIndex, Term};
+use dfs_proto::ids::{Ino, LogIndex, Term};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -24,6 +24,8 @@ pub(crate) struct Pending {
     pub(crate) term: Term,
     pub(crate) origin: Option<Origin>,
     pub(crate) then: Then,
+    /// The file whose attributes the command changes.
+    file: Option<Ino>,
 }
 
 /// The positions of the log and its checkpoints.
@@ -169,6 +171,11 @@ impl Engine {
         self.pending.values().map(|pending| &pending.then)
     }
 
+    /// Returns whether a proposal that is not applied yet may change the size of a file.
+    pub(crate) fn may_resize(&self, ino: Ino) -> bool {
+        self.pending.values().any(|pending| pending.file == Some(ino))
+    }
+
     /// Removes all proposals that are not applied yet.
     pub(crate) fn take_continuations(&mut self) -> Vec<Then> {
         std::mem::take(&mut self.pending).into_values().map(|pending| pending.then).collect()
@@ -223,6 +230,11 @@ impl Core {
         if group.is_formed() && command.version() > group.record_version {
             return Err(Status::NotSupported);
         }
+        let file = match &command {
+            Command::Commit(file) => Some(file.commit.ino),
+            Command::Ns(command) => command.inode(),
+            _ => None,
+        };
         let record = Record { origin, wall: self.now.wall, command }.encode();
         if group.is_formed() && record.len() > REPLICATED_RECORD_MAX {
             return Err(Status::TooBig);
@@ -234,7 +246,7 @@ impl Core {
         if let Some(origin) = origin {
             self.engine.inflight.insert((origin.session, origin.rid), id.index);
         }
-        self.engine.pending.insert(id.index, Pending { term: id.term, origin, then });
+        self.engine.pending.insert(id.index, Pending { term: id.term, origin, then, file });
         Ok(id.index)
     }
 

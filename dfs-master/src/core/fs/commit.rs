@@ -9,6 +9,7 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 use crate::core::state::command::{Command, CommandResult, CommitFile, Origin, Unused};
+use crate::core::state::durability::DurabilityCommand;
 use crate::core::state::namespace::{Caller as By, to_ns};
 use crate::core::state::ops::{self, NsCommand};
 
@@ -19,8 +20,19 @@ const AHEAD_MIN_MS: u64 = 1_000;
 
 impl Core {
     pub(crate) fn commit(&mut self, client: &Client, request: Commit) -> Result<(), Status> {
-        let Commit { ino, size_epoch, size_at_least, mtime, atime, synced, durable, unused, set, hole } =
-            request;
+        let Commit {
+            ino,
+            size_epoch,
+            size_at_least,
+            mtime,
+            atime,
+            synced,
+            durable,
+            unused,
+            set,
+            hole,
+            synced_size,
+        } = request;
         if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
             // A reader's atime or fsync.
             let attr = self.state.ns.getattr(ino)?;
@@ -75,7 +87,12 @@ impl Core {
             return Ok(());
         }
         let dropping: Vec<ChunkId> = unused.iter().map(|(_, chunk)| *chunk).collect();
+        let covered = synced_size.filter(|_| !synced.is_empty()).map(|size| (synced.clone(), size));
         self.propose(client.origin, Command::Commit(CommitFile { commit, synced, unused, set }), then)?;
+        let size_now = self.state.ns.inode(ino).map_or(0, |inode| inode.size).max(size_at_least.unwrap_or(0));
+        if let Some((chunks, size)) = covered.filter(|(_, size)| *size < size_now) {
+            self.propose_durability(DurabilityCommand::SyncedUpTo { chunks, size });
+        }
         self.fs.dropping.extend(dropping);
         Ok(())
     }
@@ -103,6 +120,7 @@ impl Core {
 
     fn is_synced(&self, chunk: ChunkId) -> bool {
         self.state.chunks.get(chunk).is_none_or(|meta| meta.synced && meta.written)
+            && !self.state.durability.is_unsynced(chunk)
     }
 
     /// Handles an applied commit: removes its written chunks from the session's allocations, and its unused ones from

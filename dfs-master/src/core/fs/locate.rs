@@ -49,7 +49,10 @@ impl Core {
             let place =
                 self.read_location(client.session, ChunkSlot { ino, index }, chunk).ok_or(Status::Io)?;
             if index == first {
-                let failed = |meta: ChunkMeta| self.is_failed_everywhere(chunk, &meta);
+                let failed = |meta: ChunkMeta| {
+                    self.is_failed_everywhere(chunk, &meta)
+                        || (place.members.is_empty() && self.is_lost(chunk, &meta))
+                };
                 if place.stripe.is_none() && self.state.chunks.get(chunk).is_some_and(failed) {
                     return Err(Status::DiskFailed);
                 }
@@ -60,9 +63,14 @@ impl Core {
             }
             places.push(place);
         }
+        let mut next = None;
+        if places.is_empty() {
+            let later = self.state.ns.chunks_after(ino, first, 1)?;
+            next = Some(later.first().map_or(ChunkIndex(u64::MAX), |(index, _)| *index));
+        }
         // The data that the client reads may enter its page cache.
         self.coherence.note_refresh(ino, client.session, None);
-        let map = ReadMap { size: attr.size, size_epoch: attr.size_epoch, places };
+        let map = ReadMap { size: attr.size, size_epoch: attr.size_epoch, places, next };
         self.reply(client.caller, &map);
         Ok(())
     }
@@ -369,7 +377,7 @@ impl Core {
         let mut members = self.serving(chunk, &meta);
         if !meta.is_active() || members.len() < meta.layout.replicas().len() {
             self.recover_on_demand(chunk, &meta);
-            return Err(Status::Recovering);
+            return Err(if self.is_lost(chunk, &meta) { Status::DiskFailed } else { Status::Recovering });
         }
         if members.len() < self.state.min_write(&meta) {
             return Err(self.repair_on_demand(chunk, &meta));

@@ -183,6 +183,9 @@ impl Core {
         if !(flow.handle.is_reopen() && flow.by.uid == attr.uid) {
             self.state.ns.access(ino, flow.rights(), &flow.by)?;
         }
+        if flow.access.write && !flow.handle.is_reopen() && !flow.handle.may_share_database() {
+            self.check_lmdb_open(flow.session, ino)?;
+        }
         flow.ino = Some(ino);
         self.open_next(flow, ino)
     }

@@ -6,6 +6,7 @@
 
 mod full_disk;
 mod queue;
+mod tails;
 
 use std::collections::BTreeMap;
 
@@ -113,16 +114,7 @@ impl Core {
         if let TruncateStep::Boundary { chunk, from, .. } = step
             && let Some(meta) = self.state.chunks.get(chunk)
         {
-            // Once the intent is logged, the file is blocked until the chunk is zeroed. Check first that it can be.
-            self.check_disks(chunk, &meta)?;
-            if !meta.is_coded()
-                && !meta.layout.is_readable_from(|server| self.cluster.servers().is_up(server, self.now.mono))
-            {
-                return Err(Status::Recovering);
-            }
-            if self.is_unrecoverable(chunk, &meta, from) {
-                return Err(Status::Io);
-            }
+            self.check_can_zero(chunk, &meta, from)?;
         }
         let (command, needs_zeroing) = match step {
             TruncateStep::Direct => (NsCommand::Truncate(ops::Truncate { ino, size, now, by }), false),
@@ -151,6 +143,23 @@ impl Core {
         let origin = if alone { client.origin } else { None };
         let index = self.propose(origin, Command::Ns(command), Then::Truncation(Box::new(truncation)))?;
         self.fs.truncations.queues.begin_truncation(ino, index);
+        Ok(())
+    }
+
+    /// Checks that a chunk can be zeroed from an offset on. Once the intent is logged, the file is blocked until it is.
+    fn check_can_zero(&mut self, chunk: ChunkId, meta: &ChunkMeta, from: u32) -> Result<(), Status> {
+        self.check_disks(chunk, meta)?;
+        if self.is_lost(chunk, meta) {
+            return Err(Status::Io);
+        }
+        if !meta.is_coded()
+            && !meta.layout.is_readable_from(|server| self.cluster.servers().is_up(server, self.now.mono))
+        {
+            return Err(Status::Recovering);
+        }
+        if self.is_unrecoverable(chunk, meta, from) {
+            return Err(Status::Io);
+        }
         Ok(())
     }
 

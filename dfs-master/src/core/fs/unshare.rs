@@ -37,6 +37,8 @@ const RESEND_MS: u64 = 100;
 const NOT_READY_MAX_MS: u64 = 5_000;
 /// The pause after the fragments of a coded source did not reply. A few of them outlast a dead server's lease.
 const NO_SOURCE_PAUSE_MS: u64 = 2_000;
+/// Such attempts that do not count towards [`ATTEMPTS_MAX`]. With their pauses, a write waits for at least two minutes.
+const NO_SOURCE_RETRIES: u32 = 44;
 /// Clones and moves for one write. Then it fails with EIO.
 const ATTEMPTS_MAX: u32 = 16;
 /// A job ends when no client has asked for this long. A waiting client asks every second.
@@ -56,6 +58,7 @@ struct Job {
     has_moved: bool,
     attempts: u32,
     space_retries: u32,
+    no_source_retries: u32,
     last_request: Micros,
     refused: Option<Micros>,
     /// No attempt begins before this time.
@@ -118,6 +121,7 @@ impl Job {
             has_moved: false,
             attempts: 0,
             space_retries: 0,
+            no_source_retries: 0,
             last_request: now,
             refused: None,
             not_before: now,
@@ -388,11 +392,14 @@ impl Core {
     fn note_fault(&mut self, job: &mut Job, server: ServerNum, status: Status) {
         let now = self.now.mono;
         match status {
-            // The fragments of a coded source did not reply. The write waits for them as for unavailable replicas, and the next
-            // attempt avoids this server, which may be the one that is cut off.
+            // The fragments of a coded source did not reply, although their servers are up. The next attempt avoids this
+            // server, which may be the one that is cut off.
             Status::NoSource => {
-                (job.not_before, job.attempts) =
-                    (now.plus_ms(NO_SOURCE_PAUSE_MS), job.attempts.saturating_sub(1));
+                if now >= job.not_before && job.no_source_retries < NO_SOURCE_RETRIES {
+                    (job.attempts, job.no_source_retries) =
+                        (job.attempts.saturating_sub(1), job.no_source_retries + 1);
+                }
+                job.not_before = now.plus_ms(NO_SOURCE_PAUSE_MS);
                 self.fs.unsharing.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));
             }
             Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),

@@ -95,6 +95,23 @@ impl Core {
         members.map(|(at, server)| Some(fault(server, self.fault(chunk, meta, at, server)?))).collect()
     }
 
+    /// Returns whether no server's return would bring back a replicated chunk, so that its readers and writers must not wait.
+    pub(crate) fn is_lost(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let is_lost = |(at, server)| match self.fault(chunk, meta, at, server) {
+            Some(ReplicaFault::Failed) => true,
+            Some(ReplicaFault::Missing) => self.is_parked(chunk, meta),
+            Some(ReplicaFault::Away { .. }) => self.state.servers.is_removed(server),
+            Some(ReplicaFault::Corrupt { .. }) | None => false,
+        };
+        !meta.is_coded() && meta.layout.replicas().iter().enumerate().all(is_lost)
+    }
+
+    /// Returns whether a block is corrupt on every member. A backfill of the chunk would fail.
+    pub(crate) fn has_unrecoverable_block(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        meta.layout.replicas().iter().any(|server| !self.unrecoverable_blocks(chunk, server).is_empty())
+            && !meta.is_coded()
+    }
+
     /// Returns whether a member's replica is unreadable or missing, or has unrecoverable blocks.
     pub(crate) fn is_damaged(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
         let at = meta.layout.replicas().iter().position(|member| member == server);
@@ -140,6 +157,10 @@ impl Core {
             }
             Some((_, FenceAnswer::Holds(_))) => return None,
             Some((_, FenceAnswer::Refused(_))) | None => {}
+        }
+        if let Some(fault) = self.shelved_fault(chunk, meta, at).filter(|_| member_state != MemberState::Gone)
+        {
+            return Some(fault);
         }
         match member_state {
             // The member serves, may return, or will report its replica soon.

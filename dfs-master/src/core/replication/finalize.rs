@@ -51,6 +51,8 @@ struct Job {
     sent_to_secondaries: bool,
     /// The primary's digest and last sequence number.
     primary_state: Option<(u128, Seq)>,
+    /// The end of the members' data, if one has reported it.
+    extent: Option<u32>,
     why: FinalizeReason,
 }
 
@@ -182,6 +184,11 @@ impl Finalizer {
         self.jobs.contains_key(&chunk)
     }
 
+    /// Returns the end of the data of a chunk that is being finalized.
+    pub(crate) fn extent(&self, chunk: ChunkId) -> Option<u32> {
+        self.jobs.get(&chunk)?.extent
+    }
+
     /// Returns whether the chunk must be finalized before its next backfill.
     pub(super) fn defers_backfill(&self, chunk: ChunkId) -> bool {
         self.awaited.defers_backfill(chunk)
@@ -283,6 +290,7 @@ impl Core {
             pending: meta.layout.replicas().iter().collect(),
             sent_to_secondaries: false,
             primary_state: None,
+            extent: None,
             why,
         };
         self.replication.finalizer.jobs.insert(chunk, job);
@@ -370,7 +378,7 @@ impl Core {
             else {
                 continue;
             };
-            let Some(CloseAnswer::Closed { digest, seq, blocks }) = reply else {
+            let Some(CloseAnswer::Closed { digest, seq, blocks, extent }) = reply else {
                 log::debug!("chunk {chunk}: {server} refused to finalize it: {reply:?}");
                 self.finalize_failed(*chunk);
                 match (reply, failure) {
@@ -386,6 +394,7 @@ impl Core {
             let primary_state = *job.primary_state.get_or_insert((digest, seq));
             let (why, empty) = (job.why, is_of_nothing(digest));
             job.pending.remove(&server);
+            job.extent = job.extent.max(extent);
             if primary_state.1 != seq {
                 log::warn!(
                     chunk:%, server:%;

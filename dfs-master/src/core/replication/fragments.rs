@@ -40,7 +40,7 @@ pub(crate) enum PieceState {
     /// It may be serving, or will be soon.
     Waiting,
     Offline,
-    /// Its server is up, and has no usable file.
+    /// Its server is up and has no usable file, or was removed.
     Lost,
 }
 
@@ -258,6 +258,7 @@ impl Core {
         server: ServerNum,
     ) -> PieceState {
         match (self.member_state(id, meta, at, server), self.piece_fault(id, server)) {
+            (MemberState::Gone, _) if self.state.servers.is_removed(server) => PieceState::Lost,
             (MemberState::Gone, _) => PieceState::Offline,
             // A server that is registered again after its lease has ended still has to list its files.
             (MemberState::Unconfirmed, _) if !self.cluster.servers().is_up(server, self.now.mono) => {

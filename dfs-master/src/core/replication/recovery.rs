@@ -17,6 +17,7 @@ mod contents;
 mod decide;
 mod equality;
 mod outdated;
+mod parked;
 mod member_state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ use dfs_proto::units::Micros;
 
 use self::base::{Base, choose, most_identical};
 use self::contents::Contents;
+use self::parked::Parked;
 use super::fragments::PieceFault;
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
@@ -44,9 +46,6 @@ pub(crate) use self::member_state::MemberState;
 
 /// Most recoveries that a scan keeps in progress. Others wait for the next pass. Recoveries on demand are not limited.
 const BACKGROUND_JOBS_MAX: usize = 2048;
-/// Most parked recoveries, which do not count against that limit, and most of them that a tick examines.
-const PARKED_MAX: usize = 65_536;
-const PARKED_PER_TICK: usize = 2048;
 
 /// The server process that a request went to. A late reply that arrives after a restart says nothing about the replicas
 /// of the new process.
@@ -126,9 +125,7 @@ impl Phase {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recovery {
     jobs: BTreeMap<ChunkId, Phase>,
-    /// Jobs that have found no replica. They may wait for days, and must not keep other chunks from recovering.
-    parked: BTreeSet<ChunkId>,
-    parked_cursor: ChunkId,
+    parked: Parked,
     starting: BTreeSet<ChunkId>,
     decided: BTreeMap<ChunkId, Activation>,
     /// Live members to exclude. The flag is set if the only reason is a lack of space.
@@ -148,28 +145,12 @@ impl Recovery {
     /// Returns how many more recoveries a scan may start.
     #[must_use]
     pub(crate) fn background_capacity(&self) -> usize {
-        BACKGROUND_JOBS_MAX.saturating_sub(self.jobs.len() - self.parked.len())
-    }
-
-    fn set_parked(&mut self, chunk: ChunkId, is_parked: bool) {
-        if !is_parked {
-            self.parked.remove(&chunk);
-        } else if self.parked.len() < PARKED_MAX {
-            self.parked.insert(chunk);
-        }
-    }
-
-    /// Returns the parked jobs whose turn it is.
-    fn next_parked(&mut self) -> Vec<ChunkId> {
-        let mut rest = self.parked.range(self.parked_cursor..).copied();
-        let next = rest.by_ref().take(PARKED_PER_TICK).collect();
-        self.parked_cursor = rest.next().unwrap_or_default();
-        next
+        BACKGROUND_JOBS_MAX.saturating_sub(self.jobs.len() - self.parked.job_count())
     }
 
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.jobs.remove(&chunk);
-        self.parked.remove(&chunk);
+        self.parked.remove(chunk);
         self.starting.remove(&chunk);
         self.decided.remove(&chunk);
         self.excluded.remove(&chunk);
@@ -198,6 +179,7 @@ impl Recovery {
     fn start(&mut self, chunk: ChunkId) {
         if let std::collections::btree_map::Entry::Vacant(job) = self.jobs.entry(chunk) {
             job.insert(Phase::Starting);
+            self.parked.remove(chunk);
             self.starting.insert(chunk);
         }
     }
@@ -224,6 +206,7 @@ impl Core {
     pub(crate) fn recover_on_demand(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         self.request_reports(chunk, meta);
         if !self.replication.recovery.is_running(chunk)
+            && !self.is_shelved(chunk, meta)
             && self.needs_recovery(chunk, meta)
             && self.can_recover(chunk, meta)
         {
@@ -247,7 +230,8 @@ impl Core {
     /// Starts a recovery that a scan has found necessary, unless too many are running.
     pub(crate) fn recover_in_background(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let has_capacity = self.replication.recovery.background_capacity() > 0;
-        if has_capacity && !self.replication.recovery.is_running(chunk) && self.can_recover(chunk, meta) {
+        let is_new = !self.replication.recovery.is_running(chunk) && !self.is_shelved(chunk, meta);
+        if has_capacity && is_new && self.can_recover(chunk, meta) {
             self.replication.recovery.start(chunk);
         }
     }
@@ -434,11 +418,11 @@ impl Core {
     /// Repeats unanswered fences, and advances the recoveries that have enough replies.
     pub(crate) fn recovery_tick(&mut self) {
         self.report_failures();
-        let mut waiting = self.replication.recovery.next_parked();
+        let mut waiting = self.replication.recovery.parked.next_jobs();
         let mut orphaned = Vec::new();
         for (chunk, phase) in &self.replication.recovery.jobs {
             match phase {
-                Phase::Fencing(_) if self.replication.recovery.parked.contains(chunk) => {}
+                Phase::Fencing(_) if self.replication.recovery.parked.has_job(*chunk) => {}
                 Phase::Fencing(_) => waiting.push(*chunk),
                 Phase::Reconciling { base, .. } if self.process(base.server) != Some(*base) => {
                     orphaned.push(*chunk)

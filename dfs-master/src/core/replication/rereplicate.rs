@@ -280,6 +280,9 @@ impl Backfills {
 impl Core {
     /// Queues an urgent repair for a chunk that has too few members to be written. Returns the writer's status.
     pub(crate) fn repair_on_demand(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Status {
+        if self.has_unrecoverable_block(chunk, meta) {
+            return Status::Io;
+        }
         self.replication.backfills.want(chunk, meta.layout.replicas().len(), true);
         let holders: Vec<ServerNum> = meta.layout.holders().collect();
         match self.cluster.choose(&holders, 1, 1) {
@@ -335,6 +338,10 @@ impl Core {
     fn repair_step(&mut self, chunk: ChunkId) -> Step {
         let Some(meta) = self.state.chunks.get(chunk) else { return Step::Done };
         if self.effective_replicas(chunk, &meta) >= self.state.goal_of(&meta) || !meta.learners.is_empty() {
+            return Step::Done;
+        }
+        // The scan offers the chunk again once an operator has discarded the block.
+        if self.has_unrecoverable_block(chunk, &meta) {
             return Step::Done;
         }
         if !meta.is_active()
@@ -407,6 +414,7 @@ impl Core {
             && !meta.layout.replicas().contains(server)
             && !self.replication.gc.is_deleting(server, chunk)
             && self.conflicts_allow_replica(chunk, server)
+            && !self.has_unrecoverable_block(chunk, meta)
     }
 
     pub(crate) fn is_at_backfill_limit(&self, server: ServerNum, most: usize) -> bool {

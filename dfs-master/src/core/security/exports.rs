@@ -170,6 +170,12 @@ impl Confinement<'_> {
             InodeOp::OpenChunks => inspect(body, |it: meta::OpenChunks| self.data(it.ino, READ)),
             InodeOp::MapWrite => inspect(body, |it: meta::MapWrite| self.data(it.ino, WRITE)),
             InodeOp::DropHoles => inspect(body, |it: meta::DropHoles| self.data(it.ino, WRITE)),
+            // A file that was moved out of the subtree must not keep the others from being synced.
+            InodeOp::FinalizeWritten => rewrite(body, |it: &mut meta::FinalizeWritten| {
+                let hidden = it.chunks.iter_mut().filter(|written| self.inside(written.ino).is_err());
+                hidden.for_each(|written| written.ino = Ino(0));
+                self.writable()
+            }),
             InodeOp::ShareChunk => {
                 inspect(body, |it: meta::ShareChunk| self.data(it.ino, WRITE).and(self.data(it.from, READ)))
             }
@@ -271,8 +277,19 @@ impl Confinement<'_> {
     }
 
     fn commit(self, request: &mut Commit) -> Result<(), Status> {
-        let Commit { ino, size_at_least, mtime, atime, synced, unused, set, hole, size_epoch: _, durable: _ } =
-            request;
+        let Commit {
+            ino,
+            size_at_least,
+            mtime,
+            atime,
+            synced,
+            unused,
+            set,
+            hole,
+            size_epoch: _,
+            durable: _,
+            synced_size: _,
+        } = request;
         self.visible(*ino)?;
         if size_at_least.is_some() || mtime.is_some() || !unused.is_empty() || *hole {
             self.data(*ino, WRITE)?;

@@ -120,6 +120,7 @@ impl State {
             Command::Dirs(command) => self.apply_dirs(at, command),
             Command::Storage(command) => self.apply_storage(at, command),
             Command::Comparison(command) => Outcome::of(self.apply_comparison(command, at.wall)),
+            Command::Durability(command) => self.apply_durability(at, command),
             Command::Upload(command) => Outcome::of(self.apply_upload(command)),
             Command::Create { create, first } => self.create(create, first.as_ref()),
             Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),
@@ -147,6 +148,9 @@ impl State {
             }),
             Command::ServerReconciled { server, boot } => {
                 self.servers.mark_reconciled(*server, *boot);
+                if self.servers.get(*server).is_some_and(|known| known.info.boot == *boot) {
+                    self.durability.note_reconciled(*server);
+                }
                 Outcome::of(CommandResult::Done)
             }
             Command::NewGeneration { generation } => {
@@ -347,6 +351,7 @@ impl State {
             Ok(_) => {
                 let meta = ChunkMeta::new(ino, index, Members::of(&chunk.members));
                 self.chunks.insert(chunk.id, &meta);
+                self.note_allocation(chunk.id, &meta);
                 CommandResult::Placed(chunk.id)
             }
             Err(status) => CommandResult::Failed(status),
@@ -360,6 +365,7 @@ impl State {
         if let Some(Err(status)) = set.as_ref().map(|set| self.ns.check_without_quotas(set)) {
             return Outcome::of(CommandResult::Failed(status));
         }
+        let size_before = self.ns.inode(file.commit.ino).map_or(0, |inode| inode.size);
         let mut attr = None;
         for command in [Some(NsCommand::Commit(file.commit.clone())), set].into_iter().flatten() {
             match self.ns.apply_without_quotas(&command) {
@@ -371,7 +377,11 @@ impl State {
         let Some(attr) = attr else { unreachable!("the commit itself was applied") };
         let ino = file.commit.ino;
         let chunks = self.ns.chunk_size().chunks_for(attr.size);
+        self.note_growth(ino, size_before, attr.size);
         for chunk in &file.synced {
+            if self.chunks.get(*chunk).is_some_and(|meta| meta.ino == ino) {
+                self.durability.note_synced(*chunk);
+            }
             self.mark(*chunk, ino, |meta| {
                 // A chunk beyond the file's size holds only bytes of writes that are not committed, and may never be.
                 if meta.index.0 < chunks {
@@ -441,7 +451,7 @@ impl State {
 
     /// Takes chunks that have each lost a reference. Creates tombstones for those with no reference left, and returns
     /// them.
-    fn release_chunks(&mut self, at: At, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+    pub(super) fn release_chunks(&mut self, at: At, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         // A chunk can be listed several times. Keep the order, because the state hash depends on it.
         let mut seen = BTreeSet::new();
         chunks.retain(|chunk| seen.insert(*chunk) && !self.drop_stale_references(*chunk));
@@ -450,15 +460,19 @@ impl State {
             let meta = self.chunks.remove(*chunk);
             let meta = meta.unwrap_or_else(|| panic!("I18: a file pointed to {chunk}, which is not there"));
             self.unmark_hot(*chunk);
+            self.durability.remove_chunk(*chunk);
             let servers = meta.layout.replicas().iter().chain(meta.learners.iter().copied()).collect();
             self.bury(at, *chunk, meta.fence(), servers);
-            for fragment in meta.layout.fragments() {
-                self.bury(at, fragment.id, FRAGMENT_VERSION, [fragment.server].into());
-                fragments.push(fragment.id);
-            }
+            fragments.extend(self.bury_fragments(at, &meta));
         }
         chunks.append(&mut fragments);
         chunks
+    }
+
+    /// Creates the tombstones of a chunk's fragments, and returns their IDs.
+    pub(super) fn bury_fragments(&mut self, at: At, meta: &ChunkMeta) -> Vec<ChunkId> {
+        meta.layout.fragments().for_each(|it| self.bury(at, it.id, FRAGMENT_VERSION, [it.server].into()));
+        meta.layout.fragments().map(|fragment| fragment.id).collect()
     }
 
     /// Creates the tombstone of a chunk or fragment that has replicas on these servers.
@@ -563,6 +577,7 @@ impl State {
         }
         change(&NsCommand::SetChunk(SetChunk { ino, index, chunk: own }));
         self.comparison.inherit(shared, own);
+        self.durability.inherit(shared, own);
         self.chunks.update(own, |meta| {
             (meta.index, meta.open, meta.digest) = (index, false, digest);
             (meta.synced, meta.written) = (true, true);

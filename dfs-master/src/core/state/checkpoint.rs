@@ -68,6 +68,8 @@ const DATA_VERSIONS: u16 = 22;
 const LOG_MIRRORS: u16 = 23;
 /// The comparison of replicas, and its conflicts. Declared only once it has begun.
 const COMPARISON: u16 = 24;
+/// Unsynced growth, reported losses and restored servers. Declared only once their tracking has begun.
+const DURABILITY: u16 = 25;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -204,6 +206,7 @@ impl StateCheckpoint {
             .chain(self.state.ns.keeps_data_versions.then_some(DATA_VERSIONS))
             .chain(self.state.servers.log_mirrors().first().map(|_| LOG_MIRRORS))
             .chain(self.state.comparison.has_begun().then_some(COMPARISON))
+            .chain(self.state.durability.has_begun().then_some(DURABILITY))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -340,7 +343,10 @@ impl State {
         log_mirrors.end()?;
         let mut comparison = Blocks::new(COMPARISON, sink);
         self.comparison.entries().try_for_each(|entry| comparison.put(&entry))?;
-        comparison.end()
+        comparison.end()?;
+        let mut durability = Blocks::new(DURABILITY, sink);
+        self.durability.entries().try_for_each(|entry| durability.put(&entry))?;
+        durability.end()
     }
 
     fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -510,6 +516,7 @@ impl CheckpointDecoder {
                             | DATA_VERSIONS
                             | LOG_MIRRORS
                             | COMPARISON
+                            | DURABILITY
                     ))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
@@ -597,6 +604,7 @@ impl CheckpointDecoder {
             DATA_VERSIONS => each(section, bytes, |keeps| state.ns.keeps_data_versions = keeps),
             LOG_MIRRORS => each(section, bytes, |servers| state.servers.set_log_mirrors(servers)),
             COMPARISON => each(section, bytes, |entry| state.comparison.restore(entry)),
+            DURABILITY => each(section, bytes, |entry| state.durability.restore(entry)),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }

@@ -358,7 +358,7 @@ impl Chunks {
             "I10: {id} is written again under a finalized write epoch"
         );
         let same = new.layout.replicas() == old.layout.replicas();
-        assert!(same || new.config.0 == old.config.0 + 1, "I3: {id} has other members under the same config");
+        assert!(same || new.config > old.config, "I3: {id} has other members under the same config");
         assert!(!(new.is_coded() && new.open), "I19: {id} is coded and open");
         if new.layout != old.layout {
             self.count(id, &old.layout, -1);

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::Mark;
 use super::comparison::ComparisonCommand;
 use super::dir_grants::DirCommand;
+use super::durability::DurabilityCommand;
 use super::group::GroupCommand;
 use super::ops::{self, NsCommand};
 use super::protect::ProtectCommand;
@@ -28,7 +29,9 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 13;
+pub const VERSION: u8 = 14;
+/// The version that introduced the reports of data lost in a crash, and the adoption of replicas.
+pub const DURABILITY_VERSION: u8 = 14;
 /// The version that introduced the comparison of replicas by content.
 pub const COMPARISON_VERSION: u8 = 13;
 /// The version that introduced the choice of log mirrors.
@@ -258,6 +261,8 @@ pub enum Command {
     },
     /// The progress of the comparison of replicas, or a change of a conflict.
     Comparison(ComparisonCommand),
+    /// A change of the data that a crash may lose or has lost, or an adoption.
+    Durability(DurabilityCommand),
 }
 
 impl Command {
@@ -266,6 +271,7 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Durability(_) => DURABILITY_VERSION,
             Command::Comparison(_) => COMPARISON_VERSION,
             Command::SetLogMirrors { .. } => LOG_MIRROR_VERSION,
             Command::Upload(_) => GATEWAY_VERSION,

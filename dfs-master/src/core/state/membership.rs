@@ -60,6 +60,9 @@ impl State {
                     meta.lossy = new.version;
                 }
             });
+            if new.lossy {
+                self.report_unsynced(chunk);
+            }
             self.unmark_hot_unless_above_goal(chunk);
         }
         CommandResult::Done
@@ -69,6 +72,7 @@ impl State {
         for done in chunks {
             let Some(meta) = self.chunks.get(done.chunk) else { continue };
             if meta.can_finalize_at(done.version, done.open_num) {
+                self.durability.note_synced(done.chunk);
                 self.chunks.update(done.chunk, |meta| {
                     (meta.open, meta.digest) = (false, done.digest);
                     // The data is durable on every member, unless the chunk has only holes.
@@ -121,6 +125,7 @@ impl State {
                 (meta.synced, meta.written) = (false, false);
             }
         });
+        self.durability.remove_chunk(chunk);
         for fragment in old.layout.fragments() {
             // The tombstone names no server, so the fragment stays for the operator.
             self.bury(at, fragment.id, FRAGMENT_VERSION, Box::default());

@@ -136,7 +136,7 @@ impl NsCommand {
     }
 
     /// Returns the inode that it acts on by number.
-    fn inode(&self) -> Option<Ino> {
+    pub(crate) fn inode(&self) -> Option<Ino> {
         match self {
             NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => Some(op.ino),
             NsCommand::Setattr(op) => Some(op.ino),

@@ -276,6 +276,7 @@ impl State {
             return Err(Status::Invalid);
         }
         self.unmark_hot(chunk);
+        self.durability.note_synced(chunk);
         self.chunks.update(chunk, |meta| {
             (meta.version, meta.state, meta.leaving) = (meta.fence(), ChunkState::Active, None);
             meta.learners.clear();

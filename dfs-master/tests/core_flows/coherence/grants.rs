@@ -199,6 +199,24 @@ fn no_read_grant_while_a_chunk_cannot_be_finalized() {
 }
 
 #[test]
+fn data_that_a_dead_session_left_beyond_the_end_is_zeroed() {
+    for (extent, zeroed_from) in [(9_000, Some(4_000)), (4_000, None)] {
+        let mut cluster = Cluster::new(3, 3);
+        let (a, b) = (cluster.client(), cluster.client());
+        let (attr, location) = cluster.written_file(a, "f");
+        cluster.commit_synced(a, &attr, &location, 4_000);
+        cluster.servers.iter_mut().for_each(|server| server.extent = Some(extent));
+        cluster.muted.push(a.session);
+        cluster.until(31_000, |cluster| cluster.open(b, attr.ino, 1, RO).is_ok());
+        open_with_retries(&mut cluster, b, attr.ino, 2);
+        cluster.run(2_000);
+        let primary = &cluster.server(location.members[0].server).replicas[&location.chunk()];
+        assert_eq!(primary.zeroed.map(|(from, _)| from), zeroed_from);
+        assert_eq!(cluster.core.state().ns.getattr(attr.ino).unwrap().size, 4_000);
+    }
+}
+
+#[test]
 fn read_grant_follows_finalization_of_a_dead_sessions_writes() {
     let mut cluster = Cluster::new(3, 3);
     let (a, b) = (cluster.client(), cluster.client());

@@ -707,6 +707,64 @@ fn comparison_records_and_checkpoint_match_their_fixtures() {
     );
 }
 
+#[test]
+fn durability_records_and_checkpoint_match_their_fixtures() {
+    use dfs_master::core::state::adoption::{Adoption, Pieces};
+    use dfs_master::core::state::chunks::{Fragment, Stripe};
+    use dfs_master::core::state::durability::DurabilityCommand;
+
+    let adopt = |pieces| {
+        let (slot, damaged) =
+            (ChunkSlot { ino: Ino(9), index: ChunkIndex(4) }, (ChunkId(70), ChunkVersion(3), ConfigNum(5)));
+        DurabilityCommand::Adopt(Box::new(Adoption {
+            slot,
+            damaged,
+            chunk: ChunkId(71),
+            open_num: OpenNum(6),
+            pieces,
+        }))
+    };
+    let shape = dfs_proto::coding::Shape { code: "2+1".parse().unwrap(), blocks: 1 };
+    let fragments = vec![Some(Fragment { id: ChunkId(72), server: ServerNum(1), digest: 8 }), None, None];
+    let mut state = directory_state();
+    let (chunk, ino) = state.chunks.open().next().map(|(chunk, meta)| (chunk, meta.ino)).unwrap();
+    let size_epoch = state.ns.getattr(ino).unwrap().size_epoch;
+    let commit = ops::Commit {
+        ino,
+        size_epoch,
+        size_at_least: Some(9_000),
+        mtime: None,
+        atime: None,
+        clear_privileges: false,
+        now: Timespec { sec: 1, nsec: 6 },
+    };
+    apply_all(
+        &mut state,
+        [Command::Commit(CommitFile { commit, synced: Vec::new(), unused: Vec::new(), set: None })],
+    );
+    let samples = [
+        DurabilityCommand::Begin,
+        DurabilityCommand::ReportUnsynced(chunk),
+        DurabilityCommand::SyncedUpTo { chunks: vec![chunk], size: 300 },
+        DurabilityCommand::Acknowledge(chunk),
+        DurabilityCommand::ReportTorn(chunk),
+        DurabilityCommand::ServerRestored(ServerNum(300)),
+        adopt(Pieces::Replicas {
+            servers: vec![ServerNum(300)],
+            version: ChunkVersion(7),
+            config: ConfigNum(8),
+        }),
+        adopt(Pieces::Stripe { stripe: Stripe { shape, fragments }, digest: 9 }),
+    ]
+    .map(Command::Durability);
+    apply_all(&mut state, samples.clone());
+    assert!(state.durability.is_unsynced(chunk) && state.durability.loss(chunk).is_some());
+    assert_eq!(
+        [include_str!("../../fixtures/record.v14"), include_str!("../../fixtures/checkpoint.v14")],
+        [hex_lines(14, samples), checkpoint_lines(&state)]
+    );
+}
+
 /// Returns the blocks of a checkpoint, after checking that they load.
 fn checkpoint_lines(state: &State) -> String {
     let mut lines = String::new();

@@ -160,6 +160,23 @@ fn write_to_a_coded_chunk_avoids_servers_that_cannot_reach_its_fragments() {
 }
 
 #[test]
+fn write_to_a_coded_chunk_fails_if_no_server_ever_reaches_its_fragments() {
+    let (mut cluster, chunk) = coded_chunk("2+1", 2);
+    cluster.servers.iter_mut().for_each(|server| server.build_error = Some(Status::NoSource));
+    let (client, ino) = (cluster.client(), cluster.meta(chunk).ino);
+    cluster.open(client, ino, 1, RW).unwrap();
+    for _ in 0..100 {
+        assert_eq!(
+            cluster.map_write(client, ino, 0).map(drop),
+            Err(Status::Recovering),
+            "it must outlast a partition"
+        );
+        cluster.run(1_000);
+    }
+    cluster.until(120_000, |cluster| cluster.map_write(client, ino, 0).map(drop) == Err(Status::Io));
+}
+
+#[test]
 fn failed_salvage_can_be_repeated_on_the_only_server() {
     let (mut cluster, chunk) = coded_chunk("2+1", 2);
     [1, 2].into_iter().for_each(|at| cluster.kill(cluster.servers[at].num));

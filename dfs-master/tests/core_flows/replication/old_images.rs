@@ -85,3 +85,21 @@ fn old_image_does_not_replace_a_replica_on_a_failing_disk() {
     cluster.run(60_000);
     assert_eq!(cluster.members(chunk).as_slice(), [failing]);
 }
+
+#[test]
+fn restored_disk_is_remembered_across_restarts_before_its_recovery() {
+    let (mut cluster, chunk, [old, offline]) = both_down();
+    cluster.run(500);
+    // The server registers, but cannot report its replica before it and the master restart.
+    cluster.server_mut(old).starts = 0;
+    cluster.server_mut(old).replicas.get_mut(&chunk).unwrap().failed = true;
+    cluster.revive(old, true);
+    cluster.kill(old);
+    cluster.server_mut(old).replicas.get_mut(&chunk).unwrap().failed = false;
+    cluster.restart_from_checkpoint();
+    cluster.revive(old, true);
+    cluster.run(180_000);
+    assert!(!cluster.meta(chunk).is_active(), "it was activated without the synced data");
+    cluster.revive(offline, true);
+    assert_eq!(members_after_recovery(&mut cluster, chunk), [offline]);
+}

@@ -142,6 +142,7 @@ impl Running {
             boot: self.boot,
             os_boot: self.context.os_boot,
             hb_ctr: self.store.hb_ctr(),
+            stopped_cleanly: self.store.was_clean(),
             name: self.origin.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             tcp: super::super::address_of(self.node),

@@ -66,6 +66,9 @@ impl Core {
         if meta.is_coded() {
             return self.plan_rebuild(slot, job, meta);
         }
+        if self.is_lost(job.source, meta) {
+            return Err(Status::Io);
+        }
         if meta.is_active() && self.state.comparison.is_disputed(job.source) {
             // The clone would serve the disputed blocks.
             return Err(Status::Io);

@@ -22,6 +22,7 @@ use crate::core::replication::ReplicaEvent;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Activation, Command};
 use crate::core::state::comparison::ComparisonCommand;
+use crate::core::state::durability::DurabilityCommand;
 
 /// How long a recovery waits for members that are already fenced but may still reply. Their replicas may be the better
 /// ones.
@@ -98,9 +99,12 @@ impl Core {
         };
         let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else { return };
         let (verdict, version) = (self.verdict(chunk, &meta, fencing), fencing.version);
-        self.replication.recovery.set_parked(chunk, matches!(verdict, Verdict::Park));
+        if !matches!(verdict, Verdict::Park) {
+            self.replication.recovery.parked.remove(chunk);
+        }
         match verdict {
-            Verdict::Wait | Verdict::Park => {}
+            Verdict::Wait => {}
+            Verdict::Park => self.park_recovery(chunk, &meta),
             Verdict::Restart => self.replication.recovery.restart(chunk),
             Verdict::Reconcile { base, settle } => self.reconcile(chunk, base, settle),
             Verdict::Dismiss(server) => self.dismiss(chunk, &meta, server),
@@ -256,7 +260,7 @@ impl Core {
         if zeroing && fencing.synced != Some(process) {
             return Verdict::Reconcile { base: process, settle: Settle::Zeros };
         }
-        if torn {
+        if torn && self.cluster.servers().get(process.server).is_none_or(|live| !live.follows_clean_stop) {
             return Verdict::Reconcile { base: process, settle: Settle::AsTheyAre };
         }
         let candidate = |&(process, state), is_outdated| Candidate {
@@ -391,7 +395,15 @@ impl Core {
     fn reconcile(&mut self, chunk: ChunkId, process: Process, settle: Settle) {
         let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else { return };
         let fencing = fencing.clone();
-        let (version, index) = (fencing.version, fencing.index);
+        let (version, mut index) = (fencing.version, fencing.index);
+        let is_reported = self.state.durability.loss(chunk).is_some_and(|loss| loss.is_torn);
+        if settle == Settle::AsTheyAre && self.state.durability.has_begun() && !is_reported {
+            // The blocks may be corrupt instead. The report comes first, because they get valid checksums.
+            let Some(reported) = self.propose_durability(DurabilityCommand::ReportTorn(chunk)) else {
+                return;
+            };
+            index = reported;
+        }
         let request = Reconcile { term: self.term(), chunk, version, settle };
         let pending_call = PendingCall::Reconcile { process, chunk, version, settle };
         if self.call(process.server, &request, pending_call, COMMAND_DEADLINE_MS, index) {
@@ -457,6 +469,9 @@ impl Core {
             self.replication.damage.remove_chunk(chunk);
             self.replication.suspicions.remove_chunk(chunk);
             self.coherence.resolve_abandoned_writes(chunk);
+            if plan.lossy {
+                self.announce_crash_loss(chunk);
+            }
             if plan.has_file {
                 self.replication.seen.insert(chunk.0, ());
             }

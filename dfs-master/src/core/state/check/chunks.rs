@@ -41,7 +41,9 @@ fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
         };
         book.find_chunk(FindingKind::Chunk, chunk, what);
     }
-    if !state.knows_id(chunk) {
+    // An adopted chunk has an ID that lost records of an earlier generation reserved.
+    if !state.knows_id(chunk) && state.cluster.is_none_or(|cluster| chunk.generation() >= cluster.generation)
+    {
         let what = "its id was never allocated (I1)".to_owned();
         book.find_chunk(FindingKind::Id, chunk, what);
     }

@@ -1,0 +1,37 @@
+//! The ranges that can be read, but in which a crash may have left zeros or torn blocks.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context;
+use dfs_proto::admin::{CrashLoss, RepairChunk, RepairWay};
+
+use super::format_ranges;
+use crate::connect::Connection;
+
+pub(super) const ADVICE: &str = "Files that were being written during a crash can be read, but may lack that data. Copy them again, or \
+     let their application recover them. Then run `dfs damaged --acknowledge`.";
+pub(super) const ACKNOWLEDGED: &str =
+    "The files that were being written during a crash keep their contents, and are no longer listed.";
+
+pub(super) fn describe(loss: &CrashLoss) -> String {
+    let what = if loss.is_torn {
+        "blocks that failed their checksums after a crash were kept as torn writes"
+    } else {
+        "not synced when its servers lost power; may read as zeros"
+    };
+    format!("{} (chunk {}): {what}", format_ranges(&[loss.range]), loss.chunk)
+}
+
+pub(super) fn to_json(loss: &CrashLoss) -> serde_json::Value {
+    let (from, to) = loss.range;
+    serde_json::json!({ "chunk": loss.chunk, "index": loss.index, "from": from, "to": to, "torn": loss.is_torn })
+}
+
+pub(super) fn acknowledge(conn: &Connection, losses: &[CrashLoss]) -> anyhow::Result<()> {
+    for chunk in losses.iter().map(|loss| loss.chunk).collect::<BTreeSet<_>>() {
+        let (version, config) = Default::default();
+        conn.call(&RepairChunk { chunk, version, config, way: RepairWay::Acknowledge })
+            .with_context(|| format!("cannot acknowledge the loss in chunk {chunk}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,62 @@
+//! `dfs sync`: makes everything that was written through a mount durable. sync(1) and syncfs(2) do not reach a FUSE filesystem on
+//! most kernels.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, bail};
+use dfs_daemon::mount_status::{self, STATUS_XATTR};
+use dfs_daemon::mountinfo::{self, FS_TYPE};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use crate::output::shown;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Any path on each mount [default: all dfs mounts that you can access]
+    paths: Vec<PathBuf>,
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    let paths = if args.paths.is_empty() { all_mounts()? } else { args.paths.clone() };
+    // A failure of one mount must not keep the others from being synced.
+    let results = paths.iter().map(|path| sync(path).with_context(|| format!("cannot sync {}", shown(path))));
+    let mut errors: Vec<anyhow::Error> = results.filter_map(Result::err).collect();
+    let last = errors.pop();
+    errors.iter().for_each(|error| eprintln!("dfs: {error:#}"));
+    last.map_or(Ok(()), Err)
+}
+
+/// Returns one mount point of each dfs filesystem, except those that refuse this user.
+fn all_mounts() -> anyhow::Result<Vec<PathBuf>> {
+    let table = std::fs::read(mountinfo::PATH).context("cannot read the mount table")?;
+    let mut devices = std::collections::BTreeSet::new();
+    let mounts = mountinfo::parse(&table).filter(|entry| {
+        entry.fs_type == FS_TYPE
+            && mount_status::read(Path::new(&entry.at), STATUS_XATTR) != Err(Errno::ACCESS)
+            && devices.insert(entry.device)
+    });
+    Ok(mounts.map(|entry| entry.at.into()).collect())
+}
+
+fn sync(path: &Path) -> anyhow::Result<()> {
+    let synced = mount_status::read(path, STATUS_XATTR).and_then(|_| {
+        // This writes back the pages of shared mappings, which only the kernel has.
+        let opened =
+            rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+        let written_back = opened.map_or(Ok(()), rustix::fs::syncfs);
+        mount_status::sync(path).and(written_back)
+    });
+    match synced {
+        Ok(()) => Ok(()),
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => {
+            bail!(
+                "it is not on a dfs mount, or its client is from 0.4.0 or earlier; `dfs-fuse --restart` upgrades a client"
+            )
+        }
+        Err(Errno::IO) => {
+            bail!("some writes or changes are lost or not on disk; the client's log names their inodes")
+        }
+        Err(error) => Err(anyhow!(std::io::Error::from(error))),
+    }
+}

@@ -1,0 +1,52 @@
+//! Lists a mount in libmount's table of user-space options, so that umount(8) runs our helper.
+//!
+//! For a mount that this table lacks, umount(8) takes the type from statfs(2). That is plain `fuse`, which has no helper. The option
+//! `_netdev` also makes systemd unmount before it stops the network, which the final sync needs. umount(8) removes the entry.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use crate::config::Options;
+
+const DIR: &str = "/run/mount";
+
+/// Adds the entry, if the helper is installed.
+pub(super) fn add(target: &Path, options: &Options) {
+    let has_helper = Path::new("/sbin").join(format!("umount.fuse.{}", options.subtype)).exists();
+    if has_helper && let Err(error) = add_in(Path::new(DIR), options.fs_name.as_bytes(), target) {
+        log::warn!("cannot list the mount in {DIR}/utab: {error}; run `dfs sync` before you unmount it");
+    }
+}
+
+fn add_in(dir: &Path, source: &[u8], target: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    let lock = File::options().create(true).append(true).open(dir.join("utab.lock"))?;
+    lock.lock()?;
+    let (table, next) = (dir.join("utab"), dir.join("utab.dfs"));
+    let mut text = match std::fs::read(&table) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        read => read?,
+    };
+    let (source, target) = (escape(source), escape(target.as_os_str().as_bytes()));
+    let entry = [b"SRC=", &source[..], b" TARGET=", &target, b" ROOT=/ OPTS=_netdev\n"].concat();
+    // A client that unmounts by itself leaves its entry.
+    if text.split_inclusive(|byte| *byte == b'\n').any(|line| line == entry) {
+        return Ok(());
+    }
+    text.extend(entry);
+    let mut file = File::options().create(true).write(true).truncate(true).open(&next)?;
+    file.write_all(&text)?;
+    file.set_permissions(PermissionsExt::from_mode(0o644))?;
+    std::fs::rename(next, table)
+}
+
+fn escape(field: &[u8]) -> Vec<u8> {
+    let escaped = |byte: &u8| match byte {
+        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
+        _ => vec![*byte],
+    };
+    field.iter().flat_map(escaped).collect()
+}

@@ -1,0 +1,217 @@
+//! What a crash may lose or has lost: the unsynced growth of open chunks, the ranges that are reported as lost, and the servers
+//! whose disks were restored.
+//!
+//! A file's size is logged before its data is synced. If all members then lose power, the file has zeros in place of that data.
+//!
+//! Invariant (F5): when a lossy recovery is logged, each range that a commit has added since the chunk's last sync is reported.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::status::Status;
+use serde::{Deserialize, Serialize};
+
+use super::State;
+use super::adoption::Adoption;
+use super::apply::{At, Outcome};
+use super::chunks::ChunkMeta;
+use super::command::CommandResult;
+use super::table::CowTable;
+
+/// A half-open range of a chunk that may not hold the data that was written there. Checkpoints store this type.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Loss {
+    pub from: u32,
+    pub to: u32,
+    /// See [`CrashLoss::is_torn`](dfs_proto::admin::CrashLoss::is_torn).
+    pub is_torn: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Durability {
+    /// Nothing is tracked before [`DurabilityCommand::Begin`], because an older master could not read the checkpoints.
+    has_begun: bool,
+    /// For each open chunk whose file has grown over unsynced data, the offset at which that data begins.
+    unsynced: CowTable<u32>,
+    losses: CowTable<Loss>,
+    /// The servers whose disks were restored from an older image, until all their chunks have been recovered or confirmed.
+    restored: Arc<BTreeSet<ServerNum>>,
+}
+
+/// Variants and fields are append-only.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum DurabilityCommand {
+    Begin,
+    /// Follows a commit of chunks whose sync covered the file only up to `size`.
+    SyncedUpTo {
+        chunks: Vec<ChunkId>,
+        size: u64,
+    },
+    /// Reports the chunk's unsynced growth, which was committed only after the recovery that lost it.
+    ReportUnsynced(ChunkId),
+    /// Reports a chunk whose bad blocks are about to be accepted as torn.
+    ReportTorn(ChunkId),
+    /// Drops the report of a chunk.
+    Acknowledge(ChunkId),
+    /// Precedes the registration of a server whose start counter has decreased.
+    ServerRestored(ServerNum),
+    Adopt(Box<Adoption>),
+}
+
+/// An entry of the checkpoint's section.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Entry {
+    Begun,
+    Unsynced(ChunkId, u32),
+    Loss(ChunkId, Loss),
+    Restored(ServerNum),
+}
+
+impl Durability {
+    #[must_use]
+    pub fn has_begun(&self) -> bool {
+        self.has_begun
+    }
+
+    /// Returns whether the chunk's file has grown over data that is not known to be synced.
+    #[must_use]
+    pub fn is_unsynced(&self, chunk: ChunkId) -> bool {
+        self.unsynced.contains(chunk.0)
+    }
+
+    #[must_use]
+    pub fn loss(&self, chunk: ChunkId) -> Option<Loss> {
+        self.losses.get(chunk.0).copied()
+    }
+
+    #[must_use]
+    pub fn is_restored(&self, server: ServerNum) -> bool {
+        self.restored.contains(&server)
+    }
+
+    pub(super) fn note_reconciled(&mut self, server: ServerNum) {
+        if self.is_restored(server) {
+            Arc::make_mut(&mut self.restored).remove(&server);
+        }
+    }
+
+    pub(super) fn note_synced(&mut self, chunk: ChunkId) {
+        self.unsynced.remove(chunk.0);
+    }
+
+    /// Drops the entries of a chunk that was deleted, or whose data an operator has discarded.
+    pub(super) fn remove_chunk(&mut self, chunk: ChunkId) {
+        self.unsynced.remove(chunk.0);
+        self.losses.remove(chunk.0);
+    }
+
+    /// Gives a copy-on-write clone the report of its source.
+    pub(super) fn inherit(&mut self, source: ChunkId, clone: ChunkId) {
+        self.unsynced.remove(clone.0);
+        if let Some(loss) = self.loss(source) {
+            self.losses.insert(clone.0, loss);
+        }
+    }
+
+    fn note_unsynced(&mut self, chunk: ChunkId, from: u32) {
+        if self.has_begun && self.unsynced.get(chunk.0).is_none_or(|earlier| from < *earlier) {
+            self.unsynced.insert(chunk.0, from);
+        }
+    }
+
+    fn report(&mut self, chunk: ChunkId, new: Loss) {
+        if new.from < new.to {
+            let old = self.loss(chunk).unwrap_or(new);
+            let (from, to) = (old.from.min(new.from), old.to.max(new.to));
+            self.losses.insert(chunk.0, Loss { from, to, is_torn: old.is_torn || new.is_torn });
+        }
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = Entry> + '_ {
+        let unsynced = self.unsynced.iter().map(|(chunk, from)| Entry::Unsynced(ChunkId(chunk), *from));
+        let losses = self.losses.iter().map(|(chunk, loss)| Entry::Loss(ChunkId(chunk), *loss));
+        let restored = self.restored.iter().copied().map(Entry::Restored);
+        self.has_begun.then_some(Entry::Begun).into_iter().chain(unsynced).chain(losses).chain(restored)
+    }
+
+    pub(super) fn restore(&mut self, entry: Entry) {
+        self.has_begun = true;
+        match entry {
+            Entry::Begun => {}
+            Entry::Unsynced(chunk, from) => _ = self.unsynced.insert(chunk.0, from),
+            Entry::Loss(chunk, loss) => _ = self.losses.insert(chunk.0, loss),
+            Entry::Restored(server) => _ = Arc::make_mut(&mut self.restored).insert(server),
+        }
+    }
+}
+
+impl State {
+    pub(super) fn apply_durability(&mut self, at: At, command: &DurabilityCommand) -> Outcome {
+        match command {
+            DurabilityCommand::Begin => self.durability.has_begun = true,
+            _ if !self.durability.has_begun => return Outcome::of(CommandResult::Failed(Status::Invalid)),
+            DurabilityCommand::SyncedUpTo { chunks, size } => {
+                for chunk in chunks {
+                    let Some(meta) = self.chunks.get(*chunk).filter(|meta| meta.open) else { continue };
+                    let from = self.offset_in(&meta, *size);
+                    if from < self.extent_of(&meta) {
+                        self.durability.note_unsynced(*chunk, from);
+                    }
+                }
+            }
+            DurabilityCommand::ReportUnsynced(chunk) => self.report_unsynced(*chunk),
+            DurabilityCommand::ReportTorn(chunk) => {
+                let to = self.chunks.get(*chunk).map_or(0, |meta| self.extent_of(&meta));
+                self.durability.report(*chunk, Loss { from: 0, to, is_torn: true });
+            }
+            DurabilityCommand::Acknowledge(chunk) => _ = self.durability.losses.remove(chunk.0),
+            DurabilityCommand::ServerRestored(server) => {
+                Arc::make_mut(&mut self.durability.restored).insert(*server);
+            }
+            DurabilityCommand::Adopt(adoption) => return self.adopt_copy(at, adoption),
+        }
+        Outcome::of(CommandResult::Done)
+    }
+
+    /// Returns the position of a file offset in the chunk, limited to its ends.
+    fn offset_in(&self, meta: &ChunkMeta, offset: u64) -> u32 {
+        let size = self.ns.chunk_size().bytes();
+        let within = offset.saturating_sub(meta.index.0.saturating_mul(size.into()));
+        u32::try_from(within).map_or(size, |within| within.min(size))
+    }
+
+    /// Returns the number of the chunk's bytes that its file or a snapshot shows.
+    fn extent_of(&self, meta: &ChunkMeta) -> u32 {
+        self.offset_in(meta, self.ns.largest_size(meta.ino))
+    }
+
+    /// Records that a commit of writes has grown a file between these sizes.
+    pub(super) fn note_growth(&mut self, ino: Ino, before: u64, after: u64) {
+        let chunk_size = self.ns.chunk_size();
+        let first = chunk_size.locate(before).0;
+        let count = if after > before { chunk_size.chunks_for(after) - first.0 } else { return };
+        for (_, chunk) in self.ns.chunks(ino, first, count).unwrap_or_default() {
+            if let Some(meta) = self.chunks.get(chunk).filter(|meta| meta.open) {
+                self.durability.note_unsynced(chunk, self.offset_in(&meta, before));
+            }
+        }
+    }
+
+    /// Records that a new chunk fills a hole below the end of its file, so that no commit will announce its data.
+    pub(super) fn note_allocation(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        if self.ns.inode(meta.ino).is_ok_and(|inode| self.offset_in(meta, inode.size) > 0) {
+            self.durability.note_unsynced(chunk, 0);
+        }
+    }
+
+    /// Reports the unsynced growth of a chunk that was recovered from a base that may lack it.
+    pub(super) fn report_unsynced(&mut self, chunk: ChunkId) {
+        let from = self.durability.unsynced.remove(chunk.0);
+        let Some(meta) = self.chunks.get(chunk).filter(|_| self.durability.has_begun) else { return };
+        // A file that was sized before it was written has no growth.
+        if let Some(from) = from.or((!meta.synced).then_some(0)) {
+            self.durability.report(chunk, Loss { from, to: self.extent_of(&meta), is_torn: false });
+        }
+    }
+}

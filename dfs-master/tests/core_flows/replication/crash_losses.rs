@@ -1,0 +1,192 @@
+//! The reports of data that a crash may have lost (F5), and the end of waits for data that cannot return.
+
+use dfs_proto::admin::{CrashLoss, Damaged, DamagedPart, Events, RemoveServer, RepairChunk, RepairWay};
+use dfs_proto::conn::Role;
+use dfs_proto::control::Settle;
+use dfs_proto::ids::{ChunkId, ChunkVersion};
+use dfs_proto::meta::{Attr, ChunkPlace, Commit, FinalizeWritten, MapRead, WrittenChunk, WrittenState};
+use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
+
+use crate::cluster::{Client, Cluster, commit};
+
+fn damage(cluster: &mut Cluster) -> DamagedPart {
+    let tool = cluster.connect(Role::Tool);
+    cluster.call(tool, &Damaged { ino: None, from: 0 }).unwrap()
+}
+
+fn cluster_with_file() -> (Cluster, Client, Attr, ChunkPlace) {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.until(1_000, |cluster| cluster.core.state().durability.has_begun());
+    let client = cluster.client();
+    let (attr, location) = cluster.written_file(client, "f");
+    (cluster, client, attr, location)
+}
+
+/// Restarts all servers, and waits for the chunk's recovery.
+fn restart_servers(cluster: &mut Cluster, chunk: ChunkId, reboot: bool) {
+    let (servers, version) = (cluster.members(chunk), cluster.meta(chunk).version);
+    servers.iter().for_each(|server| cluster.kill(server));
+    servers.iter().for_each(|server| cluster.revive(server, reboot));
+    cluster.until(60_000, |cluster| cluster.meta(chunk).version > version);
+}
+
+fn ranges(cluster: &mut Cluster) -> Vec<((u64, u64), bool)> {
+    damage(cluster).crash_losses.iter().map(|CrashLoss { range, is_torn, .. }| (*range, *is_torn)).collect()
+}
+
+#[test]
+fn growth_since_the_last_sync_is_reported_after_a_power_cut() {
+    // The commits of a file: its size, and the size that a sync has covered.
+    for (commits, reboot, expected) in [
+        (&[(5_000, None)][..], true, Some((0, 5_000))),
+        (&[(5_000, None)], false, None),
+        (&[(5_000, None), (5_000, Some(5_000))], true, None),
+        (&[(5_000, Some(5_000)), (5_100, None), (9_000, None)], true, Some((5_000, 9_000))),
+        (&[(5_000, None), (9_000, Some(7_000))], true, Some((7_000, 9_000))),
+    ] {
+        let (mut cluster, client, attr, location) = cluster_with_file();
+        let chunk = location.chunk();
+        for &(size, synced_size) in commits {
+            let (size_epoch, synced) = (attr.size_epoch, synced_size.map(|_| chunk).into_iter().collect());
+            let grow =
+                Commit { size_epoch, size_at_least: Some(size), synced, synced_size, ..commit(attr.ino) };
+            cluster.call(client.conn, &grow).unwrap();
+        }
+        cluster.restart_from_checkpoint();
+        cluster.rejoin_all();
+        restart_servers(&mut cluster, chunk, reboot);
+        assert_eq!(ranges(&mut cluster), Vec::from_iter(expected.map(|range| (range, false))), "{commits:?}");
+
+        cluster.run(3_000);
+        let tool = cluster.connect(Role::Tool);
+        let events = cluster.call(tool, &Events { most: 100 }).unwrap().events;
+        let is_named =
+            events.iter().any(|event| event.kind == "crash-loss" && event.message.contains("of /f;"));
+        assert_eq!(is_named, expected.is_some(), "{events:?}");
+        let (version, config) = Default::default();
+        cluster.call(tool, &RepairChunk { chunk, version, config, way: RepairWay::Acknowledge }).unwrap();
+        assert_eq!(ranges(&mut cluster), []);
+    }
+}
+
+#[test]
+fn file_that_was_sized_before_its_writes_is_reported_after_a_power_cut() {
+    let (mut cluster, client, attr, location) = cluster_with_file();
+    cluster.call(client.conn, &crate::cluster::set_size(attr.ino, 5_000)).unwrap();
+    restart_servers(&mut cluster, location.chunk(), true);
+    assert_eq!(ranges(&mut cluster), [((0, 5_000), false)]);
+}
+
+#[test]
+fn bad_blocks_are_reported_as_torn_unless_their_servers_stopped_cleanly() {
+    for is_clean in [false, true] {
+        let (mut cluster, client, attr, location) = cluster_with_file();
+        let chunk = location.chunk();
+        cluster.commit_synced(client, &attr, &location, 4096);
+        cluster.until(60_000, |cluster| cluster.core.state().servers.iter().all(|server| server.reconciled));
+        for server in &mut cluster.servers {
+            (server.stopped_cleanly, server.replicas.get_mut(&chunk).unwrap().bad_blocks) = (is_clean, 1);
+        }
+        restart_servers(&mut cluster, chunk, false);
+        let is_resolved =
+            cluster.servers.iter().any(|it| it.replicas[&chunk].reconciled.contains(&Settle::AsTheyAre));
+        let expected = if is_clean { vec![] } else { vec![((0, 4096), true)] };
+        assert_eq!((is_resolved, ranges(&mut cluster)), (!is_clean, expected));
+    }
+}
+
+#[test]
+fn closed_files_are_finalized_on_request_and_their_losses_are_reported() {
+    let (mut cluster, client, attr, open) = cluster_with_file();
+    let closed = cluster.idle_files("idle", 1)[0];
+    let state_of = |cluster: &mut Cluster, ino, chunk| {
+        let request = FinalizeWritten { chunks: vec![WrittenChunk { ino, chunk, since: ChunkVersion(1) }] };
+        cluster.call(client.conn, &request).unwrap().states[0]
+    };
+    let ino = cluster.meta(closed).ino;
+    assert_eq!(state_of(&mut cluster, ino, closed), WrittenState::Pending);
+    cluster.until(500, |cluster| !cluster.meta(closed).open);
+    assert_eq!(state_of(&mut cluster, ino, closed), WrittenState::Durable(ChunkVersion(1)));
+    assert_eq!(state_of(&mut cluster, attr.ino, open.chunk()), WrittenState::NeedsSync);
+
+    // The size arrives only after the recovery that has lost its data.
+    restart_servers(&mut cluster, open.chunk(), true);
+    let grow = Commit { size_epoch: attr.size_epoch, size_at_least: Some(100), ..commit(attr.ino) };
+    cluster.call(client.conn, &grow).unwrap();
+    assert!(matches!(state_of(&mut cluster, attr.ino, open.chunk()), WrittenState::Lost(_)));
+    cluster.run(100);
+    assert_eq!(ranges(&mut cluster), [((0, 100), false)]);
+}
+
+#[test]
+fn calls_fail_once_every_server_of_their_chunk_is_removed() {
+    let (mut cluster, client, attr, location) = cluster_with_file();
+    cluster.commit_synced(client, &attr, &location, 4096);
+    let (members, tool) = (cluster.members(location.chunk()), cluster.connect(Role::Tool));
+    members.iter().for_each(|server| cluster.kill(server));
+    cluster.run(20_000);
+    for server in members.iter() {
+        let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+        assert_eq!(cluster.call(client.conn, &read).map(drop), Err(Status::Recovering));
+        assert_eq!(cluster.call(tool, &RemoveServer { server, force: true }).unwrap().refused, None);
+    }
+    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+    assert_eq!(cluster.call(client.conn, &read).map(drop), Err(Status::DiskFailed));
+    assert_eq!(cluster.map_write(client, attr.ino, 0).map(drop), Err(Status::DiskFailed));
+    assert_eq!(cluster.call(client.conn, &crate::cluster::set_size(attr.ino, 10)).map(drop), Err(Status::Io));
+}
+
+#[test]
+fn chunk_with_an_unrecoverable_block_gets_no_backfill_and_its_writer_an_error() {
+    let mut cluster = Cluster::new(4, 3);
+    let client = cluster.client();
+    let (attr, location) = cluster.written_file(client, "f");
+    cluster.commit_synced(client, &attr, &location, 4096);
+    let (chunk, survivor) = (location.chunk(), location.members[0].server);
+    cluster.server_mut(survivor).scrub.blocks = vec![(chunk, 0)];
+    location.members[1..].iter().for_each(|member| cluster.kill(member.server));
+    cluster.until(60_000, |cluster| cluster.map_write(client, attr.ino, 0).map(drop) == Err(Status::Io));
+    for _ in 0..60 {
+        cluster.run(1_000);
+        assert_eq!(cluster.meta(chunk).learners, []);
+    }
+    cluster.server_mut(survivor).scrub.blocks.clear();
+    cluster.until(60_000, |cluster| !cluster.meta(chunk).learners.is_empty());
+}
+
+#[test]
+fn chunks_without_a_replica_never_keep_others_from_recovering() {
+    const LOST: usize = 2_200;
+    let mut cluster = Cluster::with(2, 2, |config| config.parked_max = 10);
+    let chunks = cluster.finalized_files("f", LOST + 1);
+    let (survivor, servers) = (chunks[LOST], cluster.members(chunks[LOST]));
+    let kept = cluster.server(servers.as_slice()[0]).replicas[&chunks[20]].clone();
+    for server in servers.iter() {
+        cluster.kill(server);
+        cluster.server_mut(server).replicas.retain(|chunk, _| *chunk == survivor);
+        cluster.server_mut(server).replicas.get_mut(&survivor).unwrap().closed = false;
+        cluster.revive(server, false);
+    }
+    cluster.until(120_000, |cluster| cluster.meta(survivor).version > ChunkVersion(1));
+    cluster.run(60_000);
+    let fences: Vec<_> = chunks[..LOST].iter().map(|chunk| cluster.meta(*chunk).fence()).collect();
+    cluster.run(60_000);
+    assert!(
+        chunks.iter().zip(fences).all(|(chunk, fence)| cluster.meta(*chunk).fence() == fence),
+        "recoveries are repeated"
+    );
+    let (tool, mut listed, mut next) = (cluster.connect(Role::Tool), 0, Some(0));
+    while let Some(from) = next {
+        let part = cluster.call(tool, &Damaged { ino: None, from }).unwrap();
+        (listed, next) = (listed + part.chunks.len(), part.next);
+    }
+    assert_eq!(listed, LOST);
+
+    // A replica that returns is found, although its recovery was shelved.
+    let server = servers.as_slice()[0];
+    cluster.kill(server);
+    cluster.server_mut(server).replicas.insert(chunks[20], kept);
+    cluster.revive(server, false);
+    cluster.until(120_000, |cluster| cluster.meta(chunks[20]).is_active());
+}
