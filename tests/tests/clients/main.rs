@@ -1,6 +1,7 @@
 //! Coherence between several clients.
 
 mod coherence;
+mod databases;
 mod differential;
 mod directories;
 mod locks;

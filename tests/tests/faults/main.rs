@@ -17,4 +17,5 @@ mod restart;
 mod scrub;
 mod sim;
 mod small_files;
+mod unmount;
 mod unreadable;

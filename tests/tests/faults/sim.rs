@@ -99,3 +99,18 @@ fn crowd_beyond_the_counted_readers_gets_lanes() {
         outcome.violations
     );
 }
+
+#[test]
+fn files_are_whole_after_a_restore_of_the_metadata() {
+    let mut adoptions = [0; 4];
+    for seed in 1..=8 {
+        let outcome = sim::run(seed, &Options { restore_metadata: true, ..Options::default() });
+        assert!(
+            outcome.violations.is_empty(),
+            "simulate --restore-metadata --seed {seed}: {:?}",
+            outcome.violations
+        );
+        adoptions.iter_mut().zip(outcome.adoptions).for_each(|(sum, count)| *sum += count);
+    }
+    assert!(adoptions.iter().all(|count| *count > 0), "a kind of adoption did not occur: {adoptions:?}");
+}

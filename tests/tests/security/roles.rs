@@ -244,6 +244,7 @@ fn server_id_belongs_to_its_principal(cluster: &Cluster) {
             max_meta_index: LogIndex(0),
             max_chunk: None,
             features: dfs_proto::control::ServerFeatures::ALL,
+            stopped_cleanly: false,
         };
         Peer::master(cluster, Role::ChunkServer, &credential).status(&message(&request))
     };

@@ -253,3 +253,60 @@ fn crash_loop_ends_with_a_new_mount() {
     }
     assert_eq!(fs::read(mount.path("f")).unwrap(), b"kept");
 }
+
+/// Kills the client with one removal queued in each directory. Returns false if a removal was not queued.
+fn crash_with_queued_removals(cluster: &Cluster, mount: &Installed, dirs: &[PathBuf]) -> bool {
+    let masters = ["master1", "master2", "master3"];
+    for dir in dirs {
+        fs::create_dir(dir).unwrap();
+        (0..8).for_each(|n| fs::write(dir.join(n.to_string()), b"data").unwrap());
+    }
+    for dir in dirs {
+        fs::remove_file(dir.join("1")).unwrap();
+        File::open(dir).unwrap().sync_all().unwrap();
+    }
+    masters.iter().for_each(|master| cluster.send_signal(master, Signal::STOP));
+    let paths: Vec<PathBuf> = dirs.iter().map(|dir| dir.join("0")).collect();
+    let removals = std::thread::spawn(move || paths.iter().for_each(|path| _ = fs::remove_file(path)));
+    let returned =
+        clock::poll(Duration::from_millis(500), || Ok(removals.is_finished().then_some(()))).unwrap();
+    returned.inspect(|()| signal(mount.client(), Signal::KILL));
+    masters.iter().for_each(|master| cluster.resume(master));
+    removals.join().unwrap();
+    returned.is_some()
+}
+
+#[test]
+fn every_directory_with_a_queued_change_fails_one_fsync_and_a_commit_by_unlink_is_kept() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    let names = |attempt: u32| ["a", "b", "c"].map(|name| mount.path(&format!("{name}{attempt}")));
+    let dirs = (0..8).map(names).find(|dirs| crash_with_queued_removals(&cluster, &mount, dirs)).unwrap();
+    let sync = |dir: &Path| File::open(dir).and_then(|dir| dir.sync_all());
+    until("the successor", || fs::metadata(&dirs[0]).is_ok());
+    assert_eq!(errno(sync(&dirs[0])), libc::EIO);
+    sync(&mount.at).unwrap();
+    assert_eq!(errno(sync(&dirs[1])), libc::EIO);
+    // An unreported loss outlasts another crash.
+    mount.crash();
+    assert_eq!(errno(sync(&dirs[2])), libc::EIO);
+    dirs.iter().for_each(|dir| sync(dir).unwrap());
+
+    // SQLite's default journal commits when it is unlinked.
+    _ = fs::create_dir(mount.path("reports the loss"));
+    fs::create_dir(mount.path("db")).unwrap();
+    for rows in [5, 10, 15] {
+        let commits = "db = sqlite3.connect('db/d', isolation_level=None); db.execute('create table if not exists t (n)'); \
+                       [db.execute('insert into t values (1)') for _ in range(5)]";
+        let client = mount.client();
+        sh(
+            &mount.at,
+            &format!("python3 -c \"import os, sqlite3; {commits}; os.kill({client}, 9); os._exit(0)\""),
+        );
+        let count = "print(sqlite3.connect('db/d').execute('select count(*) from t').fetchone()[0])";
+        assert_eq!(
+            sh(&cluster.mount(), &format!("python3 -c \"import sqlite3; {count}\"")).trim(),
+            rows.to_string()
+        );
+    }
+}

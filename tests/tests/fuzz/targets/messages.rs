@@ -43,7 +43,7 @@ macro_rules! codecs {
 }
 
 pub(crate) const CODECS: &[Codec] = codecs! {
-    admin: AdoptStripe ChunkChanges ClusterStatus Damaged DeleteUnknown DrainServer Events EvictSession ExamineChunk
+    admin: AdoptChunk AdoptStripe ChunkChanges ClusterStatus Damaged DeleteUnknown DrainServer Events EvictSession ExamineChunk
         ExplainChunk FileInfo Fsck FsckServer Heat InFlight ListUnknown MaintainServer Ops Policy Recover
         RemoveServer RepairChunk ScrubNow ScrubStatus ServerList SessionList SetGoal SetStorage ShowGoal
         ListConflicts ReadConflict ResolveConflict;
@@ -58,7 +58,7 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         MapRead MapWrite Mkdir Mknod Open OpenChunks OpenSession Readdir Readlink Recall Release Removexattr
         Rename RenameWhiteout ResumeSession Rmdir SetLock Setattr Setxattr ShareChunk Statfs Suspect Symlink
         TellSize TestLock Unlink CreateStaged PathOf Publish ReaddirXattr ApplyChanges GrantDir LeaseDir
-        ListKeys UnlinkIf RecallDirs RenewDirs ChargeUpload JoinUpload;
+        ListKeys UnlinkIf RecallDirs RenewDirs ChargeUpload JoinUpload FinalizeWritten;
     protect: CopyTree CreateSnapshot DeleteSnapshot ListQuotas ListSnapshots ListTrash Pause Paused PurgeTrash
         DiffSnapshots QuotaNotice ReturnAllowances
         Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage SnapshotLimit StatfsAt Unpause;

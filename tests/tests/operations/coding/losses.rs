@@ -88,6 +88,16 @@ fn corrupt_fragments_are_replaced_and_a_lost_stripe_keeps_its_remaining_data() {
         let report = String::from_utf8(cluster.try_dfs(&["damaged"]).stdout).unwrap();
         (!report.contains("bytes 352256-704511")).then_some(report)
     });
+    // Calls wait for servers that are down, but not for those that were removed.
+    for server in
+        list(&cluster.json(&["server", "list"])["servers"]).iter().filter(|server| server["up"] == false)
+    {
+        _ = cluster.dfs(&["server", "remove", &server["addr"]["num"].to_string(), "--force"]);
+    }
+    for call in ["if=mnt/f of=/dev/null iflag=direct bs=1M", "if=model of=mnt/f conv=notrunc,fsync count=1"] {
+        let error = run(&cluster, &format!("timeout -s KILL 60 dd {call} 2>&1 || true"));
+        assert!(error.contains("Input/output error"), "{call}: {error}");
+    }
     run(&cluster, "dfs discard-damaged --yes mnt/f; fallocate -z -o 352256 -l 352256 model");
     assert_same(&cluster, "f", "model");
 }

@@ -1,6 +1,23 @@
-//! The restore of a metadata backup that is older than the fragments.
+//! The restore of a metadata backup that is older than the fragments and replicas.
 
-use super::{assert_same, run, start, wait_for_chunks, wait_until, wait_until_coded, wait_until_consistent};
+use dfs_tests::cluster::Cluster;
+
+use super::{
+    assert_same, chunks, run, start, wait_for_chunks, wait_until, wait_until_coded, wait_until_consistent,
+};
+
+fn restore_backup(cluster: &Cluster) {
+    for member in ["mount", "master1", "master2", "master3"] {
+        cluster.dev("kill", &[member]);
+    }
+    run(
+        cluster,
+        "rm -r cluster/master[123]; dfs restore backup --to cluster/master1; dfs dev start --dir cluster master1",
+    );
+    cluster.wait_for("the hold", |status| status["servers_waiting"] == 4);
+    let index = cluster.json(&["recover"])["last_index"].to_string();
+    _ = cluster.dfs(&["recover", "--accept-metadata-loss", &index]);
+}
 
 #[test]
 fn fragments_newer_than_the_backup_are_adopted() {
@@ -17,16 +34,7 @@ fn fragments_newer_than_the_backup_are_adopted() {
             .filter(|files| files.lines().count() != 16)
     });
 
-    for member in ["mount", "master1", "master2", "master3"] {
-        cluster.dev("kill", &[member]);
-    }
-    run(
-        &cluster,
-        "rm -r cluster/master[123]; dfs restore backup --to cluster/master1; dfs dev start --dir cluster master1",
-    );
-    cluster.wait_for("the hold", |status| status["servers_waiting"] == 4);
-    let index = cluster.json(&["recover"])["last_index"].to_string();
-    _ = cluster.dfs(&["recover", "--accept-metadata-loss", &index]);
+    restore_backup(&cluster);
     cluster.wait_for("the damage", |status| {
         status["replicas_unknown"] == 16 && status["chunks_unavailable"] == 4
     });
@@ -44,4 +52,71 @@ fn fragments_newer_than_the_backup_are_adopted() {
     run(&cluster, "echo more | tee -a model mnt/early >>mnt/late");
     ["early", "late"].into_iter().for_each(|name| assert_same(&cluster, name, "model"));
     wait_until_consistent(&cluster);
+}
+
+#[test]
+fn files_that_were_written_or_decoded_after_the_backup_are_whole() {
+    let cluster = start("--servers 4 --chunk-size 1MiB", "--lease-ms 3s --session-lease-ms 5s");
+    let names = ["appended", "recoded", "decoded"];
+    let user = "setpriv --reuid 1 --regid 1 --clear-groups";
+    run(
+        &cluster,
+        &format!(
+            "chmod 755 .; chmod 777 mnt; setfacl -m d:u:2:rwx mnt; dfs quota set mnt --bytes 1G; head -c 1000000 /dev/urandom >model
+            dfs goal set mnt --cold 2+1 --cold-after 0; for name in {}; do {user} cp model mnt/$name; done",
+            names.join(" ")
+        ),
+    );
+    wait_until_coded(&cluster, &names);
+    let fragments =
+        |name: &&str| chunks(&cluster, name)[0]["stripe"]["fragments"].as_array().unwrap().clone();
+    let old: Vec<String> =
+        names.iter().flat_map(fragments).map(|it| it["id"].as_str().unwrap().to_owned()).collect();
+    run(
+        &cluster,
+        "dfs backup backup; dfs goal set mnt/appended --cold-after 1h --cold 2+1; echo more >>mnt/appended; sync mnt/appended
+        cp model later; echo other | tee >(dd of=later conv=notrunc) | dd of=mnt/recoded conv=notrunc,fsync
+        dfs goal set mnt/decoded --cold off",
+    );
+    wait_until("the deletion of the old fragments", || {
+        Some(run(&cluster, "find cluster/cs*/disk/chunks -name '*.chunk'"))
+            .filter(|files| old.iter().any(|id| files.contains(id)))
+    });
+    wait_until_coded(&cluster, &["recoded"]);
+
+    restore_backup(&cluster);
+    cluster.wait_for("the damage", |status| status["servers_up"] == 4 && status["chunks_unavailable"] == 3);
+    cluster.dev("start", &["mount"]);
+    wait_until("the list of the damage", || {
+        Some(run(&cluster, "dfs damaged | grep -c ^/ || true")).filter(|it| it.trim() != "3")
+    });
+    for name in names {
+        let refusal = run(&cluster, &format!("dfs discard-damaged --yes mnt/{name} 2>&1 && exit 1 || true"));
+        assert!(refusal.contains("nothing was discarded"), "{refusal}");
+    }
+    assert!(!cluster.try_dfs(&["recover", "--delete-unknown", "--yes", "--force"]).status.success());
+
+    let adopted = cluster.dfs(&["recover", "--adopt-fragments"]);
+    assert!(
+        adopted.contains("Recovered 3 chunks")
+            && adopted.contains("/appended")
+            && !adopted.contains("/decoded"),
+        "{adopted}"
+    );
+    let assert_whole = || {
+        names
+            .iter()
+            .zip(["model", "later", "model"])
+            .for_each(|(name, local)| assert_same(&cluster, name, local))
+    };
+    assert_whole();
+    cluster.wait_for("the recoveries", |status| status["chunks_unavailable"] == 0);
+    _ = cluster.dfs(&["recover", "--delete-unknown", "--yes"]);
+    run(
+        &cluster,
+        &format!("echo again | tee -a model later | {user} tee -a mnt/appended mnt/recoded mnt/decoded"),
+    );
+    wait_until_coded(&cluster, &names);
+    wait_until_consistent(&cluster);
+    assert_whole();
 }
