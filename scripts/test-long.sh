@@ -13,6 +13,8 @@ say "protected files during lasting faults"
 "$bin/simulate" --seed 2001 --seeds 200 --degraded true
 say "erasure coding amid faults"
 "$bin/simulate" --seed 2201 --seeds 400 --coding true
+say "restores of the metadata"
+"$bin/simulate" --seed 2701 --seeds 200 --restore-metadata
 say "crowds amid faults"
 "$bin/simulate" --seed 2601 --seeds 20 --crowd 6,6,16,40
 say "large events with 300 simulated servers and clients"
