@@ -56,10 +56,11 @@ dfs damaged --acknowledge >/dev/null; dfs damaged >/dev/null
 # An unmount reports a loss once, and leaves the mount in place.
 dfs-fuse --credential $DFS_CREDENTIAL -o supervise helper
 pid=$(getfattr --only-values -n security.dfs-client helper | grep -o '"pid":[0-9]*' | cut -d: -f2)
-python3 -c 'import os, sys; file = os.open("helper/d/lost", os.O_WRONLY | os.O_CREAT); os.fsync(file); os.write(file, b"buffered"); os.kill(int(sys.argv[1]), 9)' $pid
+coproc python3 -uc 'import os, sys; file = os.open("helper/d/lost", os.O_WRONLY | os.O_CREAT); os.fsync(file); os.write(file, b"buffered"); os.kill(int(sys.argv[1]), 9); print(); input()' $pid
+read -r <&${COPROC[0]}
 ls helper/d >/dev/null 2>&1 || ls helper/d >/dev/null
 code=0; umount $PWD/helper 2> err || code=$?; [ $code = 32 ]; grep -q 'are lost' err
-umount $PWD/helper; not mountpoint -q helper
+echo >&${COPROC[1]}; wait; umount $PWD/helper; not mountpoint -q helper
 "#;
 
 #[test]

@@ -42,7 +42,7 @@ fn fragments_newer_than_the_backup_are_adopted() {
 
     assert_eq!(
         cluster.json(&["recover", "--adopt-fragments"]),
-        serde_json::json!({"adopted": 4, "damaged": 0})
+        serde_json::json!({"adopted": 4, "damaged": 0, "newer_inodes": []})
     );
     cluster.dev("start", &["mount"]);
     ["early", "late"].into_iter().for_each(|name| assert_same(&cluster, name, "model"));
