@@ -139,6 +139,7 @@ impl Core {
         self.recovery_tick();
         self.comparison_tick();
         self.crash_losses_tick();
+        self.log_outdated_connections();
         self.load_tick();
         self.coding_tick();
         self.repair_tick();

@@ -14,7 +14,6 @@ use dfs_proto::locks::{LockClass, LockKind, Locked, Range, RecordLocks, SESSION_
 use dfs_proto::meta::{CancelLock, LockClaim, LockGiven, LockHeld, LockSet, LockTested, SetLock, TestLock};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
 use dfs_proto::wal_index;
 
 use self::closing::{Closing, Query};
@@ -77,7 +76,7 @@ pub(crate) struct FileLocks {
     /// The number of locks and waiting requests of each session.
     counts: BTreeMap<SessionId, usize>,
     closing: Closing,
-    next_database_event: Micros,
+    databases: databases::Databases,
 }
 
 impl FileLocks {
@@ -171,7 +170,7 @@ impl FileLocks {
         claims: &[LockClaim],
         granted: &mut Vec<GrantedLock>,
     ) -> Result<(), ()> {
-        let (had, outdated) = (self.inodes_of(session), self.outdated_owners(session));
+        let had = self.inodes_of(session);
         for ino in &had {
             self.change(*ino, session, &mut Vec::new(), |inode| {
                 inode.waiting.retain(|waiting| waiting.owner.session != session);
@@ -199,7 +198,6 @@ impl FileLocks {
             }
             self.outdate_connections(ino);
         }
-        self.keep_outdated(outdated);
         // Serve the waiters only now, because the session has held the claimed ranges throughout.
         for ino in had {
             self.change(ino, session, granted, |_| true);
@@ -352,6 +350,9 @@ impl Core {
         }
         let mut granted = Vec::new();
         let set = self.coherence.locks.set(client.session, request, &mut granted)?;
+        if request.range == dfs_proto::wal_index::WRITER {
+            self.log_outdated_connections();
+        }
         self.notify_lock_waiters(granted);
         self.reply(client.caller, &set);
         Ok(())
@@ -428,7 +429,9 @@ impl Core {
         };
         let claims: Vec<LockClaim> = claims.iter().filter(open).copied().collect();
         let mut granted = Vec::new();
+        let outdated = self.outdated_indexes(session);
         let claimed = self.coherence.locks.claim(session, &claims, &mut granted);
+        outdated.into_iter().for_each(|ino| self.coherence.locks.keep_outdated(ino, session));
         self.notify_lock_waiters(granted);
         claimed.map_err(|()| {
             log::error!(

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::ids::{ChunkId, Ino, ServerNum, SessionId};
 use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,9 @@ pub struct Loss {
     pub is_torn: bool,
 }
 
+/// SQLite's WAL indexes, each with a session that has it open.
+pub type Connections = BTreeSet<(Ino, SessionId)>;
+
 #[derive(Clone, Debug, Default)]
 pub struct Durability {
     /// Nothing is tracked before [`DurabilityCommand::Begin`], because an older master could not read the checkpoints.
@@ -37,6 +40,8 @@ pub struct Durability {
     losses: CowTable<Loss>,
     /// The servers whose disks were restored from an older image, until all their chunks have been recovered or confirmed.
     restored: Arc<BTreeSet<ServerNum>>,
+    /// The connections whose database another session has written since they were opened.
+    outdated: Arc<Connections>,
 }
 
 /// Variants and fields are append-only.
@@ -57,6 +62,7 @@ pub enum DurabilityCommand {
     /// Precedes the registration of a server whose start counter has decreased.
     ServerRestored(ServerNum),
     Adopt(Box<Adoption>),
+    SetOutdated(Connections),
 }
 
 /// An entry of the checkpoint's section.
@@ -66,6 +72,7 @@ pub(super) enum Entry {
     Unsynced(ChunkId, u32),
     Loss(ChunkId, Loss),
     Restored(ServerNum),
+    Outdated(Ino, SessionId),
 }
 
 impl Durability {
@@ -88,6 +95,11 @@ impl Durability {
     #[must_use]
     pub fn is_restored(&self, server: ServerNum) -> bool {
         self.restored.contains(&server)
+    }
+
+    #[must_use]
+    pub fn outdated(&self) -> &Connections {
+        &self.outdated
     }
 
     pub(super) fn note_reconciled(&mut self, server: ServerNum) {
@@ -132,7 +144,14 @@ impl Durability {
         let unsynced = self.unsynced.iter().map(|(chunk, from)| Entry::Unsynced(ChunkId(chunk), *from));
         let losses = self.losses.iter().map(|(chunk, loss)| Entry::Loss(ChunkId(chunk), *loss));
         let restored = self.restored.iter().copied().map(Entry::Restored);
-        self.has_begun.then_some(Entry::Begun).into_iter().chain(unsynced).chain(losses).chain(restored)
+        let outdated = self.outdated.iter().map(|(ino, session)| Entry::Outdated(*ino, *session));
+        self.has_begun
+            .then_some(Entry::Begun)
+            .into_iter()
+            .chain(unsynced)
+            .chain(losses)
+            .chain(restored)
+            .chain(outdated)
     }
 
     pub(super) fn restore(&mut self, entry: Entry) {
@@ -142,6 +161,7 @@ impl Durability {
             Entry::Unsynced(chunk, from) => _ = self.unsynced.insert(chunk.0, from),
             Entry::Loss(chunk, loss) => _ = self.losses.insert(chunk.0, loss),
             Entry::Restored(server) => _ = Arc::make_mut(&mut self.restored).insert(server),
+            Entry::Outdated(ino, session) => _ = Arc::make_mut(&mut self.outdated).insert((ino, session)),
         }
     }
 }
@@ -168,6 +188,9 @@ impl State {
             DurabilityCommand::Acknowledge(chunk) => _ = self.durability.losses.remove(chunk.0),
             DurabilityCommand::ServerRestored(server) => {
                 Arc::make_mut(&mut self.durability.restored).insert(*server);
+            }
+            DurabilityCommand::SetOutdated(connections) => {
+                self.durability.outdated = Arc::new(connections.clone())
             }
             DurabilityCommand::Adopt(adoption) => return self.adopt_copy(at, adoption),
         }
@@ -209,8 +232,8 @@ impl State {
     pub(super) fn report_unsynced(&mut self, chunk: ChunkId) {
         let from = self.durability.unsynced.remove(chunk.0);
         let Some(meta) = self.chunks.get(chunk).filter(|_| self.durability.has_begun) else { return };
-        // A file that was sized before it was written has no growth.
-        if let Some(from) = from.or((!meta.synced).then_some(0)) {
+        // A file that was sized before it was written has no growth. An earlier loss has been reported or accepted.
+        if let Some(from) = from.or((!meta.synced && meta.lossy.0 == 0).then_some(0)) {
             self.durability.report(chunk, Loss { from, to: self.extent_of(&meta), is_torn: false });
         }
     }

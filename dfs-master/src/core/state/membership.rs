@@ -51,6 +51,9 @@ impl State {
             assert!(!new.members.is_empty(), "I14: {chunk} is left without a member");
             let last_active = new.members.iter().all(|server| meta.layout.replicas().contains(*server));
             assert!(last_active, "I14: {chunk} gets {:?} out of {:?}", new.members, meta.layout.replicas());
+            if new.lossy {
+                self.report_unsynced(chunk);
+            }
             self.chunks.update(chunk, |meta| {
                 meta.version = new.version;
                 meta.config = new.config;
@@ -60,9 +63,6 @@ impl State {
                     meta.lossy = new.version;
                 }
             });
-            if new.lossy {
-                self.report_unsynced(chunk);
-            }
             self.unmark_hot_unless_above_goal(chunk);
         }
         CommandResult::Done

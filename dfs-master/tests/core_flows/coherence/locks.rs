@@ -102,6 +102,35 @@ fn claim(ino: Ino) -> LockClaim {
 }
 
 #[test]
+fn outdated_sqlite_connection_stays_refused_after_a_reconnection_and_a_restart() {
+    use dfs_proto::wal_index::{self, ATTACHED, WRITER};
+
+    let mut cluster = Cluster::new(3, 3);
+    cluster.until(1_000, |cluster| cluster.core.state().durability.has_begun());
+    let (a, mut b) = (cluster.client(), cluster.client());
+    let ino = shared(&mut cluster, a, b);
+    let lock = |range, kind| SetLock { range, ..set_lock(ino, kind, None) };
+    for (client, range) in [(a, ATTACHED), (b, ATTACHED), (a, WRITER)] {
+        assert_eq!(cluster.call(client.conn, &lock(range, Some(LockKind::Read))), HELD);
+    }
+    cluster.call(a.conn, &CloseSession { settled: true }).unwrap();
+    let attached = LockClaim { range: ATTACHED, kind: LockKind::Read, ..claim(ino) };
+    for restarts in [false, true, true] {
+        if restarts {
+            cluster.restart(0);
+            cluster.rejoin_all();
+        }
+        cluster.run(500);
+        b = resume(&mut cluster, b, ino, vec![attached]).unwrap();
+        assert_eq!(cluster.call(b.conn, &lock(wal_index::WRITE, WRITE)), Err(Status::NoLocks));
+    }
+    assert_eq!(cluster.call(b.conn, &set_lock(ino, None, None)), HELD);
+    cluster.run(500);
+    assert!(cluster.core.state().durability.outdated().is_empty());
+    assert_eq!(cluster.call(b.conn, &lock(ATTACHED, Some(LockKind::Read))), HELD);
+}
+
+#[test]
 fn restarted_master_grants_no_lock_before_sessions_resume() {
     let mut cluster = Cluster::new(3, 3);
     let (a, b) = (cluster.client(), cluster.client());

@@ -749,6 +749,7 @@ fn durability_records_and_checkpoint_match_their_fixtures() {
         DurabilityCommand::Acknowledge(chunk),
         DurabilityCommand::ReportTorn(chunk),
         DurabilityCommand::ServerRestored(ServerNum(300)),
+        DurabilityCommand::SetOutdated([(Ino(9), dfs_proto::ids::SessionId(5))].into()),
         adopt(Pieces::Replicas {
             servers: vec![ServerNum(300)],
             version: ChunkVersion(7),

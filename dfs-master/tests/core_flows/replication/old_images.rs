@@ -97,6 +97,7 @@ fn restored_disk_is_remembered_across_restarts_before_its_recovery() {
     cluster.kill(old);
     cluster.server_mut(old).replicas.get_mut(&chunk).unwrap().failed = false;
     cluster.restart_from_checkpoint();
+    cluster.rejoin_all();
     cluster.revive(old, true);
     cluster.run(180_000);
     assert!(!cluster.meta(chunk).is_active(), "it was activated without the synced data");

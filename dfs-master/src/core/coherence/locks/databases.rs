@@ -8,10 +8,12 @@ use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::locks::{LockKind, Locked, Range};
 use dfs_proto::meta::SetLock;
 use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
 use dfs_proto::wal_index::{self, ATTACHED, OUTDATED, PENDING, WRITEBACK, WRITER};
 
 use super::{FileLocks, Inode, Owner};
 use crate::core::Core;
+use crate::core::state::durability::{Connections, DurabilityCommand};
 
 /// Each process that has an LMDB database open holds this lock on its lock file.
 const LMDB_ATTACHED: Range = Range { start: 0, end: 0 };
@@ -21,6 +23,15 @@ const DATABASE_LOCKS: Range = Range { start: PENDING.start, end: PENDING.start +
 const LOCKED_FILES_MAX: usize = 4096;
 /// SQLite repeats a refused lock many times, so a refusal causes at most one event in this time.
 const EVENT_INTERVAL_MS: u64 = 60_000;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Databases {
+    next_event: Micros,
+    /// The sessions that may have outdated connections to each WAL index.
+    outdated: Connections,
+    /// The set that this leader has logged last.
+    proposed: Option<Connections>,
+}
 
 impl Inode {
     /// Returns the sessions that have locked exactly this range.
@@ -42,29 +53,17 @@ impl FileLocks {
         self.outdate(ino, inode.held.iter().filter(is_outdated).copied().collect());
     }
 
-    /// Returns the session's outdated connections. Its client does not know of them, and would claim SQLite's lock again.
-    pub(super) fn outdated_owners(&self, session: SessionId) -> Vec<(Ino, Owner)> {
-        let of_file = |ino: Ino| {
-            let held = self.inodes.get(&ino).into_iter().flat_map(|inode| inode.held.iter());
-            held.filter(move |it| it.range == OUTDATED && it.owner.session == session)
-                .map(move |it| (ino, it.owner))
-        };
-        self.inodes_of(session).into_iter().flat_map(of_file).collect()
-    }
-
-    /// Marks these connections as outdated again, if they still exist.
-    pub(super) fn keep_outdated(&mut self, owners: Vec<(Ino, Owner)>) {
-        for (ino, owner) in owners {
-            let held = self.inodes.get(&ino).into_iter().flat_map(|inode| inode.held.iter());
-            self.outdate(
-                ino,
-                held.filter(|it| it.owner == owner && it.range.end == ATTACHED.end).copied().collect(),
-            );
-        }
+    /// Marks a session's connections to a WAL index as outdated again. Its client does not know of the mark, and has claimed
+    /// SQLite's lock.
+    pub(super) fn keep_outdated(&mut self, ino: Ino, session: SessionId) {
+        let held = self.inodes.get(&ino).into_iter().flat_map(|inode| inode.held.iter());
+        let connections = held.filter(|it| it.owner.session == session && it.range.end == ATTACHED.end);
+        self.outdate(ino, connections.copied().collect());
     }
 
     fn outdate(&mut self, ino: Ino, connections: Vec<Locked<Owner>>) {
         for Locked { owner, pid, .. } in connections {
+            self.databases.outdated.insert((ino, owner.session));
             self.change(ino, owner.session, &mut Vec::new(), |inode| {
                 inode.held.unlock(owner, ATTACHED);
                 inode.held.lock(owner, pid, OUTDATED, LockKind::Read);
@@ -88,6 +87,29 @@ impl FileLocks {
 }
 
 impl Core {
+    /// Returns the WAL indexes to which the session has outdated connections, by this leader's or an earlier one's knowledge.
+    pub(super) fn outdated_indexes(&self, session: SessionId) -> Vec<Ino> {
+        let locks = &self.coherence.locks;
+        let known = locks.databases.outdated.iter().filter(|(ino, of)| locks.is_outdated(*ino, *of));
+        let all = known.chain(self.state.durability.outdated());
+        all.filter(|(_, of)| *of == session).map(|(ino, _)| *ino).collect()
+    }
+
+    /// Logs the outdated connections if they have changed. The writer may be gone when the next leader needs them.
+    pub(crate) fn log_outdated_connections(&mut self) {
+        let (locks, logged) = (&mut self.coherence.locks, self.state.durability.outdated());
+        let mut now = std::mem::take(&mut locks.databases.outdated);
+        now.retain(|(ino, session)| locks.is_outdated(*ino, *session));
+        locks.databases.outdated.clone_from(&now);
+        let is_unresumed = |session| self.coherence.sessions.unresumed().any(|other| other == session);
+        now.extend(logged.iter().filter(|(_, session)| is_unresumed(*session)));
+        if now != *locks.databases.proposed.as_ref().unwrap_or(logged)
+            && self.propose_durability(DurabilityCommand::SetOutdated(now.clone())).is_some()
+        {
+            self.coherence.locks.databases.proposed = Some(now);
+        }
+    }
+
     /// Checks a request for a lock against the rules for WAL indexes.
     ///
     /// # Errors
@@ -163,7 +185,7 @@ impl Core {
     }
 
     fn report_shared_database(&mut self, ino: Ino, session: SessionId, kind: &str) {
-        let (next_event, now) = (&mut self.coherence.locks.next_database_event, self.now.mono);
+        let (next_event, now) = (&mut self.coherence.locks.databases.next_event, self.now.mono);
         if now < *next_event {
             return;
         }
