@@ -97,7 +97,7 @@ enum Command {
     /// Make everything that was written through a mount durable
     ///
     /// sync(1) does not reach dfs on most kernels, unless it is given a file. This command waits until all writes and changes are on
-    /// the cluster's disks, and fails if any were lost since its last call.
+    /// the cluster's disks, and fails if any were lost and no close, fsync or earlier call has reported that.
     Sync(sync::Args),
     /// List and restore deleted files and earlier versions
     #[command(subcommand)]

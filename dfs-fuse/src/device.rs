@@ -65,18 +65,18 @@ impl Device {
     /// Invalidates an inode's attributes. Returns false if the kernel does not have the inode.
     pub(crate) fn invalidate_attrs(&self, number: u64) -> io::Result<bool> {
         // A negative offset selects no pages.
-        self.invalidate_inode(number, -1)
+        self.invalidate_inode(number, -1, 0)
     }
 
     /// Invalidates an inode's attributes and pages, which for a directory hold its listing. Waits for readers of the
     /// pages.
     pub(crate) fn invalidate_pages(&self, number: u64) -> io::Result<bool> {
-        self.invalidate_inode(number, 0)
+        self.invalidate_inode(number, 0, 0)
     }
 
-    fn invalidate_inode(&self, number: u64, offset: i64) -> io::Result<bool> {
-        // Length 0 extends to the end of the file.
-        let len = 0_i64;
+    /// Invalidates the attributes, and the pages that overlap a range. A negative offset keeps all pages, and length 0 extends to the
+    /// end of the file.
+    pub(crate) fn invalidate_inode(&self, number: u64, offset: i64, len: i64) -> io::Result<bool> {
         let sent =
             self.notify(INVAL_INODE, &[&number.to_ne_bytes(), &offset.to_ne_bytes(), &len.to_ne_bytes()]);
         was_cached(sent)

@@ -283,8 +283,8 @@ impl Inodes {
         if conflicts {
             log::warn!(ino:%;
                 "a file is written through a shared mapping (mmap) here while another mount also writes it: mapped pages \
-                 are not coherent across mounts, so updates can be lost; use the file from one mount (SQLite: do not use \
-                 WAL mode); 'find MOUNTPOINT -inum {ino}' shows its name");
+                 are not coherent across mounts, so updates can be lost; use the file from one mount, unless it is the \
+                 -shm file of SQLite, which dfs protects; 'find MOUNTPOINT -inum {ino}' shows its name");
         }
     }
 

@@ -24,6 +24,7 @@ mod inodes;
 mod mount;
 mod notify;
 mod page_cache;
+mod page_reads;
 mod procfs;
 mod remount;
 mod restart;

@@ -6,7 +6,7 @@
 //! - No lock is held during a call into the kernel.
 //! - These threads serve no requests.
 //! - Only three replies wait for pages to be dropped: those to a direct write, an open, and the getattr before a read.
-//!   None of these requests holds a page.
+//!   None of these requests holds a page. A write through the cache waits only for pages that it does not hold ([`crate::page_reads`]).
 //! - Before pages are dropped, a task waits for the earlier reads, so that one slow read does not delay other inodes.
 //! - Waits on behalf of other clients have a timeout ([`crate::page_cache`]).
 //! - Attributes, for which other requests wait too, are invalidated by another thread ([`crate::callbacks`]).
@@ -19,8 +19,9 @@ use dfs_proto::ids::Ino;
 
 /// The kernel's caches of this mount.
 pub(crate) trait KernelCache: Send + Sync + 'static {
-    /// Invalidates the file's pages and attributes. Waits for in-flight requests on the pages.
-    fn invalidate_pages(&self, ino: Ino) -> io::Result<()>;
+    /// Invalidates the file's attributes, and its pages in `len` bytes from `offset`, or all if `len` is 0. Waits for in-flight
+    /// requests on the pages.
+    fn invalidate_pages(&self, ino: Ino, offset: u64, len: u64) -> io::Result<()>;
     /// Raises the cached file size to at least `size`. Waits for in-flight requests on the last page.
     fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()>;
 }
@@ -49,7 +50,7 @@ struct Job {
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
-    InvalidatePages,
+    InvalidatePages { offset: u64, len: u64 },
     RaiseSize(u64),
 }
 
@@ -63,7 +64,12 @@ pub(crate) fn channel() -> (Notify, Jobs) {
 impl Notify {
     /// See [`KernelCache::invalidate_pages`].
     pub(crate) async fn invalidate_pages(&self, ino: Ino) {
-        self.submit(ino, Action::InvalidatePages).await;
+        self.submit(ino, Action::InvalidatePages { offset: 0, len: 0 }).await;
+    }
+
+    /// Invalidates only the pages that overlap a range, which must not be empty.
+    pub(crate) async fn invalidate_range(&self, ino: Ino, range: std::ops::Range<u64>) {
+        self.submit(ino, Action::InvalidatePages { offset: range.start, len: range.end - range.start }).await;
     }
 
     /// See [`KernelCache::raise_size`].
@@ -88,7 +94,7 @@ impl Jobs {
             std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
                 while let Some(Job { ino, action, done }) = next(&jobs) {
                     let result = match action {
-                        Action::InvalidatePages => cache.invalidate_pages(ino),
+                        Action::InvalidatePages { offset, len } => cache.invalidate_pages(ino, offset, len),
                         Action::RaiseSize(size) => cache.raise_size(ino, size),
                     };
                     log_failure(ino, result);
@@ -121,7 +127,7 @@ mod tests {
     struct Fake(Mutex<mpsc::Receiver<()>>);
 
     impl KernelCache for Fake {
-        fn invalidate_pages(&self, ino: Ino) -> io::Result<()> {
+        fn invalidate_pages(&self, ino: Ino, _: u64, _: u64) -> io::Result<()> {
             if ino == Ino(7) {
                 self.0.lock().unwrap().recv().unwrap_err();
             }

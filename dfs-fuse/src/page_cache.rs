@@ -9,6 +9,7 @@
 //! in progress, which occupies one thread.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::inodes::{ForcedReply, Inodes, Mark, SharedWrite};
 use crate::notify::Notify;
+use crate::page_reads::{Overtaken, PageReads};
 use crate::procfs;
 
 /// The time to wait for a refresh. It exceeds the duration of a read whose server dies.
@@ -39,6 +41,7 @@ struct Shared {
     /// Held for map operations only.
     in_progress: Mutex<HashMap<Ino, InProgress>>,
     mapped: MappedWrite,
+    reads: PageReads,
 }
 
 /// Each clone represents an in-flight write of mapped pages.
@@ -63,11 +66,31 @@ struct Refresh {
 impl PageCache {
     pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify) -> PageCache {
         let (inodes, in_progress, mapped) = (Arc::clone(inodes), Mutex::default(), MappedWrite::default());
-        PageCache(Arc::new(Shared { inodes, notify, in_progress, mapped }))
+        PageCache(Arc::new(Shared { inodes, notify, in_progress, mapped, reads: PageReads::default() }))
     }
 
     pub(crate) fn mapped_write_begins(&self) -> MappedWrite {
         self.0.mapped.clone()
+    }
+
+    pub(crate) fn reads(&self) -> &PageReads {
+        &self.0.reads
+    }
+
+    /// Drops the pages that reads may have filled with older data than that of a write.
+    pub(crate) async fn drop_overtaken(&self, ino: Ino, written: Range<u64>, overtaken: Overtaken) {
+        let notify = self.0.notify.clone();
+        let dropping = tokio::spawn(async move {
+            for part in overtaken.parts {
+                notify.invalidate_range(ino, part).await;
+            }
+        });
+        drop(timeout(REFRESH_TIMEOUT, dropping).await);
+        if overtaken.is_incomplete && !written.is_empty() {
+            // The writer may hold one of these pages until it has its reply.
+            let notify = self.0.notify.clone();
+            tokio::spawn(async move { notify.invalidate_range(ino, written).await });
+        }
     }
 
     /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
@@ -181,7 +204,7 @@ mod tests {
     struct Fake(Mutex<mpsc::Receiver<()>>, UnboundedSender<(Ino, u64)>);
 
     impl KernelCache for Fake {
-        fn invalidate_pages(&self, ino: Ino) -> io::Result<()> {
+        fn invalidate_pages(&self, ino: Ino, _: u64, _: u64) -> io::Result<()> {
             if ino == HELD {
                 self.0.lock().unwrap().recv().unwrap_err();
             }

@@ -206,7 +206,7 @@ fn print_result(adopted: u64, newer: &[String], left: usize, allow_older: bool) 
     }
     if left > 0 {
         say!(
-            "Still damaged: {left}; see `dfs damaged`. Start or remove the servers that are down, and repeat this command."
+            "Still damaged: {left}; see `dfs damaged`. If servers are down, start or remove them, and repeat this command. Data that was deleted since the backup needs `dfs discard-damaged`."
         );
         if !allow_older {
             say!(

@@ -1,8 +1,9 @@
 //! Serves open files: open, create, read, write, flush, fsync and release.
 
 use std::ffi::OsStr;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::os::unix::ffi::OsStrExt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -289,6 +290,10 @@ pub(crate) fn read(
     reply: ReplyData,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
+    if fills_pages {
+        let (request, end) = (Interrupts::current() & !RESENT, offset.saturating_add(size.into()));
+        shared.pages.reads().begins(request, file.ino(), offset..end);
+    }
     let accesses = file.is_access(!fills_pages && shared.is_strictatime());
     let buffered = if accesses { None } else { shared.client.try_read(&file, offset, size) };
     match buffered {
@@ -339,9 +344,8 @@ pub(crate) fn write(
     reply: ReplyWrite,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let ino = file.ino();
     let Write { offset, append, drops_privileges, mapped, flags } = how;
-    let end = offset.saturating_add(data.len() as u64);
+    let (ino, end) = (file.ino(), offset.saturating_add(data.len() as u64));
     if mapped {
         if file.append_only {
             return reply.error(Errno::EPERM);
@@ -358,6 +362,7 @@ pub(crate) fn write(
     // exempt: its data is already in the page, and an invalidation would wait for this very write.
     let has_cached_pages = !mapped && file.direct && shared.inodes.has_pages(ino);
     let is_guarded = mapped && shared.may_be_foreign_index(&file);
+    let through_cache = (!mapped && !file.direct).then(|| (Interrupts::current() & !RESENT, offset..end));
     if no_privileges
         && !is_guarded
         && in_order
@@ -367,7 +372,11 @@ pub(crate) fn write(
     {
         shared.inodes.written(ino, end);
         shared.note_write(&file);
-        return reply_write(result.map_err(code), reply);
+        let Some(dropped) = shared.drop_overtaken(ino, through_cache) else {
+            return reply_write(result.map_err(code), reply);
+        };
+        let dropped = async move { (dropped.await, result).1 };
+        return shared.tasks.run(caller.pid, dropped, move |result| reply_write(result, reply));
     }
     // The reader thread reuses its buffer as soon as this function returns.
     let data = Bytes::copy_from_slice(data);
@@ -396,6 +405,9 @@ pub(crate) fn write(
         } else if has_cached_pages {
             fs.client.forget_pages(ino).await;
         }
+        if let Some(dropped) = fs.drop_overtaken(ino, through_cache) {
+            dropped.await;
+        }
         let written = result?;
         if syncs {
             let datasync = flags & libc::O_SYNC != libc::O_SYNC;
@@ -420,6 +432,18 @@ pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 }
 
 impl Shared {
+    /// Returns the work that an applied write must wait for, if reads have overtaken it. `write` has its request ID and range.
+    fn drop_overtaken(
+        &self,
+        ino: Ino,
+        write: Option<(u64, Range<u64>)>,
+    ) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
+        let (request, written) = write?;
+        let overtaken = self.pages.reads().overtaking(request, ino, &written)?;
+        let pages = self.pages.clone();
+        Some(Box::pin(async move { pages.drop_overtaken(ino, written, overtaken).await }))
+    }
+
     /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.
     pub(super) fn note_sync(&self, file: &Opened) {
         self.review(file);

@@ -90,8 +90,10 @@ pub(crate) struct Kernel {
 }
 
 impl KernelCache for Kernel {
-    fn invalidate_pages(&self, ino: Ino) -> io::Result<()> {
-        self.device.invalidate_pages(self.numbers.number(ino).0).map(drop)
+    fn invalidate_pages(&self, ino: Ino, offset: u64, len: u64) -> io::Result<()> {
+        self.device
+            .invalidate_inode(self.numbers.number(ino).0, offset.cast_signed(), len.cast_signed())
+            .map(drop)
     }
 
     fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()> {

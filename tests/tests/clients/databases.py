@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import fcntl
+import mmap
 import multiprocessing
 import os
 import sqlite3
@@ -137,6 +138,27 @@ def lmdb_has_a_writer_on_one_mount_only():
         assert not is_refused(SECOND, "other", "other.lock", True)
 
 
+def mapping_shows_each_write_beside_a_reader():
+    """LMDB writes with pwrite and reads through a mapping. The file's ACL slows its writes, and the reader drops its pages."""
+    path = f"{FIRST}/mapped"
+    with open(path, "w+b", buffering=0) as file:
+        file.write(bytes(8192))
+        mapping, end = mmap.mmap(file.fileno(), 8192, prot=mmap.PROT_READ), time.monotonic() + 2
+        if not os.fork():
+            while time.monotonic() < end:
+                with open(path, "r+b", buffering=0) as other:
+                    other.read(100)
+                time.sleep(0.005)
+            os._exit(0)
+        writer, count = os.open(path, os.O_WRONLY | os.O_DSYNC), 0
+        while time.monotonic() < end:
+            count += 1
+            os.pwrite(writer, count.to_bytes(8, "little"), 16)
+            assert mapping[16:24] == count.to_bytes(8, "little"), count
+        os.close(writer)
+        os.wait()
+
+
 def exempt_mounts_are_not_refused():
     create("d.db").close()
     both = [Process(mount, "d.db") for mount in EXEMPT]
@@ -150,4 +172,5 @@ running_writer_keeps_its_database()
 readers_share_a_database_until_one_writes()
 outdated_reader_cannot_write_later()
 lmdb_has_a_writer_on_one_mount_only()
+mapping_shows_each_write_beside_a_reader()
 exempt_mounts_are_not_refused()

@@ -58,7 +58,9 @@ fn dead_server_is_logged_removed_and_readmitted() {
     wait_for_event(&cluster, "server-down");
     cluster.wait_for("the mirror to age", |status| mirror_age(status) > Some(4_000));
     assert_eq!(events(&cluster, "SERVER_DOWN"), events(&cluster, "server-down"));
-    assert!(refusal(&cluster.try_dfs(&["events", "--kind", "crash"])).contains("server-down, server-joined"));
+    assert!(
+        refusal(&cluster.try_dfs(&["events", "--kind", "meteor"])).contains("server-down, server-joined")
+    );
     sh(&cluster.local("cluster/log"), "grep -q 'is down: connection lost' master*");
     let _ = cluster.dfs(&["server", "remove", &name]);
     wait_for_event(&cluster, "repair-finished");

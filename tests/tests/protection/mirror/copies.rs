@@ -29,7 +29,7 @@ holds two ends "$max a,m,,"; holds two grows "$((late + 1)) a,,z,"; holds two sh
 # A comparison of the whole trees searches the target's files too.
 truncate -s 1 ends; truncate -s $max ends; poke ends $late y; dfs snapshot remove . two; snap three
 is false copied .incremental; holds three ends "$max a,,y,"; says equals timeout 120 dfs mirror verify "$T"
-is $late python3 -c "import os; print(os.lseek(os.open('$T/.snapshots/three/ends', os.O_RDONLY), 1 << 30, os.SEEK_DATA))"
+is $((late / 4096 * 4096)) python3 -c "import os; print(os.lseek(os.open('$T/.snapshots/three/ends', os.O_RDONLY), 1 << 30, os.SEEK_DATA))"
 "#;
 
 fn follow_random_changes(source: &[&str], target: &[&str], seeds: &str) {
