@@ -98,6 +98,8 @@ fn assert_covers_all_operations(requests: &[Message]) {
     use Op::*;
     // These name no inode, or only use or end what the session holds.
     let exempt = [Statfs, Suspect, CalledBack, Paused, ReturnAllowances, Release, GrantBack, ApplyChanges];
+    // This only hastens the finalization of idle chunks, whose files may have left the export since they were written.
+    let exempt = exempt.into_iter().chain([FinalizeWritten]);
     let covered: BTreeSet<Op> = requests.iter().map(|request| request.out.op).chain(exempt).collect();
     let on_inodes =
         Op::ALL.iter().copied().filter(|op| (ListKeys.code()..Recall.code()).contains(&op.code()));
