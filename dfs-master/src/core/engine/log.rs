@@ -13,6 +13,7 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::offline::TERMS_KEPT;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::{Command, Origin, Record};
+use crate::core::state::durability::DurabilityCommand;
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry};
 
 /// A record must fit one message to a follower.
@@ -248,6 +249,12 @@ impl Core {
         }
         self.engine.pending.insert(id.index, Pending { term: id.term, origin, then, file });
         Ok(id.index)
+    }
+
+    /// Proposes a record of format 14, once every master supports that. Returns its index.
+    pub(crate) fn propose_durability(&mut self, command: DurabilityCommand) -> Option<LogIndex> {
+        let has_begun = self.state.durability.has_begun();
+        has_begun.then(|| self.propose(None, Command::Durability(command), Then::Nothing).ok()).flatten()
     }
 
     /// Proposes an internal command that has no caller. Returns whether it was accepted.

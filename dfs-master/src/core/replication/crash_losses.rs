@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::admin::Severity;
-use dfs_proto::ids::{ChunkId, Ino, LogIndex};
+use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::dispatch::continuations::Then;
 use crate::core::state::command::{Command, DURABILITY_VERSION};
 use crate::core::state::durability::DurabilityCommand;
 
@@ -23,12 +22,6 @@ pub(super) struct CrashLosses {
 }
 
 impl Core {
-    /// Proposes a record of format 14, once every master supports that. Returns its index.
-    pub(crate) fn propose_durability(&mut self, command: DurabilityCommand) -> Option<LogIndex> {
-        let has_begun = self.state.durability.has_begun();
-        has_begun.then(|| self.propose(None, Command::Durability(command), Then::Nothing).ok()).flatten()
-    }
-
     /// Queues an event if the applied record has left the chunk with a report.
     pub(crate) fn announce_crash_loss(&mut self, chunk: ChunkId) {
         if self.state.durability.loss(chunk).is_some() {
