@@ -205,6 +205,12 @@ impl Run {
         let report = self.request(&Recover { accept: None }).await?;
         ensure!(report.hold.is_some(), "the restored master is not on hold");
         self.request(&Recover { accept: Some(report.last_index) }).await?;
+        // A server that registers while that is being logged starts another hold.
+        self.shared.sleep_us(100_000).await;
+        let report = self.request(&Recover { accept: None }).await?;
+        if report.hold.is_some() {
+            self.request(&Recover { accept: Some(report.last_index) }).await?;
+        }
         if self.rng.coin() {
             let (server, power) = (Node::Server(u16::try_from(self.below(SERVERS.into()))?), self.rng.coin());
             self.shared.act(|world| {

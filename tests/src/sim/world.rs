@@ -386,6 +386,18 @@ impl World {
         self.lossy_power_cut || self.faults.contains_key(FAILED_SYNCS)
     }
 
+    /// Returns whether some chunk cannot be read or recovered without a server that the operator has removed.
+    #[must_use]
+    pub fn needs_removed_server(&self) -> bool {
+        self.masters.state().is_some_and(|state| {
+            state.chunks.iter_from(dfs_proto::ids::ChunkId(0)).any(|(_, meta)| {
+                let left = meta.layout.holders().filter(|server| !state.servers.is_removed(*server)).count();
+                let needed = meta.layout.stripe().map_or(1, |stripe| stripe.shape.code.data.into());
+                left < needed || (!meta.is_active() && left < meta.layout.holders().count())
+            })
+        })
+    }
+
     /// Returns whether disks may be, or may have been, full or unable to accept new data.
     #[must_use]
     pub fn may_lack_space(&self) -> bool {
