@@ -29,17 +29,23 @@ pub fn parse(table: &[u8]) -> impl Iterator<Item = Entry> {
     })
 }
 
+/// Escapes a field of fstab, or of another of libmount's tables.
+#[must_use]
+pub fn escape(field: &[u8]) -> Vec<u8> {
+    let escaped = |byte: &u8| match byte {
+        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
+        _ => vec![*byte],
+    };
+    field.iter().flat_map(escaped).collect()
+}
+
 impl Entry {
     /// Returns the line for a filesystem that is neither dumped nor checked.
     #[must_use]
     pub fn line(&self) -> Vec<u8> {
-        let escape = |byte: &u8| match byte {
-            b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
-            _ => vec![*byte],
-        };
         let fields: [&OsStr; 4] =
             [self.source.as_ref(), self.at.as_ref(), self.fs_type.as_ref(), self.options.as_ref()];
-        let fields = fields.map(|field| field.as_bytes().iter().flat_map(escape).collect::<Vec<u8>>());
+        let fields = fields.map(|field| escape(field.as_bytes()));
         [fields.join(&b' '), b" 0 0\n".to_vec()].concat()
     }
 

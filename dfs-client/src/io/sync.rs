@@ -85,7 +85,7 @@ impl<N: Net> Io<N> {
         others.and(own)
     }
 
-    /// Syncs chunks, and tells the master that they are durable up to `synced_size`.
+    /// Syncs chunks, and reports to the master that they are durable up to `synced_size`.
     pub(super) async fn sync_and_record(
         &self,
         inode: &Arc<Inode>,

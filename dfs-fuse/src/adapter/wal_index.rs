@@ -1,5 +1,5 @@
-//! This mount's part in confining the writers of a SQLite database in WAL mode to one mount: it tells the master who writes. The
-//! master refuses the other mounts. `docs/design/coherence.md` has the rules, and [`wal_index`] the ranges.
+//! Registers this mount's processes with the master as writers of a SQLite database in WAL mode, so that the master refuses the
+//! other mounts. `docs/design/coherence.md` has the rules, and [`wal_index`] the ranges.
 
 use std::future::Pending;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -9,6 +9,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use dfs_daemon::fstab::escape;
+
 use crate::config::Options;
 
 const DIR: &str = "/run/mount";
@@ -41,12 +43,4 @@ fn add_in(dir: &Path, source: &[u8], target: &Path) -> io::Result<()> {
     file.write_all(&text)?;
     file.set_permissions(PermissionsExt::from_mode(0o644))?;
     std::fs::rename(next, table)
-}
-
-fn escape(field: &[u8]) -> Vec<u8> {
-    let escaped = |byte: &u8| match byte {
-        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
-        _ => vec![*byte],
-    };
-    field.iter().flat_map(escaped).collect()
 }
