@@ -59,6 +59,17 @@ macro_rules! request {
             const OP: Op = Op::$name;
             type Reply = $reply;
         }
+
+        #[cfg(debug_assertions)]
+        impl $name {
+            /// Instantiates both decoders here. Development builds then share them, instead of compiling them in every crate.
+            #[doc(hidden)]
+            #[inline(never)]
+            pub fn share_decoders(bytes: &[u8]) -> bool {
+                $crate::frame::decode_message::<$name>(bytes).is_ok()
+                    || $crate::frame::decode_message::<$reply>(bytes).is_ok()
+            }
+        }
     };
 }
 pub(crate) use request;
