@@ -4,7 +4,7 @@
 
 use anyhow::{Context, ensure};
 use dfs_auth::{Authority, MasterFiles};
-use dfs_master::wal::{self, EntryId, Identity, LogConfig};
+use dfs_master::wal::{self, EntryId, Identity};
 use dfs_proto::ids::{ClusterId, Generation};
 use dfs_proto::words::shell_word;
 
@@ -34,7 +34,7 @@ pub(crate) fn run(args: &Init) -> anyhow::Result<()> {
             MasterFiles::DIR
         );
         let created = args.secure.then(|| provision(args, identity.cluster)).transpose().and_then(|done| {
-            wal::complete(&disk, &identity, LogConfig::default(), EntryId::default()).context(at.clone())?;
+            wal::complete(&disk, &identity, crate::log_config(), EntryId::default()).context(at.clone())?;
             Ok(done)
         });
         if created.is_err() && !args.data.join(wal::IDENTITY).exists() {

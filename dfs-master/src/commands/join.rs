@@ -10,7 +10,7 @@ use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::state::command::VERSION;
 use dfs_master::wal::member::Member;
-use dfs_master::wal::{self, EntryId, Identity, LogConfig};
+use dfs_master::wal::{self, EntryId, Identity};
 use dfs_proto::conn::{
     CallError, Conn, Endpoint, GROUPS, Hello, LeaderDial, MasterList, Masters, PeerAddr, Role, host_name,
     port,
@@ -37,7 +37,7 @@ pub(crate) fn run(args: &Join) -> anyhow::Result<()> {
 fn join(args: &Join, disk: &RealDisk) -> anyhow::Result<()> {
     let at = shell_word(&args.data);
     // A member whose directory cannot be created would have to be removed again.
-    let needed = 2 * LogConfig::default().segment_bytes;
+    let needed = 2 * crate::log_config().segment_bytes;
     if disk.space().is_ok_and(|space| space.free < needed) {
         bail!("{at} has less than {} MiB free, which the log needs", needed >> 20);
     }
@@ -53,7 +53,7 @@ fn join(args: &Join, disk: &RealDisk) -> anyhow::Result<()> {
     let JoinMaster { name, address, .. } = request;
     let create = || {
         Member::joined(id, group, name, address.clone(), masters).store(disk)?;
-        anyhow::Ok(wal::complete(disk, &identity, LogConfig::default(), EntryId::default())?)
+        anyhow::Ok(wal::complete(disk, &identity, crate::log_config(), EntryId::default())?)
     };
     create().with_context(|| format!("cannot create {at}; undo the join with `dfs master remove {id}`"))?;
     let listen = match Endpoint::parse(&address, port::MASTER)?.port() {

@@ -13,7 +13,7 @@ use dfs_auth::Authority;
 use dfs_disk::Disk as _;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::rebuild::{Disk, Options, Rebuilt, RemarkKind, Report, rebuild};
-use dfs_master::wal::{self, CheckpointStore, Identity, LogConfig};
+use dfs_master::wal::{self, CheckpointStore, Identity};
 use dfs_proto::listing::{Line, ListedDisk};
 use dfs_proto::words::printable;
 
@@ -156,7 +156,7 @@ fn write(dir: &Path, rebuilt: &Rebuilt, is_secure: bool) -> anyhow::Result<Optio
     writer.finish()?;
     let provision = || secure::provision(dir, &Authority::create(*cluster)?, secure::options());
     let provisioned = is_secure.then(provision).transpose()?;
-    wal::complete(&disk, &identity, LogConfig::default(), *at)?;
+    wal::complete(&disk, &identity, crate::log_config(), *at)?;
     // Verify the directory by reading it as a start and `dfs fsck --master-dir` do.
     let findings = fsck::findings(dir, &disk);
     if !matches!(&findings, Ok(0)) {

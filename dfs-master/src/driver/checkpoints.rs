@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dfs_master::core::Input;
 use dfs_master::core::state::checkpoint::StateCheckpoint;
-use dfs_master::wal::{CheckpointError, CheckpointStore, EntryId, LogConfig};
+use dfs_master::wal::{CheckpointError, CheckpointStore, EntryId};
 use dfs_proto::ids::{LogIndex, Term};
 
 use super::clock;
@@ -79,7 +79,7 @@ impl Driver {
     fn write_checkpoint(&self, id: EntryId, image: &StateCheckpoint) -> Result<(), CheckpointError> {
         let store = CheckpointStore::new(self.disk.clone(), &self.identity);
         // Leave space for one log segment, because the log keeps growing meanwhile.
-        store.check_free_space(LogConfig::default().segment_bytes)?;
+        store.check_free_space(crate::log_config().segment_bytes)?;
         let mut writer = store.begin(id, image.conf(), image.sections())?;
         image.write(&mut |section, block| writer.block(section, block))?;
         writer.finish()?;

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use dfs_disk::Disk;
 use dfs_master::core::io::{DiskSpace, Input};
-use dfs_master::wal::LogConfig;
 
 use super::{Driver, clock};
 
 impl Driver {
     pub(crate) fn measure_disk(self: &Arc<Driver>) {
         let Ok(space) = self.disk.space() else { return };
-        let segment = LogConfig::default().segment_bytes;
+        let segment = crate::log_config().segment_bytes;
         let mut inner = self.lock();
         // The filesystem's own metadata takes some of the free space.
         inner.sync.note_space(space.free >= segment + segment / 8);

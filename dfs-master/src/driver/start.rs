@@ -10,9 +10,7 @@ use dfs_disk::real::RealDisk;
 use dfs_master::core::state::checkpoint::{ReadError, StateCheckpoint};
 use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint};
 use dfs_master::wal::member::{self, Member};
-use dfs_master::wal::{
-    self, ConfState, EntryKind, Identity, IdentityError, LogConfig, LogWriter, NodeId, Options,
-};
+use dfs_master::wal::{self, ConfState, EntryKind, Identity, IdentityError, LogWriter, NodeId, Options};
 use dfs_proto::conn::{Keyring, host_name};
 use dfs_proto::ids::LogIndex;
 use dfs_proto::security::Mode;
@@ -169,7 +167,7 @@ pub(crate) fn recover(
         log::warn!("--metadata-sync interval has no effect: a group of masters always syncs its log");
     }
     let identity = *log.identity();
-    let log = log.into_writer(LogConfig::default())?;
+    let log = log.into_writer(crate::log_config())?;
     startup.stage(&format!("replaying {} log records", state.entries.len()));
     let config =
         CoreConfig { beyond_loopback, ..config(run, &identity, member.unwrap_or_else(Member::first), port)? };
