@@ -3,6 +3,8 @@
 
 mod group;
 mod secure;
+mod shared;
+mod watch;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -12,9 +14,13 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
+use dfs_proto::admin::{ClusterStatus, ServerList};
+use dfs_proto::request::Request;
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
+use self::shared::Share;
+use self::watch::Watch;
 use crate::real::volume::{FsKind, Volume};
 
 pub use self::group::{MountProcess, is_healthy, names};
@@ -26,8 +32,9 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// A running cluster.
 #[derive(Debug)]
 pub struct Cluster {
-    /// Declared first, so that it is unmounted before the directory is removed.
-    _volume: Option<Volume>,
+    /// These two come first, so that they are unmounted before the directory is removed.
+    volume: Option<Volume>,
+    share: Option<Share>,
     dir: TempDir,
     bin: PathBuf,
     /// Dropping this ends the thread that enforces [`LIMIT`].
@@ -67,18 +74,24 @@ impl Cluster {
 
     /// Starts a cluster. With `volume_bytes`, its servers share a new filesystem of that size.
     fn start(args: &[&str], volume_bytes: Option<u64>) -> Cluster {
-        // Use a real disk: tmpfs lacks features that the chunk store needs.
-        let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-        let dir = TempDir::with_prefix_in("dfs-test.", base).expect("temporary directory");
-        let volume = volume_bytes.map(|bytes| {
-            let (image, at) = (dir.path().join("cluster.img"), dir.path().join("cluster"));
+        let mut cluster = Cluster::empty();
+        cluster.volume = volume_bytes.map(|bytes| {
+            let (image, at) = (cluster.local("cluster.img"), cluster.local("cluster"));
             let volume =
                 Volume::create(FsKind::Ext4, &image, bytes, &at).expect("a filesystem for the cluster");
             std::fs::remove_dir(at.join("lost+found")).expect("an empty filesystem");
             volume
         });
+        let mount = cluster.mount().display().to_string();
+        cluster.dev("up", &[&["--mount", &mount], args].concat());
+        cluster
+    }
+
+    /// Creates the directory, and the thread that enforces [`LIMIT`].
+    fn empty() -> Cluster {
+        let dir = TempDir::with_prefix_in("dfs-test.", scratch_dir()).expect("temporary directory");
         let (alive, watched) = channel();
-        let cluster = Cluster { _volume: volume, dir, bin: binaries(), _alive: alive };
+        let cluster = Cluster { volume: None, share: None, dir, bin: binaries(), _alive: alive };
         let (dir, bin) = (cluster.dir.path().to_path_buf(), cluster.bin.clone());
         thread::spawn(move || {
             if watched.recv_timeout(LIMIT) == Err(RecvTimeoutError::Timeout) {
@@ -88,22 +101,22 @@ impl Cluster {
                 drop(std::io::stderr().write_all(message.as_bytes()));
                 // Kill the client first: a new process closes its copies of this one's descriptors on the mount, and
                 // could block there too.
-                signal(&dir, "mount", Signal::KILL);
-                down(&bin, &dir);
+                if dir.join("cluster").is_symlink() {
+                    signal(&dir.join("mount.pid"), Signal::KILL);
+                } else {
+                    signal(&dir.join("cluster/run/mount.pid"), Signal::KILL);
+                    down(&bin, &dir);
+                }
             }
         });
-        let mount = cluster.mount().display().to_string();
-        let mut all = vec!["--mount", &mount];
-        all.extend_from_slice(args);
-        cluster.dev("up", &all);
         cluster
     }
 
     /// Waits until the counts of chunks in `dfs status` come from a scan that started after this call.
     pub fn wait_for_scan(&self) {
-        let scans = || self.json(&["server", "list"])["passes"].as_u64().expect("a count of scans");
-        let earlier = scans();
-        self.wait_for("a new scan", |_| scans() > earlier + 1);
+        let scans = |list: &serde_json::Value| list["passes"].as_u64().expect("a count of scans");
+        let earlier = scans(&self.json(&["server", "list"]));
+        self.poll("a new scan", &ServerList {}, &["server", "list"], |list| scans(list) > earlier + 1);
     }
 
     /// Waits until a scan that started after this call has found no open chunk, and the log is durable.
@@ -164,6 +177,7 @@ impl Cluster {
     /// # Panics
     /// When it fails.
     pub fn dev(&self, command: &str, args: &[&str]) -> String {
+        assert!(self.share.is_none() || ["addr", "admin"].contains(&command), "the cluster is shared");
         let state = self.dir.path().join("cluster");
         let mut run = self.command("dfs");
         run.arg("dev").arg(command).arg("--dir").arg(state).args(args);
@@ -173,16 +187,18 @@ impl Cluster {
     /// Resumes a paused member without starting a process. A new process would first close its copies of this one's
     /// descriptors on the mount, and could wait for the paused member.
     pub fn resume(&self, member: &str) {
-        signal(self.dir.path(), member, Signal::CONT);
+        self.send_signal(member, Signal::CONT);
     }
 
     /// Sends a signal to a member within microseconds. It starts no process, and does not wait for the effect.
     pub fn send_signal(&self, member: &str, with: Signal) {
-        signal(self.dir.path(), member, with);
+        assert!(self.share.is_none(), "the cluster is shared");
+        signal(&self.local(&format!("cluster/run/{member}.pid")), with);
     }
 
-    /// Returns what `dfs dev addr` prints. Polls would otherwise start twice as many processes.
-    fn master_addrs(&self) -> String {
+    /// Returns what `dfs dev addr` prints, without starting a process.
+    #[must_use]
+    pub fn master_addrs(&self) -> String {
         let names = std::iter::once("master".to_owned()).chain((1..=9).map(|n| format!("master{n}")));
         let read = |name| std::fs::read_to_string(self.local(&format!("cluster/run/{name}.addr"))).ok();
         names.filter_map(read).map(|addr| addr.trim().to_owned()).collect::<Vec<_>>().join(",")
@@ -286,15 +302,19 @@ impl Cluster {
         let second =
             (2..100).map(|n| self.local(&format!("mount{n}"))).find(|path| std::fs::create_dir(path).is_ok());
         let second = second.expect("a directory to mount at");
-        let master = self.dev("addr", &[]);
         let mount = self
             .command("dfs-fuse")
             .env("DFS_STATE_DIR", self.local("cluster/credentials/mount"))
-            .args(["--master", master.trim(), "-o", options])
+            .args(["--master", &self.master_addrs(), "-o", &self.mount_options(options)])
             .arg(&second)
             .status();
         assert!(mount.expect("dfs-fuse runs").success());
         SecondMount(second)
+    }
+
+    /// Confines a mount of a shared cluster to the test's directory.
+    fn mount_options(&self, options: &str) -> String {
+        self.share.as_ref().map_or_else(|| options.to_owned(), |it| format!("subdir={},{options}", it.subdir))
     }
 
     /// Returns the names of the servers that hold the file's first chunk, the primary first.
@@ -313,13 +333,26 @@ impl Cluster {
     /// # Panics
     /// When it does not hold in time.
     pub fn wait_for(&self, what: &str, ready: impl Fn(&serde_json::Value) -> bool) {
+        self.poll(what, &ClusterStatus {}, &["status"], ready);
+    }
+
+    /// Polls the JSON of `command`, which is the reply to `request`.
+    fn poll<R: Request>(
+        &self,
+        what: &str,
+        request: &R,
+        command: &[&str],
+        ready: impl Fn(&serde_json::Value) -> bool,
+    ) {
+        let mut watch = Watch::new(self);
         for _ in 0..600 {
-            if ready(&self.json(&["status"])) {
+            let reply = watch.call(request).map(|reply| serde_json::to_value(reply).expect("JSON"));
+            if ready(&reply.unwrap_or_else(|| self.json(command))) {
                 return;
             }
             thread::sleep(Duration::from_millis(100));
         }
-        panic!("not within a minute: {what}; {}", self.json(&["status"]));
+        panic!("not within a minute: {what}; {}", self.json(command));
     }
 
     /// Returns the last lines of every process's log, for a failing test's message.
@@ -334,8 +367,16 @@ impl Drop for Cluster {
         if thread::panicking() {
             eprintln!("{}", self.logs());
         }
-        down(&self.bin, self.dir.path());
+        if self.share.is_none() {
+            down(&self.bin, self.dir.path());
+        }
     }
+}
+
+/// Returns the parent of the tests' directories. It is on a real disk: tmpfs lacks features that the chunk store needs.
+#[must_use]
+pub fn scratch_dir() -> PathBuf {
+    std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
 }
 
 fn logs(dir: &Path) -> String {
@@ -349,19 +390,22 @@ fn logs(dir: &Path) -> String {
     all
 }
 
-fn signal(dir: &Path, member: &str, signal: Signal) {
-    let pid = std::fs::read_to_string(dir.join(format!("cluster/run/{member}.pid"))).unwrap_or_default();
+fn signal(pid_file: &Path, signal: Signal) {
+    let pid = std::fs::read_to_string(pid_file).unwrap_or_default();
     if let Some(pid) = pid.trim().parse().ok().and_then(Pid::from_raw) {
         _ = rustix::process::kill_process(pid, signal);
     }
 }
 
-fn down(bin: &Path, dir: &Path) {
+/// Stops the cluster below `dir`, and returns whether that succeeded.
+fn down(bin: &Path, dir: &Path) -> bool {
     let state = dir.join("cluster");
     let down = Command::new(bin.join("dfs")).args(["dev", "down", "--dir"]).arg(state).output();
-    if !down.as_ref().is_ok_and(|o| o.status.success()) {
+    let is_down = down.as_ref().is_ok_and(|o| o.status.success());
+    if !is_down {
         eprintln!("dfs dev down: {down:?}");
     }
+    is_down
 }
 
 /// An additional mount, which is unmounted on drop.

@@ -22,6 +22,8 @@ const LIMIT_S: u64 = 120;
 pub struct Sandbox {
     daemons: BTreeMap<String, Daemon>,
     dir: TempDir,
+    /// The variables that scripts and daemons do not inherit.
+    unset: &'static str,
 }
 
 impl Sandbox {
@@ -31,14 +33,19 @@ impl Sandbox {
         // SAFETY: this flag affects neither memory nor the descriptor table.
         let unshared = unsafe { libc::unshare(libc::CLONE_NEWNET) };
         assert_eq!(unshared, 0, "unshare needs root: {}", std::io::Error::last_os_error());
-        let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+        let base = crate::cluster::scratch_dir();
         mounts::enter_private_namespace(&base).expect("private mounts");
         let dir = TempDir::with_prefix_in("dfs-test.", base).expect("temporary directory");
-        let sandbox = Sandbox { daemons: BTreeMap::new(), dir };
+        let sandbox = Sandbox { daemons: BTreeMap::new(), dir, unset: "DFS_MASTER" };
         sandbox.set_hosts(hosts);
         sandbox.sh("ip link set lo up; echo 'hosts: files' > nsswitch.conf; echo 'multi on' > host.conf
             for file in hosts nsswitch.conf host.conf; do mount --bind $file /etc/$file; done");
         sandbox
+    }
+
+    /// Gives masters log segments of the production size, instead of the small ones of `scripts/test.sh`.
+    pub fn use_default_log_segments(&mut self) {
+        self.unset = "DFS_MASTER DFS_TEST_SMALL_SEGMENTS";
     }
 
     /// Replaces the contents of the hosts file.
@@ -96,8 +103,8 @@ impl Sandbox {
 
     fn bash_args(&self, script: &str) -> [String; 3] {
         let bin = std::path::absolute(binaries()).expect("a working directory");
-        let setup =
-            format!("cd '{}'; PATH='{}':$PATH; unset DFS_MASTER", self.dir.path().display(), bin.display());
+        let (dir, bin) = (self.dir.path().display(), bin.display());
+        let setup = format!("cd '{dir}'; PATH='{bin}':$PATH; unset {}", self.unset);
         ["-ceuo".to_owned(), "pipefail".to_owned(), format!("{setup}; export LC_ALL=C\n{script}")]
     }
 
@@ -123,15 +130,10 @@ impl Sandbox {
 
     /// Repeats a script until it succeeds.
     pub fn wait_for(&self, script: &str) {
-        let deadline = clock::now() + Duration::from_secs(LIMIT_S);
-        loop {
+        clock::retry(Duration::from_secs(LIMIT_S), script, || {
             let output = self.try_sh(script);
-            if output.status.success() {
-                return;
-            }
-            assert!(clock::now() < deadline, "{script}: {output:?}");
-            std::thread::sleep(Duration::from_millis(250));
-        }
+            if output.status.success() { Ok(()) } else { Err(output) }
+        });
     }
 }
 

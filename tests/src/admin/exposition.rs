@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-/// Where `scripts/test.sh` installs promtool. `PATH` is searched first.
+/// Where `scripts/test.sh rest` installs promtool. `PATH` is searched first.
 const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools/bin");
 
 /// One line with a value.
@@ -91,7 +91,7 @@ fn check(text: &str) -> anyhow::Result<()> {
     input.rewind()?;
     let path = format!("{}:{TOOLS}", std::env::var("PATH")?);
     let output = Command::new("promtool").args(["check", "metrics"]).env("PATH", path).stdin(input).output();
-    let output = output.context("cannot run promtool; scripts/test.sh installs it")?;
+    let output = output.context("cannot run promtool; `scripts/test.sh rest` installs it")?;
     ensure!(output.status.success(), "promtool: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

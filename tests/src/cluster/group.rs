@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
-use dfs_proto::group::{GroupReport, MasterRole};
+use dfs_proto::group::{GroupReport, ListMasters, MasterRole};
 use rustix::process::Signal;
 
 use super::Cluster;
+use super::watch::Watch;
 use crate::real::clock;
 use crate::real::daemon::{Daemon, Host};
 use crate::real::nodes::{clear_mount, is_mounted};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
-const POLL_PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns whether the report comes from a serving leader, and every member is up and has caught up.
 #[must_use]
@@ -38,16 +38,17 @@ impl Cluster {
 
     /// Polls `dfs master list` until a serving leader's report satisfies `ready`, and returns that report.
     pub fn wait_for_group(&self, what: &str, ready: impl Fn(&GroupReport) -> bool) -> GroupReport {
-        let deadline = clock::now() + WAIT_LIMIT;
-        loop {
-            let output = self.try_dfs(&["--json", "master", "list"]);
-            let report = serde_json::from_slice::<GroupReport>(&output.stdout).ok();
-            if let Some(report) = report.filter(|report| report.serving && ready(report)) {
-                return report;
-            }
-            assert!(clock::now() < deadline, "not within {WAIT_LIMIT:?}: {what}; {output:?}");
-            std::thread::sleep(POLL_PAUSE);
-        }
+        let mut watch = Watch::new(self);
+        clock::retry(WAIT_LIMIT, what, || {
+            let report = watch.call(&ListMasters {}).filter(|report| report.serving).map_or_else(
+                || {
+                    let output = self.try_dfs(&["--json", "master", "list"]);
+                    serde_json::from_slice(&output.stdout).map_err(|_| format!("{output:?}"))
+                },
+                Ok,
+            )?;
+            if report.serving && ready(&report) { Ok(report) } else { Err(format!("{report:?}")) }
+        })
     }
 
     /// Waits until every master is up and has caught up.
@@ -111,8 +112,9 @@ impl Cluster {
         let at = self.local(name);
         std::fs::create_dir(&at).expect("a new mount point");
         let mut daemon = Daemon::new(name, self.local(&format!("cluster/log/{name}.log")));
+        let options = self.mount_options(options);
         let mut args =
-            ["--foreground", "--master", addresses.trim(), "-o", options, &at.display().to_string()]
+            ["--foreground", "--master", addresses.trim(), "-o", &options, &at.display().to_string()]
                 .map(str::to_owned)
                 .to_vec();
         let credential = self.credential_of("mount");
@@ -137,6 +139,15 @@ impl MountProcess {
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.at
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.daemon.pid().expect("the client runs")
+    }
+
+    /// Ends the client's session in order, so that nobody waits for its leases. Dropping the mount cleans up after a failure.
+    pub(super) fn unmount(mut self) {
+        _ = self.daemon.signal(Signal::TERM).and_then(|()| self.daemon.wait_gone());
     }
 
     /// Signals the client, without starting a process.

@@ -7,7 +7,7 @@ use std::process::Output;
 
 use super::{Cluster, text};
 
-const PRODUCTION: &[&str] = &["--secure", "--masters", "3", "--tcp"];
+pub(super) const PRODUCTION: &[&str] = &["--secure", "--masters", "3", "--tcp"];
 
 impl Cluster {
     /// Starts a secure cluster with a mount; `args` go to `dfs dev up`. [`Cluster::dfs`] acts as its admin.

@@ -1,11 +1,13 @@
 //! The only module of this crate that reads a clock. Tests use it for measurements and timeouts.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The polling interval. Processes take about a hundred times as long to change state.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The bounds of the pause between two polls.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Returns the monotonic time.
 #[must_use]
@@ -44,42 +46,63 @@ fn date_of(days: i64) -> String {
 /// Returns the first error of `ready`.
 pub fn poll<T>(
     limit: Duration,
-    ready: impl FnMut() -> anyhow::Result<Option<T>>,
-) -> anyhow::Result<Option<T>> {
-    poll_every(POLL_INTERVAL, limit, ready)
-}
-
-/// Like [`poll`], for a condition that is expensive because it starts a process.
-///
-/// # Errors
-/// Returns the first error of `ready`.
-pub fn poll_slowly<T>(
-    limit: Duration,
-    ready: impl FnMut() -> anyhow::Result<Option<T>>,
-) -> anyhow::Result<Option<T>> {
-    poll_every(Duration::from_millis(200), limit, ready)
-}
-
-fn poll_every<T>(
-    pause: Duration,
-    limit: Duration,
     mut ready: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<Option<T>> {
     let until = now() + limit;
     loop {
+        let began = now();
         if let Some(found) = ready()? {
             return Ok(Some(found));
         }
-        if now() >= until {
-            return Ok(None);
-        }
-        std::thread::sleep(pause);
+        let ended = now();
+        let Some(left) = until.checked_sub(ended) else { return Ok(None) };
+        // An expensive condition, such as one that starts a process, is checked less often.
+        std::thread::sleep((8 * (ended - began)).clamp(PAUSE_MIN, PAUSE_MAX).min(left));
     }
+}
+
+/// Repeats `attempt` until it succeeds.
+///
+/// # Panics
+/// After `limit`, with the last error.
+#[track_caller]
+pub fn retry<T, E: Debug>(limit: Duration, what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    let mut last = None;
+    let found = poll(limit, || Ok(attempt().map_err(|error| last = Some(error)).ok()));
+    let Ok(Some(found)) = found else { panic!("not within {limit:?}: {what}; last result: {last:?}") };
+    found
+}
+
+/// Polls until a condition holds, and returns how long that took.
+///
+/// # Panics
+/// After `limit`.
+#[track_caller]
+pub fn within(limit: Duration, what: &str, mut holds: impl FnMut() -> bool) -> Duration {
+    let began = now();
+    let found = poll(limit, || Ok(holds().then_some(())));
+    assert!(matches!(found, Ok(Some(()))), "not within {limit:?}: {what}");
+    now() - began
+}
+
+/// Polls until a condition holds.
+///
+/// # Panics
+/// After a minute.
+#[track_caller]
+pub fn eventually(what: &str, holds: impl FnMut() -> bool) {
+    within(Duration::from_secs(60), what, holds);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[should_panic(expected = "an even number; last result: Some(7)")]
+    fn retry_reports_the_last_error() {
+        retry(PAUSE_MIN, "an even number", || Err::<(), _>(7));
+    }
 
     #[test]
     fn dates() {

@@ -100,6 +100,12 @@ impl Daemon {
         }
     }
 
+    /// Returns the ID of the process that was started last.
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        self.child.as_ref().map(Child::id)
+    }
+
     /// Sends a signal if the process is running.
     ///
     /// # Errors
@@ -108,7 +114,7 @@ impl Daemon {
         if !self.is_running() {
             return Ok(());
         }
-        let pid = self.child.as_ref().and_then(|child| Pid::from_raw(i32::try_from(child.id()).ok()?));
+        let pid = self.pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         let pid = pid.ok_or_else(|| anyhow!("{} has no pid", self.name))?;
         rustix::process::kill_process(pid, signal).with_context(|| format!("cannot signal {}", self.name))
     }

@@ -269,7 +269,7 @@ fn pair(
 
 #[test]
 fn every_change_is_visible_to_every_probe_on_another_client() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let (one, two) = (cluster.mount(), second.0.clone());
     let local = cluster.local("local");
@@ -299,7 +299,7 @@ fn every_change_is_visible_to_every_probe_on_another_client() {
 /// second client creates them.
 #[test]
 fn cached_listing_shows_the_clients_own_changes() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     // Create all trees first: the master grants no lease on a file until it has learned of its close.
     (0..all_changes().count()).for_each(|n| create_tree(&second.0.join(n.to_string())));
@@ -319,7 +319,7 @@ fn cached_listing_shows_the_clients_own_changes() {
 /// held by operations that wait for the other kernel.
 #[test]
 fn contended_directory_shows_each_change_at_once() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let (one, two) = (cluster.path("shared"), second.0.join("shared"));
     fs::create_dir(&one).unwrap();
@@ -361,7 +361,7 @@ fn contended_directory_shows_each_change_at_once() {
 /// after each change.
 #[test]
 fn cached_listing_shows_remote_changes_despite_an_unchanged_mtime() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     // The two cases are separate: while one descriptor stays open, others do not use the kernel's cache.
     for (dir, rewinds) in [("opened", false), ("rewound", true)] {
@@ -437,7 +437,7 @@ fn fill(dir: &Path, files: usize) {
 /// The kernel caches one listing per directory. Any reader that continues at the end of that listing extends it.
 #[test]
 fn older_listing_does_not_hide_a_change_from_later_listings() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let (by, at) = (cluster.path("dir"), second.0.join("dir"));
     fill(&by, 200);
@@ -461,7 +461,7 @@ fn older_listing_does_not_hide_a_change_from_later_listings() {
 /// Prefetched entries are returned even if other names have changed since the prefetch.
 #[test]
 fn lookups_see_remote_changes_to_prefetched_entries() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let (by, at) = (cluster.path("dir"), second.0.join("dir"));
     fill(&by, 600);
@@ -489,7 +489,7 @@ fn lookups_see_remote_changes_to_prefetched_entries() {
 #[test]
 fn concurrent_appends_from_two_clients_lose_nothing() {
     const LINES: usize = 300;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let paths = [cluster.path("log"), second.0.join("log")];
     File::create_new(&paths[0]).unwrap();
@@ -525,7 +525,7 @@ fn descriptor_opened_before_sharing_reads_new_data_despite_concurrent_calls() {
         ("open", |path, _| drop(File::open(path).unwrap())),
         ("read", |_, file| file.read_exact_at(&mut [0; 8], 4096).unwrap()),
     ];
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut stale = Vec::new();

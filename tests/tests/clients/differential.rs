@@ -8,7 +8,7 @@ use dfs_tests::cluster::binaries;
 use dfs_tests::real::differential::{Options, Report, Workload, run};
 
 fn assert_matches_local(options: Options) -> Report {
-    let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+    let dir = dfs_tests::cluster::scratch_dir();
     let report = run(&Options { dir, bin: binaries(), ..options }).unwrap();
     assert!(report.difference.is_none(), "{}", report.difference.unwrap());
     assert!(report.steps > report.errors, "{report}");

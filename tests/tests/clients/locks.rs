@@ -15,6 +15,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dfs_tests::cluster::{Cluster, sh};
+use dfs_tests::real::clock;
 
 const READ: i32 = libc::F_RDLCK;
 const WRITE: i32 = libc::F_WRLCK;
@@ -49,17 +50,14 @@ fn flock(file: &File, how: i32) -> Result<(), i32> {
 }
 
 /// Polls until `ready` holds. A process does not wait for the release that follows its last close.
+#[track_caller]
 fn eventually(what: &str, ready: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !ready() {
-        assert!(began.elapsed() < Duration::from_secs(10), "not within 10 s: {what}");
-        thread::yield_now();
-    }
+    clock::within(Duration::from_secs(10), what, ready);
 }
 
 #[test]
 fn ranges_are_locked_across_clients() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let mounted = cluster.mount_again();
     let (one, two) = (open(&cluster.path("f")), open(&mounted.0.join("f")));
     assert_eq!(set(&one, WRITE, (0, 100)), Ok(()));
@@ -84,7 +82,7 @@ fn ranges_are_locked_across_clients() {
 
 #[test]
 fn whole_files_are_locked_across_clients() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let mounted = cluster.mount_again();
     let (one, two) = (open(&cluster.path("f")), File::open(mounted.0.join("f")).unwrap());
     assert_eq!(flock(&one, libc::LOCK_SH), Ok(()));
@@ -124,7 +122,7 @@ fn locks_of(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[test]
-fn waiter_gets_the_lock_promptly_after_its_release() {
+fn timed_waiter_gets_the_lock_promptly_after_its_release() {
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();
     let one = open(&cluster.path("f"));
@@ -148,7 +146,7 @@ fn waiter_gets_the_lock_promptly_after_its_release() {
 extern "C" fn nothing(_signal: i32) {}
 
 #[test]
-fn signal_interrupts_a_lock_wait() {
+fn timed_signal_interrupts_a_lock_wait() {
     let action = libc::sigaction {
         sa_sigaction: nothing as *const () as usize,
         // SAFETY: an empty signal set is all zeros.
@@ -285,7 +283,7 @@ fn local_locks_exclude_another_client_also_after_a_failover() {
 #[test]
 fn fcntl_and_flock_each_protect_a_shared_counter() {
     const EACH: u64 = 100;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let mounted = cluster.mount_again();
     for name in ["by-fcntl", "by-flock"] {
         std::fs::write(cluster.path(name), b"0").unwrap();

@@ -120,7 +120,7 @@ fn sendfile_copy_and_aio_see_remote_writes() {
         ("longer", |file| file.set_len(9000).unwrap()),
         ("room", |file| fallocate(file, FallocateFlags::empty(), 0, 13_000).unwrap()),
     ];
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let (scratch, mut stale) = (cluster.path("scratch"), Vec::new());
     for (method, read, flags) in methods {
@@ -145,7 +145,7 @@ fn sendfile_copy_and_aio_see_remote_writes() {
 
 #[test]
 fn mapping_shows_remote_writes() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     fs::write(cluster.path("f"), [0; ALL]).unwrap();
     let mapped = Mapping::of(&open(&cluster.path("f"), 0));
@@ -161,7 +161,7 @@ fn mapping_shows_remote_writes() {
 /// Each kernel assumes that its own append came first.
 #[test]
 fn both_kernels_know_the_size_after_simultaneous_appends() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     File::create_new(cluster.path("log")).unwrap();
     let logs = [cluster.path("log"), second.0.join("log")].map(|path| open(&path, libc::O_APPEND));
@@ -179,7 +179,7 @@ fn both_kernels_know_the_size_after_simultaneous_appends() {
 
 /// Each writeback holds pages whose invalidation the other client's write waits for.
 #[test]
-fn mapped_writes_on_two_clients_do_not_deadlock() {
+fn timed_mapped_writes_on_two_clients_do_not_deadlock() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     fs::write(cluster.path("f"), [0; ALL]).unwrap();
@@ -216,7 +216,7 @@ fn attribute_change_does_not_hide_a_remote_extension() {
             fs::remove_file(path.with_extension("link")).unwrap();
         }),
     ];
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let short = concurrent_calls.map(|(name, concurrent_call)| {
         let path = cluster.path(name);
@@ -247,7 +247,7 @@ fn remote_truncation_is_visible_despite_concurrent_reads_and_stats() {
     type ConcurrentCall = fn(&File);
     let concurrent_calls: [(&str, ConcurrentCall); 2] =
         [("read", |file| drop(file.read_at(&mut [0], PAGE as u64))), ("fstat", |file| drop(file.metadata()))];
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let long = concurrent_calls.map(|(name, concurrent_call)| {
         let path = cluster.path(name);

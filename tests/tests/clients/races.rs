@@ -31,7 +31,7 @@ fn constant_opens_do_not_starve_another_client() {
         ("append", |path| OpenOptions::new().append(true).open(path).unwrap().write_all(b"x").unwrap()),
         ("replace", |path| fs::write(path, "x").unwrap()),
     ];
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     for ((busy, busy_call), (other, other_call)) in
         uses.iter().flat_map(|busy| uses.map(|other| (*busy, other)))
@@ -61,7 +61,7 @@ fn constant_opens_do_not_starve_another_client() {
 fn constant_truncations_do_not_starve_a_writer() {
     /// The limit for each thread during fifty rounds of open, write and close. About a thousand is usual.
     const TRUNCATIONS_MAX: usize = 15_000;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let (second, third) = (cluster.mount_again(), cluster.mount_again());
     let open = |path: &Path| OpenOptions::new().write(true).open(path).unwrap();
     // A truncation inside a chunk takes two log records. A truncation to zero takes one, and drops the chunk.
@@ -88,7 +88,7 @@ fn constant_truncations_do_not_starve_a_writer() {
 #[test]
 fn constantly_replaced_file_is_always_present_and_complete() {
     const PROBES: usize = 80;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let (here, there) = (cluster.path("f"), second.0.join("f"));
     fs::write(&here, "whole").unwrap();
@@ -147,7 +147,7 @@ fn open_dir_is_empty_after_rmdir_by_another_client() {
 #[test]
 fn exactly_one_of_two_racing_renames_succeeds() {
     const NAMES: usize = 150;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     for dir in ["new", "taken"] {
         fs::create_dir(cluster.path(dir)).unwrap();
@@ -184,7 +184,7 @@ fn exactly_one_of_two_racing_renames_succeeds() {
 #[test]
 fn rename_racing_with_a_replacement_shows_the_moved_inode() {
     const ROUNDS: u32 = 300;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let mounts = [cluster.mount(), second.0.clone()];
     let differ = |n: &u32| {
@@ -212,7 +212,7 @@ fn rename_racing_with_a_replacement_shows_the_moved_inode() {
 /// The protection against rename races must not affect calls that do not race.
 #[test]
 fn renames_among_hard_links_match_a_local_filesystem() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let local = cluster.local("here");
     fs::create_dir(&local).unwrap();
@@ -295,7 +295,7 @@ fn submount_in_a_container_survives_with_the_submounts_option() {
 #[test]
 fn tree_walk_sees_remote_changes_to_prefetched_files() {
     const DIRS: usize = 100;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     for dir in 0..DIRS {
         fs::create_dir(cluster.path(&dir.to_string())).unwrap();

@@ -61,7 +61,7 @@ fn assert_healthy(addr: &str) {
 }
 
 #[test]
-fn daemons_serve_under_idle_connections() {
+fn timed_daemons_serve_under_idle_connections() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let sandbox = limited_cluster();

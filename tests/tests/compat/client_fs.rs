@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[tokio::test(flavor = "multi_thread")]
 async fn released_program_runs() {
     let cluster = Cluster::up(&[]);
-    let master = cluster.dev("addr", &[]).trim().to_owned();
+    let master = cluster.master_addrs();
     // Spawned, because callers rely on the futures being Send.
     let program = tokio::spawn(async move {
         let mut options = ConnectOptions::new();

@@ -86,7 +86,7 @@ async fn connect(master: &str, seed: u64, upcalls: SharedUpcalls) -> Client<Cust
 #[tokio::test(flavor = "multi_thread")]
 async fn released_program_runs() {
     let cluster = Cluster::up(&[]);
-    let master = cluster.dev("addr", &[]).trim().to_owned();
+    let master = cluster.master_addrs();
     assert_eq!(resolve(&master).await.unwrap(), [PeerAddr::Tcp(master.parse().unwrap())]);
     let client = connect(&master, 1, Arc::new(CustomUpcalls)).await;
     let other = connect(&master, 2, Arc::new(NoUpcalls)).await;

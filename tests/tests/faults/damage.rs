@@ -81,30 +81,22 @@ fn damaged(cluster: &Cluster, args: &[&str]) -> (i32, Vec<Value>) {
     (code, serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}")))
 }
 
-/// Repeats `check` until `ready` accepts its result, which it returns.
-#[track_caller]
-fn until<T: Debug>(what: &str, check: impl Fn() -> T, ready: impl Fn(&T) -> bool) -> T {
-    let deadline = clock::now() + WAIT_LIMIT;
-    loop {
-        let found = check();
-        if ready(&found) {
-            return found;
-        }
-        assert!(clock::now() < deadline, "not within {WAIT_LIMIT:?}: {what}; last result: {found:?}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
 /// Waits until `ready` accepts the list from `dfs damaged`.
 #[track_caller]
 fn until_damaged(cluster: &Cluster, what: &str, ready: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-    until(what, || damaged(cluster, &[]).1, |found| ready(found))
+    clock::retry(WAIT_LIMIT, what, || {
+        let found = damaged(cluster, &[]).1;
+        if ready(&found) { Ok(found) } else { Err(found) }
+    })
 }
 
 /// Waits until fsck has no findings. It may be unable to check servers that were replaced.
 #[track_caller]
 fn until_repaired(cluster: &Cluster) {
-    until("fsck has no findings", || dfs(cluster, &["fsck"], ""), |(code, _)| *code != 1);
+    clock::retry(WAIT_LIMIT, "fsck has no findings", || match dfs(cluster, &["fsck"], "") {
+        (1, findings) => Err(findings),
+        _ => Ok(()),
+    });
 }
 
 /// Reads a range, and asserts that the read does not hang.

@@ -38,7 +38,7 @@ fn assert_within<T>(seconds: u64, work: impl FnOnce() -> T) {
 }
 
 #[test]
-fn space_freed_by_rm_or_truncation_is_usable_at_once() {
+fn timed_space_freed_by_rm_or_truncation_is_usable_at_once() {
     let sandbox = cluster(&[320, 320]);
     let empty = available_mib(&sandbox);
     sandbox.sh("echo keep > mnt/keep");
@@ -80,7 +80,7 @@ fn space_freed_before_a_master_restart_is_counted_and_usable() {
 
 /// Writes into preallocated blocks use no free space, so they must not be throttled as if they filled the disk.
 #[test]
-fn close_does_not_stall_just_above_the_space_limit() {
+fn timed_close_does_not_stall_just_above_the_space_limit() {
     let sandbox = cluster(&[400]);
     // After ten sequential 1 MiB writes, the server has preallocated the next 8 MiB of a chunk.
     // The filler then leaves 512 KiB above the 6 % at which a primary refuses writes.

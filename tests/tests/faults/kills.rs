@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, sh};
+use dfs_tests::real::clock;
 use rustix::process::Signal;
 
 /// A write and its sync may stall until an unresponsive server is excluded: 6 s for its lease, 2 s for the
@@ -110,13 +111,13 @@ fn stall_after_last_writes(stay_open: bool, signal: Signal) -> Duration {
 }
 
 #[test]
-fn files_closed_just_before_their_primary_dies_are_readable_at_once() {
+fn timed_files_closed_just_before_their_primary_dies_are_readable_at_once() {
     let stalled = stall_after_last_writes(false, Signal::KILL);
     assert!(stalled < READ_STALL_MAX, "stalled {stalled:?}");
 }
 
 #[test]
-fn open_files_are_readable_once_their_dead_primarys_lease_expires() {
+fn timed_open_files_are_readable_once_their_dead_primarys_lease_expires() {
     for signal in [Signal::KILL, Signal::STOP] {
         let stalled = stall_after_last_writes(true, signal);
         assert!(stalled < STALL_MAX, "{signal:?}: stalled {stalled:?}");
@@ -238,17 +239,17 @@ fn write_past_a_paused_holder(index: usize) {
 }
 
 #[test]
-fn paused_primary_stalls_writes_no_longer_than_its_lease() {
+fn timed_paused_primary_stalls_writes_no_longer_than_its_lease() {
     write_past_a_paused_holder(0);
 }
 
 #[test]
-fn paused_secondary_stalls_writes_no_longer_than_its_lease() {
+fn timed_paused_secondary_stalls_writes_no_longer_than_its_lease() {
     write_past_a_paused_holder(1);
 }
 
 #[test]
-fn paused_server_stalls_a_sync_of_many_chunks_once() {
+fn timed_paused_server_stalls_a_sync_of_many_chunks_once() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let path = cluster.path("file");
     let file = create(&path);
@@ -276,7 +277,7 @@ fn paused_server_stalls_a_sync_of_many_chunks_once() {
 }
 
 #[test]
-fn paused_server_stalls_reads_only_briefly() {
+fn timed_paused_server_stalls_reads_only_briefly() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let path = cluster.path("file");
     let file = create(&path);
@@ -300,7 +301,7 @@ fn paused_server_stalls_reads_only_briefly() {
 }
 
 #[test]
-fn new_files_move_from_an_unresponsive_server_to_another() {
+fn timed_new_files_move_from_an_unresponsive_server_to_another() {
     let cluster = Cluster::up(&["--servers", "2", "--replicas", "1"]);
     cluster.dev("pause", &["cs1"]);
     // The master places new chunks on the paused server until its lease expires.
@@ -315,7 +316,7 @@ fn new_files_move_from_an_unresponsive_server_to_another() {
 }
 
 #[test]
-fn killed_process_exits_while_its_servers_are_unresponsive() {
+fn timed_killed_process_exits_while_its_servers_are_unresponsive() {
     let cluster = Cluster::up(&["--servers", "2"]);
     let path = cluster.path("file");
     create(&path).write_all_at(&block(0, 1), 0).unwrap();
@@ -334,11 +335,7 @@ fn killed_process_exits_while_its_servers_are_unresponsive() {
         std::thread::sleep(Duration::from_millis(50));
     }
     child.kill().unwrap();
-    let clock = stopwatch();
-    while child.try_wait().unwrap().is_none() {
-        assert!(clock() < Duration::from_secs(8), "a killed program waits");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    clock::within(Duration::from_secs(8), "the killed program exits", || child.try_wait().unwrap().is_some());
     for server in ["cs1", "cs2"] {
         cluster.dev("resume", &[server]);
     }
@@ -356,12 +353,8 @@ fn closed_files_survive_a_killed_client() {
     );
 }
 
-/// Returns a function that gives the time since this call. Tests may read the kernel's clock, unlike the cores.
+/// Returns a function that gives the time since this call.
 fn stopwatch() -> impl Fn() -> Duration {
-    let now = || {
-        let t = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-        Duration::new(u64::try_from(t.tv_sec).unwrap(), u32::try_from(t.tv_nsec).unwrap())
-    };
-    let start = now();
-    move || now() - start
+    let start = clock::now();
+    move || clock::now() - start
 }

@@ -17,7 +17,7 @@ const PACE: u32 = 2;
 /// Seeds 1, 3 and 5 write only twins, each in another format.
 fn assert_passes(name: &str, seed: u64) {
     let row = rows().find(|row| row.name == name).unwrap();
-    let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+    let dir = dfs_tests::cluster::scratch_dir();
     let report = run(row, &Options { seed, dir, bin: binaries(), slack: SLACK, pace: PACE }).unwrap();
     assert!(report.violations.is_empty(), "{report}\n{:#?}", report.violations);
     assert!(report.chunks > 0 && report.synced > 0, "{report}");

@@ -17,6 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dfs_tests::cluster::{Cluster, SecondMount, binaries, sh};
+use dfs_tests::real::clock::within;
 
 const SHORT_LEASE: &[&str] = &["--", "master", "--session-lease-ms", "5000"];
 const PAGE: usize = 4096;
@@ -111,14 +112,6 @@ fn contents(file: &File) -> io::Result<String> {
 
 fn errno<T>(result: io::Result<T>) -> Option<i32> {
     result.err()?.raw_os_error()
-}
-
-fn eventually(what: &str, ready: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !ready() {
-        assert!(began.elapsed() < Duration::from_secs(30), "not within 30 s: {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// A shared, writable mapping of a file's first page.
@@ -252,7 +245,7 @@ fn mappings_and_running_programs_survive() {
             fs::set_permissions(rig.near("private"), Permissions::from_mode(0o000)).unwrap();
         },
     );
-    eventually("the mapping shows the other mount's write", || clean.get() == b'c');
+    within(Duration::from_secs(30), "the mapping shows the other mount's write", || clean.get() == b'c');
     file.sync_all().unwrap();
     assert_eq!(fs::read(rig.near("dirty")).unwrap(), b"d");
     drop(child.stdin.take());

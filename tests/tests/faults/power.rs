@@ -10,7 +10,7 @@ use dfs_tests::real::volume::FsKind;
 
 /// Seeds 1, 3 and 5 write only twins, each in another format.
 fn three_cuts(fs: FsKind, spread: Spread, masters: u16, seed: u64) -> Report {
-    let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+    let dir = dfs_tests::cluster::scratch_dir();
     let options = Options {
         fs,
         spread,

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dfs_tests::cluster::Cluster;
+use dfs_tests::real::clock::within;
 use dfs_tests::real::faulty::{Fault, Faulty};
 
 const CHUNK: usize = 65_536;
@@ -49,7 +50,7 @@ fn create_file(cluster: &Cluster, name: &str) {
 }
 
 fn wait_until_finalized(cluster: &Cluster) {
-    std::thread::sleep(Duration::from_secs(4));
+    cluster.wait_for_scan();
     cluster.wait_for("every chunk finalized", |status| {
         status["chunks_open"] == 0 && status["chunks_recovering"] == 0
     });
@@ -121,7 +122,7 @@ fn remount(cluster: &Cluster) {
 }
 
 #[test]
-fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
+fn timed_writes_fail_and_reads_continue_when_all_disks_have_failed() {
     let cluster = up("2", "1");
     ["kept", "first", "second"].iter().for_each(|name| create_file(&cluster, name));
     wait_until_finalized(&cluster);
@@ -198,7 +199,7 @@ fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
 }
 
 #[test]
-fn chunk_moves_to_another_server_when_all_its_disks_have_failed() {
+fn timed_chunk_moves_to_another_server_when_all_its_disks_have_failed() {
     let cluster = up("3", "1");
     // The number of files needed depends on load, because a less busy server gets more of the new chunks.
     let without_third = (0..500).map(|n| format!("f{n}")).filter(|name| {
@@ -265,11 +266,7 @@ fn assert_replicas_leave(fault: Fault, writers: usize) {
     // The other replica accepts the write, and a new replica may be placed on the server's healthy disk.
     let (written, idle) = stranded.split_at(writers);
     written.iter().for_each(|name| overwrite(&cluster.path(name)).unwrap());
-    let began = Instant::now();
-    while idle.iter().any(|name| holds(name)) {
-        assert!(began.elapsed() < TIMEOUT, "{:?}", cluster.json(&["status"]));
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    within(TIMEOUT, "the idle replicas leave", || !idle.iter().any(|name| holds(name)));
     assert!(on_healthy_disk.iter().all(|name| holds(name)), "nothing else moves");
     // The idle files never lacked a replica. The written ones are re-replicated.
     cluster.wait_for("the goal", |status| status["chunks_below_goal"] == 0);

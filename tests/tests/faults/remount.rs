@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, SecondMount, binaries, refusal};
 use dfs_tests::real::clock;
+use dfs_tests::real::clock::within;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal, kill_process};
@@ -30,7 +31,7 @@ fn mounted(cluster: &Cluster, options: &str) -> (String, SecondMount) {
     symlink(binaries().join("dfs-fuse"), &helper).unwrap();
     let at = cluster.local("supervised");
     fs::create_dir(&at).unwrap();
-    let master = cluster.dev("addr", &[]).trim().to_owned();
+    let master = cluster.master_addrs();
     let mut run = Command::new(&helper);
     run.arg(&master).arg(&at).args(["-o", options]);
     assert!(run.status().unwrap().success());
@@ -116,21 +117,13 @@ fn unmount(at: &Path) {
     assert!(Command::new("umount").arg("-l").arg(at).status().unwrap().success());
 }
 
-/// Waits until `holds` is true, and returns how long that took.
-fn until(what: &str, within: Duration, holds: impl Fn() -> bool) -> Duration {
-    let began = clock::now();
-    let seen = clock::poll(within, || Ok(holds().then_some(())));
-    assert!(seen.unwrap().is_some(), "no {what} within {within:?}");
-    clock::now() - began
-}
-
 fn is_back(at: &Path) -> bool {
     fs::read_dir(at)
         .is_ok_and(|mut entries| entries.any(|entry| entry.is_ok_and(|e| e.file_name() == "kept")))
 }
 
 #[test]
-fn killed_daemon_is_replaced_within_2_s() {
+fn timed_killed_daemon_is_replaced_within_2_s() {
     let cluster = Cluster::up(&[]);
     let (_, mount) = mounted(&cluster, "_netdev,nofail");
     let at = mount.0.clone();
@@ -153,7 +146,7 @@ fn killed_daemon_is_replaced_within_2_s() {
         });
         writes.recv_timeout(TIMEOUT).unwrap();
         kill_9(victim);
-        let took = until("mount", BACK_WITHIN, || is_back(&at));
+        let took = within(BACK_WITHIN, "mount", || is_back(&at));
         println!("back after {took:?}");
         let code = writer.join().unwrap().raw_os_error();
         // The descriptor has lost buffered writes.
@@ -173,14 +166,14 @@ fn nothing_is_written_under_the_mount_point_during_an_outage() {
     end_with_master_paused(&cluster, &at, crash);
     assert_eq!(File::create(at.join("stray")).unwrap_err().raw_os_error(), Some(libc::ETIMEDOUT));
     cluster.dev("resume", &["master"]);
-    until("mount", TIMEOUT, || is_back(&at));
+    within(TIMEOUT, "mount", || is_back(&at));
     end_with_master_paused(&cluster, &at, abort);
     let code = File::create(at.join("stray")).unwrap_err().raw_os_error();
     assert!(matches!(code, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{code:?}");
     cluster.dev("resume", &["master"]);
-    until("mount", TIMEOUT, || is_back(&at));
+    within(TIMEOUT, "mount", || is_back(&at));
     drop(mount);
-    until("end of its processes", TIMEOUT, || processes(&at).is_empty());
+    within(TIMEOUT, "end of its processes", || processes(&at).is_empty());
     assert_eq!(fs::read_dir(&at).unwrap().count(), 0, "something was written into the directory underneath");
 }
 
@@ -193,7 +186,7 @@ fn unmounting_during_an_outage_ends_the_supervisor() {
         end_with_master_paused(&cluster, &at, end);
         unmount(&at);
         cluster.dev("resume", &["master"]);
-        until("end of its processes", TIMEOUT, || processes(&at).is_empty());
+        within(TIMEOUT, "end of its processes", || processes(&at).is_empty());
         assert_eq!(fs::read_dir(&at).unwrap().count(), 0);
         // Nothing is left to unmount. If an earlier step fails, the guard removes the mount, which would block the cleanup.
         std::mem::forget(mount);
@@ -214,11 +207,11 @@ fn delayed_supervisor_detects_the_unmount() {
     // Only the readiness pipe is the supervisor's own. It has inherited the others from this process.
     let own = &pipes(supervisor) - &pipes(std::process::id());
     let has_reported = || pipes(successor).is_disjoint(&own);
-    until("mount", TIMEOUT, || is_back(&at) && has_reported());
+    within(TIMEOUT, "mount", || is_back(&at) && has_reported());
     kill_9(successor);
     unmount(&at);
     drop(asleep);
-    until("end of its processes", TIMEOUT, || processes(&at).is_empty());
+    within(TIMEOUT, "end of its processes", || processes(&at).is_empty());
     assert_eq!(fs::read_dir(&at).unwrap().count(), 0);
     std::mem::forget(mount);
 }
@@ -235,7 +228,7 @@ fn filesystem_mounted_in_place_of_a_dead_mount_is_left_alone() {
     assert!(Command::new("mount").args(["-t", "tmpfs", "other"]).arg(&at).status().unwrap().success());
     fs::write(at.join("other"), b"not dfs").unwrap();
     cluster.dev("resume", &["master"]);
-    until("end of its processes", TIMEOUT, || processes(&at).is_empty());
+    within(TIMEOUT, "end of its processes", || processes(&at).is_empty());
     assert_eq!(fs::read(at.join("other")).unwrap(), b"not dfs");
 }
 
@@ -247,7 +240,7 @@ fn dead_mount_is_replaced_only_on_request() {
     let [(pid, _)] = processes(&at)[..] else { panic!("{:?}", processes(&at)) };
     fs::write(at.join("kept"), b"before").unwrap();
     kill_9(pid);
-    until("dead mount", TIMEOUT, || fs::read_dir(&at).is_err());
+    within(TIMEOUT, "dead mount", || fs::read_dir(&at).is_err());
     let again = |more: &[&str]| -> Output {
         Command::new(binaries().join("dfs-fuse"))
             .args(["--master", &master])
@@ -273,10 +266,10 @@ fn forced_unmount_replaces_a_busy_mount_and_ends_an_idle_one() {
     let mut busy = File::create(mount.0.join("f")).unwrap();
     busy.write_all(b"buffered").unwrap();
     assert!(!force());
-    until("new mount", TIMEOUT, || fs::read(mount.0.join("f")).is_ok_and(|data| data == b"buffered"));
+    within(TIMEOUT, "new mount", || fs::read(mount.0.join("f")).is_ok_and(|data| data == b"buffered"));
     assert!(daemon(&mount.0).is_some(), "the supervisor is gone");
     drop(busy);
-    until("unmount", TIMEOUT, force);
-    until("exit of both processes", TIMEOUT, || processes(&mount.0).is_empty());
+    within(TIMEOUT, "unmount", force);
+    within(TIMEOUT, "exit of both processes", || processes(&mount.0).is_empty());
     assert_eq!(fs::read_dir(&mount.0).unwrap().count(), 0);
 }

@@ -43,11 +43,9 @@ fn can_resend() -> bool {
     (numbers.next().unwrap(), numbers.next().unwrap()) >= (6, 9)
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    assert!(
-        clock::poll(TIMEOUT, || Ok(holds().then_some(()))).unwrap().is_some(),
-        "no {what} within {TIMEOUT:?}"
-    );
+#[track_caller]
+fn until(what: &str, holds: impl FnMut() -> bool) {
+    clock::within(TIMEOUT, what, holds);
 }
 
 fn open(path: &Path) -> File {

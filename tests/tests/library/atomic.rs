@@ -9,7 +9,7 @@ use dfs_tests::cluster::{Cluster, sh};
 use libc::{EACCES, EDQUOT, EEXIST, EINVAL, EIO, EISDIR, ELOOP, ENOENT, ENOTDIR, EPERM, EROFS, ESTALE};
 use tokio::task::JoinSet;
 
-use crate::{MIB, address, as_user, connect, errno, only_if, pattern, put, staged};
+use crate::{MIB, as_user, connect, errno, only_if, pattern, put, staged};
 
 fn text(path: &std::path::Path) -> &str {
     path.to_str().unwrap()
@@ -210,7 +210,7 @@ async fn unpublished_file_leaves_nothing_and_the_session_recovers() {
     let kept = put(&fs, "f", "old").await.unwrap();
     drop(staged(&fs, "f", pattern(3 * MIB + 1, 1)).await.unwrap());
     staged(&fs, "g", "closed").await.unwrap().close().await.unwrap();
-    let master = address(&cluster);
+    let master = cluster.master_addrs();
     std::thread::spawn(move || stage_and_die(master)).join().unwrap();
     cluster.wait_for("only the root and f remain", |status| status["inodes"] == 2 && status["chunks"] == 1);
     assert_eq!((trash(&cluster).len(), fs.memory_used()), (0, 0));

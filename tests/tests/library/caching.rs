@@ -102,7 +102,7 @@ const STEPS: [(Change, Result<&str, i32>); 21] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_change_is_seen_at_once() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let (fs, other) = (connect(&cluster).await, connect(&cluster).await);
     for (top, writer) in [("own", Some(&fs)), ("other", Some(&other)), ("mount", None)] {
         fs.create_dir_all(format!("{top}/a/b")).await.unwrap();

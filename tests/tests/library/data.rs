@@ -15,7 +15,7 @@ const CHUNK: usize = 64 * MIB;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn io_across_request_and_chunk_boundaries_matches_a_local_file() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let fs = connect(&cluster).await;
     for name in ["buffered", "shared"] {
         let mut file = fs.create_new(name).await.unwrap();
@@ -91,7 +91,7 @@ async fn io_across_request_and_chunk_boundaries_matches_a_local_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn library_and_mount_see_each_others_changes() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let fs = connect(&cluster).await;
     let file = fs.create_new("f").await.unwrap();
     file.write_all_at(b"buffered", 0).await.unwrap();
@@ -151,7 +151,7 @@ async fn library_and_mount_see_each_others_changes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_tasks_fill_list_and_remove_a_directory_of_several_pages() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let fs = connect(&cluster).await;
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..10 {

@@ -8,7 +8,7 @@ use dfs_tests::sandbox::Sandbox;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
-use crate::{MIB, address, connect, pattern};
+use crate::{MIB, connect, pattern};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_files_survive_a_killed_chunk_server_and_a_restarted_master() {
@@ -41,7 +41,7 @@ async fn open_files_survive_a_killed_chunk_server_and_a_restarted_master() {
 async fn lost_writes_are_reported_by_sync_close_and_shutdown() {
     let cluster = Cluster::up(&[]);
     let mut options = ConnectOptions::new();
-    let fs = options.timeout(Some(Duration::from_secs(3))).connect(&address(&cluster)).await.unwrap();
+    let fs = options.timeout(Some(Duration::from_secs(3))).connect(&cluster.master_addrs()).await.unwrap();
     let [synced, closed, dropped] = ["synced", "closed", "dropped"].map(|name| fs.create(name));
     let (synced, closed, dropped) = (synced.await.unwrap(), closed.await.unwrap(), dropped.await.unwrap());
     for server in ["cs1", "cs2", "cs3"] {
@@ -61,7 +61,7 @@ async fn lost_writes_are_reported_by_sync_close_and_shutdown() {
 
 /// The sandbox has its own loopback interface and name service, and this runtime's threads start inside it.
 #[tokio::test]
-async fn connect_accepts_a_host_name_and_explains_a_missing_master() {
+async fn timed_connect_accepts_a_host_name_and_explains_a_missing_master() {
     let mut sandbox = Sandbox::enter("127.0.0.1 localhost master");
     let failure = async |address: &str| {
         let start = Instant::now();

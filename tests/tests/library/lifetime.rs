@@ -90,7 +90,7 @@ async fn cancelled_calls_lose_no_data_and_leak_no_handle() {
 
 #[tokio::test]
 async fn retry_is_not_overtaken_by_the_cancelled_call() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let fs = connect(&cluster).await;
     for round in 0..150 {
         let name = format!("f{round}");

@@ -27,12 +27,9 @@ use dfs_tests::cluster::Cluster;
 
 const MIB: usize = 1 << 20;
 
-fn address(cluster: &Cluster) -> String {
-    cluster.dev("addr", &[]).trim().to_owned()
-}
-
 async fn connect(cluster: &Cluster) -> Filesystem {
-    Filesystem::connect(&address(cluster)).await.unwrap()
+    let fs = Filesystem::connect(&cluster.master_addrs()).await.unwrap();
+    if cluster.root() == "/" { fs } else { fs.with_root(cluster.root()).await.unwrap() }
 }
 
 /// Returns a handle for a user whose group has the same number.

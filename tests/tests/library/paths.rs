@@ -90,7 +90,7 @@ fn changes(paths: &[PathBuf], file: &str) -> Vec<Vec<Call>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn paths_resolve_and_fail_as_in_a_local_directory() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let fs = connect(&cluster).await;
     let mut setup = each(&Op::MkdirAll, &split("d/sub/deep empty"));
     setup.extend(each(&Op::Write, &split("f d/f d/sub/f")));
@@ -148,7 +148,7 @@ fn permission_fixture() -> (Vec<Call>, Vec<PathBuf>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn permissions_match_a_local_directory() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let fs = connect(&cluster).await;
     let (setup, paths) = permission_fixture();
     let (users, groups) = (vec![Named { id: STRANGER.uid, rights: 7 }], vec![Named { id: 7, rights: 1 }]);
@@ -174,7 +174,7 @@ async fn permissions_match_a_local_directory() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn errors_name_the_call_and_inode_flags_apply() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let fs = connect(&cluster).await;
     let error = fs.open("/a\n/b").await.unwrap_err();
     assert_eq!((error.errno(), error.path()), (libc::ENOENT, Some(Path::new("/a\n/b"))));

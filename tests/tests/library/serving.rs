@@ -9,7 +9,7 @@ use libc::{E2BIG, EACCES, EBADF, EEXIST, EINVAL, ENODATA, EOPNOTSUPP, EPERM, ERA
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::{MIB, address, as_user, connect, errno, eventually, pattern, poll_once, staged};
+use crate::{MIB, as_user, connect, errno, eventually, pattern, poll_once, staged};
 
 async fn value_lengths(fs: &Filesystem, dir: &str, name: &str) -> BTreeMap<String, Option<usize>> {
     let (mut listing, mut found) = (fs.read_dir_with_xattr(dir, name).await.unwrap(), BTreeMap::new());
@@ -24,7 +24,7 @@ async fn value_lengths(fs: &Filesystem, dir: &str, name: &str) -> BTreeMap<Strin
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn extended_attributes_and_access_follow_the_rules_of_a_mount() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let (fs, mount) = (connect(&cluster).await, cluster.mount());
     let user = as_user(&fs, 1000);
     sh(
@@ -120,7 +120,7 @@ async fn parts_are_copied_located_and_read_in_ranges() {
 async fn streams_share_the_cache_and_cancelled_calls_stall_no_other_user() {
     const CACHE: usize = 16 * MIB;
     let cluster = Cluster::up(&["--servers", "1", "--replicas", "1"]);
-    let fs = ConnectOptions::new().cache_size(CACHE).connect(&address(&cluster)).await.unwrap();
+    let fs = ConnectOptions::new().cache_size(CACHE).connect(&cluster.master_addrs()).await.unwrap();
     let data = Bytes::from(pattern(2 * MIB + 1, 5));
     let streams = (0..32).map(|n| {
         let (fs, data) = (fs.clone(), data.clone());

@@ -20,7 +20,7 @@ async fn keys(fs: &Filesystem, path: &str, delimiter: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_are_sorted_current_and_checked() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let (fs, mount) = (connect(&cluster).await, cluster.mount());
     sh(&mount, "mkdir d; cd d; mkdir a a-1; touch a-2 a0 l.x; ln -s a l; setfattr -n user.a -v 1 a0");
     assert_eq!(keys(&fs, "d", "").await, ["a-1/", "a-2", "a/", "a0", "l", "l.x", "l/"]);

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use dfs_tests::admin::{Family, documented, get, keys_of, parse, send};
 use dfs_tests::cluster::{Cluster, sh};
+use dfs_tests::real::clock::within;
 use serde_json::Value;
 
 const CHUNK: usize = 65_536;
@@ -34,17 +35,6 @@ fn scrape(cluster: &Cluster, member: &str) -> BTreeMap<String, Family> {
     assert_eq!(got.status, 200, "{}", got.body);
     assert!(got.header("content-type").unwrap().starts_with("text/plain; version=0.0.4"), "{got:?}");
     parse(&got.body).unwrap_or_else(|error| panic!("{member}: {error:#}\n{}", got.body))
-}
-
-/// Polls until `is` holds, and returns the elapsed time.
-#[expect(clippy::disallowed_methods, reason = "the duration is under test")]
-fn within(limit: Duration, what: &str, mut is: impl FnMut() -> bool) -> Duration {
-    let began = Instant::now();
-    while !is() {
-        assert!(began.elapsed() < limit, "not within {limit:?}: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    began.elapsed()
 }
 
 fn work(cluster: &Cluster) {
@@ -269,7 +259,7 @@ fn api_responses_have_the_documented_keys() {
 }
 
 #[test]
-fn killed_server_is_down_and_daemons_without_a_master_are_not_ready() {
+fn timed_killed_server_is_down_and_daemons_without_a_master_are_not_ready() {
     let cluster = up();
     let (master, server, mount) = (port(&cluster, "master"), port(&cluster, "cs2"), port(&cluster, "mount"));
     for at in [&master, &server, &mount] {

@@ -69,11 +69,7 @@ fn replica_servers(chunk: &Value) -> Vec<String> {
 }
 
 fn wait_until(what: &str, mut pending: impl FnMut() -> Option<String>) {
-    let deadline = clock::now() + WAIT_LIMIT;
-    while let Some(state) = pending() {
-        assert!(clock::now() < deadline, "not within {WAIT_LIMIT:?}: {what}; {state}");
-        std::thread::sleep(Duration::from_millis(250));
-    }
+    clock::retry(WAIT_LIMIT, what, || pending().map_or(Ok(()), Err));
 }
 
 /// Waits until every chunk of the files meets the condition.

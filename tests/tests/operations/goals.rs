@@ -6,10 +6,10 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::thread;
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, binaries, refusal};
+use dfs_tests::real::clock;
 use serde_json::Value;
 
 const CHUNK: usize = 65_536;
@@ -38,13 +38,10 @@ fn replicas(cluster: &Cluster, path: &Path) -> Vec<usize> {
 /// Waits until each of the file's three chunks has `count` replicas. The limit is much shorter than the time after
 /// which load-driven replicas are removed.
 fn wait_for_replicas(cluster: &Cluster, path: &Path, count: usize) {
-    for _ in 0..450 {
-        if replicas(cluster, path) == [count; 3] {
-            return;
-        }
-        thread::sleep(Duration::from_millis(100));
-    }
-    panic!("{} has {:?} replicas, not {count}", path.display(), replicas(cluster, path));
+    clock::retry(Duration::from_secs(45), &format!("{count} replicas of {}", path.display()), || {
+        let found = replicas(cluster, path);
+        if found == [count; 3] { Ok(()) } else { Err(found) }
+    });
 }
 
 fn run(cluster: &Cluster, args: &[&str]) -> Output {
@@ -128,16 +125,10 @@ fn invalid_goals_are_refused_with_an_explanation() {
     let path = text(&file);
     let refused = |args: &[&str]| refusal(&run(&cluster, &[&["goal", "set"], args].concat()));
     // A server that is up accepts replicas only after its first heartbeat has reported its disks.
-    let mut why = String::new();
-    let both = (0..400).any(|_| {
-        why = refused(&[&path, "3"]);
-        let both = why.contains("2 of 2 accept replicas; use 1 to 2");
-        if !both {
-            thread::sleep(Duration::from_millis(50));
-        }
-        both
+    clock::retry(Duration::from_secs(20), "both servers accept replicas", || {
+        let why = refused(&[&path, "3"]);
+        if why.contains("2 of 2 accept replicas; use 1 to 2") { Ok(()) } else { Err(why) }
     });
-    assert!(both, "{why}");
     assert!(refused(&[&path, "0"]).contains("use 1 to 2"));
     assert!(refused(&[&path, "2", "--max", "1"]).contains("use 2 to 16"));
     assert!(refused(&[&path, "many"]).contains("from 1 to 16, or cluster"));

@@ -34,7 +34,7 @@ fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) -> u128 {
 }
 
 #[test]
-fn restart_during_maintenance_causes_no_stall_or_re_replication() {
+fn timed_restart_during_maintenance_causes_no_stall_or_re_replication() {
     let cluster = Cluster::up(&["--servers", "4", "--replicas", "3", "--chunk-size", "65536"]);
     for n in 0..20 {
         fs::write(cluster.path(&format!("f{n}")), vec![7_u8; 2 * CHUNK + n]).unwrap();

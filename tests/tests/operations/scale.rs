@@ -9,15 +9,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, sh};
-use dfs_tests::real::clock;
+use dfs_tests::real::clock::eventually;
 use rustix::process::Signal;
 
 const MIB: usize = 1 << 20;
-
-fn wait_until(what: &str, mut is_reached: impl FnMut() -> bool) {
-    let reached = clock::poll(Duration::from_secs(60), || Ok(is_reached().then_some(())));
-    assert!(reached.unwrap().is_some(), "timed out: {what}");
-}
 
 fn open_direct(path: &Path) -> File {
     File::options().read(true).custom_flags(libc::O_DIRECT).open(path).unwrap()
@@ -48,7 +43,7 @@ fn crowd_reads_from_partial_copies_until_the_file_is_written() {
             .iter()
             .for_each(|file| windows.iter().for_each(|window| assert_window(file, *window, expected)));
     };
-    wait_until("two learners", || {
+    eventually("two learners", || {
         read_all([16, 8], &expected);
         std::thread::sleep(Duration::from_millis(700));
         learners().as_array().unwrap().len() == 2
@@ -85,7 +80,7 @@ fn failover_continues_on_the_connections_to_the_followers() {
         status["copies"].as_array().unwrap().iter().all(|it| it["is_current"] == true)
     });
     let followers = cluster.followers();
-    wait_until("three servers and the mount at each follower", || {
+    eventually("three servers and the mount at each follower", || {
         followers.iter().all(|it| peers(it).len() >= 4)
     });
     let before: BTreeSet<String> = followers.iter().flat_map(|follower| peers(follower)).collect();

@@ -57,7 +57,7 @@ fn compare(cluster: &Cluster, name: &str, script: &str) -> String {
 
 #[test]
 fn access_acls_match_a_local_filesystem() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let output = compare(
         &cluster,
         "file",
@@ -101,7 +101,7 @@ fn access_acls_match_a_local_filesystem() {
 
 #[test]
 fn new_entries_inherit_the_default_acl() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let output = compare(
         &cluster,
         "directory",
@@ -157,7 +157,7 @@ fn may_read(dir: &Path, name: &str, uid: u32) -> bool {
 
 #[test]
 fn acl_changes_apply_on_another_client_at_once() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     let (first, second) = (cluster.mount(), second.0.clone());
     sh(&first, "chmod 755 .; mkdir d; chmod 700 d; echo text > d/in; echo text > f; chmod 600 f");

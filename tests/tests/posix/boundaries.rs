@@ -19,7 +19,7 @@ fn appends_stay_whole_while_another_client_truncates() {
     const RECORD: usize = 3000;
     // The second record after each truncation crosses a request boundary.
     const START: u64 = MIB - 4000;
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     let rotator = File::create_new(cluster.path("log")).unwrap();
     let mut log = File::options().append(true).open(second.0.join("log")).unwrap();
@@ -61,7 +61,7 @@ fn scattered_write_allocates_only_its_own_blocks() {
 #[test]
 fn read_within_one_request_never_mixes_two_writes() {
     const LEN: usize = 1 << 19;
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     let reader = File::options()
         .read(true)

@@ -13,6 +13,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use dfs_tests::cluster::{Cluster, sh};
+use dfs_tests::real::clock::eventually;
 
 const NOBODY: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups";
 
@@ -63,7 +64,7 @@ fn process_killed_in_a_synchronous_write_does_not_block_the_file() {
 /// After a failed write, the kernel resets the file's size to the one that it has cached.
 #[test]
 fn failed_direct_write_does_not_truncate() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     drop(create_file(&cluster.path("f"), &[b'a'; 4096]));
     let rw = |path: &Path, flags| {
@@ -95,9 +96,7 @@ fn range_copy_stops_writing_once_its_process_is_killed() {
     let target = target.expect("a file on the other server");
     cluster.dev("pause", &[&paused]);
     let mut cp = Command::new("cp").arg(&source).arg(&target).stderr(Stdio::null()).spawn().unwrap();
-    while fs::metadata(&target).unwrap().len() == 3 {
-        thread::sleep(Duration::from_millis(5));
-    }
+    eventually("the truncation", || fs::metadata(&target).unwrap().len() != 3);
     // `cp` has truncated the target, and now waits for the server.
     thread::sleep(Duration::from_millis(200));
     assert!(cp.try_wait().unwrap().is_none(), "the source was read from somewhere");
@@ -113,7 +112,7 @@ fn range_copy_stops_writing_once_its_process_is_killed() {
 /// `rsync --inplace` and builds with fixed timestamps do this.
 #[test]
 fn write_is_visible_although_the_mtime_was_reset() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     drop(create_file(&cluster.path("f"), &[b'a'; 10_000]));
     let one = File::open(cluster.path("f")).unwrap();
@@ -133,7 +132,7 @@ fn write_is_visible_although_the_mtime_was_reset() {
 #[test]
 fn lines_appended_by_two_clients_are_not_torn() {
     const LINES: usize = 400;
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     let append = |path: &Path| OpenOptions::new().append(true).create(true).open(path).unwrap();
     // The first client to open the file has it to itself until the second does.
@@ -158,7 +157,7 @@ fn lines_appended_by_two_clients_are_not_torn() {
 
 #[test]
 fn write_clears_a_setuid_bit_set_by_another_client() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     let path = cluster.path("program");
     drop(create_file(&path, b"one"));
@@ -182,7 +181,7 @@ fn write_clears_a_setuid_bit_set_by_another_client() {
 
 #[test]
 fn explicit_mtime_lasts_until_the_next_write() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     let one = create_file(&cluster.path("f"), b"one");
     one.sync_all().unwrap();
@@ -204,7 +203,7 @@ fn explicit_mtime_lasts_until_the_next_write() {
 
 #[test]
 fn open_fifo_and_directory_outlive_their_names() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     // The kernel caches their attributes for 8 s.
     let script = r#"
         mkfifo p; exec 3<>p; rm p; mkdir d; cd d; rmdir ../d
@@ -219,7 +218,7 @@ fn open_fifo_and_directory_outlive_their_names() {
 #[test]
 fn write_across_request_boundary_is_complete_while_another_mount_reads() {
     const MIB: usize = 1 << 20;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let mut expected = vec![b'.'; 3 * MIB];
     drop(create_file(&cluster.path("f"), &expected));

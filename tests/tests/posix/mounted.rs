@@ -11,6 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use dfs_tests::cluster::{Cluster, binaries, sh};
+use dfs_tests::real::clock::eventually;
 
 /// 64 KiB chunks, so that files of a few hundred KiB cross chunk boundaries.
 const SMALL_CHUNKS: [&str; 2] = ["--chunk-size", "65536"];
@@ -81,7 +82,7 @@ fn random_writes_across_chunks_read_back() {
 
 #[test]
 fn names_links_and_attributes_follow_posix() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let at = |name: &str| cluster.path(name);
     write_file(&at("a"), b"one");
     assert_eq!(fs::create_dir(at("a")).unwrap_err().raw_os_error(), Some(17));
@@ -121,7 +122,7 @@ fn names_links_and_attributes_follow_posix() {
 
 #[test]
 fn git_and_a_second_mount_agree() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let work = cluster.mount();
     sh(
         &work,
@@ -140,7 +141,7 @@ fn git_and_a_second_mount_agree() {
 
 #[test]
 fn both_mounts_keep_a_file_open_and_read_each_others_writes() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let mounted = cluster.mount_again();
     let second = &mounted.0;
     let open = |path: &Path| {
@@ -164,7 +165,7 @@ fn both_mounts_keep_a_file_open_and_read_each_others_writes() {
 
 #[test]
 fn attribute_change_does_not_hide_a_remote_write() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let mounted = cluster.mount_again();
     let open = |path: &Path| fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
     write_file(&cluster.path("f"), &[b'a'; 10_000]);
@@ -182,7 +183,7 @@ fn attribute_change_does_not_hide_a_remote_write() {
 
 #[test]
 fn remote_creates_are_visible_in_a_new_directory() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     for round in 0..20 {
         let (here, there) = (cluster.path(&format!("d{round}")), second.0.join(format!("d{round}")));
@@ -197,7 +198,7 @@ fn remote_creates_are_visible_in_a_new_directory() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "how long it takes is what is tested")]
-fn slow_readdir_reaches_the_end() {
+fn timed_slow_readdir_reaches_the_end() {
     const FILES: usize = 600;
     let cluster = Cluster::production(&[]);
     sh(&cluster.mount(), &format!("mkdir dir && cd dir && touch $(seq {FILES})"));
@@ -216,7 +217,7 @@ fn slow_readdir_reaches_the_end() {
 
 #[test]
 fn attributes_set_before_the_first_close_hold_on_both_mounts() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     let time = std::time::UNIX_EPOCH + std::time::Duration::new(1_000_000_000, 123_456_789);
     let times = fs::FileTimes::new().set_accessed(time).set_modified(time);
@@ -293,9 +294,7 @@ fn setuid_and_setgid_are_cleared_as_on_a_local_filesystem() {
     let (here, there) = (cluster.path("there/f"), second.0.join("there/f"));
     sh(&cluster.mount(), "printf abc > there/f && stat there/f");
     sh(&second.0, "chmod 6777 there/f");
-    while fs::metadata(&here).unwrap().mode() & 0o7777 != 0o6777 {
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
+    eventually("the new mode", || fs::metadata(&here).unwrap().mode() & 0o7777 == 0o6777);
     sh(&cluster.path("there"), "setpriv --reuid 65534 --regid 65534 --clear-groups sh -c 'printf x >> f'");
     for path in [here, there] {
         assert_eq!(fs::metadata(path).unwrap().mode() & 0o7777, 0o777);
@@ -305,7 +304,7 @@ fn setuid_and_setgid_are_cleared_as_on_a_local_filesystem() {
 /// The kernel refuses to truncate a running executable, but checks only after the open has reached the client.
 #[test]
 fn refused_open_does_not_truncate() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let program = cluster.path("sleep");
     fs::copy("/usr/bin/sleep", &program).unwrap();
     let size = fs::metadata(&program).unwrap().len();
@@ -325,7 +324,7 @@ fn refused_open_does_not_truncate() {
 /// For an application that only writes, the kernel requests no attributes, so it does not learn of a new capability.
 #[test]
 fn write_clears_a_capability_set_by_another_client() {
-    let cluster = Cluster::production(&[]);
+    let cluster = Cluster::shared_production();
     let second = cluster.mount_again();
     let mut file = fs::File::create(cluster.path("program")).unwrap();
     file.write_all(b"one").unwrap();

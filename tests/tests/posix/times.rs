@@ -4,7 +4,7 @@ use dfs_tests::cluster::{Cluster, sh};
 
 #[test]
 fn relatime_updates_atime_on_the_first_read_after_a_change() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again_with("relatime");
     let (plain, relative) = (cluster.mount(), second.0.clone());
     sh(&relative, "mkdir dir; echo a >file");
@@ -35,7 +35,7 @@ fn relatime_updates_atime_on_the_first_read_after_a_change() {
 
 #[test]
 fn birth_time_is_an_immutable_unlisted_xattr() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let birth_time = sh(&cluster.mount(), ": >file; stat --printf %.9X file");
     sh(&cluster.mount(), "echo a >>file; touch -d 2001-01-01 file; ! setfattr -n dfs.btime -v 1 file 2>&1");

@@ -10,8 +10,10 @@ use std::io::Write;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, binaries, refusal, sh};
+use dfs_tests::real::clock;
 use serde_json::Value;
 
 use crate::corrupt_files;
@@ -121,7 +123,7 @@ fn mirrors_up_to_date(status: &Value) -> bool {
 fn wait_for_complete_mirrors(cluster: &Cluster) {
     let mut status = cluster.json(&["status"]);
     for _ in 0..40 {
-        std::thread::sleep(std::time::Duration::from_millis(1500));
+        std::thread::sleep(Duration::from_millis(1500));
         let earlier = std::mem::replace(&mut status, cluster.json(&["status"]));
         let is_complete = |copy: &Value| copy["index"] == status["last_index"];
         if status["last_index"] == earlier["last_index"]
@@ -290,15 +292,10 @@ fn running_servers_without_a_master_serve_their_mirrors() {
     kill(&cluster, &["mount", "master"]);
     fs::remove_dir_all(cluster.master_dir()).unwrap();
     // The servers report that they have a master until their leases expire.
-    let mut inspection = query(&addrs, &["--json", "--scratch", &scratch_arg]);
-    for _ in 0..60 {
-        if inspection.status.success() {
-            break;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(250));
-        inspection = query(&addrs, &["--json", "--scratch", &scratch_arg]);
-    }
-    let inspection = report(&inspection);
+    let inspection = report(&clock::retry(Duration::from_secs(15), "the leases expire", || {
+        let output = query(&addrs, &["--json", "--scratch", &scratch_arg]);
+        if output.status.success() { Ok(output) } else { Err(output) }
+    }));
     assert_eq!(inspection["copies"].as_array().unwrap().len(), 3, "{inspection}");
     assert_eq!(inspection["missing"], 0, "{inspection}");
     let with_unreachable = [addrs.clone(), vec!["127.0.0.1:9".to_owned()]].concat();

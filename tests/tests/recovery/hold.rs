@@ -9,7 +9,10 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 
+use dfs_chunkserver::store::survey_label;
+use dfs_disk::real::RealDisk;
 use dfs_tests::cluster::{Cluster, binaries, sh};
+use dfs_tests::real::clock::eventually;
 
 /// Returns every chunk file of every server, with its length.
 fn chunk_files(cluster: &Cluster) -> BTreeMap<PathBuf, u64> {
@@ -24,6 +27,16 @@ fn chunk_files(cluster: &Cluster) -> BTreeMap<PathBuf, u64> {
         }
     }
     files
+}
+
+/// Returns the log index of the high-water mark on a server's disk. It reads a copy, because the server locks the disk.
+fn saved_mark(cluster: &Cluster, server: &str) -> Option<u64> {
+    let copy = tempfile::tempdir_in(cluster.local("")).unwrap();
+    for entry in fs::read_dir(cluster.dir_of(server).join("disk")).unwrap().flatten() {
+        // This fails for directories, and for temporary files that are gone.
+        _ = fs::copy(entry.path(), copy.path().join(entry.file_name()));
+    }
+    Some(survey_label(&RealDisk::new(copy.path()).unwrap()).ok()?.mhwm.max_meta_index.0)
 }
 
 fn write(cluster: &Cluster, name: &str, byte: u8, len: usize) {
@@ -181,24 +194,25 @@ fn loss_of_namespace_only_records_is_detected_after_a_kill_of_everything() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let dir = cluster.local("");
     write(&cluster, "kept", 1, 1 << 20);
-    let mirrors_up_to_date = |status: &serde_json::Value| {
-        status["servers_up"] == 3
-            && status["copies"].as_array().is_some_and(|copies| {
-                copies.len() == 3
-                    && copies.iter().all(|copy| copy["behind"] == 0 && copy["whole_ms"].is_u64())
-            })
-    };
+    let last_index = || cluster.json(&["status"])["last_index"].as_u64().unwrap();
     cluster.dev("stop", &["master"]);
     sh(&dir, "cp -a cluster/master old");
     cluster.dev("start", &["master"]);
-    // Wait out anything that the servers persist about the log shortly after they register.
-    std::thread::sleep(std::time::Duration::from_secs(12));
+    // If only the servers' timers saved their marks, the next one would be 10 s away after this.
+    let started = last_index();
+    for server in ["cs1", "cs2", "cs3"] {
+        eventually("the server saves its mark", || saved_mark(&cluster, server) >= Some(started));
+    }
     // Add more records than a master's start does. None of them involves a chunk.
     for n in 0..40 {
         fs::create_dir(cluster.path(&format!("d{n}"))).unwrap();
     }
-    std::thread::sleep(std::time::Duration::from_secs(3));
-    cluster.wait_for("the log is on every server", mirrors_up_to_date);
+    sh(&cluster.mount(), "sync .");
+    let last = last_index();
+    cluster.wait_for("the log is on every server", |status| {
+        let copies = status["copies"].as_array().unwrap();
+        copies.len() == 3 && copies.iter().all(|copy| copy["index"].as_u64() >= Some(last))
+    });
     for member in ["mount", "cs1", "cs2", "cs3", "master"] {
         cluster.dev("kill", &[member]);
     }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use dfs_tests::cluster::{Cluster, binaries, refusal};
+use dfs_tests::real::clock::eventually;
 use serde_json::Value;
 
 const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
@@ -281,8 +282,7 @@ fn namespace_is_rebuilt_from_running_servers_without_a_master() {
     assert!(message.contains("has a master"), "{message}");
     cluster.dev("stop", &["mount"]);
     cluster.dev("kill", &["master"]);
-    // Wait for the servers' leases to expire.
-    std::thread::sleep(std::time::Duration::from_secs(7));
+    eventually("the servers' leases expire", || query_servers(&addrs, &[]).status.success());
     let new = cluster.local("new").display().to_string();
     let with_unreachable = [addrs.clone(), vec!["127.0.0.1:9".to_owned()]].concat();
     let message = refusal(&query_servers(&with_unreachable, &["--to", &new]));

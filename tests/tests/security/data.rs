@@ -9,14 +9,14 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::wait_until;
 use dfs_client::fs::{ConnectOptions, Filesystem};
 use dfs_tests::cluster::{Cluster, sh};
+use dfs_tests::real::clock::eventually;
 use dfs_tests::rot::{self, BLOCK, DATA_AT};
 use dfs_tests::stop::SetOnDrop;
 
 fn master_of(cluster: &Cluster) -> String {
-    cluster.dev("addr", &[]).trim().to_owned()
+    cluster.master_addrs()
 }
 
 async fn connect(cluster: &Cluster, credential: &Path) -> dfs_client::fs::Result<Filesystem> {
@@ -43,7 +43,7 @@ fn exercise_data_path(cluster: &Cluster, options: &str) {
     let held = rot::chunks_of(cluster, &file).remove(0);
     rot::flip(&rot::chunk_file(cluster, &held.holders[1], held.chunk), DATA_AT + 3 * BLOCK, 4).unwrap();
     _ = rot::scrub(cluster);
-    wait_until("the block is repaired", || {
+    eventually("the block is repaired", || {
         let bodies = rot::bodies(cluster, &held);
         bodies[0] == bodies[1]
     });
@@ -79,7 +79,7 @@ fn encryption_is_switched_off_and_on_under_synced_writes() {
         for setting in ["encrypt", "authenticate-only", "encrypt"] {
             _ = cluster.dfs(&["secure", "data-path", setting]);
             let goal = written.load(Ordering::Relaxed) + 20;
-            wait_until(setting, || writer.is_finished() || written.load(Ordering::Relaxed) >= goal);
+            eventually(setting, || writer.is_finished() || written.load(Ordering::Relaxed) >= goal);
         }
     });
     drop(file);

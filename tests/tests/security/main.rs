@@ -13,14 +13,3 @@ mod renewal;
 mod roles;
 mod web;
 mod wire;
-
-/// Polls `is_done` for up to a minute.
-fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
-    for _ in 0..2400 {
-        if is_done() {
-            return;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(25));
-    }
-    panic!("not within a minute: {what}");
-}

@@ -7,9 +7,9 @@ use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use crate::wait_until;
 use dfs_proto::security::{Blob, PrivateKey, Token};
 use dfs_tests::cluster::{Cluster, binaries, refusal, sh};
+use dfs_tests::real::clock::eventually;
 use serde_json::Value;
 
 const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
@@ -50,7 +50,7 @@ fn wait_for_mirrors(cluster: &Cluster) {
     cluster.wait_for("an idle, durable log", |status| {
         status["chunks_open"] == 0 && status["durable_index"] == status["last_index"]
     });
-    wait_until("current mirrors", || cluster.dfs(&["status"]).contains("3 of 3 log mirrors"));
+    eventually("current mirrors", || cluster.dfs(&["status"]).contains("3 of 3 log mirrors"));
 }
 
 fn lose_master(cluster: &Cluster) {
@@ -62,7 +62,7 @@ fn lose_master(cluster: &Cluster) {
 
 /// Waits for the chunk servers, accepting the loss of the newest records, and reads the file through a new mount.
 fn assert_serves(cluster: &Cluster) {
-    wait_until("three servers", || {
+    eventually("three servers", || {
         let report = cluster.json(&["recover"]);
         if !report["hold"].is_null() {
             _ = cluster.try_dfs(&["recover", "--accept-metadata-loss", &report["last_index"].to_string()]);
@@ -98,7 +98,7 @@ fn server_options(cluster: &Cluster) -> Vec<String> {
 fn query_servers(cluster: &Cluster, credential: &Path, args: &[&str], servers: &[String]) -> String {
     let args: Vec<&str> = args.iter().copied().chain(servers.iter().map(String::as_str)).collect();
     let mut output = String::new();
-    wait_until("the end of the leases", || {
+    eventually("the end of the leases", || {
         let run = cluster.try_dfs_as(credential, &args);
         let is_early = !run.status.success()
             && String::from_utf8_lossy(&run.stderr).contains("this server has a master");

@@ -49,10 +49,7 @@ pub(crate) fn hello(role: Role, credential: &Path) -> Hello {
 /// Polls until `ready` returns a value.
 #[track_caller]
 pub(crate) fn wait_for<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
-    let Some(found) = clock::poll(LIMIT, || Ok(ready())).unwrap() else {
-        panic!("not within {LIMIT:?}: {what}")
-    };
-    found
+    clock::retry(LIMIT, what, || ready().ok_or(()))
 }
 
 /// An encoded request, for lists of different operations.

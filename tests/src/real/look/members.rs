@@ -53,7 +53,7 @@ impl ServerDisk<'_> {
 
 /// Fails if running members of a chunk keep differing, or if dfs has had to repair a conflict. The files must be idle.
 pub(super) fn compare(nodes: &Nodes, options: &VerifyOptions) -> anyhow::Result<()> {
-    let equal = clock::poll_slowly(LIMIT, || Ok(compare_once(nodes, options).ok()))?;
+    let equal = clock::poll(LIMIT, || Ok(compare_once(nodes, options).ok()))?;
     equal.map_or_else(|| compare_once(nodes, options), Ok)?;
     let conflicts = nodes.tool(options.verifier, &["conflict", "list"])?;
     let is_empty = conflicts.as_array().is_some_and(Vec::is_empty);

@@ -53,7 +53,7 @@ pub(super) fn flip_bits(rig: &mut Rig) -> anyhow::Result<Bounds> {
 pub(super) fn scrub(rig: &Rig) -> anyhow::Result<serde_json::Value> {
     let before = rot::passes(&rig.tool(&["scrub", "status"])?);
     rig.tool(&["scrub", "now"])?;
-    let final_status = clock::poll_slowly(DONE, || {
+    let final_status = clock::poll(DONE, || {
         let status = rig.tool(&["scrub", "status"])?;
         let scrubbed = rot::passes(&status).iter().zip(&before).all(|(now, before)| now > before);
         let repaired = scrubbed && rig.tool(&["status"])?["blocks_damaged"] == 0;
@@ -148,7 +148,7 @@ pub(super) fn storm(rig: &mut Rig) -> anyhow::Result<Bounds> {
         rig.set_goal(replicas)?;
         sleep(Duration::from_millis(rig.rng.below(2_000)));
     }
-    let gone = clock::poll_slowly(DONE, || Ok((rig.most_members()? <= usize::from(replicas)).then_some(())))?;
+    let gone = clock::poll(DONE, || Ok((rig.most_members()? <= usize::from(replicas)).then_some(())))?;
     gone.context("replicas above the goal do not leave")?;
     Ok(Bounds { idle: READ_FAILOVER, others: EXCLUDED })
 }

@@ -33,7 +33,7 @@ impl Rig {
         let began = clock::now();
         self.nodes.wait_for_masters(VERIFIER)?;
         let mut last = String::new();
-        let converged = clock::poll_slowly(CONVERGE_LIMIT, || {
+        let converged = clock::poll(CONVERGE_LIMIT, || {
             let checked = self.check_converged();
             last = checked.as_ref().err().map(ToString::to_string).unwrap_or_default();
             Ok(checked.ok())

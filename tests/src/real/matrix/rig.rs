@@ -316,7 +316,7 @@ impl Rig {
 
     /// Waits until all servers are up and no chunk is in recovery.
     pub(super) fn wait_for_servers(&self) -> anyhow::Result<()> {
-        let ready = clock::poll_slowly(LIMIT, || {
+        let ready = clock::poll(LIMIT, || {
             let status = self.tool(&["status"])?;
             Ok((status["servers_up"] == SERVERS && status["chunks_recovering"] == 0).then_some(()))
         })?;

@@ -12,7 +12,6 @@ use super::{Nodes, Who};
 use crate::real::clock;
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
-const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// Below the ephemeral range, so that no outgoing connection takes the port of a master that is down.
 const PORTS: Range<u64> = 10_000..32_768;
 const PORTS_TRIED: u64 = 200;
@@ -64,17 +63,13 @@ impl Nodes {
         what: &str,
         ready: impl Fn(&GroupReport) -> bool,
     ) -> anyhow::Result<GroupReport> {
-        let deadline = clock::now() + WAIT_LIMIT;
-        loop {
+        let mut last = None;
+        let found = clock::poll(WAIT_LIMIT, || {
             let listed = self.tool(from, &["master", "list"]);
-            match listed.and_then(|json| Ok(serde_json::from_value::<GroupReport>(json)?)) {
-                Ok(group) if group.serving && ready(&group) => return Ok(group),
-                last if clock::now() > deadline => {
-                    return Err(anyhow!("not within {WAIT_LIMIT:?}: {what}: {last:?}"));
-                }
-                Ok(_) | Err(_) => std::thread::sleep(POLL_PAUSE),
-            }
-        }
+            let group = last.insert(listed.and_then(|json| Ok(serde_json::from_value::<GroupReport>(json)?)));
+            Ok(group.as_ref().ok().filter(|group| group.serving && ready(group)).cloned())
+        })?;
+        found.ok_or_else(|| anyhow!("not within {WAIT_LIMIT:?}: {what}: {last:?}"))
     }
 
     /// Replaces port 0, because a master's address must be known before it first runs.

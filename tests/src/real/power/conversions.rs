@@ -128,7 +128,7 @@ impl Rig {
             }
             self.nodes.dfs(WRITER, &["fsck"]).map(drop)
         };
-        let finished = clock::poll_slowly(CONVERSION_LIMIT, || Ok(check().ok()))?;
+        let finished = clock::poll(CONVERSION_LIMIT, || Ok(check().ok()))?;
         finished.map_or_else(check, Ok).context("the conversion does not finish")
     }
 }

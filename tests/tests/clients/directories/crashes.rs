@@ -7,10 +7,10 @@ use std::thread;
 use std::time::Duration;
 
 use dfs_tests::cluster::{MountProcess, sh};
-use dfs_tests::real::clock;
+use dfs_tests::real::clock::{self, eventually};
 use rustix::process::Signal;
 
-use super::rig::{ATTEMPTS, Rig, SHORT_LEASES, close, end, errno, eventually, put, sync_dir};
+use super::rig::{ATTEMPTS, Rig, SHORT_LEASES, close, end, errno, put, sync_dir};
 use super::tree::{Tree, durable, pattern};
 
 const STEPS: usize = 8;

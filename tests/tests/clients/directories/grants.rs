@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
 
 use dfs_tests::cluster::sh;
+use dfs_tests::real::clock::eventually;
 use rustix::process::Signal;
 
 use super::limits;
-use super::rig::{Rig, eventually};
+use super::rig::Rig;
 use super::tree::{Seen, Tree, assert_same, state};
 
 const STEPS: usize = 24;

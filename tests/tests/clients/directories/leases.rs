@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use dfs_client::fs::{ConnectOptions, PublishOptions};
 use dfs_tests::cluster::sh;
+use dfs_tests::real::clock::eventually;
 use dfs_tests::rot::evidence;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-use super::rig::{ATTEMPTS, Rig, eventually, put, sync_dir};
+use super::rig::{ATTEMPTS, Rig, put, sync_dir};
 use super::tree::{Tree, assert_same, describe, pattern, state};
 
 /// Longer than a metadata lease.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dfs_tests::admin;
 use dfs_tests::cluster::{Cluster, MountProcess};
-use dfs_tests::real::{clock, volume::unmount};
+use dfs_tests::real::{clock::eventually, volume::unmount};
 use dfs_tests::rot::{flip, packs::packed_on};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -39,7 +39,7 @@ impl Rig {
         let cluster = Cluster::production(args);
         // Other users must reach the mounts.
         fs::set_permissions(cluster.local(""), Permissions::from_mode(0o755)).unwrap();
-        let rig = Rig { masters: cluster.dev("addr", &[]).trim().to_owned(), cluster };
+        let rig = Rig { masters: cluster.master_addrs(), cluster };
         rig.dfs(&["snapshot", "create"], &rig.cluster.mount(), &["initial"]);
         rig
     }
@@ -121,12 +121,6 @@ impl Rig {
 pub(super) fn end(mut mount: MountProcess) {
     unmount(mount.root()).unwrap();
     mount.wait_gone();
-}
-
-#[track_caller]
-pub(super) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let found = clock::poll(Duration::from_secs(60), || Ok(holds().then_some(()))).unwrap();
-    assert!(found.is_some(), "not within a minute: {what}");
 }
 
 /// Does what `sync DIR` does.

@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
+use dfs_tests::real::clock::eventually;
 use dfs_tests::stop::SetOnDrop;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
-use super::rig::{eventually, put};
+use super::rig::put;
 
 /// The steps in each subdirectory.
 const PER_DIR: usize = 8;

@@ -7,13 +7,13 @@ use std::thread;
 use std::time::Duration;
 
 use dfs_tests::cluster::{refusal, sh};
-use dfs_tests::real::clock;
+use dfs_tests::real::clock::{self, eventually};
 use dfs_tests::real::volume::{FsKind, Volume, unmount};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::rig::{ATTEMPTS, Rig, close, end, errno, eventually, put, sync_dir};
+use super::rig::{ATTEMPTS, Rig, close, end, errno, put, sync_dir};
 use super::tree::{Tree, pattern};
 
 const STEPS: usize = 8;

@@ -12,6 +12,7 @@ for count in range(int(sys.argv[1])):
 #[test]
 fn full_master_disks_refuse_changes_and_end_no_process() {
     let mut site = Site::empty();
+    site.0.use_default_log_segments();
     MASTERS.iter().for_each(|name| site.0.disk(name, 400));
     site.create("");
     site.grow("");

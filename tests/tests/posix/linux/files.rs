@@ -59,7 +59,7 @@ fn mount_serves_as_lower_and_upper_layer_of_an_overlay() {
         mount -t overlay test -o lowerdir=lower,upperdir=upper,workdir=work $merged
         (cd $merged; echo more >>a; mv b renamed; rm -r c dir; mkdir dir; ls -R; cat a renamed)
         other stat -c '%n %F %t:%T' upper/*";
-    assert!(same_as_local(&Cluster::up(&[]), script).contains("upper/b character special file 0:0"));
+    assert!(same_as_local(&Cluster::shared(), script).contains("upper/b character special file 0:0"));
 }
 
 #[test]
@@ -74,12 +74,12 @@ for name, arguments in ('chmod', [0o666]), ('chown', [2, 2]), ('utime', [(7, 7)]
     changed = os.stat(fd).st_ctime_ns
     os.close(fd)
     print(created < changed == os.stat(name).st_ctime_ns)";
-    assert_eq!(same_as_local(&Cluster::up(&[]), &python(program)), "True\n".repeat(3));
+    assert_eq!(same_as_local(&Cluster::shared(), &python(program)), "True\n".repeat(3));
 }
 
 #[test]
 fn extreme_timestamps_are_stored_exactly() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     for time in ["-4.700000000", "-0.000000001", "-1.000000000", "-9223372036854775808.000000000"] {
         let nanos = time.replace('.', "").parse::<i128>().unwrap();
@@ -90,7 +90,7 @@ fn extreme_timestamps_are_stored_exactly() {
 
 #[test]
 fn statx_reports_the_birth_time_from_linux_6_6_on() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let created = sh(&cluster.mount(), ": >f; stat --printf %.9Z f; echo data >f; touch -d @5 f");
     let supported = sh(&second.0, "printf '6.6\n%s\n' $(uname -r) | sort -V").starts_with("6.6\n");
@@ -99,7 +99,7 @@ fn statx_reports_the_birth_time_from_linux_6_6_on() {
 
 #[test]
 fn asynchronous_appends_are_stored_in_order() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::shared();
     let second = cluster.mount_again();
     let program = format!(
         "

@@ -23,7 +23,7 @@ fn flags_set_on_one_mount_bind_every_mount() {
         touch own; chown 4002 own
         try user 4002 '' chattr +i own; try user 4002 '' chattr +d own; try user 4002 +linux_immutable chattr +i own
         try user 4003 +linux_immutable chattr -i own; lsattr own | tr -d e-"#;
-    let output = same_as_local(&Cluster::up(&[]), script);
+    let output = same_as_local(&Cluster::shared(), script);
     assert_eq!(output.matches("echo x >>f: ok").count(), 2, "{output}");
     assert_eq!(output.matches("rm -f f: failed: Operation not permitted").count(), 4, "{output}");
 }

@@ -33,7 +33,7 @@ fn each_capability_grants_what_it_grants_locally() {
             attempts user 4002 \"$caps\"
         done
         attempts user 0 ''; attempts user 0 +fowner; attempts user 4001 +chown";
-    let output = same_as_local(&Cluster::production(&[]), &format!("{ATTEMPTS}{script}"));
+    let output = same_as_local(&Cluster::shared_production(), &format!("{ATTEMPTS}{script}"));
     assert!(output.contains("+dac_read_search cat f: ok data"), "{output}");
     assert!(output.contains("+chown cat f: failed: Permission denied"), "{output}");
 }
@@ -49,7 +49,7 @@ fn root_of_a_user_namespace_controls_only_mapped_ids() {
             attempts inside $count
             try inside $count chown 3:3 w/f
         done"#;
-    let output = same_as_local(&Cluster::production(&[]), &format!("{ATTEMPTS}{script}"));
+    let output = same_as_local(&Cluster::shared_production(), &format!("{ATTEMPTS}{script}"));
     assert!(
         output.contains("inside 10 chown 3:3 w/f: ok") && output.contains("inside 1 cat f: failed"),
         "{output}"
@@ -65,7 +65,7 @@ fn any_writer_clears_file_capabilities() {
                 user 4002 '' sh -c "$change"; other getcap f
             done
         done"#;
-    assert_eq!(same_as_local(&Cluster::up(&[]), script), "");
+    assert_eq!(same_as_local(&Cluster::shared(), script), "");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn former_owner_loses_its_rights_when_another_mount_changes_the_owner() {
             rm -f sticky/f; user 4002 '' touch sticky/f; stat sticky/f >/dev/null; other chown 0:0 sticky/f
             try user 4002 '' python3 -Sc "import os; f = 'sticky/f'; os.$call"
         done"#;
-    assert_eq!(same_as_local(&Cluster::up(&[]), script).matches(": failed").count(), 5);
+    assert_eq!(same_as_local(&Cluster::shared(), script).matches(": failed").count(), 5);
 }
 
 #[test]

@@ -93,5 +93,5 @@ with open('f', 'w') as holder:
     print(results)
 for thread in threads: thread.join()
 print(results)";
-    assert_eq!(same_as_local(&Cluster::up(&[]), &python(program)), "[]\n[0, 0, 0]\n");
+    assert_eq!(same_as_local(&Cluster::shared(), &python(program)), "[]\n[0, 0, 0]\n");
 }

@@ -8,9 +8,9 @@ use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, sh};
+use dfs_tests::real::clock::eventually;
 
 use super::{arg, assert_refused, try_join};
-use crate::wait_until;
 
 #[test]
 fn secure_group_survives_a_leader_kill_and_grows() {
@@ -90,7 +90,7 @@ fn convert(cluster: &Cluster, wait_for_io: impl Fn()) {
     _ = cluster.dfs(&["secure", "begin"]);
     assert!(cluster.dfs(&["status"]).contains("mixed, which is not secure; yet to join: 2 of 3 masters"));
     assert_refused(&cluster.try_dfs(&["token", "create", "--role", "client"]), &["--role master"]);
-    wait_until("the followers' names", || {
+    eventually("the followers' names", || {
         let finish = cluster.try_dfs(&["secure", "finish"]);
         followers.iter().all(|name| String::from_utf8_lossy(&finish.stderr).contains(name))
     });
@@ -100,7 +100,7 @@ fn convert(cluster: &Cluster, wait_for_io: impl Fn()) {
     _ = cluster.dev("stop", &[&first]);
     wait_for_io();
     _ = cluster.dev("start", &[&first]);
-    wait_until("the joined master to lead", || cluster.try_dfs(&["token", "list"]).status.success());
+    eventually("the joined master to lead", || cluster.try_dfs(&["token", "list"]).status.success());
 
     let join = |member: &str, role: &str, option: &str, path: &Path| {
         let joined = try_join(

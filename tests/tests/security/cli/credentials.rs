@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dfs_proto::security::{Fingerprint, Token, TokenSecret};
 use dfs_tests::cluster::{Cluster, refusal, sh};
+use dfs_tests::real::clock::eventually;
 use serde_json::Value;
 
 use super::{arg, assert_refused, mode, try_join};
@@ -27,9 +28,9 @@ fn tokens_and_credentials_are_managed() {
     path_commands_stay_in_the_export(&cluster);
     data_path_is_shown(&cluster);
 
-    while tokens(&cluster).iter().any(|token| token["role"] == "client" && token["name"].is_null()) {
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    eventually("the token expires", || {
+        !tokens(&cluster).iter().any(|token| token["role"] == "client" && token["name"].is_null())
+    });
     assert_refused(&try_join(&cluster, &expiring, &[]), &["expired", "dfs token create"]);
 }
 

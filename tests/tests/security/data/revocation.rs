@@ -8,8 +8,9 @@ use std::process::Output;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dfs_tests::cluster::{Cluster, SecondMount, refusal};
+use dfs_tests::real::clock::eventually;
 
-use super::{SetOnDrop, connect, master_of, runtime, wait_until};
+use super::{SetOnDrop, connect, master_of, runtime};
 
 fn try_mount(cluster: &Cluster, name: &str, credential: &Path) -> Output {
     fs::create_dir_all(cluster.local(name)).unwrap();
@@ -46,9 +47,9 @@ fn revoke_during_writes(cluster: &Cluster, name: &str, file: &File) -> std::io::
             Ok(())
         });
         let _stop = SetOnDrop(&stop);
-        wait_until("the first writes", || writes.load(Ordering::Relaxed) > 100);
+        eventually("the first writes", || writes.load(Ordering::Relaxed) > 100);
         _ = cluster.dfs(&["credential", "revoke", name]);
-        wait_until("a write fails", || writer.is_finished());
+        eventually("a write fails", || writer.is_finished());
         writer.join().unwrap().unwrap_err()
     })
 }
@@ -68,13 +69,13 @@ fn revoked_mount_fails_with_eacces_and_recovers_after_a_new_join() {
     assert_eq!(revoke_during_writes(&cluster, "laptop", &target).raw_os_error(), Some(libc::EACCES));
     assert_eq!(errno(target.sync_all()), Some(libc::EACCES));
     drop(target);
-    wait_until("cached reads fail", || errno(cached.read_exact_at(&mut bytes, 0)) == Some(libc::EACCES));
+    eventually("cached reads fail", || errno(cached.read_exact_at(&mut bytes, 0)) == Some(libc::EACCES));
     assert_eq!(errno(File::open(mount.0.join("cached"))), Some(libc::EACCES));
     assert_eq!(errno(fs::create_dir(mount.0.join("dir"))), Some(libc::EACCES));
 
     // The mount's flags and permission checks would not match another export.
     join_again(&cluster, "limited", &credential, &["--ro"]);
-    wait_until("the other export is refused", || log().contains("another export"));
+    eventually("the other export is refused", || log().contains("another export"));
     assert_eq!(errno(fs::read_dir(&mount.0).and_then(|mut dir| dir.next().transpose())), Some(libc::EACCES));
     // A chunk server may have refused the credential first, which is logged separately.
     let is_revocation = |line: &&str| line.contains("the master refuses") && line.contains("was revoked");
@@ -82,17 +83,17 @@ fn revoked_mount_fails_with_eacces_and_recovers_after_a_new_join() {
     assert_eq!(revocations(), 1, "{}", log());
 
     join_again(&cluster, "again", &credential, &[]);
-    wait_until("the mount recovers", || fs::create_dir(mount.0.join("dir")).is_ok());
+    eventually("the mount recovers", || fs::create_dir(mount.0.join("dir")).is_ok());
     let mut file = File::create(mount.0.join("dir/new")).unwrap();
     file.write_all(b"new").and_then(|()| file.sync_all()).unwrap();
     assert_eq!(fs::read(cluster.path("dir/new")).unwrap(), b"new");
     drop((file, cached));
 
     _ = cluster.dfs(&["credential", "revoke", "again"]);
-    wait_until("the second revocation", || revocations() == 2);
+    eventually("the second revocation", || revocations() == 2);
     assert!(std::process::Command::new("umount").arg(&mount.0).status().unwrap().success());
     std::mem::forget(mount);
-    wait_until("the client exits", || log().contains("unmounted"));
+    eventually("the client exits", || log().contains("unmounted"));
 }
 
 #[test]
