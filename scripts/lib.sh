@@ -68,13 +68,13 @@ need_promtool() {
 
 need_fuse() { [ -c /dev/fuse ] || die "/dev/fuse is missing: load the fuse module, or give the container the device"; }
 
-# build_daemons [CARGO ARGUMENT...]: builds the daemons and the `dfs` command with the quick profile, showing progress. Sets $bin.
+daemons=(--bin dfs --bin dfs-master --bin dfs-chunkserver --bin dfs-fuse)
+
+# build_daemons [CARGO ARGUMENT...]: builds the daemons and the `dfs` command, showing progress. The tests reuse this build. Sets $bin.
 build_daemons() {
   [ -z "${DFS_BIN:-}" ] || return 0
-  command -v cargo >/dev/null || die "cargo was not found: install Rust 1.95 or later, for example with rustup"
   say "building dfs; the first build takes a few minutes"
-  (cd "$root" && cargo build --profile quick --locked --target-dir target -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli "$@")
-  bin=$root/target/quick
+  build_programs "${daemons[@]}" "$@"
 }
 
 # Not when DFS_BIN says which binaries to use.
@@ -92,19 +92,28 @@ build_optimised() {
   bin=$root/target/optimised/bin
 }
 
-# test_cargo ARGUMENT...: cargo for the one build that daemons and tests share. Commands that default to the test profile must name dev.
-test_cargo() { (cd "$root" && CARGO_TARGET_DIR=$root/target RUSTC_WORKSPACE_WRAPPER=$root/scripts/test-rustc.sh cargo "$@"); }
+# test_cargo ARGUMENT...: cargo for the one build that the quickstart and the tests share. Commands that default to the test profile
+# must name dev. Huge pages in rustc's allocator save a tenth of its time.
+test_cargo() {
+  command -v cargo >/dev/null || die "cargo was not found: install Rust 1.95 or later, for example with rustup"
+  (cd "$root" && MALLOC_CONF=thp:always,metadata_thp:always CARGO_TARGET_DIR=$root/target RUSTC_WORKSPACE_WRAPPER=$root/scripts/test-rustc.sh cargo "$@")
+}
 
-# build_for_tests: the programs that tests run, in a directory of their own: `cargo test` puts its unoptimised ones
+# build_programs CARGO ARGUMENT...: links the programs into a directory of their own, because `cargo test` puts unoptimised ones
 # in target/debug. Sets $bin.
-build_for_tests() {
-  say "building dfs for the tests"
-  # With any test selected, dependencies get the features of the tests' build. One differing feature would rebuild most crates.
-  test_cargo build --quiet --locked --workspace --bins --test tcp
-  bin=$root/target/for-tests
+build_programs() {
+  # With the workspace and any test selected, dependencies get the features of the tests' build. One differing feature would rebuild most crates.
+  test_cargo build --locked --workspace --test tls "$@"
+  bin=$root/target/quick
   mkdir -p "$bin"
   find "$root/target/debug" -maxdepth 1 -type f -executable -exec ln -f -t "$bin" {} +
-  export DFS_BIN=$bin
+}
+
+# build_for_tests [CARGO ARGUMENT...]: the programs that tests run, by default all. Sets $bin.
+build_for_tests() {
+  say "building dfs for the tests"
+  build_programs --quiet "${@:---bins}"
+  export DFS_BIN=$bin DFS_TEST_SMALL_SEGMENTS=1
 }
 
 # start_cluster [dfs dev up arguments...]: sets $work, $mnt and $master; goes down with the script.

@@ -1,17 +1,19 @@
 #!/usr/bin/env bash
 # From a fresh clone to a mounted cluster on this machine: builds, starts a master and three chunk servers,
 # mounts, and runs cp, cat and ls on the mount. Needs root, /dev/fuse and a Rust toolchain.
-# Usage: scripts/quickstart.sh [DIR]      (DIR: where the cluster lives, default /var/tmp/dfs-quickstart)
+# Usage: scripts/quickstart.sh [--gateway] [DIR]      (DIR: where the cluster lives, default /var/tmp/dfs-quickstart)
 . "$(dirname "$0")/lib.sh"
+gateway=
+if [ "${1:-}" = --gateway ]; then gateway=yes; shift; fi
 dir=${1:-/var/tmp/dfs-quickstart}
 mnt=$dir/mnt
 need_packages fuse3
 need_fuse
-build_daemons
+build_daemons ${gateway:+--bin dfs-gateway}
 
 say "a master, three chunk servers and a mount, all under $dir"
 if [ -e "$dir/cluster/dev.json" ]; then "$bin/dfs" dev down --dir "$dir/cluster"; fi
-"$bin/dfs" dev up --dir "$dir/cluster" --servers 3 --replicas 2 --mount "$mnt"
+"$bin/dfs" dev up --dir "$dir/cluster" --servers 3 --replicas 2 --mount "$mnt" ${gateway:+--gateway}
 export PATH="$bin:$PATH"
 
 say "cp, cat and ls"
@@ -39,8 +41,7 @@ The cluster is mounted at $mnt. Try:
 
 For S3, WebHDFS and the file browser, build the gateway and restart with it:
 
-  (cd $root && cargo build --profile quick --locked --target-dir target -p dfs-gateway)
-  dfs dev down --dir $dir/cluster && dfs dev up --dir $dir/cluster --gateway
+  $root/scripts/quickstart.sh --gateway $dir
 
 Status page: http://$(dfs dev admin --dir "$dir/cluster" master)/
 This build is only partly optimised. Use the packages or cargo build --release for production and benchmarks.

@@ -45,7 +45,7 @@ say "cargo install"
 install=$(grep -m 1 '^cargo install ' clone/README.md | sed 's/ *#.*//')
 [ -n "$install" ] || die "README.md has no cargo install line"
 # The quickstart's profile and dependencies save a quarter of an hour.
-DFS_REPO=file://$work/clone quietly bash -c "$install --root installed --profile quick --target-dir clone/target"
+DFS_REPO=file://$work/clone quietly bash -c "$install --root installed --profile dev --target-dir clone/target"
 rm -rf clone
 hash -r
 dfs dev up --dir "$state/cluster"

@@ -1,22 +1,27 @@
 #!/usr/bin/env bash
-# Runs the tests that do not fit into CI's hour. Run it before a release, and after changing replication, the store, groups of masters or the mount.
-# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1950).
+# Runs the tests that do not fit into CI. Run it before a release, and after changing replication, the store, groups of masters or the mount.
+# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1950). Each run tries new seeds, and
+# SEED repeats those of an earlier one. target/test-long.log records the commit, the seed and the result of every run.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems"
 build_for_tests
-say "simulator"
-# After the seeds of scripts/test.sh.
-"$bin/simulate" --seed 51 --seeds "${SEEDS:-1950}"
+seed=${SEED:-$((SRANDOM + 1000))}
+# The scripts below have seeds of their own.
+unset SEED
+run="$(date -u +%FT%TZ) $(git describe --always --dirty) SEED=$seed"
+trap 'echo "$run exit=$? seconds=$SECONDS" | tee -a target/test-long.log' EXIT
+say "simulator, from seed $seed"
+"$bin/simulate" --seed "$seed" --seeds "${SEEDS:-1950}"
 say "protected files during lasting faults"
-"$bin/simulate" --seed 2001 --seeds 200 --degraded true
+"$bin/simulate" --seed "$seed" --seeds 200 --degraded true
 say "erasure coding amid faults"
-"$bin/simulate" --seed 2201 --seeds 400 --coding true
+"$bin/simulate" --seed "$seed" --seeds 400 --coding true
 say "restores of the metadata"
-"$bin/simulate" --seed 2701 --seeds 200 --restore-metadata
+"$bin/simulate" --seed "$seed" --seeds 200 --restore-metadata
 say "crowds amid faults"
-"$bin/simulate" --seed 2601 --seeds 20 --crowd 6,6,16,40
+"$bin/simulate" --seed "$seed" --seeds 20 --crowd 6,6,16,40
 say "large events with 300 simulated servers and clients"
 PROFILE=dev scripts/bench-scale.sh --servers 300 --clients 300 --files 100000 --seconds 3
 say "power cuts during conversions"
@@ -46,7 +51,7 @@ scripts/stress.sh
 say "databases on a group of masters"
 MASTERS=3 scripts/databases.sh 6
 say "an hour of applications under faults"
-scripts/test-applications.sh --seed 2 --minutes 60
+scripts/test-applications.sh --seed "$seed" --minutes 60
 say "200 restarts and 200 crashes of a client under load"
 DFS_RESTARTS=200 test_cargo test --profile dev --workspace --locked --quiet --test faults -- --test-threads 1 restart::load
 say "a gateway that is killed during a concat"

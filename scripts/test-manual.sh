@@ -16,7 +16,7 @@ runner=$root/scripts/test-manual.py
 [ "$(id -u)" = 0 ] || die "run as root: the test boots containers"
 need_packages acl curl jq openssl e2fsprogs util-linux rsync restic
 need_fuse
-build_daemons -p dfs-gateway
+build_daemons --bin dfs-gateway
 make_tree
 # The examples use no packages, and a concurrent scripts/package.sh replaces their directory.
 packages=$root/target/systemd/no-packages

@@ -1,22 +1,24 @@
 #!/usr/bin/env bash
 # Installs what the tests need and runs them. As root, with /dev/fuse, /dev/net/tun, loop devices, network namespaces and a cgroup hierarchy.
-# Usage: scripts/test.sh quick    for each commit: formatting, linters, layers, the product crates' tests and 50 simulator seeds
-#        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
-#        scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
-#                                 power cuts and network faults; the POSIX suites, databases, the gateway, the CSI driver and compatibility
+# Usage: scripts/test.sh          the short run: the core crates' tests, 20 simulator seeds, and 25 tests of real clusters, most with faults
+#        scripts/test.sh rest     checks and lints; the other Rust tests; 180 more seeds; the POSIX suites, databases, the gateway, the
+#                                 CSI driver and compatibility
 #        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the longest
 #                                 fault tests, applications under faults, and load
-# scripts/test-long.sh has the runs that do not fit into CI.
+#        scripts/test.sh quick    for each commit: formatting, linters, layers, the product crates' tests and 50 simulator seeds
+#        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
+# .ci/run runs the first three. scripts/test-long.sh has the runs that do not fit into CI.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-[[ $* =~ ^(|system|quick|quick\ [[:alnum:]_:-]+)$ ]] || die "usage: scripts/test.sh [quick [CRATE | NAME] | system]"
+[[ $* =~ ^(|rest|system|quick|quick\ [[:alnum:]_:-]+)$ ]] || die "usage: scripts/test.sh [rest | system | quick [CRATE | NAME]]"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
 need_fuse
 need_packages gcc libc6-dev
 begin=$(now_ms)
-# Huge pages in rustc's allocator save a tenth of its time.
-export MALLOC_CONF=thp:always,metadata_thp:always
-took() { say "$1: $((($(now_ms) - begin) / 1000)) s since the start"; }
+# Prints the time that all processors of the machine have been busy.
+busy_s() { awk -v hz="$(getconf CLK_TCK)" '$1 == "cpu" { print int(($2 + $3 + $4 + $7 + $8) / hz) }' /proc/stat; }
+busy_before=$(busy_s)
+took() { say "$1: $((($(now_ms) - begin) / 1000)) s and $(($(busy_s) - busy_before)) processor seconds since the start"; }
 PATH=$PATH:$tools
 # A stage that fails does not keep the later ones from running.
 failures=()
@@ -71,7 +73,7 @@ rust_tests() { cargo nextest run --profile "$1" --cargo-metadata "$said/packages
 quickstart() {
   local dir code=0
   dir=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-quickstart.XXXXXX")
-  scripts/quickstart.sh "$dir" || code=$?
+  env -u DFS_TEST_SMALL_SEGMENTS scripts/quickstart.sh "$dir" || code=$?
   "$bin/dfs" dev down --dir "$dir/cluster"
   rm -rf --one-file-system "$dir"
   return $code
@@ -94,7 +96,7 @@ quick_tests() {
   hear_of_all
 }
 
-main_checks() {
+rest_checks() {
   stage quick-checks scripts/check.sh quick
   stage units scripts/check-units.sh
   stage links scripts/test-manual.sh check
@@ -103,11 +105,65 @@ main_checks() {
   stage csi-client scripts/test-csi.sh prepare
 }
 
-main_tests() {
+# The crates that the short run leaves out. The tests' own crate has only its unit tests and tests/short.txt in it.
+outer_crates='^dfs-(gateway|csi|thumbnail|tests)$'
+short_list() { grep -v '^#' tests/short.txt; }
+# programs JQ_CONDITION: prints the directory and the path of each test program that the short run has built.
+programs() {
+  jq -r "select(.profile.test and ($1))"' | (.manifest_path | rtrimstr("/Cargo.toml")) + "\t" + .executable' "$said/built.json"
+}
+# Other tests than these are left to nextest, whose installation can take longer than this run.
+short_build() {
+  local targets
+  mapfile -t targets < <(cargo metadata --no-deps --locked --format-version 1 | jq -r --arg outer "$outer_crates" '.packages[] |
+    select(.name | test($outer) | not) | .targets[] | select(.kind[0] == "bin" or .kind[0] == "test") | "--\(.kind[0])=\(.name)"'
+    short_list | sed 's/^/--test=/; s/ .*//' | uniq)
+  # The gateway stays selected and still depends on the excluded crate, so dependencies keep the features of the whole workspace.
+  test_cargo test --profile dev --no-run --locked --workspace --exclude dfs-thumbnail --lib "${targets[@]}" \
+    --message-format json-render-diagnostics >"$said/built.json"
+}
+unit_tests() {
+  local dir program code=0
+  while IFS=$'\t' read -r dir program; do
+    echo "${program##*/}"
+    # One needs promtool, and the other takes minutes.
+    env -C "$dir" "$program" --quiet --skip admin::exposition:: --skip synced_state_survives_a_crash_at_every_operation </dev/null || code=1
+  done < <(programs '(.manifest_path | endswith("/tests/Cargo.toml") | not) or .target.kind[0] == "lib"')
+  return $code
+}
+cluster_tests() {
+  local name names dir program code=0
+  for name in $(short_list | cut -d ' ' -f 1 | uniq); do
+    mapfile -t names < <(short_list | sed -n "s/^$name //p")
+    IFS=$'\t' read -r dir program < <(programs ".target.name == \"$name\"")
+    [ "$("$program" --list --exact "${names[@]}" | grep -c ': test$')" = ${#names[@]} ] || die "tests/short.txt names a test that $name lacks"
+    env -C "$dir" "$program" --test-threads 4 --exact "${names[@]}" || code=1
+  done
+  return $code
+}
+
+short_tests() {
+  beside unit-tests unit_tests
+  stage real-clusters cluster_tests
+  # The Rust tests have the first 50 seeds.
+  stage simulator "$bin/simulate" --seed 51 --seeds 20
+  hear_of_all
+  say "left out"
+  echo "scripts/test.sh rest      lints, most tests with real processes, more seeds, the POSIX suites, databases, the gateway, the CSI driver"
+  echo "scripts/test.sh system    packages and the manual under systemd, Spark, the file browser, applications under faults"
+  echo "scripts/test-long.sh      the long runs before a release"
+}
+
+rest_tests() {
+  local short
+  short=$(short_list | awk '{ printf " | binary(=%s) & test(=%s)", $1, $2 }')
+  short="not package(/$outer_crates/) | package(dfs-tests) & kind(lib) & not test(/^admin::exposition::/)$short"
+  stage timed-tests rust_tests timed
   beside examples-in-docs examples
   beside posix-and-databases mounted
+  stage tests rust_tests default --filterset "not ($short)"
   beside lints idly scripts/check.sh lints
-  stage tests rust_tests default
+  beside simulator idly "$bin/simulate" --seed 71 --seeds 130
   beside reference scripts/reference.sh --check
   beside quickstart quickstart
   beside compatibility scripts/test-compat.sh
@@ -121,30 +177,38 @@ main_tests() {
 system_tests() {
   # What was built is packed; a release build would take longer than the rest of it.
   beside packages scripts/test-systemd.sh prepare
-  stage long-tests rust_tests system --ignore-default-filter --filterset 'not default()'
+  beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
+  stage long-tests rust_tests system
   beside applications scripts/test-applications.sh
   stage manual scripts/test-manual.sh
-  hear_of packages
-  beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
-  stage machines scripts/test-systemd.sh five
   hear_of_all
+  # Runs alone: it asserts how soon a killed client is back.
+  stage machines scripts/test-systemd.sh five
   # Runs alone: other load would move the bottlenecks that it sets up.
   stage load-adaptive-replication scripts/test-load.sh
 }
 
-# Installations mostly wait for the network, so they and the checks that need no build run beside it.
-beside build test_cargo build --quiet --locked --workspace --bins --tests
-need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup rsync
-need_promtool
-scripts/delay.sh --prepare
-command -v cargo-nextest >/dev/null || need_built_tool cargo-nextest
-[ $# != 0 ] || main_checks
-hear_of build
-[ "${failures[*]: -1}" != build ] || die "failed: ${failures[*]}"
-build_for_tests
-cargo metadata --locked --format-version 1 >"$said/packages.json"
-test_cargo nextest list --cargo-profile dev --workspace --bins --tests --locked --cargo-quiet --list-type binaries-only \
-  --message-format json >"$said/programs.json"
-"${1:-main}_tests" "${@:2}"
+if [ $# = 0 ]; then
+  need_packages fuse3 acl attr git jq procps util-linux e2fsprogs iproute2 python3
+  say "building dfs and its tests"
+  short_build
+  build_for_tests "${daemons[@]}" --bin simulate
+  took build
+else
+  # Installations mostly wait for the network, so they and the checks that need no build run beside it.
+  beside build test_cargo build --quiet --locked --workspace --bins --tests
+  need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup rsync
+  need_promtool
+  scripts/delay.sh --prepare
+  command -v cargo-nextest >/dev/null || need_built_tool cargo-nextest
+  [ "$1" != rest ] || rest_checks
+  hear_of build
+  [ "${failures[*]: -1}" != build ] || die "failed: ${failures[*]}"
+  build_for_tests
+  cargo metadata --locked --format-version 1 >"$said/packages.json"
+  test_cargo nextest list --cargo-profile dev --workspace --bins --tests --locked --cargo-quiet --list-type binaries-only \
+    --message-format json >"$said/programs.json"
+fi
+"${1:-short}_tests" "${@:2}"
 [ ${#failures[@]} = 0 ] || die "failed: ${failures[*]}"
 say "all passed"
