@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::fs::{Credentials, Filesystem};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -176,13 +177,12 @@ impl<T> Cache<T> {
         id: &str,
         load: impl Future<Output = Result<Option<T>, E>>,
     ) -> Result<Option<Arc<T>>, E> {
-        let entries = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        if let Some((_, value)) = entries().get(id).filter(|(expiry, _)| now < *expiry) {
+        if let Some((_, value)) = self.0.lock().get(id).filter(|(expiry, _)| now < *expiry) {
             return Ok(Some(Arc::clone(value)));
         }
         let Some(value) = Box::pin(load).await?.map(Arc::new) else { return Ok(None) };
-        let mut entries = entries();
+        let mut entries = self.0.lock();
         // The sweep visits every entry, so it runs only when the table would otherwise grow or be cleared.
         if entries.len() >= entries.capacity().min(CACHE_MAX) {
             entries.retain(|_, (expiry, _)| now < *expiry);

@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -90,7 +91,7 @@ impl Passwords {
         let (password, stored) = (password.to_owned(), stored.map(str::to_owned));
         let is_right = self.run(move || matches(&password, stored.as_deref())).await;
         if is_right != Ok(false) {
-            let mut attempts = self.attempts();
+            let mut attempts = self.attempts.lock();
             for (key, _) in &counters {
                 attempts.entry(key.clone()).and_modify(|(_, count)| *count = count.saturating_sub(1));
             }
@@ -105,7 +106,7 @@ impl Passwords {
     }
 
     fn count(&self, counters: &[(String, u32)]) -> Result<(), Throttled> {
-        let (now, mut attempts) = (Instant::now(), self.attempts());
+        let (now, mut attempts) = (Instant::now(), self.attempts.lock());
         if attempts.len() >= COUNTERS_MAX {
             attempts.retain(|_, (end, _)| now < *end);
             if attempts.len() >= COUNTERS_MAX {
@@ -134,10 +135,6 @@ impl Passwords {
         let turn = Arc::clone(&self.hashing).acquire_owned().await.map_err(|_| busy)?;
         // The thread keeps the turn even if the request is cancelled.
         tokio::task::spawn_blocking(move || (work(), turn).0).await.map_err(|_| busy)
-    }
-
-    fn attempts(&self) -> MutexGuard<'_, HashMap<String, (Instant, u32)>> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -13,7 +13,6 @@ mod survey;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
@@ -21,6 +20,7 @@ use dfs_manage::retry::{CONNECT_TIMEOUT, REPLY_TIMEOUT};
 use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, PeerAddr, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
+use parking_lot::Mutex;
 
 pub(crate) use self::connection::{Connection, OutcomeUnknown, TooOld, status_of};
 pub(crate) use self::credential::{Credential, caller};
@@ -156,7 +156,7 @@ impl Target {
     /// Returns the credential for the selected masters, or if none are selected yet, this user's own. Recovery commands run
     /// without a master, and one that is found on this machine may be another cluster's.
     pub(crate) fn credential(&self) -> anyhow::Result<Credential> {
-        let has_masters = self.master.is_some() || self.leaders().contains_key(&None);
+        let has_masters = self.master.is_some() || self.leaders.lock().contains_key(&None);
         if has_masters { Ok(self.leader(None)?.route().credential.clone()) } else { self.own_credential() }
     }
 
@@ -180,7 +180,7 @@ impl Target {
             other => other.transpose()?,
         };
         let key = mount.as_ref().map(|mount| mount.at.clone());
-        if let Some(leader) = self.leaders().get(&key) {
+        if let Some(leader) = self.leaders.lock().get(&key) {
             return Ok(leader.clone());
         }
         let masters = match (&self.master, &mount) {
@@ -189,7 +189,7 @@ impl Target {
             (None, None) => local::masters(self)?,
         };
         let leader = Leader::new(self.route(masters, mount.as_ref().zip(path))?);
-        Ok(self.leaders().entry(key).or_insert(leader).clone())
+        Ok(self.leaders.lock().entry(key).or_insert(leader).clone())
     }
 
     fn route(&self, masters: MasterList, mount: Option<(&mounts::Mount, &Path)>) -> anyhow::Result<Route> {
@@ -204,10 +204,6 @@ impl Target {
     /// Returns the credential that was named, or else this user's default one.
     fn own_credential(&self) -> anyhow::Result<Credential> {
         self.credential.as_deref().map_or_else(choice::default, Credential::named)
-    }
-
-    fn leaders(&self) -> MutexGuard<'_, BTreeMap<Option<PathBuf>, Leader>> {
-        self.leaders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

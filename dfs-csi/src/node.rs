@@ -9,8 +9,9 @@ mod table;
 mod target;
 
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tonic::{Request, Response, Result, Status};
 
 use self::health::Prober;
@@ -22,7 +23,6 @@ use crate::operations::Operations;
 use crate::proto::csi::node_service_capability::{self as capability, rpc};
 use crate::proto::csi::{self, node_server};
 use crate::proto::{Reply, missing, require};
-use crate::registry::lock;
 
 pub(crate) struct Node {
     id: String,
@@ -108,7 +108,7 @@ impl node_server::Node for Node {
             };
             let (plan, source, target) = prober.run(inspect).await?;
             blocking(move || {
-                let _attaching = lock(&attaching);
+                let _attaching = attaching.lock();
                 target.publish(plan, &source, access)
             })
             .await

@@ -1,13 +1,14 @@
 //! Runs the calls that change something: one at a time for each object, and to their end even if the caller leaves.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::{Result, Status};
 
-use crate::registry::{Registry, lock};
+use crate::registry::Registry;
 
 /// Every call returns within this time. The sidecars wait 10 s by default.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(8);
@@ -57,7 +58,7 @@ impl Operations {
     }
 
     fn pending(&self, action: &str, object: &str) -> Status {
-        let failures = lock(&self.failures);
+        let failures = self.failures.lock();
         let earlier = failures.iter().find(|(failed, _)| failed == action);
         let earlier =
             earlier.map(|(_, why)| format!(" (the previous attempt failed: {why})")).unwrap_or_default();
@@ -67,14 +68,14 @@ impl Operations {
 
 /// Logs and remembers the outcome, and adds the action to an error.
 fn report<T>(failures: &Mutex<VecDeque<(String, String)>>, action: String, result: Result<T>) -> Result<T> {
-    lock(failures).retain(|(failed, _)| *failed != action);
+    failures.lock().retain(|(failed, _)| *failed != action);
     let Err(error) = result else {
         log::info!("{action}: done");
         return result;
     };
     let message = format!("cannot {action}: {}", error.message());
     log::warn!("{message}");
-    let mut failures = lock(failures);
+    let mut failures = failures.lock();
     if failures.len() >= OPERATIONS_MAX {
         failures.pop_front();
     }

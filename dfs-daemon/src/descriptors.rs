@@ -5,10 +5,11 @@
 //! exits: a restart loses nothing, whereas a reported disk error would discard healthy replicas.
 
 use std::io;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use dfs_proto::conn::{descriptor_limit, evict_idle_connection};
+use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::clock;
@@ -39,7 +40,7 @@ pub fn reclaim_with(reclaim: impl Fn() + Send + Sync + 'static) {
 /// Returns whether disk operations are waiting for descriptors, in which case their delay is not the disk's fault.
 #[must_use]
 pub fn exhausted() -> bool {
-    let last = *LAST_FAILURE.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = *LAST_FAILURE.lock();
     last.is_some_and(|at| clock::now().saturating_duration_since(at) < SHORTAGE_ENDS)
 }
 
@@ -53,7 +54,7 @@ fn wait(error: &io::Error, retries: u32) {
     if !exhausted() {
         log::warn!(limit; "out of file descriptors: {error}; closing idle files and connections; {ADVICE}");
     }
-    *LAST_FAILURE.lock().unwrap_or_else(PoisonError::into_inner) = Some(clock::now());
+    *LAST_FAILURE.lock() = Some(clock::now());
     if let Some(reclaim) = RECLAIM.get() {
         reclaim();
     }

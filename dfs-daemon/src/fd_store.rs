@@ -12,9 +12,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags,
@@ -98,11 +99,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
 }
 
 fn attend(stream: &UnixStream, held: &Mutex<Vec<OwnedFd>>) -> io::Result<()> {
-    let mut held = match held.try_lock() {
-        Ok(held) => held,
-        Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-        Err(TryLockError::WouldBlock) => return send(stream, BUSY, &[]),
-    };
+    let Some(mut held) = held.try_lock() else { return send(stream, BUSY, &[]) };
     send(stream, DESCRIPTORS, &held.iter().map(AsFd::as_fd).collect::<Vec<_>>())?;
     while let Some((_, fds)) = receive(stream)? {
         log::info!("the descriptor store holds {} descriptors", fds.len());

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
-use std::sync::{OnceLock, PoisonError, RwLock};
+use std::sync::OnceLock;
 
 use dfs_proto::trace;
 use dfs_proto::words::printable;
@@ -20,6 +20,7 @@ use env_logger::fmt::Formatter;
 use env_logger::{Builder, Logger, TimestampPrecision};
 use log::kv::{self, Key, Source, Value, VisitSource};
 use log::{Level, LevelFilter, Log, Metadata, Record};
+use parking_lot::RwLock;
 
 pub use syslog::log_line as to_syslog;
 
@@ -64,11 +65,11 @@ struct Switchable {
 
 impl Log for Switchable {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        self.filter.read().unwrap_or_else(PoisonError::into_inner).enabled(metadata)
+        self.filter.read().enabled(metadata)
     }
 
     fn log(&self, record: &Record<'_>) {
-        if self.filter.read().unwrap_or_else(PoisonError::into_inner).matches(record) {
+        if self.filter.read().matches(record) {
             // Messages contain names that users and peers chose.
             let text = record.args().to_string();
             self.inner.log(&record.to_builder().args(format_args!("{}", printable(&text))).build());
@@ -106,7 +107,7 @@ pub fn change(filter: &str) -> Result<bool, LoggingError> {
     let filter = parse(filter).map_err(LoggingError::Filter)?;
     let Some(logger) = LOGGER.get().filter(|logger| logger.fixed.is_none()) else { return Ok(false) };
     log::set_max_level(filter.filter());
-    *logger.filter.write().unwrap_or_else(PoisonError::into_inner) = filter;
+    *logger.filter.write() = filter;
     Ok(true)
 }
 

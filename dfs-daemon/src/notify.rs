@@ -3,11 +3,12 @@
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use dfs_proto::words::printable;
+use parking_lot::Mutex;
 use sd_notify::NotifyState;
 
 use crate::clock;
@@ -151,7 +152,7 @@ impl Startup {
     /// Records a completed step.
     pub fn step(&self) {
         if self.thread.is_some() {
-            self.lock().last = clock::now();
+            self.steps.lock().last = clock::now();
         }
     }
 
@@ -165,17 +166,12 @@ impl Startup {
         if self.thread.is_none() {
             return;
         }
-        let mut steps = self.lock();
+        let mut steps = self.steps.lock();
         (steps.last, steps.limit) = (clock::now(), limit);
         if steps.text != text {
             text.clone_into(&mut steps.text);
             status(text);
         }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Steps> {
-        // The plain values stay consistent even if a holder panicked.
-        self.steps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -192,7 +188,7 @@ impl Drop for Startup {
 fn extend_timeout(steps: &Mutex<Steps>, stop: &Receiver<()>) {
     loop {
         {
-            let steps = steps.lock().unwrap_or_else(PoisonError::into_inner);
+            let steps = steps.lock();
             let since_step = clock::now().saturating_duration_since(steps.last);
             if let Some(more) = extension(since_step, steps.limit) {
                 send(&[NotifyState::ExtendTimeoutUsec(more)]);

@@ -1,9 +1,10 @@
 //! The shared context of the interfaces: the connection to the cluster, the state and the limits.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 pub(crate) use dfs_accounts::Cluster;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::accounts::User;
@@ -44,7 +45,7 @@ impl Gateway {
 
     /// Counts an authenticated request against its account's limit, until its response has been sent.
     pub(crate) fn admit(&self, user: &User, peer: &Peer) -> Result<(), Busy> {
-        let mut all = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.slots.lock();
         if !all.contains_key(&user.account.id) {
             // A permit holds a reference, so this drops exactly the idle accounts.
             all.retain(|_, slots| Arc::strong_count(slots) > 1);

@@ -4,13 +4,14 @@
 //! are therefore split as they arrive. Signed ones cannot be split, so their size is limited.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream, HttpBody};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
 use super::checksum::{Claims, Hasher};
@@ -34,13 +35,13 @@ pub(super) struct Rejection(Arc<Mutex<Option<Error>>>);
 
 impl Rejection {
     pub(super) fn take(&self) -> Option<Error> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 
     fn watch(&self, pieces: impl Stream<Item = Result<Bytes>> + Send + 'static) -> Body {
         let rejection = self.clone();
         Body::from_stream(pieces.map_err(move |error| {
-            *rejection.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *rejection.0.lock() = Some(error);
             io::Error::other("the body was rejected")
         }))
     }

@@ -3,10 +3,11 @@
 //! Every gateway that serves S3 makes its own passes. They need no coordination, because each deletion is conditional.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::fs::{DirEntry, ReadDir};
+use parking_lot::Mutex;
 use s3s::S3ErrorCode;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -36,12 +37,12 @@ pub(super) struct ChangedRules {
 
 impl ChangedRules {
     pub(super) fn add(&self, bucket: &str) {
-        self.buckets.lock().unwrap_or_else(PoisonError::into_inner).insert(bucket.to_owned());
+        self.buckets.lock().insert(bucket.to_owned());
         self.added.notify_one();
     }
 
     fn take(&self) -> BTreeSet<String> {
-        std::mem::take(&mut self.buckets.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.buckets.lock())
     }
 }
 

@@ -1,10 +1,11 @@
 //! Serves the operator's certificate, and picks up its renewals.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -30,7 +31,7 @@ impl Tls {
     }
 
     pub(super) fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> Accept<S> {
-        TlsAcceptor::from(Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))).accept(stream)
+        TlsAcceptor::from(Arc::clone(&self.0.read())).accept(stream)
     }
 
     fn follow(&self, files: &Files, contents: Contents) {
@@ -44,7 +45,7 @@ impl Tls {
             last = read.as_ref().ok().cloned();
             match read.and_then(|contents| files.parse(&contents)) {
                 Ok(config) => {
-                    *self.0.write().unwrap_or_else(PoisonError::into_inner) = config;
+                    *self.0.write() = config;
                     log::info!("loaded the new certificate {}", files.cert.display());
                 }
                 Err(error) => log::warn!("keeping the previous certificate: {error:#}"),

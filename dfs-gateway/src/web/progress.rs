@@ -4,7 +4,7 @@
 //! stops the action by closing the connection. Other clients get a plain response, and their action runs to its end.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -15,6 +15,7 @@ use axum::http::header::ACCEPT;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -43,27 +44,23 @@ struct State {
 pub(super) struct Progress(Arc<Mutex<State>>);
 
 impl Progress {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn expect(&self, items: u64, bytes: u64) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         (state.total_items, state.total_bytes) = (items, bytes);
     }
 
     pub(super) fn advance(&self, items: u64, bytes: u64) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         (state.items, state.bytes) = (state.items + items, state.bytes.saturating_add(bytes));
     }
 
     pub(super) fn set_undo(&self, request: Value) {
-        self.state().undo = Some(request);
+        self.0.lock().undo = Some(request);
     }
 
     /// Fails if the client has stopped the action.
     pub(super) fn check(&self) -> Result<()> {
-        if self.state().is_stopped { Err(Error::unavailable("the action was stopped")) } else { Ok(()) }
+        if self.0.lock().is_stopped { Err(Error::unavailable("the action was stopped")) } else { Ok(()) }
     }
 }
 
@@ -111,7 +108,7 @@ impl Running {
     /// Returns the next lines, and the action unless it has ended.
     async fn next(mut self) -> (String, Option<Running>) {
         let ended = tokio::time::timeout(REPORT_EVERY, &mut self.task).await;
-        let line = json!({ "progress": *self.progress.state() });
+        let line = json!({ "progress": *self.progress.0.lock() });
         let Ok(ended) = ended else { return (format!("{line}\n"), Some(self)) };
         let failed = |_| {
             Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", "the request failed unexpectedly"))
@@ -126,6 +123,6 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.progress.state().is_stopped = true;
+        self.progress.0.lock().is_stopped = true;
     }
 }

@@ -4,12 +4,13 @@
 //! Completion joins the parts in an unnamed file and publishes that.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Query;
 use dfs_client::fs::{self, PublishOptions};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -59,7 +60,7 @@ struct Completion<'a>(&'a Completions, &'a str);
 
 impl Completions {
     fn begin<'a>(&'a self, id: &'a str) -> Result<Completion<'a>> {
-        if !self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id.to_owned()) {
+        if !self.0.lock().insert(id.to_owned()) {
             return Err(Error::unavailable("the upload is being completed"));
         }
         Ok(Completion(self, id))
@@ -68,7 +69,7 @@ impl Completions {
 
 impl Drop for Completion<'_> {
     fn drop(&mut self) {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(self.1);
+        self.0.0.lock().remove(self.1);
     }
 }
 

@@ -6,7 +6,7 @@
 pub(crate) mod worker;
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Query;
@@ -14,6 +14,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use dfs_client::fs::{File, Metadata};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::worker::Outcome;
@@ -73,18 +74,14 @@ impl Thumbnails {
         }
     }
 
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn places_of(&self, account: &str) -> Arc<Semaphore> {
-        let mut all = self.places.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.places.lock();
         all.retain(|_, places| Arc::strong_count(places) > 1);
         Arc::clone(all.entry(account.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(WORKERS_MAX))))
     }
 
     async fn of(&self, account: &str, tag: &str, file: File, found: Metadata) -> Result<Outcome> {
-        let cached = || self.cache().outcomes.get(tag).cloned();
+        let cached = || self.cache.lock().outcomes.get(tag).cloned();
         if let Some(outcome) = cached() {
             return Ok(outcome);
         }
@@ -99,7 +96,7 @@ impl Thumbnails {
             return Ok(outcome);
         }
         let outcome = worker::render(file, found, permit).await?;
-        self.cache().insert(tag, outcome.clone());
+        self.cache.lock().insert(tag, outcome.clone());
         Ok(outcome)
     }
 }

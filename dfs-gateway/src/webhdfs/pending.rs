@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -75,7 +75,7 @@ impl Pending {
     pub(super) fn register(&self, call: &Call, is_on_peer: bool) -> String {
         let (id, expiry) = (secret::token(), Some(Instant::now() + REGISTERED_FOR));
         let upload = Upload { target: target(call), expiry, is_on_peer, changes: Changes::default() };
-        let mut uploads = self.uploads();
+        let mut uploads = self.uploads.lock();
         if uploads.len() >= UPLOADS_MAX {
             uploads.retain(|_, upload| upload.is_live());
         }
@@ -88,7 +88,7 @@ impl Pending {
     /// Keeps an upload registered until [`Pending::finish`].
     pub(super) fn start(&self, call: &Call, id: &str) {
         let target = target(call);
-        if let Some(upload) = self.uploads().get_mut(id).filter(|upload| upload.target == target) {
+        if let Some(upload) = self.uploads.lock().get_mut(id).filter(|upload| upload.target == target) {
             upload.expiry = None;
         }
     }
@@ -96,7 +96,7 @@ impl Pending {
     /// Unregisters an upload, and returns the changes to it.
     pub(super) async fn finish(&self, call: &Call, id: &str) -> Result<Changes> {
         let target = target(call);
-        let upload = self.uploads().remove(id).filter(|upload| upload.target == target);
+        let upload = self.uploads.lock().remove(id).filter(|upload| upload.target == target);
         if let Some(upload) = upload.filter(|upload| !upload.is_on_peer) {
             return Ok(upload.changes);
         }
@@ -109,7 +109,9 @@ impl Pending {
     /// Notes a change for the uploads to the request's path, and returns whether there are any.
     pub(super) async fn change(&self, call: &Call, new: Changes, path_exists: bool) -> Result<bool> {
         let (target, mut is_found, mut on_peers) = (target(call), false, Vec::new());
-        for (id, upload) in self.uploads().iter_mut().filter(|(_, it)| it.target == target && it.is_live()) {
+        for (id, upload) in
+            self.uploads.lock().iter_mut().filter(|(_, it)| it.target == target && it.is_live())
+        {
             upload.changes.permission = new.permission.or(upload.changes.permission);
             upload.changes.replication = new.replication.or(upload.changes.replication);
             is_found = true;
@@ -142,9 +144,5 @@ impl Pending {
             );
         }
         Ok(())
-    }
-
-    fn uploads(&self) -> MutexGuard<'_, HashMap<String, Upload>> {
-        self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

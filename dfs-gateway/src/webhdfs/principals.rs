@@ -4,10 +4,11 @@
 //! only if that name converts back to it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nix::unistd::{Group, User};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
@@ -77,10 +78,6 @@ pub(super) struct Principals {
     host_lookups: Arc<Semaphore>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Principals {
     pub(super) fn new() -> Principals {
         Principals {
@@ -95,7 +92,7 @@ impl Principals {
     async fn accounts(&self, gateway: &Arc<Gateway>) -> Arc<AccountIds> {
         let refresh = async {
             let changed = Some(gateway.cluster.state.fs.metadata("users").await.ok()?.changed());
-            let is_stale = || lock(&self.accounts).changed != changed;
+            let is_stale = || self.accounts.lock().changed != changed;
             let turn = if is_stale() { Arc::clone(&self.reading).lock_owned().await } else { return None };
             let (gateway, shared) = is_stale().then(|| (Arc::clone(gateway), Arc::clone(&self.accounts)))?;
             // A task, so that it continues after the wait.
@@ -104,7 +101,7 @@ impl Principals {
                     Ok(accounts) => {
                         let mut ids = AccountIds { changed, ..AccountIds::default() };
                         accounts.iter().for_each(|(_, account)| ids.add(account));
-                        *lock(&shared) = Arc::new(ids);
+                        *shared.lock() = Arc::new(ids);
                     }
                     Err(error) => log::warn!("webhdfs: cannot read the names of the accounts: {error}"),
                 }
@@ -113,12 +110,12 @@ impl Principals {
             read.await.ok()
         };
         _ = timeout(WAIT_MAX, refresh).await;
-        Arc::clone(&lock(&self.accounts))
+        Arc::clone(&self.accounts.lock())
     }
 
     /// Runs a lookup in the host's user database on a blocking thread. Returns `None` if the database does not respond.
     async fn on_host<T: Send + 'static>(&self, lookup: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        if lock(&self.host).paused_until.is_some_and(|end| Instant::now() < end) {
+        if self.host.lock().paused_until.is_some_and(|end| Instant::now() < end) {
             return None;
         }
         let result = timeout(WAIT_MAX, async {
@@ -129,14 +126,14 @@ impl Principals {
             log::warn!(
                 "webhdfs: the host's user database does not respond; its users and groups are shown as numbers"
             );
-            lock(&self.host).paused_until = Some(Instant::now() + HOST_PAUSE);
+            self.host.lock().paused_until = Some(Instant::now() + HOST_PAUSE);
             return None;
         };
         result
     }
 
     async fn host_name(&self, class: Class, id: u32) -> Option<String> {
-        let cached = lock(&self.host).names.get(&(class, id)).cloned();
+        let cached = self.host.lock().names.get(&(class, id)).cloned();
         if let Some((_, name)) = cached.filter(|(expiry, _)| Instant::now() < *expiry) {
             return name;
         }
@@ -146,7 +143,7 @@ impl Principals {
         });
         // These characters separate the fields and entries of an ACL.
         let name = name.await?.filter(|name| !name.contains([':', ',']));
-        let names = &mut lock(&self.host).names;
+        let names = &mut self.host.lock().names;
         if names.len() >= HOST_NAMES_MAX {
             names.clear();
         }
