@@ -114,7 +114,7 @@ pub struct Collection<T> {
 impl<T: Serialize + DeserializeOwned> Collection<T> {
     /// Names the records that an older gateway must not accept.
     #[must_use]
-    pub fn with_restrictions(self, is_restricted: fn(&T) -> bool) -> Collection<T> {
+    pub(crate) fn with_restrictions(self, is_restricted: fn(&T) -> bool) -> Collection<T> {
         Collection { is_restricted, ..self }
     }
 

@@ -9,10 +9,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dfs_daemon::sockets::listeners;
 use dfs_proto::conn::{Endpoint, PeerAddr, port};
 
 pub(crate) use self::master::{LocalMaster, is_local};
-use crate::doctor::processes::{listening_socket, processes};
 use crate::mounts::{self, Mount};
 
 /// Returns the addresses from the first source that has any: mounts, masters, chunk servers, the default port.
@@ -27,10 +27,20 @@ pub(crate) fn masters() -> anyhow::Result<BTreeSet<String>> {
         );
     }
     // The master's process is invisible with `hidepid`, or from another container.
-    if found.is_empty() && listening_socket(port::MASTER).is_some() {
+    if found.is_empty() && listeners(port::MASTER).next().is_some() {
         found.insert(SocketAddr::from((Ipv4Addr::LOCALHOST, port::MASTER)).to_string());
     }
     Ok(found)
+}
+
+/// Returns all processes with their program names.
+pub(crate) fn processes() -> impl Iterator<Item = (u32, String)> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| {
+        let pid = entry.file_name().to_str()?.parse().ok()?;
+        let name = std::fs::read_to_string(entry.path().join("comm")).ok()?;
+        Some((pid, name.trim_end().to_owned()))
+    })
 }
 
 /// A running daemon.

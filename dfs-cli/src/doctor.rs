@@ -9,7 +9,7 @@ pub(crate) mod disks;
 mod machine;
 mod masters;
 mod network;
-pub(crate) mod processes;
+mod processes;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -1,12 +1,12 @@
 //! Starts each process's services on Unix sockets, and stops on a signal.
 
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileTypeExt;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use tokio::net::{UnixListener, UnixStream};
+use dfs_daemon::sockets::remove_stale;
+use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -28,7 +28,7 @@ pub(crate) async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
     let identity = Identity { name: args.common.name, connector: Some(Arc::clone(&connector)) };
     let routes = Routes::new(IdentityServer::new(identity))
         .add_service(ControllerServer::new(Controller::new(Arc::clone(&connector))));
-    server.listen(&args.common.endpoint, routes).await?;
+    server.listen(&args.common.endpoint, routes)?;
     // Only now, because a process that finds the socket in use must not disturb its owner's work.
     tokio::spawn(crate::controller::reap(Arc::clone(&connector)));
     let result = server.run().await;
@@ -46,12 +46,12 @@ pub(crate) async fn run_node(args: NodeArgs) -> anyhow::Result<()> {
     let identity = Identity { name: args.common.name.clone(), connector: None };
     let routes = Routes::new(IdentityServer::new(identity))
         .add_service(NodeServer::new(Node::new(args.node_id, mount)));
-    server.listen(&args.common.endpoint, routes).await?;
+    server.listen(&args.common.endpoint, routes)?;
     // Last, because the kubelet calls the endpoint as soon as this socket appears.
     if let Some((socket, endpoint)) = args.registration_socket.zip(args.kubelet_endpoint) {
         registration::check_socket_name(&socket);
         let registration = Registration { name: args.common.name, endpoint };
-        server.listen(&socket, Routes::new(RegistrationServer::new(registration))).await?;
+        server.listen(&socket, Routes::new(RegistrationServer::new(registration)))?;
     }
     server.run().await
 }
@@ -74,8 +74,9 @@ impl Server {
         })
     }
 
-    async fn listen(&mut self, path: &Path, routes: Routes) -> anyhow::Result<()> {
-        let listener = bind(path).await.with_context(|| format!("cannot listen on {}", path.display()))?;
+    fn listen(&mut self, path: &Path, routes: Routes) -> anyhow::Result<()> {
+        let listener = remove_stale(path).and_then(|()| UnixListener::bind(path));
+        let listener = listener.with_context(|| format!("cannot listen on {}", path.display()))?;
         self.sockets.push(path.to_owned());
         let router = tonic::transport::Server::builder().add_routes(routes);
         self.listeners.spawn(router.serve_with_incoming(UnixListenerStream::new(listener)));
@@ -106,14 +107,4 @@ impl Drop for Server {
             }
         }
     }
-}
-
-/// Creates a socket. It replaces that of a process which has exited, and nothing else.
-async fn bind(path: &Path) -> io::Result<UnixListener> {
-    let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
-    if is_socket && UnixStream::connect(path).await.is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused)
-    {
-        std::fs::remove_file(path)?;
-    }
-    UnixListener::bind(path)
 }

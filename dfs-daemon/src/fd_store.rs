@@ -9,7 +9,6 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
@@ -69,13 +68,7 @@ impl AsFd for Depositor {
 /// # Errors
 /// If the socket cannot be created, or another store listens on it.
 pub fn serve(path: &Path) -> io::Result<()> {
-    // A regular file refuses a connection too.
-    let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
-    if is_socket
-        && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-    {
-        std::fs::remove_file(path)?;
-    }
+    crate::sockets::remove_stale(path)?;
     let listener = UnixListener::bind(path)?;
     let held = Arc::new(Mutex::new(Vec::new()));
     let accept = move || {

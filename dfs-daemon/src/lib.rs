@@ -16,3 +16,4 @@ pub mod notify;
 pub mod pages;
 pub mod reload;
 pub mod settings;
+pub mod sockets;

@@ -10,7 +10,7 @@ use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use dfs_proto::trace;
@@ -109,6 +109,16 @@ pub fn change(filter: &str) -> Result<bool, LoggingError> {
     log::set_max_level(filter.filter());
     *logger.filter.write() = filter;
     Ok(true)
+}
+
+/// Appends one line to a log file without starting the process's logger, which a later fork can then still start.
+///
+/// # Errors
+/// If the file cannot be opened.
+pub fn to_file(path: &Path, level: Level, module: &str, line: &str) -> Result<(), LoggingError> {
+    let (logger, line) = (inner(&Target::File(path.to_owned()))?, printable(line));
+    logger.log(&Record::builder().level(level).target(module).args(format_args!("{line}")).build());
+    Ok(())
 }
 
 /// Validates a filter for clap, and returns it unchanged.

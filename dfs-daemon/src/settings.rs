@@ -138,7 +138,7 @@ impl<T: Parser> Settings<T> {
     ///
     /// # Errors
     /// As [`Settings::read`]. The options in effect stay unchanged.
-    pub fn read_again(&self) -> Result<(T, Vec<Change>), SettingsError> {
+    pub(crate) fn read_again(&self) -> Result<(T, Vec<Change>), SettingsError> {
         let again = Settings::<T>::read(self.argv.clone(), self.sub)?;
         let none = String::from("unset");
         let keys = self.in_effect.keys().chain(again.settings.in_effect.keys());
@@ -156,7 +156,7 @@ impl<T: Parser> Settings<T> {
     }
 
     /// Records that the process has applied this change.
-    pub fn mark_applied(&mut self, change: &Change) {
+    pub(crate) fn mark_applied(&mut self, change: &Change) {
         self.in_effect.insert(change.key.clone(), change.to.clone());
     }
 }

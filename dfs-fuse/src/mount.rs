@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use helper::unmount as unmount_as_user;
 pub(crate) use live_flags::LiveFlags;
-pub(crate) use point::MountPoint;
+pub(crate) use point::{MountPoint, resolve_parent};
 pub(crate) use submounts::Submounts;
 pub(crate) use table::{Device, is_automounted};
 

@@ -17,19 +17,19 @@ mod watch;
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use dfs_daemon::logging::to_syslog;
+use dfs_daemon::logging::{to_file, to_syslog};
 use dfs_proto::words::{in_words, printable};
-use log::{Level, LevelFilter, Log, Record};
+use log::Level;
 use rustix::process::Signal;
 
 use crate::config::{Config, Origin};
 use crate::daemon::{self, ExitReason, Mounted, Outcome, Report, Side};
-use crate::mount::{Device, is_automounted};
+use crate::mount::{Device, is_automounted, resolve_parent};
 use crate::serve::{self, ABORTED, Held, LOST, Launch};
 use crate::{clock, exec};
 pub(crate) use channel::{Channel, Message};
@@ -140,7 +140,8 @@ impl Supervisor {
             return Ok(());
         };
         // Any access to a stored mount would wait for the client that this process is about to start.
-        *at = resolve_parent(at).with_context(|| format!("cannot find the parent of {}", at.display()))?;
+        let resolved = at.parent().map_or(Ok(()), std::fs::create_dir_all).and_then(|()| resolve_parent(at));
+        *at = resolved.with_context(|| format!("cannot find the parent of {}", at.display()))?;
         self.held = store.take_over(at, |line| crate::print_error(&line))?;
         if Device::at(at).is_none() {
             std::fs::create_dir_all(&at).with_context(|| format!("cannot create {}", at.display()))?;
@@ -304,23 +305,12 @@ impl Supervisor {
     fn log(&self, level: Level, line: &str) {
         // The file could be below the mount that this process holds.
         let file = self.config.log_file.as_ref().filter(|file| !file.starts_with(&self.config.mount_point));
-        match file.map(|file| log_to_file(file, level, line)) {
+        match file.map(|file| to_file(file, level, module_path!(), line)) {
             Some(Ok(())) => {}
             _ if self.config.foreground => crate::print_error(&line),
             _ => to_syslog(NAME, level, &printable(line)),
         }
     }
-}
-
-/// Appends a line to the client's log. The process's logger must stay unset, because each client is a fork that sets its own.
-fn log_to_file(path: &Path, level: Level, line: &str) -> io::Result<()> {
-    let file = std::fs::File::options().create(true).append(true).open(path)?;
-    let mut logger = env_logger::Builder::new();
-    logger.filter_level(LevelFilter::Info).format_timestamp_millis();
-    let logger = logger.target(env_logger::Target::Pipe(Box::new(file))).build();
-    let mut record = Record::builder();
-    logger.log(&record.level(level).target(module_path!()).args(format_args!("{}", printable(line))).build());
-    Ok(())
 }
 
 enum Forked {
@@ -336,14 +326,6 @@ fn fork() -> io::Result<Forked> {
         }
         Side::Child(report) => Forked::Child(report, theirs),
     })
-}
-
-/// Resolves a path without accessing the directory that it names.
-fn resolve_parent(path: &Path) -> io::Result<PathBuf> {
-    let path = std::path::absolute(path)?;
-    let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
-    std::fs::create_dir_all(parent)?;
-    Ok(parent.canonicalize()?.join(name))
 }
 
 /// Returns whether `path` has seen no mount or unmount since the crash. A new mount may reuse the stale one's device

@@ -7,13 +7,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::ensure;
+use dfs_daemon::sockets::listeners;
 use dfs_proto::conn::{Endpoint, MasterList, PeerAddr};
 use dfs_proto::security::PrincipalRole;
 
 use crate::ClusterArgs;
-
-/// The state of a listening socket in `/proc/net/tcp`.
-const LISTENING: &str = "0A";
 
 /// Admits root, the holder of an admin credential, and the user who runs the cluster's masters on this machine.
 pub(super) fn authorize(args: &ClusterArgs) -> anyhow::Result<()> {
@@ -46,12 +44,5 @@ fn local_owners(endpoint: &Endpoint) -> Option<Vec<u32>> {
         return Some(path.metadata().iter().map(MetadataExt::uid).collect());
     }
     let is_local = endpoint.socket_addrs().ok()?.iter().all(|addr| addr.ip().is_loopback());
-    let port = format!(":{:04X}", endpoint.port().filter(|_| is_local)?);
-    let tables =
-        ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| std::fs::read_to_string(path).unwrap_or_default());
-    let owner = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, local, _, LISTENING, _, _, _, uid, ..] if local.ends_with(&port) => uid.parse().ok(),
-        _ => None,
-    };
-    Some(tables.iter().flat_map(|table| table.lines()).filter_map(owner).collect())
+    Some(listeners(endpoint.port().filter(|_| is_local)?).map(|socket| socket.uid).collect())
 }

@@ -1,14 +1,15 @@
 //! The masters that run on this machine, and the check whether an address leads to one of them.
 
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dfs_daemon::sockets::listeners;
 use dfs_proto::conn::{Endpoint, PeerAddr};
 
 use super::running;
-use crate::doctor::processes::listening_users;
 use crate::master_dir::MasterDir;
 
 /// Names of this machine resolve at once. A slow lookup must not delay the search for the leader.
@@ -52,7 +53,8 @@ impl LocalMaster {
         let is_bound = |addr: &SocketAddr| {
             if self.listen.is_wildcard() { is_own(addr) } else { lookup(&self.listen).contains(addr) }
         };
-        listening_users(port) == [self.uid].into() && lookup(endpoint).iter().any(is_bound)
+        let users = BTreeSet::from_iter(listeners(port).map(|socket| socket.uid));
+        users == [self.uid].into() && lookup(endpoint).iter().any(is_bound)
     }
 }
 

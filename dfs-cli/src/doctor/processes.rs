@@ -1,15 +1,14 @@
 //! Checks the daemons' ports and file descriptor limits.
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
+use dfs_daemon::sockets::listeners;
 use dfs_proto::conn::{Endpoint, port};
 use serde::Deserialize;
 
 use super::Findings;
+use crate::discover::processes;
 
 /// The programs to check, with the descriptor limit that each needs on a busy machine. That is the limit of its unit,
 /// except for a chunk server, which works with fewer by reopening files.
@@ -62,12 +61,12 @@ pub(super) fn port(daemon: &str, file: &Path, listen: &str, default_port: u16, f
             return findings.wrong(&subject, error.to_string(), &todo);
         }
     };
-    let Some(socket) = listening_socket(listen.port()) else {
+    let Some(socket) = listeners(listen.port()).next() else {
         let todo =
             format!("{} configures a {daemon} that is not running; start it if needed", file.display());
         return findings.advice(&subject, "has no listener", &todo);
     };
-    match owner(socket) {
+    match owner(socket.inode) {
         Some((_, name)) if name == daemon => findings.good(&subject, format!("is in use by {daemon}")),
         Some((pid, name)) => findings.wrong(
             &subject,
@@ -85,26 +84,6 @@ fn local_addr(listen: &str, default_port: u16) -> anyhow::Result<SocketAddr> {
     local.ok_or_else(|| anyhow::anyhow!("is not an address of this machine"))
 }
 
-/// Returns the inode of a socket that listens on `port`.
-pub(crate) fn listening_socket(port: u16) -> Option<u64> {
-    socket_tables().find_map(|table| listener(&table, port))
-}
-
-/// Returns the users whose sockets listen on `port`.
-pub(crate) fn listening_users(port: u16) -> BTreeSet<u32> {
-    let users = |table: String| listeners(&table, port).map(|(uid, _)| uid).collect::<Vec<_>>();
-    socket_tables().flat_map(users).collect()
-}
-
-/// Returns the listening sockets of each table. The kernel lists them before the connections, of which a master has thousands.
-fn socket_tables() -> impl Iterator<Item = String> {
-    ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().filter_map(|path| {
-        let lines = BufReader::new(File::open(path).ok()?).lines().skip(1).map_while(Result::ok);
-        let listening = lines.take_while(|line| line.split_whitespace().nth(3) == Some("0A"));
-        Some(listening.collect::<Vec<_>>().join("\n"))
-    })
-}
-
 /// Returns the process that has the socket open.
 fn owner(socket: u64) -> Option<(u32, String)> {
     let link = format!("socket:[{socket}]");
@@ -113,31 +92,6 @@ fn owner(socket: u64) -> Option<(u32, String)> {
         open.filter_map(|fd| std::fs::read_link(fd.path()).ok()).any(|at| at.as_os_str() == link.as_str())
     };
     processes().find(|(pid, _)| has_socket(*pid))
-}
-
-/// Returns the inode of the table's first socket that listens on `port`.
-fn listener(table: &str, port: u16) -> Option<u64> {
-    listeners(table, port).next().map(|(_, inode)| inode)
-}
-
-/// Returns the user and inode of each line `N: ADDRESS:PORT REMOTE STATE ...` with state 0A (listening).
-fn listeners(table: &str, port: u16) -> impl Iterator<Item = (u32, u64)> {
-    let wanted = format!(":{port:04X}");
-    table.lines().filter_map(move |line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_listener = fields.get(1)?.ends_with(&wanted) && *fields.get(3)? == "0A";
-        is_listener.then(|| fields.get(7)?.parse().ok().zip(fields.get(9)?.parse().ok())).flatten()
-    })
-}
-
-/// Returns all processes with their program names.
-pub(crate) fn processes() -> impl Iterator<Item = (u32, String)> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| {
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        let name = std::fs::read_to_string(entry.path().join("comm")).ok()?;
-        Some((pid, name.trim_end().to_owned()))
-    })
 }
 
 /// Checks that the running daemons may open enough files.
@@ -180,14 +134,9 @@ mod tests {
 
     #[test]
     fn finds_the_listener_of_a_port() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
-            0: 0100007F:24B8 00000000:0000 01 00000000:00000000 00:00000000 00000000     0        0 11 1 0\n   \
-            1: 0100007F:24B8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0\n";
-        assert_eq!((listener(table, 9400), listener(table, 9401)), (Some(4711), None));
         let here = TcpListener::bind("127.0.0.1:0").unwrap();
-        let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
-        let socket = listener(&table, here.local_addr().unwrap().port()).unwrap();
-        assert_eq!(owner(socket).unwrap().0, std::process::id());
+        let socket = listeners(here.local_addr().unwrap().port()).next().unwrap();
+        assert_eq!(owner(socket.inode).unwrap().0, std::process::id());
     }
 
     #[test]

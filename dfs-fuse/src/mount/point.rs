@@ -42,7 +42,14 @@ impl MountPoint {
         non_empty_allowed: bool,
         left: Option<Device>,
     ) -> Result<MountPoint, MountError> {
-        let target = resolve_parent(path).map_err(|error| refusal(path, error))?;
+        let resolve = |path: PathBuf| {
+            if path.file_name().is_none() || path.is_symlink() {
+                path.canonicalize()
+            } else {
+                resolve_parent(&path)
+            }
+        };
+        let target = std::path::absolute(path).and_then(resolve).map_err(|error| refusal(path, error))?;
         match dead_at(&target) {
             dead if left.is_some() && dead != left => Err(MountError::Unmounted(target)),
             Some(device) => Ok(MountPoint { path: target, mode: libc::S_IFDIR, dead: Some(device) }),
@@ -73,13 +80,11 @@ impl MountPoint {
     }
 }
 
-/// Resolves the symlinks in a path without accessing the directory that it names.
-fn resolve_parent(path: &Path) -> io::Result<PathBuf> {
+/// Resolves the symlinks before the last name of a path, without accessing the entry that it names.
+pub(crate) fn resolve_parent(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
-    match (path.parent(), path.file_name()) {
-        (Some(parent), Some(name)) if !path.is_symlink() => Ok(parent.canonicalize()?.join(name)),
-        _ => path.canonicalize(),
-    }
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(parent.canonicalize()?.join(name))
 }
 
 /// Returns the mount at `target` if its daemon is gone.
