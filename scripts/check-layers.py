@@ -7,7 +7,7 @@ match wins.
 
   types        Types with `impl` blocks in several folders. A call of one of their methods depends on the folder that defines it.
   dispatchers  Modules that route inputs to the folders. They may use any folder, and any folder may use them.
-  layers       Folders from top to bottom. A folder may use only itself and later ones.
+  layers       Folders from top to bottom. A folder may use only itself and later ones. "*" stands for all unlisted modules.
 
 Every other module is an error, except lib.rs and main.rs. Test code is ignored. The check reads the source as text: it follows
 `crate::`, `super::` and `self::` paths, `use` trees and re-exports, and recognises a method by its name.
@@ -73,10 +73,11 @@ class Crate:
         self.layers: list[str] = config["layers"]
         self.dispatchers: list[str] = config["dispatchers"]
         self.files: dict[Module, Path] = {}
+        root = ("lib",) if (directory / "src/lib.rs").exists() else ("main",)
         for path in sorted((directory / "src").rglob("*.rs")):
             module = path.relative_to(directory / "src").with_suffix("").parts
-            if "tests" not in module and module != ("main",):
-                self.files[() if module == ("lib",) else module] = path
+            if "tests" not in module and (module == root or module != ("main",)):
+                self.files[() if module == root else module] = path
         self.code = {module: production_code(path) for module, path in self.files.items()}
         self.imports = {
             module: {name: self.absolute(module, path) for use in USE.finditer(code) for name, path in use_tree(use[2])}
@@ -84,7 +85,7 @@ class Crate:
         }
 
     def folder(self, module: Module) -> str | None:
-        prefixes = ("/".join(module[:length]) for length in range(len(module), 0, -1))
+        prefixes = ["/".join(module[:length]) or "*" for length in range(len(module), -1, -1)] if module else []
         folder = next((prefix for prefix in prefixes if prefix in self.layers or prefix in self.dispatchers), None)
         # A new sibling of the layers must not become a dispatcher through their common parent.
         is_parent = folder in self.dispatchers and any(layer.startswith(f"{folder}/") for layer in self.layers)
@@ -113,7 +114,7 @@ class Crate:
         methods: dict[str, set[Module]] = {}
         others: set[str] = set()
         for module, code in self.code.items():
-            while block := header.search(code):
+            while self.types and (block := header.search(code)):
                 end = block_end(code, block.start())
                 for name in FUNCTION.findall(code, block.start(), end):
                     methods.setdefault(name, set()).add(module)
@@ -149,7 +150,7 @@ class Crate:
 
     def errors(self) -> Iterator[str]:
         for name in self.layers + self.dispatchers:
-            if tuple(name.split("/")) not in self.files:
+            if name != "*" and tuple(name.split("/")) not in self.files:
                 yield f"{self.files[()].parent.parent}/layers.toml: there is no module {name}"
         for module, path in self.files.items():
             if module and not self.folder(module):

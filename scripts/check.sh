@@ -16,7 +16,7 @@ say "scripts"
 for s in scripts/*.sh scripts/*/*.sh .ci/run; do bash -n "$s"; done
 say "linters"; scripts/lint.sh
 say "tables of docs/evidence/reliability.md"; scripts/reliability.sh --check
-say "layers"; python3 scripts/check-layers.py dfs-master dfs-chunkserver dfs-client
+say "layers"; python3 scripts/check-layers.py dfs-master dfs-chunkserver dfs-client dfs-cli
 say "invariants"; python3 scripts/check-invariants.py
 # Every source file says what it is for.
 bad=$(git ls-files '*/src/*.rs' | while read -r f; do head -n 1 "$f" | grep -q '^//!' || echo "$f"; done)

@@ -20,10 +20,9 @@ use dfs_proto::units::ChunkSize;
 
 use crate::clock::Deadline;
 use crate::connect::Target;
-pub(crate) use crate::dev::cluster::admin_credential;
 use crate::dev::cluster::{Cluster, Spec, one};
 use crate::dev::member::{Member, Selector};
-pub(crate) use crate::dev::process::{find, print_config};
+use crate::dev_dir::admin_credential;
 use crate::output::{say, shown};
 
 /// The defaults for a new cluster.
@@ -223,7 +222,7 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
     );
     let spec = spec(args, before)?;
     if spec.gateway {
-        crate::gateway::find()?;
+        crate::programs::find_gateway()?;
     }
     let cluster = Cluster::prepare(&args.dir.dir, spec)?;
     cluster.up()?;

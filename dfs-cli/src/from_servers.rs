@@ -19,7 +19,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
 }
 
 fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
-    let writer = crate::dev::find("dfs-master")?;
+    let writer = crate::programs::find("dfs-master")?;
     let master = master(target, args, Command::new(writer));
     if args.servers.is_empty() {
         name_chosen_mirrors(&args.disks);

@@ -177,7 +177,7 @@ fn advise(role: PrincipalRole, path: &Path, masters: &MasterList) {
             say!("A running server that looks for this file switches to it by itself.");
             advise_owner(path, "dfs-chunkserver");
         }
-        PrincipalRole::Client if path == Path::new(crate::gateway::SERVICE_CREDENTIAL) => {
+        PrincipalRole::Client if path == Path::new(crate::programs::GATEWAY_CREDENTIAL) => {
             say!(
                 "Next: set `master` in /etc/dfs/gateway.toml, and run `systemctl enable --now dfs-gateway`."
             );

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Pipes `dfs-chunkserver headers` for these disks into `master`, and returns the master's exit code.
 pub(crate) fn pipe(disks: &[PathBuf], options: &[&str], mut master: Command) -> anyhow::Result<ExitCode> {
-    let reader = crate::dev::find("dfs-chunkserver")?;
+    let reader = crate::programs::find("dfs-chunkserver")?;
     let mut headers = Command::new(&reader);
     headers.arg("headers").args(options).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     for disk in disks {
@@ -48,7 +48,7 @@ pub(crate) fn lines(disks: &[PathBuf], options: &[&str]) -> anyhow::Result<Vec<L
     if disks.is_empty() {
         return Ok(Vec::new());
     }
-    let reader = crate::dev::find("dfs-chunkserver")?;
+    let reader = crate::programs::find("dfs-chunkserver")?;
     let mut headers = Command::new(&reader);
     headers.arg("headers").args(options).stdin(Stdio::null());
     for disk in disks {
@@ -92,7 +92,7 @@ pub(crate) fn run_master(
     update: impl Fn(&Progress),
     options: impl FnOnce(&mut Command) -> anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
-    let program = crate::dev::find("dfs-master")?;
+    let program = crate::programs::find("dfs-master")?;
     let mut master = Command::new(&program);
     options(&mut master)?;
     if target.json {

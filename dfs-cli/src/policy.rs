@@ -100,7 +100,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 
 /// Has `dfs-master` replay the log, because the policy's code is there.
 fn replay(target: &Target, replay: &Replay) -> anyhow::Result<()> {
-    let master = crate::dev::find("dfs-master")?;
+    let master = crate::programs::find("dfs-master")?;
     let mut command = std::process::Command::new(&master);
     command.arg("replay");
     let Settings { max_threshold, min_threshold, replication_budget, .. } = &replay.set;

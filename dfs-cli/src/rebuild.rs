@@ -53,7 +53,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
 }
 
 fn rebuild(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
-    let writer = crate::dev::find("dfs-master")?;
+    let writer = crate::programs::find("dfs-master")?;
     let mirrors = offline::count_mirrors(&args.disks);
     if mirrors > 0 && !target.json {
         println!(

@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use self::redact::redact;
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target, Until};
-use crate::dev::print_config;
 use crate::doctor;
 use crate::output::{bytes, say, shown};
+use crate::programs::print_config;
 use crate::progress::Progress;
 
 /// A healthy program or port needs a fraction of this time. A program that touches a mount of an unreachable cluster

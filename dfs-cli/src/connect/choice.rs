@@ -118,7 +118,7 @@ fn defaults() -> anyhow::Result<Vec<Credential>> {
     ];
     let own = paths.iter().filter_map(|path| Credential::at_default(path).transpose());
     // The gateway renews its own key.
-    own.chain(Credential::borrowed(Path::new(crate::gateway::SERVICE_CREDENTIAL)).map(Ok)).collect()
+    own.chain(Credential::borrowed(Path::new(crate::programs::GATEWAY_CREDENTIAL)).map(Ok)).collect()
 }
 
 fn was_joined_through(credential: &Credential, masters: &MasterList) -> bool {
@@ -131,7 +131,7 @@ fn was_joined_through(credential: &Credential, masters: &MasterList) -> bool {
 /// Returns the readable admin credentials in a master's directory, or in the dev cluster that it belongs to.
 fn admin_credentials(master: &LocalMaster) -> Vec<Credential> {
     let mut paths = vec![master.dir.files().admin_credential()];
-    paths.extend(master.dir.0.parent().and_then(crate::dev::admin_credential));
+    paths.extend(master.dir.0.parent().and_then(crate::dev_dir::admin_credential));
     let open = |path: &Path| {
         if master.uid == geteuid().as_raw() {
             Credential::at_default(path).ok().flatten()

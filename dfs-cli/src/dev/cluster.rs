@@ -23,17 +23,16 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_proto::words::in_words;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::credentials::admin_credential;
 pub(crate) use self::gateway::Access;
 use self::masters::is_created;
 use crate::dev::member::{Member, Selector};
 use crate::dev::process::{Daemon, write_atomically};
-use dfs_proto::words::in_words;
+use crate::dev_dir::SPEC;
 
-const SPEC: &str = "dev.json";
 /// The time limit for startup, in which a master replays its log and a server reads its chunk headers.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a process may take to stop after SIGTERM; each daemon's own bound is 10 s.
@@ -275,7 +274,7 @@ impl Cluster {
                 Member::Master | Member::GroupMaster(_) => "dfs-master",
                 Member::Server(_) => "dfs-chunkserver",
                 Member::Mount => "dfs-fuse",
-                Member::Gateway => crate::gateway::PROGRAM,
+                Member::Gateway => crate::programs::GATEWAY,
             },
             pid_file: self.dir.join(format!("run/{name}.pid")),
             log_file: self.dir.join(format!("log/{name}.log")),

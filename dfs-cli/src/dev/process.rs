@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal};
 
 use crate::clock::Deadline;
 use crate::output::{shown, warn};
+use crate::programs::find;
 use crate::progress::Progress;
 
 /// A daemon, which need not be running.
@@ -123,24 +124,6 @@ fn runs(pid: Pid, binary: &str) -> bool {
         alive |= !matches!(state, 'Z' | 'X');
     }
     ours && alive
-}
-
-/// Returns the command with which a daemon prints the effective options of its configuration file.
-pub(crate) fn print_config(binary: &str, file: &Path) -> anyhow::Result<Command> {
-    let mut command = Command::new(find(binary)?);
-    command.args((binary == "dfs-master").then_some("run")).arg("--config").arg(file).arg("--print-config");
-    Ok(command)
-}
-
-/// Finds a binary beside this one, or else in PATH.
-pub(crate) fn find(binary: &str) -> anyhow::Result<PathBuf> {
-    let beside = std::env::current_exe()?.with_file_name(binary);
-    if beside.is_file() {
-        return Ok(beside);
-    }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).map(|dir| dir.join(binary)).find(|file| file.is_file());
-    found.ok_or_else(|| anyhow!("cannot find {binary} at {} or in PATH; install it", beside.display()))
 }
 
 /// Replaces a small run-time file atomically, because other processes read pid and address files concurrently.

@@ -13,8 +13,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{Findings, processes};
-use crate::dev::print_config;
 use crate::output::bytes;
+use crate::programs::print_config;
 
 /// The unit may write here without a drop-in.
 pub(crate) const DEFAULT_DISK_DIR: &str = "/srv/dfs";

@@ -64,7 +64,7 @@ pub(crate) fn join(
         && !force
         && dir.authority().is_some_and(|root| Fingerprint::of(&root.0) == token.authority);
     ensure!(is_resumed || force || !path.exists(), already_joined(&path));
-    let program = (!is_member).then(|| crate::dev::find("dfs-master")).transpose()?;
+    let program = (!is_member).then(|| crate::programs::find("dfs-master")).transpose()?;
 
     let stored = if is_resumed { dir.files().keyring()?.identity() } else { None };
     let identity = stored.map_or_else(|| enrol(token, masters, name, &path), Ok)?;

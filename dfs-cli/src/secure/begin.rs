@@ -50,7 +50,7 @@ pub(super) fn run(target: &Target, data: Option<&Path>) -> anyhow::Result<ExitCo
     );
     check(&status, &dir)?;
 
-    let mut master = Command::new(crate::dev::find("dfs-master")?);
+    let mut master = Command::new(crate::programs::find("dfs-master")?);
     master.args(["secure", "begin", "--data"]).arg(&dir.0).args(target.json.then_some("--json"));
     let created = master.output().context("cannot start dfs-master")?;
     std::io::stderr().write_all(&created.stderr)?;

@@ -31,7 +31,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> anyhow::Result<()> {
-    let program = crate::dev::find("dfs-fuse")
+    let program = crate::programs::find("dfs-fuse")
         .ok()
         .context("dfs-fuse is not installed; install the package dfs-client")?;
     let role = PrincipalRole::Client;

@@ -154,7 +154,8 @@ impl ConfigFile {
         let mut copy = tempfile::NamedTempFile::new()?;
         copy.write_all(self.text.as_bytes())?;
         let (name, copy) = (shown(&self.path), copy.path().to_string_lossy());
-        let checked = super::service::run(crate::dev::find(program)?, &["--print-config", "--config", &copy]);
+        let checked =
+            super::service::run(crate::programs::find(program)?, &["--print-config", "--config", &copy]);
         checked.map(drop).map_err(|error| anyhow::anyhow!(error.to_string().replace(&*copy, &name)))
     }
 

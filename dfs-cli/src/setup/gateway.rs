@@ -9,8 +9,8 @@ use dfs_proto::security::PrincipalRole;
 use super::config_file::ConfigFile;
 use super::{Plan, enrol, service};
 use crate::connect::Target;
-use crate::gateway::{PROGRAM, SERVICE_CREDENTIAL};
 use crate::output::shown;
+use crate::programs::{GATEWAY, GATEWAY_CREDENTIAL};
 
 const CONFIG: &str = "/etc/dfs/gateway.toml";
 const TEMPLATE: &str = include_str!("../../../packaging/etc/gateway.toml");
@@ -32,9 +32,9 @@ pub(super) struct Args {
 }
 
 pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> anyhow::Result<()> {
-    service::require(PROGRAM, PROGRAM, plan)?;
+    service::require(GATEWAY, GATEWAY, plan)?;
     let mut config = ConfigFile::open(CONFIG, TEMPLATE)?;
-    let credential = PathBuf::from(config.get("credential").unwrap_or(SERVICE_CREDENTIAL));
+    let credential = PathBuf::from(config.get("credential").unwrap_or(GATEWAY_CREDENTIAL));
     enrol::plan(target, &args.enrol, (PrincipalRole::Client, &credential), plan)?
         .configure(target, &mut config);
     for (key, path) in [("tls-cert", &args.tls_cert), ("tls-key", &args.tls_key)] {
@@ -51,9 +51,9 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
             "the gateway serves only this machine; for others, repeat this with --tls-cert and --tls-key",
         );
     }
-    config.check(PROGRAM)?;
+    config.check(GATEWAY)?;
     let is_changed = config.plan(plan)?;
-    service::plan_start(PROGRAM.to_owned(), (Path::new(CONFIG), is_changed), plan);
+    service::plan_start(GATEWAY.to_owned(), (Path::new(CONFIG), is_changed), plan);
     plan.next(
         "S3 is on port 9000, WebHDFS on 9870 and the file browser on 8080, unless gateway.toml says otherwise.\n\
          Create an account with `dfs user create NAME --uid UID`, here or on a master.",
@@ -64,14 +64,14 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
 fn check_readable(path: &Path, plan: &Plan<'_>) -> anyhow::Result<()> {
     let name = shown(path);
     ensure!(path.is_file(), "{name} is not a file");
-    let Some((uid, gid)) = service::user(PROGRAM, plan)? else { return Ok(()) };
+    let Some((uid, gid)) = service::user(GATEWAY, plan)? else { return Ok(()) };
     let test = std::process::Command::new("test").arg("-r").arg(path).uid(uid).gid(gid).status();
     // A supplementary group of the service may still give access, and its start shows that.
     let has_groups =
         nix::unistd::getgrouplist(c"dfs-gateway", gid.into()).is_ok_and(|groups| groups.len() > 1);
     ensure!(
         has_groups || test.is_ok_and(|status| status.success()),
-        "the user {PROGRAM} cannot read {name}; put it in /etc/dfs, and run `chgrp {PROGRAM}` and `chmod 640` on it"
+        "the user {GATEWAY} cannot read {name}; put it in /etc/dfs, and run `chgrp {GATEWAY}` and `chmod 640` on it"
     );
     Ok(())
 }

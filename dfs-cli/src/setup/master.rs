@@ -132,7 +132,7 @@ fn plan_creation(
     let mut init: Vec<PathBuf> = vec!["init".into(), "--secure".into(), "--data".into(), dir.0.clone()];
     init.extend(replicas.map(|count| format!("--replicas={count}").into()));
     init.extend(advertise.map(|address| format!("--advertise={address}").into()));
-    let program = crate::dev::find(PROGRAM)?;
+    let program = crate::programs::find(PROGRAM)?;
     plan.step(format!("create a secure cluster in {}", shown(&dir.0)), move || {
         service::run(program, &init).map(drop)
     });

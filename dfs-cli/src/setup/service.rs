@@ -54,7 +54,7 @@ pub(super) fn bring_up(verb: &str, unit: &str) -> anyhow::Result<()> {
 /// Fails unless the program of this package is installed, and systemd knows its unit.
 pub(super) fn require(program: &str, unit: &str, plan: &Plan<'_>) -> anyhow::Result<()> {
     ensure!(
-        crate::dev::find(program).is_ok(),
+        crate::programs::find(program).is_ok(),
         "{program} is not installed; install the package of that name"
     );
     ensure!(

@@ -1,33 +1,20 @@
 //! The credentials of a dev cluster. Each process but the masters has its own default location, so that the machine's
 //! credentials never affect it. In a secure cluster, a process without a valid credential joins before it starts.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context;
 use dfs_proto::conn::MasterList;
-use dfs_proto::security::{Blob, CreateToken, Mode, PrincipalRole, Squash, Token, TokenSecret};
+use dfs_proto::security::{CreateToken, Mode, PrincipalRole, Squash, Token, TokenSecret};
 
-use super::masters::master_dirs;
-use super::{Cluster, SPEC};
+use super::Cluster;
 use crate::dev::member::Member;
+use crate::dev_dir::{ADMIN, admin_credential, authority};
 use crate::master_dir::{MasterDir, authority_of};
 use crate::output::shown;
 
-const ADMIN: &str = "admin.credential";
 /// A token is used at once.
 const TOKEN_LIFETIME_S: u64 = 60;
-
-/// Returns the admin credential of the dev cluster in `dir`, if it has one. `dfs secure` leaves its credentials in a
-/// master's directory, and those are newer.
-pub(crate) fn admin_credential(dir: &Path) -> Option<PathBuf> {
-    let authority = dir.join(SPEC).exists().then(|| authority(dir)).flatten()?;
-    let mut paths = master_dirs(dir).map(|master| master.files().admin_credential()).chain([dir.join(ADMIN)]);
-    paths.find(|path| authority_of(path).as_ref() == Some(&authority))
-}
-
-fn authority(dir: &Path) -> Option<Blob> {
-    master_dirs(dir).find_map(|master| master.authority())
-}
 
 impl Cluster {
     pub(crate) fn admin_credential(&self) -> Option<PathBuf> {

@@ -79,7 +79,7 @@ impl Cluster {
     }
 
     pub(super) fn start_gateway(&self, daemon: &Daemon) -> anyhow::Result<()> {
-        crate::gateway::find()?;
+        crate::programs::find_gateway()?;
         // The account's records would otherwise start below their goal.
         wait_for_targets(&self.target()?)?;
         let url_file = self.dir.join("run/gateway.urls");
@@ -142,7 +142,7 @@ impl Cluster {
         let (stdin, mut feed) = std::io::pipe()?;
         feed.write_all(input.as_bytes())?;
         drop(feed);
-        let output = Command::new(crate::gateway::find()?)
+        let output = Command::new(crate::programs::find_gateway()?)
             .args([group, "--json", "--master", &self.master_addr()?])
             .args(words(args))
             .env("DFS_STATE_DIR", self.state_dir(Member::Gateway))

@@ -11,16 +11,11 @@ use crate::connect::{NoLeader, Target};
 use crate::dev::SERVERS_MAX;
 use crate::dev::member::Member;
 use crate::dev::process::{Daemon, write_atomically};
+use crate::dev_dir::master_dirs;
 use crate::master::health::fault;
 use crate::master::leader_report;
 use crate::master_dir::MasterDir;
 use crate::progress::Progress;
-
-/// Returns all directories under `dir` that a master may have.
-pub(super) fn master_dirs(dir: &Path) -> impl Iterator<Item = MasterDir> {
-    let numbered = (1..=dfs_proto::group::VOTERS_MAX).map(|n| format!("master{n}"));
-    numbered.chain(["master".to_owned()]).map(|name| MasterDir(dir.join(name)))
-}
 
 /// Returns whether any master under `dir` has metadata.
 pub(super) fn is_created(dir: &Path) -> bool {
