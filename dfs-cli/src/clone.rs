@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
 use dfs_manage::restore::name_of;
+use dfs_manage::retry::new_token;
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{CopyProgress, CopyTree};
 use dfs_proto::status::Status;
@@ -47,7 +48,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 
 fn copy(from: Ino, to: &Location) -> anyhow::Result<CopyProgress> {
     let (conn, path, interrupted) = (&to.conn, to.path(), signals::catch()?);
-    let (token, parent) = (copy_tree::new_token()?, to.inode_at(&to.dir)?);
+    let (token, parent) = (new_token()?, to.inode_at(&to.dir)?);
     let mut request = CopyTree { token, from, parent, name: Some(name_of(&path)), exclusive: true };
     let (mut total, reconnects) = (CopyProgress::default(), conn.reconnects());
     let mut result = copy_tree::run(conn, &mut request, &mut total, &interrupted);

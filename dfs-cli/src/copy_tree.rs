@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use dfs_proto::protect::{CopyProgress, CopyTree};
-use dfs_proto::security::random_bytes;
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
@@ -17,11 +16,6 @@ use crate::progress::Progress;
 /// How long a copy waits while the master defers it, for example behind other copies.
 const QUEUE_MAX: Duration = Duration::from_secs(600);
 const QUEUE_PAUSE: Duration = Duration::from_millis(250);
-
-/// Returns the token by which the master recognises a repeated request.
-pub(crate) fn new_token() -> anyhow::Result<u64> {
-    Ok(u64::from_le_bytes(random_bytes()?))
-}
 
 fn is_deferred(error: &anyhow::Error) -> bool {
     matches!(status_of(error), Some(Status::Overloaded | Status::Recovering))

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Subcommand;
+use dfs_manage::retry::new_token;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{
@@ -19,7 +20,6 @@ use dfs_proto::protect::{
 use dfs_proto::words::{in_words, path_in_words, printable_bytes, shell_word};
 
 use crate::connect::{Connection, Target};
-use crate::copy_tree::new_token;
 use crate::location::{Location, Resolver};
 use crate::output::{Table, bytes, counted, date, from_root, print_json, say, shown, warn};
 use crate::progress::Progress;

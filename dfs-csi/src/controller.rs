@@ -4,7 +4,6 @@ mod cluster;
 mod connector;
 mod copy;
 mod error;
-mod leader;
 mod reaper;
 mod snapshots;
 mod specification;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use dfs_proto::conn::{CallError, Hello, LeaderDial};
+use dfs_proto::conn::CallError;
 use dfs_proto::protect::SNAPSHOT_DEADLINE_MS;
 use dfs_proto::request::Op;
+use dfs_proto::security::{KeyError, random_bytes};
 use dfs_proto::status::Status;
 
 /// The limit for connecting. It covers an election or a log replay on a busy machine, and does not yet look like a hang.
@@ -14,9 +15,9 @@ pub const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause between two attempts.
 pub const PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns how to dial the leader. Following the leadership ends a request to a frozen leader as soon as it is replaced.
-pub fn dial(hello: Hello) -> LeaderDial {
-    LeaderDial { follow: true, ..LeaderDial::calls_only(hello, CONNECT_TIMEOUT) }
+/// Returns a number by which the master recognises a repeated request.
+pub fn new_token() -> Result<u64, KeyError> {
+    random_bytes().map(u64::from_le_bytes)
 }
 
 /// Adds the time that the operation itself may take on the master to `base`.

@@ -4,12 +4,10 @@
 
 use std::fmt;
 use std::rc::Rc;
-use std::sync::{Arc, OnceLock};
 
 use anyhow::anyhow;
-use dfs_manage::retry;
-use dfs_proto::conn::{ConnError, DialError, Masters, Welcome};
-use dfs_proto::ids::ClusterId;
+use dfs_manage::leader::Dialer;
+use dfs_proto::conn::{ConnError, DialError, Welcome};
 use dfs_proto::status::Status;
 
 use super::link::Link;
@@ -40,14 +38,13 @@ impl fmt::Display for Refused {
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
     route: Route,
-    masters: Masters,
-    /// Set once a leader has named other members. Their addresses may lead to another cluster later.
-    group_of: Arc<OnceLock<ClusterId>>,
+    /// Pinned once a leader has named other members.
+    dialer: Dialer,
 }
 
 impl Leader {
     pub(super) fn new(route: Route) -> Leader {
-        Leader { masters: Masters::new(route.masters.clone()), route, group_of: Arc::default() }
+        Leader { dialer: Dialer::new(route.masters.clone()), route }
     }
 
     pub(super) fn route(&self) -> &Route {
@@ -56,21 +53,20 @@ impl Leader {
 
     /// Returns whether the cluster has been seen with several masters.
     pub(super) fn has_group(&self) -> bool {
-        self.group_of.get().is_some()
+        self.dialer.is_pinned()
     }
 
     pub(super) fn connect(&self, runtime: &Runtime) -> anyhow::Result<(Link, Welcome)> {
         if let Some((relay, welcome)) = self.route.relay.as_ref().map(Way::connect).transpose()?.flatten() {
             if relay.is_group {
-                self.group_of.get_or_init(|| welcome.cluster);
+                self.dialer.pin(welcome.cluster);
             }
             return Ok((Link::Relayed(Rc::new(relay)), welcome));
         }
-        let hello = self.route.credential.hello(self.group_of.get().copied());
-        match runtime.block_on(self.masters.connect(&retry::dial(hello))) {
+        match runtime.block_on(self.dialer.connect(self.route.credential.hello(None))) {
             Ok((conn, welcome)) => {
-                if self.masters.learned().borrow().len() > 1 {
-                    self.group_of.get_or_init(|| welcome.cluster);
+                if self.dialer.knows_group() {
+                    self.dialer.pin(welcome.cluster);
                 }
                 Ok((Link::Direct(conn), welcome))
             }

@@ -93,7 +93,7 @@ impl Changes {
             Ok(())
         })?;
         log::info!("step: restoring the target");
-        let (token, mut total) = (copy_tree::new_token()?, CopyProgress::default());
+        let (token, mut total) = (dfs_manage::retry::new_token()?, CopyProgress::default());
         let mut request =
             CopyTree { token, from: snapshot.ino, parent: site.root, name: None, exclusive: false };
         copy_tree::run(&site.conn, &mut request, &mut total, &AtomicBool::new(false))

@@ -1,6 +1,7 @@
 //! Chooses the snapshot that a run copies next, and the state that it begins with.
 
 use anyhow::ensure;
+use dfs_manage::retry::new_token;
 use dfs_proto::protect::{
     MIRROR_VERSION, MirrorCopy, MirrorPhase, MirrorSource, MirrorState, SnapshotReport,
 };
@@ -10,7 +11,6 @@ use super::site::{find_snapshot, id_of};
 use super::start::{Ends, Overwritten, Start};
 use super::state::Copy;
 use crate::clock;
-use crate::copy_tree::new_token;
 use crate::output::warn;
 
 /// A copy's name leaves room for a number.

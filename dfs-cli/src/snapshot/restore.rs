@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, anyhow, ensure};
+use dfs_manage::retry::new_token;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{CopyProgress, CopyTree};
 use dfs_proto::status::Status;
@@ -21,7 +22,7 @@ use crate::output::{counted, shown};
 pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&Path>) -> anyhow::Result<()> {
     let (snapshot, root) = (find(dir, name)?, path_of(&dir.dir, name));
     let mut request = CopyTree {
-        token: copy_tree::new_token()?,
+        token: new_token()?,
         from: snapshot.ino,
         parent: dir.directory()?,
         name: None,

@@ -1,15 +1,17 @@
 //! The controller's view of the export, and the steps that several calls share.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use dfs_client::fs::{DirBuilder, Filesystem};
+use dfs_manage::leader::Leader;
+use dfs_manage::retry::new_token;
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{ListQuotas, QuotaReport, Subject};
 use tokio::sync::Notify;
 use tonic::Status;
 
 use super::error::{Result, if_exists};
-use super::leader::{Leader, new_token};
 use crate::layout::{DELETED, STAGING, VOLUMES, deleted_name};
 use crate::registry::Registry;
 
@@ -17,6 +19,8 @@ use crate::registry::Registry;
 pub(super) const PRIVATE: u32 = 0o700;
 /// Starts every name in [`STAGING`]. Two numbers follow: one for the process, and one for the attempt.
 const STAGING_PREFIX: &str = "dfs-csi-";
+/// How long a request to the leader is repeated. It covers an election, and a recount of a quota.
+const RETRY_LIMIT: Duration = Duration::from_secs(45);
 
 /// Logs that a change is about to be sent. The tests kill the controller at each of these lines.
 pub(super) fn step(change: &str) {
@@ -41,8 +45,9 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(fs: Filesystem) -> Result<Cluster> {
+        let leader = Leader::new(&fs.masters(), fs.keyring(), |_| "dfs-csi".to_owned(), RETRY_LIMIT);
         Ok(Cluster {
-            leader: Leader::new(&fs)?,
+            leader: leader.map_err(|error| Status::internal(error.to_string()))?,
             fs,
             building: Registry::default(),
             restoring: Registry::default(),

@@ -1,5 +1,6 @@
 //! Fills a new volume from a snapshot or another volume. The copies share their chunks with the source.
 
+use dfs_manage::retry::new_token;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{CopyTree, DeleteSnapshot};
@@ -7,8 +8,7 @@ use dfs_proto::words::path_in_words;
 use tonic::Status;
 
 use super::cluster::{Cluster, step};
-use super::error::Result;
-use super::leader::new_token;
+use super::error::{Error, Result};
 use super::snapshots;
 use super::specification::Source;
 use crate::layout::DATA;
@@ -49,7 +49,7 @@ async fn copy_tree(cluster: &Cluster, from: Ino, parent: Ino) -> Result<()> {
     let mut request = CopyTree { token: new_token()?, from, parent, name, exclusive: true };
     loop {
         step("copy a batch");
-        match cluster.leader.call(&request).await {
+        match cluster.leader.call(&request).await.map_err(Error::from) {
             // The previous leader ran the first batch. Its successor compares the trees, and copies the rest.
             Err(error) if request.exclusive && error.errno == Some(libc::EEXIST) => {}
             Err(error) => return Err(error),

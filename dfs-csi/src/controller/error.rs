@@ -1,6 +1,8 @@
 //! Maps the cluster's failures to gRPC status codes.
 
 use dfs_client::fs;
+use dfs_manage::leader;
+use dfs_proto::security::KeyError;
 use tonic::{Code, Status};
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
@@ -45,6 +47,23 @@ impl std::fmt::Display for Error {
 impl From<fs::Error> for Error {
     fn from(error: fs::Error) -> Error {
         Error::of_errno(error.errno(), error.to_string())
+    }
+}
+
+impl From<leader::Error> for Error {
+    fn from(error: leader::Error) -> Error {
+        let errno = match &error {
+            leader::Error::Refused(error) => fs::common::errno(error.status()),
+            leader::Error::Unavailable(_) => libc::ETIMEDOUT,
+            leader::Error::AdminCredential => libc::EPERM,
+        };
+        Error::of_errno(errno, error.to_string())
+    }
+}
+
+impl From<KeyError> for Error {
+    fn from(error: KeyError) -> Error {
+        Status::internal(error.to_string()).into()
     }
 }
 

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use dfs_manage::retry::new_token;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{CreateSnapshot, DeleteSnapshot, ListSnapshots, SNAPSHOTS_DIR, SnapshotReport};
@@ -12,7 +13,6 @@ use tonic::Status;
 
 use super::cluster::{Cluster, step};
 use super::error::Result;
-use super::leader::new_token;
 use super::volumes;
 use crate::layout::{DATA, DELETED, ID_MAX, VOLUMES, VolumeId, is_plain, name_before_deletion};
 use crate::proto::{csi, signed};

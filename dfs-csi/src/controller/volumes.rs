@@ -86,7 +86,8 @@ async fn build(cluster: &Cluster, wanted: &Specification, dir: &Path) -> Result<
 
 async fn set_quota(cluster: &Cluster, dir: Ino, limit: Limit) -> Result<()> {
     step("set the quota");
-    cluster.leader.call(&SetQuota { subject: Subject::Directory(dir), limit }).await.map(drop)
+    cluster.leader.call(&SetQuota { subject: Subject::Directory(dir), limit }).await?;
+    Ok(())
 }
 
 async fn set_goal(cluster: &Cluster, ino: Ino, goal: u8, below: Option<u64>) -> Result<GoalSet> {
