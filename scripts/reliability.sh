@@ -52,7 +52,7 @@ trap 'rm -f "$new"' EXIT
 readonly SLICE=${SLICE:-500}
 seeds_run=$records/simulate.jsonl
 # The last commit that changed what the simulator may be made of, with a plus if that was changed since: no other ends a run.
-sources=('*.rs' '*.toml' Cargo.lock :!dfs-fuse :!dfs-cli :!tests/tests :!tests/src/real)
+sources=('*.rs' '*.toml' Cargo.lock :!dfs-fuse :!dfs-cli :!dfs-mirror :!tests/tests :!tests/src/real)
 build=$(git log -1 --format=%h --abbrev=8 -- "${sources[@]}")$([ -z "$(git status --porcelain -- "${sources[@]}")" ] || echo +)
 
 # keep_seeds FILTER: the records of which jq's FILTER is true.

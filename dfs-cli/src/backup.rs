@@ -1,15 +1,15 @@
 //! `dfs backup` and `dfs restore`. `dfs-master` does the work, because it knows its files and verifies a backup by
 //! loading it as it would at startup.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use dfs_manage::progress::Progress;
 use dfs_proto::control::{ListLog, LogListing};
 
 use crate::connect::Target;
 use crate::offline::run_master;
 use crate::output::ended;
-use crate::progress::{Progress, bytes_in};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
@@ -57,4 +57,14 @@ pub(crate) fn restore(target: &Target, args: &RestoreArgs) -> ExitCode {
         Ok(())
     });
     ended(result, ExitCode::FAILURE)
+}
+
+/// Returns the current total size of the files below `dir`.
+fn bytes_in(dir: &Path) -> u64 {
+    let of = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(meta) if meta.is_dir() => bytes_in(&entry.path()),
+        Ok(meta) => meta.len(),
+        Err(_) => 0,
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().map(of).sum()
 }

@@ -1,14 +1,6 @@
 //! Timers and deadlines. No other module of this crate reads a clock.
 
-use std::time::{Duration, Instant, SystemTime};
-
-use dfs_proto::units::Timespec;
-
-/// Returns the date and time.
-#[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
-pub(crate) fn now() -> Timespec {
-    dfs_client::fs::common::to_timespec(SystemTime::now())
-}
+use std::time::{Duration, Instant};
 
 /// Measures elapsed time.
 #[derive(Clone, Copy, Debug)]

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use dfs_manage::progress::Progress;
 use dfs_proto::conn::Endpoint;
 
 use crate::connect::Target;
 use crate::offline::run_master;
-use crate::progress::Progress;
 use crate::values;
 
 #[derive(Debug, Subcommand)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Subcommand;
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{
     ClusterStatus, ComparisonReport, ConflictId, ConflictReport, ConflictState, ConflictVersion,
     ListConflicts, ReadConflict, Resolution, ResolveConflict, ServerList, ServerReport,
@@ -19,7 +20,6 @@ use crate::clock::Deadline;
 use crate::connect::{Connection, Target, status_of};
 use crate::damaged::{byte_ranges, format_ranges};
 use crate::output::{Tone, confirm, counted, print_json, say, shown, warn};
-use crate::progress::Progress;
 use crate::server;
 
 pub(crate) const ADVICE: &str = "Where replicas differ without a majority, `dfs conflict export PATH --from SERVER --to FILE` writes a \

@@ -17,12 +17,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use dfs_manage::retry::{CONNECT_TIMEOUT, REPLY_TIMEOUT};
+pub(crate) use dfs_manage::retry::{TooOld, status_of};
 use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, PeerAddr, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
 use parking_lot::Mutex;
 
-pub(crate) use self::connection::{Connection, OutcomeUnknown, TooOld, status_of};
+pub(crate) use self::connection::{Connection, OutcomeUnknown};
 pub(crate) use self::credential::{Credential, caller};
 use self::leader::{Leader, is_refusal};
 pub(crate) use self::leader::{NoLeader, Refused};

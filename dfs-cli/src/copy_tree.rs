@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use dfs_manage::progress::Progress;
 use dfs_proto::protect::{CopyProgress, CopyTree};
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
@@ -11,7 +12,6 @@ use dfs_proto::words::path_in_words;
 use crate::clock::Deadline;
 use crate::connect::{Connection, status_of};
 use crate::output::{counted, from_root, print_json, say};
-use crate::progress::Progress;
 
 /// How long a copy waits while the master defers it, for example behind other copies.
 const QUEUE_MAX: Duration = Duration::from_secs(600);

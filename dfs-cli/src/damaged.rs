@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{CrashLoss, Damaged, DamagedChunk, DamagedReplica, ReplicaFault};
 use dfs_proto::control::runs_of;
 use dfs_proto::ids::Ino;
@@ -16,7 +17,6 @@ use dfs_proto::words::path_in_words;
 use self::holder::{Holder, holders};
 use crate::connect::{Connection, Target};
 use crate::output::{Tone, bytes, colour, ended, from_root, paint, print_json, say, span};
-use crate::progress::Progress;
 
 const FOUND: u8 = 1;
 const FAILED: u8 = 2;

@@ -14,12 +14,12 @@ mod processes;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use dfs_manage::progress::Progress;
 use dfs_proto::words::printable;
 use serde::Serialize;
 
 use crate::connect::Target;
 use crate::output::{Tone, colour, ended, paint, print_json, say};
-use crate::progress::Progress;
 
 /// The exit code if a check found an error.
 const FOUND: u8 = 1;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
+use dfs_manage::progress::Progress;
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{ShowUsage, Usage, UsageReport};
 use dfs_proto::status::Status;
@@ -15,7 +16,6 @@ use dfs_proto::words::in_words;
 use crate::connect::{Connection, Target, status_of};
 use crate::location::Resolver;
 use crate::output::{Table, bytes, print_json, shown, warn};
-use crate::progress::Progress;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{Finding, FindingKind, Fsck, FsckHeld, FsckServer, Looked, ServerList, ServerReport};
 use dfs_proto::conn::CallError;
 use dfs_proto::ids::{ChunkId, LogIndex};
@@ -15,7 +16,6 @@ use dfs_proto::words::printable;
 use crate::connect::{Connection, Target};
 use crate::offline::run_master;
 use crate::output::{Tone, colour, ended, paint, print_json, warn};
-use crate::progress::Progress;
 
 /// No finding, and the check was complete.
 const CLEAN: u8 = 0;

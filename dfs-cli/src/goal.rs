@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, SetStorage, ShowGoal};
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
@@ -14,7 +15,6 @@ use dfs_proto::words::path_in_words;
 pub(crate) use self::storage::{Class, class, cold_json, describe};
 use crate::connect::{Connection, Target, status_of};
 use crate::output::{Tone, from_root, pairs, print_json, say, shown};
-use crate::progress::Progress;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

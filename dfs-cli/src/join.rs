@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use dfs_auth::paths::default_credential;
 use dfs_auth::{CredentialFile, Joined, NONE, secret_file};
+use dfs_manage::progress::Progress;
 use dfs_proto::conn::{CredentialStore, Endpoint, MasterList, host_name};
 use dfs_proto::security::{Identity, PrincipalRole, Token};
 use dfs_proto::words::shell_word;
 
 use crate::connect::{Runtime, Target, caller};
 use crate::output::{print_json, say, shown};
-use crate::progress::Progress;
 use crate::{token, values};
 
 /// More than a master's credential and CA key take together.

@@ -14,7 +14,6 @@ mod credentials;
 mod damaged;
 mod dev;
 mod dev_dir;
-mod diff;
 mod discover;
 mod doctor;
 mod du;
@@ -39,7 +38,6 @@ mod output;
 mod page;
 mod policy;
 mod programs;
-mod progress;
 mod quota;
 mod rebuild;
 mod recover;
@@ -290,7 +288,7 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Recover(args) => recover::run(&target, &args),
         Command::SupportBundle(args) => support::run(&target, &args),
         Command::Doctor(args) => return doctor::run(&target, &args),
-        Command::Mirror(command) => return mirror::run(&target, &command),
+        Command::Mirror(command) => return mirror::run(target, command),
         Command::Backup(args) => return backup::backup(&target, &args),
         Command::Restore(args) => return backup::restore(&target, &args),
         Command::RebuildNamespace(args) => return rebuild::run(&target, &args),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::OrderReport;
 use dfs_proto::conn::{Endpoint, endpoint_of, port};
 use dfs_proto::group::{GroupReport, HandOver, ListMasters, MasterReport, PromoteMasters, RemoveMaster};
@@ -20,7 +21,6 @@ use self::health::{is_settled, is_up, label, quorum};
 use crate::clock::Deadline;
 use crate::connect::{Connection, OutcomeUnknown, Target};
 use crate::output::{agrees, print_json, say};
-use crate::progress::Progress;
 
 /// How long a change may take to show in the leader's report.
 const CHANGE_MAX: Duration = Duration::from_secs(15);

@@ -1,29 +1,7 @@
-//! `dfs mirror`: copies a directory's snapshots to another cluster. `docs/design/mirroring.md` has the design.
-//!
-//! The subcommands sequence their steps on the main thread. Each step that touches files runs to its end on the [`driver::Driver`].
+//! `dfs mirror`: copies a directory's snapshots to another cluster, with [`dfs_mirror`].
 
-mod changes;
-mod choice;
-mod compare;
-mod copy;
-mod driver;
-mod failure;
-mod fs;
-mod lock;
-mod metadata;
-mod promote;
-mod retention;
-mod run;
-mod site;
-mod start;
-mod state;
-mod status;
-mod step;
-mod tasks;
-mod trail;
-mod transfer;
-mod verify;
-mod window;
+mod clusters;
+mod report;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -32,9 +10,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Subcommand;
+use dfs_mirror::{Mirror, Reading, Retention, RunOptions, VerifyOptions};
 
 use crate::connect::Target;
-use crate::output::ended;
+use crate::output::{ended, shown};
 use crate::values;
 
 /// The exit code of a check that could not be completed.
@@ -85,6 +64,12 @@ pub(crate) struct SourceArgs {
     bwlimit: Option<u64>,
 }
 
+impl From<SourceArgs> for Reading {
+    fn from(args: SourceArgs) -> Reading {
+        Reading { credential: args.source_credential, rate: args.bwlimit }
+    }
+}
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
     /// The directory to copy: MASTERS:/PATH, or a path on a dfs mount
@@ -93,8 +78,15 @@ pub(crate) struct RunArgs {
     target: TargetArgs,
     #[command(flatten)]
     reading: SourceArgs,
-    #[command(flatten)]
-    retention: retention::Retention,
+    /// Keep the last N copies. Without any --keep option, all are kept
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    keep: Option<u16>,
+    /// Also keep the last copy of each of the last N days (UTC) that have one
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<u16>,
+    /// Also keep the last copy of each of the last N weeks that have one
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u16>,
     /// Replace a target that was changed, or that is not a mirror of this source. Its contents are first saved in a snapshot
     #[arg(long, alias = "rollback")]
     overwrite: bool,
@@ -129,15 +121,39 @@ fn timeout(text: &str) -> anyhow::Result<Duration> {
     Ok(timeout)
 }
 
-pub(crate) fn run(target: &Target, command: &Command) -> ExitCode {
-    let driver = driver::Driver::new();
-    let (result, failed) = match command {
-        Command::Run(args) => (driver.and_then(|it| run::run(&it, target, args)), ExitCode::FAILURE),
-        Command::Promote(args) => (driver.and_then(|it| promote::run(&it, target, args)), ExitCode::FAILURE),
-        Command::Status { target: args, max_age } => {
-            (driver.and_then(|it| status::run(&it, target, args, *max_age)), CHECK_FAILED.into())
+pub(crate) fn run(options: Target, command: Command) -> ExitCode {
+    let is_check = matches!(command, Command::Status { .. } | Command::Verify(_));
+    ended(execute(options, command), if is_check { CHECK_FAILED.into() } else { ExitCode::FAILURE })
+}
+
+fn execute(options: Target, command: Command) -> anyhow::Result<ExitCode> {
+    crate::signals::ignore_closed_pipes();
+    let json = options.json;
+    let open = |args: TargetArgs| Mirror::new(Box::new(options), args.target, args.timeout);
+    match command {
+        Command::Run(RunArgs {
+            source,
+            target,
+            reading,
+            keep,
+            keep_daily,
+            keep_weekly,
+            overwrite,
+            repair,
+        }) => {
+            let (reading, retention) = (reading.into(), Retention { keep, keep_daily, keep_weekly });
+            report::run(
+                json,
+                &open(target)?.run(&RunOptions { source, reading, retention, overwrite, repair })?,
+            )
         }
-        Command::Verify(args) => (driver.and_then(|it| verify::run(&it, target, args)), CHECK_FAILED.into()),
-    };
-    ended(result, failed)
+        Command::Status { target, max_age } => {
+            report::status(json, &shown(&target.target), open(target)?.status()?, max_age)
+        }
+        Command::Verify(VerifyArgs { target, reading, snapshot, metadata_only }) => {
+            let options = VerifyOptions { reading: reading.into(), snapshot, metadata_only };
+            report::verification(json, open(target)?.verify(&options)?, metadata_only)
+        }
+        Command::Promote(target) => report::promotion(json, &shown(&target.target), open(target)?.promote()?),
+    }
 }

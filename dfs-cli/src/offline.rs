@@ -8,12 +8,12 @@ use std::process::{Command, ExitCode, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use dfs_manage::progress::Progress;
 use dfs_proto::control::MIRROR_LIST_FILE;
 use dfs_proto::listing::Line;
 
 use crate::connect::Target;
 use crate::output::shown;
-use crate::progress::Progress;
 
 /// How often another program's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

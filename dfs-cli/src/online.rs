@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
 use dfs_auth::{Authority, secret_file};
+use dfs_manage::progress::Progress;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::Keyring;
 use dfs_proto::control::{
@@ -19,7 +20,6 @@ use dfs_proto::security::{Identity, PrincipalRole, random_bytes};
 use crate::connect::{self, Refused, Target};
 use crate::offline;
 use crate::output::{bytes, shown, warn};
-use crate::progress::Progress;
 
 /// Returns the command's credential, or with a saved CA, an admin credential that exists only in this process.
 pub(crate) fn keyring(target: &Target, ca: Option<&Path>) -> anyhow::Result<Keyring> {

@@ -1,12 +1,12 @@
 //! Terminal output: tables, sizes, durations and colour. Everything printed through this module is escaped, so that
 //! a name cannot add lines or escape sequences.
 
-use std::ffi::OsStr;
 use std::io::{BufRead, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 
-pub(crate) use dfs_manage::output::{Table, Tone, colour, date, escape_json, on_terminal, paint};
+pub(crate) use dfs_manage::output::{
+    Table, Tone, bytes, colour, counted, date, escape_json, on_terminal, paint, shown, warn,
+};
 use dfs_proto::words::{in_words, printable, printable_bytes};
 
 /// Prints exactly one line, with control characters escaped.
@@ -16,16 +16,6 @@ macro_rules! say {
     };
 }
 pub(crate) use say;
-
-/// Prints one escaped line to standard error.
-pub(crate) fn warn(line: &str) {
-    eprintln!("{}", printable(line));
-}
-
-/// Formats a local path for display.
-pub(crate) fn shown(path: impl AsRef<OsStr>) -> String {
-    printable_bytes(path.as_ref().as_bytes())
-}
 
 /// Formats a path from the master for display.
 pub(crate) fn from_root(path: &[u8]) -> String {
@@ -104,29 +94,6 @@ pub(crate) fn throughput(bytes_per_s: u64) -> String {
 
 pub(crate) fn utilisation(permille: u16, is_unknown: bool) -> String {
     if is_unknown { "unknown".to_owned() } else { format!("{} %", permille / 10) }
-}
-
-/// Formats a size in binary units, with about three digits.
-pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let mut unit = 0;
-    let mut whole = count;
-    let mut tenths = 0;
-    while whole >= 1024 && unit + 1 < UNITS.len() {
-        tenths = whole % 1024 * 10 / 1024;
-        whole /= 1024;
-        unit += 1;
-    }
-    if unit > 0 && whole < 100 {
-        format!("{whole}.{tenths} {}", UNITS[unit])
-    } else {
-        format!("{whole} {}", UNITS[unit])
-    }
-}
-
-/// Formats a count with the matching form of its noun.
-pub(crate) fn counted(count: u64, one: &str, many: &str) -> String {
-    format!("{count} {}", if count == 1 { one } else { many })
 }
 
 /// Formats microseconds in a suitable unit.

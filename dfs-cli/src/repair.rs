@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{
     ClusterStatus, ExamineChunk, FileInfo, RepairChunk, RepairWay, ReplicaFault, ServerList,
 };
@@ -16,7 +17,6 @@ use crate::clock::Deadline;
 use crate::connect::{Connection, Target};
 use crate::damaged::{Loss, all_damage, byte_ranges, describe, format_ranges, losses};
 use crate::output::{self, confirm};
-use crate::progress::Progress;
 
 /// The limit for a chunk's recovery, which takes a few round trips to its new members.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Subcommand;
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{ScrubNow, ScrubReports, ScrubStatus, ServerList, ServerScrub};
 use dfs_proto::control::DiskScrub;
 use dfs_proto::ids::{DiskId, ServerNum};
@@ -12,7 +13,6 @@ use dfs_proto::ids::{DiskId, ServerNum};
 use crate::clock::Stopwatch;
 use crate::connect::Target;
 use crate::output::{Table, Tone, bytes, print_json, say, span};
-use crate::progress::Progress;
 use crate::server;
 
 /// How often the progress is polled.

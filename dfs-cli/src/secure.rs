@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Subcommand, ValueEnum};
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{ClusterStatus, OrderReport};
 use dfs_proto::request::Request;
 use dfs_proto::security::{DataPath, Mode, SecurityReport, SetSecurity};
@@ -15,7 +16,6 @@ use dfs_proto::security::{DataPath, Mode, SecurityReport, SetSecurity};
 use crate::connect::{Connection, Target};
 use crate::offline::run_master;
 use crate::output::{print_json, say};
-use crate::progress::Progress;
 
 const TOO_OLD: &str = "this master's version does not support secure clusters; upgrade it";
 

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{EvictSession, SessionList, SessionReport, SessionReports};
 use dfs_proto::words::printable;
 
 use crate::clock::Deadline;
 use crate::connect::Target;
 use crate::output::{Table, Tone, confirm, print_json, say, span};
-use crate::progress::Progress;
 
 /// How often an evicted session is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -10,19 +10,20 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Subcommand;
+use dfs_manage::diff::Diff;
+use dfs_manage::progress::Progress;
 use dfs_manage::retry::new_token;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{
-    CreateSnapshot, DeleteSnapshot, ListSnapshots, SNAPSHOTS_DIR, Schedule, SetSchedule, SnapshotCreated,
-    SnapshotKind, SnapshotList, SnapshotReport,
+    CreateSnapshot, DeleteSnapshot, ListSnapshots, Pairing, SNAPSHOTS_DIR, Schedule, SetSchedule,
+    SnapshotCreated, SnapshotKind, SnapshotList, SnapshotReport,
 };
 use dfs_proto::words::{in_words, path_in_words, printable_bytes, shell_word};
 
 use crate::connect::{Connection, Target};
 use crate::location::{Location, Resolver};
 use crate::output::{Table, bytes, counted, date, from_root, print_json, say, shown, warn};
-use crate::progress::Progress;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -123,6 +124,18 @@ pub(crate) fn with_temporary<T>(
         warn(&format!("dfs: the temporary snapshot stays until it expires: {}", in_words(error.as_ref())));
     }
     result
+}
+
+/// Compares two snapshots of `dir`, or without `new`, one with the live tree. Stops soon after `limit` entries.
+pub(crate) fn compare(
+    conn: &Connection,
+    dir: Ino,
+    (old, new): (u64, Option<u64>),
+    pairing: Pairing,
+    limit: usize,
+) -> anyhow::Result<Diff> {
+    let fetch = |new| Diff::fetch(|request| conn.call_protect(request), dir, [old, new], pairing, limit);
+    new.map_or_else(|| with_temporary(conn, dir, |live| fetch(live.id)), fetch)
 }
 
 /// Returns where a snapshot of `dir` appears.

@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
@@ -27,7 +28,6 @@ use crate::connect::{Connection, Target, Until};
 use crate::doctor;
 use crate::output::{bytes, say, shown};
 use crate::programs::print_config;
-use crate::progress::Progress;
 
 /// A healthy program or port needs a fraction of this time. A program that touches a mount of an unreachable cluster
 /// would block forever.

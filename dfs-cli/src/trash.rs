@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
+use dfs_manage::progress::Progress;
 use dfs_proto::protect::{PurgeTrash, SetTrash, TRASH_BATCH};
 
 use self::entries::{Listing, Retention};
 use crate::connect::Target;
 use crate::location::{Location, Resolver};
 use crate::output::{confirm, counted, print_json, say};
-use crate::progress::Progress;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

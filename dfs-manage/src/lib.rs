@@ -1,8 +1,10 @@
-//! Administrative code that `dfs`, the gateway and the CSI driver share.
+//! Administrative code that `dfs`, the mirror, the gateway and the CSI driver share.
 
 pub mod adoption;
+pub mod diff;
 pub mod leader;
 pub mod options;
 pub mod output;
+pub mod progress;
 pub mod restore;
 pub mod retry;

@@ -1,9 +1,11 @@
-//! Formats tables, JSON and dates. Text is escaped, so that a name cannot add lines or escape sequences.
+//! Formats tables, JSON, sizes and dates. Text is escaped, so that a name cannot add lines or escape sequences.
 
+use std::ffi::OsStr;
 use std::io::IsTerminal;
+use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use dfs_proto::words::printable;
+use dfs_proto::words::{printable, printable_bytes};
 
 /// Escapes the control characters that JSON allows in strings. The result parses to the same value.
 pub fn escape_json(json: &str) -> String {
@@ -104,4 +106,37 @@ pub fn date(unix_s: impl TryInto<u64>) -> String {
     const LAST: u64 = 253_402_300_799;
     let since = Duration::from_secs(unix_s.try_into().unwrap_or(0).min(LAST));
     humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string()
+}
+
+/// Prints one escaped line to standard error.
+pub fn warn(line: &str) {
+    eprintln!("{}", printable(line));
+}
+
+/// Formats a local path for display.
+pub fn shown(path: impl AsRef<OsStr>) -> String {
+    printable_bytes(path.as_ref().as_bytes())
+}
+
+/// Formats a size in binary units, with about three digits.
+pub fn bytes(count: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let mut unit = 0;
+    let mut whole = count;
+    let mut tenths = 0;
+    while whole >= 1024 && unit + 1 < UNITS.len() {
+        tenths = whole % 1024 * 10 / 1024;
+        whole /= 1024;
+        unit += 1;
+    }
+    if unit > 0 && whole < 100 {
+        format!("{whole}.{tenths} {}", UNITS[unit])
+    } else {
+        format!("{whole} {}", UNITS[unit])
+    }
+}
+
+/// Formats a count with the matching form of its noun.
+pub fn counted(count: u64, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
 }

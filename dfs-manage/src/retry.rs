@@ -1,5 +1,6 @@
 //! The timeouts of administrative calls, and the failures after which a call may be repeated.
 
+use std::fmt;
 use std::time::Duration;
 
 use dfs_proto::conn::CallError;
@@ -47,4 +48,24 @@ impl Transient {
             _ => None,
         }
     }
+}
+
+/// The master does not know a request of [`dfs_proto::protect`].
+#[derive(Debug)]
+pub struct TooOld;
+
+impl fmt::Display for TooOld {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("this master has no usage totals, quotas, trash or snapshots; upgrade dfs-master")
+    }
+}
+
+/// Returns the status of the request that caused `error`.
+pub fn status_of(error: &anyhow::Error) -> Option<Status> {
+    cause_of(error).map(CallError::status)
+}
+
+/// Returns the failed request that caused `error`.
+pub fn cause_of(error: &anyhow::Error) -> Option<&CallError> {
+    error.chain().find_map(|cause| cause.downcast_ref())
 }

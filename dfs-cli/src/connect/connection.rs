@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use dfs_manage::retry::{self, Transient};
+use dfs_manage::retry::{self, TooOld, Transient, cause_of, status_of};
 use dfs_proto::conn::{CallError, GROUPS, MasterList, PeerAddr, Welcome};
 use dfs_proto::ids::{BootId, ClusterId};
 use dfs_proto::request::columns::Retry;
@@ -36,16 +36,6 @@ pub(crate) struct OutcomeUnknown;
 impl fmt::Display for OutcomeUnknown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the leader was lost before it replied; check whether the command took effect before repeating it")
-    }
-}
-
-/// The master does not know a request of [`dfs_proto::protect`].
-#[derive(Debug)]
-pub(crate) struct TooOld;
-
-impl fmt::Display for TooOld {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("this master has no usage totals, quotas, trash or snapshots; upgrade dfs-master")
     }
 }
 
@@ -230,15 +220,6 @@ impl Connection {
         }
         Ok(self.conn.borrow().clone())
     }
-}
-
-/// Returns the status of the request that caused `error`.
-pub(crate) fn status_of(error: &anyhow::Error) -> Option<Status> {
-    cause_of(error).map(CallError::status)
-}
-
-fn cause_of(error: &anyhow::Error) -> Option<&CallError> {
-    error.chain().find_map(|cause| cause.downcast_ref())
 }
 
 /// A change whose reply was lost may still be committed, even if no leader can be found now.

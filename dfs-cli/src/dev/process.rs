@@ -9,12 +9,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use dfs_manage::progress::Progress;
 use rustix::process::{Pid, Signal};
 
 use crate::clock::Deadline;
 use crate::output::{shown, warn};
 use crate::programs::find;
-use crate::progress::Progress;
 
 /// A daemon, which need not be running.
 #[derive(Debug)]

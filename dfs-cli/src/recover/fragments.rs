@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use dfs_manage::adoption::Copies;
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{AdoptedCopy, ClusterStatus, DamagedChunk, ExamineChunk, ServerList, UnknownChunk};
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::status::Status;
@@ -15,7 +16,6 @@ use crate::clock::Deadline;
 use crate::connect::{Connection, Target, status_of};
 use crate::damaged::{losses, titles};
 use crate::output::{counted, print_json, say};
-use crate::progress::Progress;
 use crate::status::require_upgraded_master;
 
 /// The master finds damage in the background. The command ends when it has adopted nothing for this long, or when every

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{ClusterStatus, DeleteUnknown, ListUnknown, ServerList, UNKNOWN_BATCH, UnknownChunk};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::words::printable;
@@ -11,7 +12,6 @@ use serde_json::json;
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target};
 use crate::output::{Table, Tone, confirm, print_json};
-use crate::progress::Progress;
 use crate::status::require_upgraded_master;
 
 /// Servers register again after a hold ends. The list is incomplete until they have.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use dfs_auth::NONE;
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{ClusterReport, ClusterStatus};
 use dfs_proto::security::Mode;
 
@@ -18,7 +19,6 @@ use crate::discover::LocalMaster;
 use crate::master::health;
 use crate::master_dir::MasterDir;
 use crate::output::shown;
-use crate::progress::Progress;
 
 /// How long the leader may take to notice the files and log them.
 const LOGGED_MAX: Duration = Duration::from_secs(15);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{DrainServer, ServerList, ServerReport, ServerStake};
 use dfs_proto::ids::ServerNum;
 use dfs_proto::words::printable;
@@ -11,7 +12,6 @@ use super::POLL_INTERVAL;
 use crate::clock::Stopwatch;
 use crate::connect::Target;
 use crate::output::{bytes, span};
-use crate::progress::Progress;
 
 /// An estimate from a shorter observation is unreliable.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(3);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{MaintainServer, OrderReport, ServerList, ServerReport};
 use dfs_proto::words::printable;
 
@@ -10,7 +11,6 @@ use super::{POLL_INTERVAL, find};
 use crate::clock::Deadline;
 use crate::connect::Target;
 use crate::output::span;
-use crate::progress::Progress;
 
 /// After this time, the remaining primaries are reported instead of awaited.
 const HAND_OVER: Duration = Duration::from_secs(30);

@@ -1,9 +1,9 @@
 //! The steps of a set-up, which are printed, or performed and reported one by one.
 
 use anyhow::Context;
+use dfs_manage::progress::Progress;
 
 use crate::output::{print_json, say};
-use crate::progress::Progress;
 
 type Action<'a> = Box<dyn FnOnce() -> anyhow::Result<()> + 'a>;
 

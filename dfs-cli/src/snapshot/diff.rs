@@ -7,14 +7,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
+use dfs_manage::diff::Diff;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use dfs_proto::protect::{Differences, Naming, Pairing};
 use serde::Serialize;
 
-use super::{find, with_temporary};
+use super::{compare, find};
 use crate::connect::{Target, TooOld};
-use crate::diff::Diff;
 use crate::location::Location;
 use crate::output::{print_json, shown};
 
@@ -91,11 +91,8 @@ fn print(changes: &mut Vec<Change>, null: bool, complete: Option<bool>) -> anyho
 fn fetch(dir: &Location, args: &Args) -> anyhow::Result<Diff> {
     let (ino, from) = (dir.directory()?, find(dir, &args.from)?.id);
     let pairing = if args.null { Pairing::Path } else { Pairing::Inode };
-    let compare = |to| Diff::fetch(&dir.conn, ino, [from, to], pairing, usize::MAX);
-    let diff = match &args.to {
-        Some(name) => compare(find(dir, name)?.id),
-        None => with_temporary(&dir.conn, ino, |live| compare(live.id)),
-    };
+    let to = args.to.as_ref().map(|name| find(dir, name)).transpose()?.map(|it| it.id);
+    let diff = compare(&dir.conn, ino, (from, to), pairing, usize::MAX);
     let too_old = || anyhow!("this master cannot compare snapshots; upgrade dfs-master");
     let diff = diff.map_err(|error| if error.is::<TooOld>() { too_old() } else { error });
     let to = args.to.as_deref().unwrap_or(OsStr::new("the live directory"));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use dfs_auth::secret_file;
+use dfs_manage::progress::Progress;
 use dfs_proto::conn::{Endpoint, PeerAddr, host_name, port};
 use dfs_proto::group::ListMasters;
 use dfs_proto::ids::PrincipalId;
@@ -19,7 +20,6 @@ use tempfile::NamedTempFile;
 
 use crate::connect::{Connection, Target};
 use crate::output::{date, print_json, shown, warn};
-use crate::progress::Progress;
 use crate::secure::admin_connection;
 use crate::values;
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use dfs_manage::progress::Progress;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::ListTrash;
 use dfs_proto::protect::restore::{Item, elapsed};
@@ -15,7 +16,6 @@ use dfs_proto::words::shell_word;
 use crate::connect::status_of;
 use crate::location::Location;
 use crate::output::shown;
-use crate::progress::Progress;
 
 pub(super) struct Listing {
     /// Oldest first, so the contents of a deleted directory precede it.

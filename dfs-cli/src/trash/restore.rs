@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use dfs_manage::progress::Progress;
 use dfs_manage::restore::{Action, Restore, name_of};
 use dfs_manage::retry;
 use dfs_proto::meta::FileKind;
@@ -19,7 +20,6 @@ use crate::clock::Deadline;
 use crate::connect::Target;
 use crate::location::{Location, Resolver, make_dir_like};
 use crate::output::{counted, print_json, say, shown};
-use crate::progress::Progress;
 
 /// How long a batch is repeated while the master defers some of its entries.
 const DEFERRED_MAX: Duration = Duration::from_secs(30);

@@ -44,9 +44,10 @@ fn current_shapes() -> Vec<Shape> {
         if path.is_dir() {
             pending.extend(entries(&path));
         } else if path.extension().is_some_and(|ext| ext == "rs") && !is_postcard_only(relative) {
-            // Release 0.3.0 had the accounts in the gateway.
+            // Release 0.3.0 had the accounts in the gateway, and 0.4.0 the mirror in the command.
             let package =
                 relative.iter().next().unwrap().to_string_lossy().replace("dfs-accounts", "dfs-gateway");
+            let package = package.replace("dfs-mirror", "dfs-cli");
             let found = shapes(&fs::read_to_string(&path).unwrap()).into_iter();
             all.extend(found.map(|shape| Shape { label: format!("{package} {}", shape.label), ..shape }));
         }

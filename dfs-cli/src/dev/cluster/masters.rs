@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use dfs_manage::progress::Progress;
 use dfs_proto::group::{GroupReport, MasterReport};
 
 use super::{Cluster, START_TIMEOUT, words};
@@ -15,7 +16,6 @@ use crate::dev_dir::master_dirs;
 use crate::master::health::fault;
 use crate::master::leader_report;
 use crate::master_dir::MasterDir;
-use crate::progress::Progress;
 
 /// Returns whether any master under `dir` has metadata.
 pub(super) fn is_created(dir: &Path) -> bool {

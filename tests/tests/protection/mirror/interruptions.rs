@@ -6,7 +6,7 @@ use super::Sites;
 pub(super) const TRIGGER: &str = r#"
 gcc -shared -fPIC -Wall -Werror -o "$LOCAL/trigger.so" "$SCRIPTS/trigger.c"
 at() {
-  TRIGGER_STEP="step: $1" TRIGGER_SENDS=$2 TRIGGER_COMMAND=$3 RUST_LOG=dfs::mirror=info LD_PRELOAD=$LOCAL/trigger.so "${RUN[@]}" "${@:4}"
+  TRIGGER_STEP="step: $1" TRIGGER_SENDS=$2 TRIGGER_COMMAND=$3 RUST_LOG=dfs_mirror=info LD_PRELOAD=$LOCAL/trigger.so "${RUN[@]}" "${@:4}"
 }
 # churn NAME: makes every kind of change, so that each step has work, and takes a snapshot.
 churn() {
