@@ -18,6 +18,11 @@ say "linters"; scripts/lint.sh
 say "tables of docs/evidence/reliability.md"; scripts/reliability.sh --check
 say "layers"; python3 scripts/check-layers.py dfs-master dfs-chunkserver dfs-client dfs-cli
 say "invariants"; python3 scripts/check-invariants.py
+say "index of scripts"
+bad=$(git ls-files scripts | cut -d/ -f2 | uniq | while read -r f; do
+  [ "$f" = README.md ] || grep -qF -e "| \`$f\` |" -e "| \`$f/\` |" scripts/README.md || echo "$f"
+done)
+[ -z "$bad" ] || die "not in scripts/README.md: $bad"
 # Every source file says what it is for.
 bad=$(git ls-files '*/src/*.rs' | while read -r f; do head -n 1 "$f" | grep -q '^//!' || echo "$f"; done)
 [ -z "$bad" ] || die "no //! header: $bad"
