@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use dfs_auth::paths::default_credential;
 use dfs_auth::{CredentialFile, Joined, NONE, secret_file};
+use dfs_manage::progress::Progress;
 use dfs_proto::conn::{CredentialStore, Endpoint, MasterList, host_name};
 use dfs_proto::security::{Identity, PrincipalRole, Token};
 use dfs_proto::words::shell_word;
 
 use crate::connect::{Runtime, Target, caller};
 use crate::output::{print_json, say, shown};
-use crate::progress::Progress;
 use crate::{token, values};
 
 /// More than a master's credential and CA key take together.
@@ -177,7 +177,7 @@ fn advise(role: PrincipalRole, path: &Path, masters: &MasterList) {
             say!("A running server that looks for this file switches to it by itself.");
             advise_owner(path, "dfs-chunkserver");
         }
-        PrincipalRole::Client if path == Path::new(crate::gateway::SERVICE_CREDENTIAL) => {
+        PrincipalRole::Client if path == Path::new(crate::programs::GATEWAY_CREDENTIAL) => {
             say!(
                 "Next: set `master` in /etc/dfs/gateway.toml, and run `systemctl enable --now dfs-gateway`."
             );

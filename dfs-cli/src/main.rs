@@ -13,7 +13,7 @@ mod copy_tree;
 mod credentials;
 mod damaged;
 mod dev;
-mod diff;
+mod dev_dir;
 mod discover;
 mod doctor;
 mod du;
@@ -37,7 +37,7 @@ mod ops;
 mod output;
 mod page;
 mod policy;
-mod progress;
+mod programs;
 mod quota;
 mod rebuild;
 mod recover;
@@ -288,7 +288,7 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Recover(args) => recover::run(&target, &args),
         Command::SupportBundle(args) => support::run(&target, &args),
         Command::Doctor(args) => return doctor::run(&target, &args),
-        Command::Mirror(command) => return mirror::run(&target, &command),
+        Command::Mirror(command) => return mirror::run(target, command),
         Command::Backup(args) => return backup::backup(&target, &args),
         Command::Restore(args) => return backup::restore(&target, &args),
         Command::RebuildNamespace(args) => return rebuild::run(&target, &args),

@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_manage::progress::Progress;
 use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
@@ -24,10 +25,9 @@ use serde::{Deserialize, Serialize};
 use self::redact::redact;
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target, Until};
-use crate::dev::print_config;
 use crate::doctor;
 use crate::output::{bytes, say, shown};
-use crate::progress::Progress;
+use crate::programs::print_config;
 
 /// A healthy program or port needs a fraction of this time. A program that touches a mount of an unreachable cluster
 /// would block forever.

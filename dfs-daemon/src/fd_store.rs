@@ -9,12 +9,12 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags,
@@ -68,13 +68,7 @@ impl AsFd for Depositor {
 /// # Errors
 /// If the socket cannot be created, or another store listens on it.
 pub fn serve(path: &Path) -> io::Result<()> {
-    // A regular file refuses a connection too.
-    let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
-    if is_socket
-        && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-    {
-        std::fs::remove_file(path)?;
-    }
+    crate::sockets::remove_stale(path)?;
     let listener = UnixListener::bind(path)?;
     let held = Arc::new(Mutex::new(Vec::new()));
     let accept = move || {
@@ -98,11 +92,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
 }
 
 fn attend(stream: &UnixStream, held: &Mutex<Vec<OwnedFd>>) -> io::Result<()> {
-    let mut held = match held.try_lock() {
-        Ok(held) => held,
-        Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-        Err(TryLockError::WouldBlock) => return send(stream, BUSY, &[]),
-    };
+    let Some(mut held) = held.try_lock() else { return send(stream, BUSY, &[]) };
     send(stream, DESCRIPTORS, &held.iter().map(AsFd::as_fd).collect::<Vec<_>>())?;
     while let Some((_, fds)) = receive(stream)? {
         log::info!("the descriptor store holds {} descriptors", fds.len());
