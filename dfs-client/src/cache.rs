@@ -11,10 +11,11 @@ mod listings;
 mod negative;
 mod page;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 
 pub(crate) use self::attrs::has_nothing_to_lose;
 pub use self::listings::LISTING_LEFT;
@@ -29,7 +30,6 @@ use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::inode::InodeTable;
 use crate::lease::{Leases, Told};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::session::Session;
 
@@ -78,7 +78,7 @@ impl<N: Net> Caches<N> {
             return Duration::ZERO;
         }
         let now = self.env.now();
-        lock(&self.leases).trust(ino, told, now)
+        self.leases.lock().trust(ino, told, now)
     }
 
     /// See [`Client::trust_unwritten`](crate::Client::trust_unwritten).
@@ -88,12 +88,12 @@ impl<N: Net> Caches<N> {
             return Duration::ZERO;
         }
         let now = self.env.now();
-        lock(&self.leases).unwritten(ino, told, now)
+        self.leases.lock().unwritten(ino, told, now)
     }
 
     /// Records that the master knows of a write or truncation by this client, which earlier listings do not show.
     pub(crate) fn note_written(&self, ino: Ino) {
         let now = self.env.now();
-        lock(&self.leases).note_written(ino, now);
+        self.leases.lock().note_written(ino, now);
     }
 }

@@ -11,9 +11,10 @@ mod reconstruct;
 mod sync;
 mod write;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 
 pub(crate) use self::locate::MapView;
 pub(crate) use self::read::Source;

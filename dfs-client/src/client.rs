@@ -18,7 +18,6 @@ use crate::config::{Caller, Config, Queueing, Upcalls};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::metrics::Counts;
-use crate::mutex::lock;
 use crate::net::{NOTICES_MAX, Net, NetError, Notice, Notices};
 use crate::rpc::Backoff;
 use crate::shared::Shared;
@@ -77,7 +76,7 @@ impl<N: Net> Client<N> {
         let mut backoff = Backoff::default();
         while let Err(error) = shared.first_session(notices.clone()).await {
             log::info!("cannot open a session: {error}");
-            let wait = backoff.next(&mut lock(&shared.env.rng));
+            let wait = backoff.next(&mut shared.env.rng.lock());
             if error.is_denial() || tokio::time::Instant::now() + wait >= until {
                 return Err(ConnectError::NoMaster(error));
             }

@@ -14,11 +14,12 @@ mod queue;
 mod reads;
 mod tables;
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Renewal;
 use dfs_proto::units::Micros;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 pub(crate) use self::changes::{NewEntry, QueuedSize, is_plain_name};
@@ -33,7 +34,6 @@ use self::tables::Tables;
 use crate::config::Queueing;
 use crate::env::Env;
 use crate::lease::Leases;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::session::Session;
 
@@ -101,7 +101,7 @@ impl<N: Net> Dirs<N> {
 
     /// Locks the state, unless the client uses no directory leases.
     fn lock(&self) -> Option<MutexGuard<'_, State>> {
-        self.mode.get().map(|_| lock(&self.state))
+        self.mode.get().map(|_| self.state.lock())
     }
 
     /// Waits until `test` returns a value.
@@ -109,7 +109,7 @@ impl<N: Net> Dirs<N> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if let Some(found) = test(&mut lock(&self.state)) {
+            if let Some(found) = test(&mut self.state.lock()) {
                 return found;
             }
             changed.await;
@@ -123,7 +123,7 @@ impl<N: Net> Dirs<N> {
         let processed = state.ends.filter(|(on, _)| *on == link).map_or(0, |(_, ends)| ends);
         let is_in_order = processed >= renewal.ends || dfs_proto::planted!(RenewalOvertakesEnd);
         if is_in_order && self.session.view().link == Some(link) {
-            state.renewed_until = state.renewed_until.max(lock(&self.leases).end_of(sent));
+            state.renewed_until = state.renewed_until.max(self.leases.lock().end_of(sent));
         }
     }
 
@@ -135,7 +135,7 @@ impl<N: Net> Dirs<N> {
         ended: &[Ino],
     ) -> Vec<Ino> {
         let Some(mut state) = self.lock() else { return Vec::new() };
-        let (now, life) = (self.env.now(), lock(&self.leases).life());
+        let (now, life) = (self.env.now(), self.leases.lock().life());
         let unused = ended.iter().copied().filter(|dir| state.tables.is_unused(*dir, now, life)).collect();
         ended.iter().for_each(|dir| state.tables.drop_table(*dir));
         changed.for_each(|ino| state.tables.forget(ino));

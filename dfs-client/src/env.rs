@@ -1,10 +1,10 @@
 //! [`Env`]: the settings and services that every folder may use. It holds no filesystem state.
 
 use std::future::Future;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 
 use crate::config::{Config, Patience, SharedUpcalls};
 use crate::deadline::Until;

@@ -18,9 +18,10 @@ mod setattr;
 mod staged;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 
 pub(crate) use self::open::{Installed, OpenMode, OpenTurn, Opening, Truncate};
 pub(crate) use self::staged::{Purpose, Staged};
@@ -38,7 +39,6 @@ use crate::env::Env;
 use crate::inode::{Inode, InodeTable};
 use crate::io::Io;
 use crate::lock::Locks;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Rpc;
 use crate::session::Session;
@@ -99,7 +99,7 @@ impl<N: Net> Files<N> {
 
     /// Returns whether a handle of the file waits to be reopened.
     pub(crate) fn is_suspended(&self, ino: Ino) -> bool {
-        lock(&self.suspended).contains(ino)
+        self.suspended.lock().contains(ino)
     }
 
     /// Wakes the task that sends releases, so that it notices the shutdown.

@@ -31,11 +31,12 @@ mod write_buffer;
 mod write_ops;
 mod writeback;
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, OpId, SizeEpoch};
 use dfs_proto::meta::ChunkPlace;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 pub(crate) use self::budget::Span;
@@ -54,7 +55,6 @@ pub(crate) use self::table::InodeTable;
 pub(crate) use self::write_buffer::{Batch, Held};
 
 use crate::error::Error;
-use crate::mutex::lock;
 
 /// An inode that is open or keeps a grant.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl Inode {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Waits for the turn to request a slot's location.

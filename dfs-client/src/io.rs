@@ -23,9 +23,10 @@ mod write;
 mod writeback;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, LogIndex};
+use parking_lot::Mutex;
 
 pub(crate) use self::barrier::Barrier;
 pub(crate) use self::pause::Pauses;
@@ -42,7 +43,6 @@ use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::inode::{Inode, InodeTable, State};
 use crate::lock::Locks;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Rpc;
 use crate::session::Session;
@@ -96,22 +96,22 @@ impl<N: Net> Io<N> {
 
     /// Returns a snapshot of the dirty list.
     pub(crate) fn dirty_inodes(&self) -> Vec<Arc<Inode>> {
-        lock(&self.dirty).values().cloned().collect()
+        self.dirty.lock().values().cloned().collect()
     }
 
     /// Empties the dirty list at the end of a session.
     pub(crate) fn clear_dirty(&self) {
-        lock(&self.dirty).clear();
+        self.dirty.lock().clear();
     }
 
     /// Takes over the unsynced state of an inode that leaves the table. `durable` is the last record known to be on the master's disk.
     pub(crate) fn keep_unsynced(&self, ino: Ino, state: &mut State, durable: LogIndex) {
-        lock(&self.unsynced).keep(ino, state, durable);
+        self.unsynced.lock().keep(ino, state, durable);
     }
 
     /// Returns that state to the inode when the file is opened again.
     pub(crate) fn restore_unsynced(&self, ino: Ino, state: &mut State) {
-        lock(&self.unsynced).take(ino).pass_to(state);
+        self.unsynced.lock().take(ino).pass_to(state);
     }
 
     /// Records that the log record at `index` changed an inode.
@@ -124,16 +124,16 @@ impl<N: Net> Io<N> {
 
     /// Records that the log record at `index` changed an inode that is not in the table.
     pub(crate) fn note_change(&self, ino: Ino, index: LogIndex, durable: LogIndex) {
-        lock(&self.unsynced).note_change(ino, index, durable);
+        self.unsynced.lock().note_change(ino, index, durable);
     }
 
     /// Records that a change of an inode that is not in the table was lost.
     pub(crate) fn note_loss(&self, ino: Ino) {
-        lock(&self.unsynced).note_loss(ino);
+        self.unsynced.lock().note_loss(ino);
     }
 
     /// Marks the changes after `durable` to inodes that are not in the table as lost.
     pub(crate) fn tail_lost(&self, durable: LogIndex) {
-        lock(&self.unsynced).tail_lost(durable);
+        self.unsynced.lock().tail_lost(durable);
     }
 }

@@ -64,7 +64,6 @@ mod env;
 mod deadline;
 mod memory;
 mod metrics;
-mod mutex;
 mod permission;
 mod rng;
 mod split;

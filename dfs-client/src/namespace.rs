@@ -11,9 +11,10 @@ mod removers;
 mod sender;
 mod unsynced_dirs;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, LogIndex};
+use parking_lot::Mutex;
 
 pub(crate) use self::changes::NameChange;
 pub use self::readdir::{DirHandle, DirPage};
@@ -27,7 +28,6 @@ use crate::file::Files;
 use crate::inode::InodeTable;
 use crate::io::Io;
 use crate::lease::Leases;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::prefetch::Prefetch;
 use crate::rpc::Rpc;
@@ -91,7 +91,7 @@ impl<N: Net> Namespace<N> {
 
     /// Marks the directory changes after `durable` as lost.
     pub(crate) fn tail_lost(&self, durable: LogIndex) {
-        let changed = lock(&self.dir_changes).take_changed_after(durable);
+        let changed = self.dir_changes.lock().take_changed_after(durable);
         self.note_lost(changed);
         self.dirs.fail_queued();
     }
@@ -99,12 +99,12 @@ impl<N: Net> Namespace<N> {
     /// Returns the directories whose last change may not be durable, and those with an unreported loss.
     pub(crate) fn save_changes(&self) -> (Vec<(Ino, LogIndex)>, Vec<Ino>) {
         let durable = self.session.log_seen().1;
-        lock(&self.dir_changes).save(durable)
+        self.dir_changes.lock().save(durable)
     }
 
     /// Adopts a predecessor's [`Namespace::save_changes`].
     pub(crate) fn restore_changes(&self, changed: Vec<(Ino, LogIndex)>, lost: Vec<Ino>) {
-        lock(&self.dir_changes).restore(changed);
+        self.dir_changes.lock().restore(changed);
         self.note_lost(lost);
     }
 
@@ -118,7 +118,7 @@ impl<N: Net> Namespace<N> {
 
     /// Makes the next fsync of each inode fail.
     fn note_lost(&self, inos: impl IntoIterator<Item = Ino>) {
-        let mut changes = lock(&self.dir_changes);
+        let mut changes = self.dir_changes.lock();
         inos.into_iter()
             .filter(|ino| changes.lose(*ino))
             .for_each(|ino| self.env.upcalls.change_at_risk(ino, true));
@@ -126,7 +126,7 @@ impl<N: Net> Namespace<N> {
 
     /// Returns whether a change of the inode, or in it, was lost. It does so once per loss, to a caller that is still waiting.
     pub(crate) fn report_loss(&self, ino: Ino) -> bool {
-        let mut changes = lock(&self.dir_changes);
+        let mut changes = self.dir_changes.lock();
         let is_lost = self.env.upcalls.caller_waits() && changes.report(ino);
         if is_lost {
             self.env.upcalls.change_at_risk(ino, false);
@@ -136,21 +136,21 @@ impl<N: Net> Namespace<N> {
 
     /// Records an fsync of a file. Its removal is then not queued, because it may be a commit.
     pub(crate) fn note_fsync(&self, ino: Ino) {
-        let [newer, older] = &mut *lock(&self.fsynced);
+        let [newer, older] = &mut *self.fsynced.lock();
         if newer.insert(ino) && newer.len() >= FSYNCED_MAX {
             *older = std::mem::take(newer);
         }
     }
 
     fn was_fsynced(&self, ino: Ino) -> bool {
-        lock(&self.fsynced).iter().any(|files| files.contains(&ino))
+        self.fsynced.lock().iter().any(|files| files.contains(&ino))
     }
 
     /// Records that the log record at `index` changed the directory.
     pub(crate) fn dir_was_changed(&self, dir: Ino, index: LogIndex) {
         let durable = self.session.log_seen().1;
         if index > durable {
-            lock(&self.dir_changes).note(dir, index, durable);
+            self.dir_changes.lock().note(dir, index, durable);
         }
     }
 }

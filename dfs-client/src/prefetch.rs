@@ -5,7 +5,9 @@
 mod open;
 mod tree;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use self::open::OpenPrefetch;
 use self::tree::Walks;

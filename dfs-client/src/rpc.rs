@@ -11,9 +11,10 @@ mod master;
 mod retry;
 mod route;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dfs_proto::meta::Servers;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use self::admission::{Admission, Assignment, LARGE_BYTES};
@@ -27,7 +28,6 @@ use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::error::Result;
 use crate::lease::Leases;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::session::Session;
 
@@ -67,21 +67,21 @@ impl<N: Net> Rpc<N> {
 
     /// Returns the version of the cached chunk server list.
     pub(crate) fn servers_epoch(&self) -> u64 {
-        lock(&self.servers).epoch()
+        self.servers.lock().epoch()
     }
 
     pub(crate) fn servers_digest(&self) -> Option<u64> {
-        lock(&self.servers).digest
+        self.servers.lock().digest
     }
 
     pub(crate) fn replace_servers(&self, servers: Servers) {
-        lock(&self.servers).replace(servers);
+        self.servers.lock().replace(servers);
     }
 
     /// Sleeps before the next attempt. Fails if the deadline has passed before or after the sleep.
     pub(crate) async fn pause(&self, backoff: &mut Backoff, until: Until) -> Result<()> {
         self.env.counts.retries.one_more();
-        let wait = backoff.next(&mut lock(&self.env.rng));
+        let wait = backoff.next(&mut self.env.rng.lock());
         until.check()?;
         tokio::time::sleep(wait).await;
         until.check()

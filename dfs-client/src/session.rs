@@ -8,7 +8,6 @@ mod link_state;
 mod master_clock;
 mod request_ids;
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use dfs_proto::chunk::FreshLease;
@@ -17,6 +16,7 @@ use dfs_proto::ids::{Handle, LogIndex, RequestId, SessionId, Term};
 use dfs_proto::meta::{SessionOpened, SessionResumed};
 use dfs_proto::request::Op;
 use dfs_proto::units::{ChunkSize, MasterMs, Micros};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use self::link_state::View;
@@ -25,7 +25,6 @@ pub(crate) use self::master_clock::Stamp;
 use self::link_state::Watched;
 use self::master_clock::{MasterClock, lease_until};
 use self::request_ids::RequestIds;
-use crate::mutex::lock;
 use crate::net::LinkId;
 
 /// The id of a client without a session.
@@ -103,7 +102,7 @@ impl State {
 impl Session {
     /// Returns the id that the master assigned.
     pub(crate) fn id(&self) -> SessionId {
-        lock(&self.state).id
+        self.state.lock().id
     }
 
     pub(crate) fn new() -> Session {
@@ -141,7 +140,7 @@ impl Session {
     }
 
     pub(crate) fn facts(&self) -> Facts {
-        lock(&self.state).facts
+        self.state.lock().facts
     }
 
     pub(crate) fn incarnation(&self) -> u64 {
@@ -149,20 +148,20 @@ impl Session {
     }
 
     pub(crate) fn handle(&self) -> Handle {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.next_handle += 1;
         Handle(state.next_handle)
     }
 
     /// Returns the remaining time of the session's lease, or zero if it may have expired.
     pub(crate) fn lease_left(&self, now: Micros) -> Duration {
-        Duration::from_micros(lock(&self.state).lease_until.0.saturating_sub(now.0))
+        Duration::from_micros(self.state.lock().lease_until.0.saturating_sub(now.0))
     }
 
     /// Returns how much longer grants are valid. In a group this is shorter than the session's lease, so that a new leader
     /// need not wait long for a dead client.
     pub(crate) fn cache_left(&self, now: Micros) -> Duration {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let until = if state.facts.cache_ms == 0 {
             state.lease_until
         } else {
@@ -178,7 +177,7 @@ impl Session {
 
     /// Starts the cache lease of a resumed session. The grants that the master did not confirm must have been dropped.
     pub(crate) fn confirm_caches(&self, cache_ms: u64, sent: Micros) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.facts.cache_ms = cache_ms;
         state.cache_until = lease_until(sent, cache_ms);
     }
@@ -186,7 +185,7 @@ impl Session {
     /// Returns the time by which every capability received so far has expired: one lease after it was issued, plus a margin
     /// for clock drift.
     pub(crate) fn capabilities_expire(&self) -> Micros {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let lease_ms = state.facts.lease_ms;
         state.last_received.plus_ms(lease_ms.saturating_add(lease_ms / 16))
     }
@@ -198,44 +197,44 @@ impl Session {
 
     /// Returns an upper bound on the master's clock.
     pub(crate) fn master_now(&self, now: Micros) -> Option<MasterMs> {
-        lock(&self.state).clock.upper(now)
+        self.state.lock().clock.upper(now)
     }
 
     pub(crate) fn stamp(&self, term: u32, granted: MasterMs, now: Micros) -> Stamp {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.clock.stamp(term, granted, state.facts.server_lease_ms, now)
     }
 
     pub(crate) fn fresh_lease(&self, now: Micros) -> Option<FreshLease> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.clock.fresh_lease(state.facts.server_lease_ms, now)
     }
 
     pub(crate) fn op_floor(&self) -> u64 {
-        lock(&self.state).op_floor
+        self.state.lock().op_floor
     }
 
     pub(crate) fn raise_op_floor(&self, used: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.op_floor = state.op_floor.max(used);
     }
 
     /// Returns the highest log index that a reply reflected, and the highest known to be durable.
     pub(crate) fn log_seen(&self) -> (LogIndex, LogIndex) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         (state.seen, state.durable)
     }
 
     /// Returns the highest term, followed by [`Session::log_seen`].
     pub(crate) fn last_seen(&self) -> (Term, LogIndex, LogIndex) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         (state.term, state.seen, state.durable)
     }
 
     /// Updates the leases, the clock and the log positions from the reply to a request sent at `sent`.
     pub(crate) fn note_reply(&self, header: &Header, sent: Micros, received: Micros) {
         let words = header.words;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.clock.observe(words.word2, MasterMs(words.word1), sent);
         state.lease_until = state.lease_until.max(lease_until(sent, state.facts.lease_ms));
         state.last_sent = state.last_sent.max(sent);
@@ -258,7 +257,7 @@ impl Session {
             let mut freed = std::pin::pin!(self.id_retired.notified());
             freed.as_mut().enable();
             {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 let lowest = state.requests.lowest_unanswered().0;
                 if state.requests.next().0 < lowest + REQUESTS_MAX {
                     return Ticket { session: self, id: state.requests.take() };
@@ -269,7 +268,7 @@ impl Session {
     }
 
     pub(crate) fn lowest_unanswered(&self) -> RequestId {
-        lock(&self.state).requests.lowest_unanswered()
+        self.state.lock().requests.lowest_unanswered()
     }
 
     /// Marks the link as down. Returns whether it was the current link.
@@ -289,13 +288,13 @@ impl Session {
 
     /// Makes the connection task probe the link.
     pub(crate) fn suspect_link(&self) {
-        lock(&self.state).suspected = true;
+        self.state.lock().suspected = true;
         self.wake.notify_one();
     }
 
     /// Fails all requests that wait for a link, and ends the lease, so that nothing is served from a cache or buffered.
     pub(crate) fn deny(&self) {
-        lock(&self.state).lease_until = Micros(0);
+        self.state.lock().lease_until = Micros(0);
         self.view.modify(|view| view.denied = true);
     }
 
@@ -312,11 +311,11 @@ impl Session {
     /// Ends the session permanently, even if the master loses the record of its end and would resume it. New requests
     /// would then reuse the ids of old ones, and would not be applied.
     pub(crate) fn ended(&self) {
-        lock(&self.state).id = NO_SESSION;
+        self.state.lock().id = NO_SESSION;
     }
 
     pub(crate) fn opened(&self, opened: &SessionOpened, sent: Micros) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.id = opened.session;
         state.facts = Facts {
             chunk_size: opened.chunk_size,
@@ -339,7 +338,7 @@ impl Session {
     }
 
     pub(crate) fn resumed(&self, resumed: &SessionResumed, sent: Micros) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
         state.facts.directory_leases = resumed.directory_leases;
@@ -364,7 +363,7 @@ impl Session {
 
     /// Returns the time since the last request that got a reply was sent.
     pub(crate) fn idle_for(&self, now: Micros) -> Duration {
-        Duration::from_micros(now.0.saturating_sub(lock(&self.state).last_sent.0))
+        Duration::from_micros(now.0.saturating_sub(self.state.lock().last_sent.0))
     }
 
     /// Returns the current state of the link.
@@ -393,7 +392,7 @@ impl Session {
 
     /// Returns whether the link came under suspicion since the last call.
     pub(crate) fn take_suspected(&self) -> bool {
-        std::mem::take(&mut lock(&self.state).suspected)
+        std::mem::take(&mut self.state.lock().suspected)
     }
 
     /// Waits until the link goes down, comes under suspicion or is closed.
@@ -411,7 +410,7 @@ pub(crate) struct Ticket<'a> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        lock(&self.session.state).requests.retire(self.id);
+        self.session.state.lock().requests.retire(self.id);
         self.session.id_retired.notify_waiters();
     }
 }

@@ -5,7 +5,9 @@
 //! Lock order: `session_change`, the inode table, an inode's state, a handle's binding, then any other lock. The others are
 //! held only for a lookup. They are not held together, except where a field's comment says so.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::cache::Caches;
 use crate::chunk::ChunkOps;

@@ -46,7 +46,7 @@ mod xattrs;
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use dfs_client::Client;
 use dfs_client::fs::common::{FlagCache, link_errno};
@@ -55,6 +55,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::security::PrincipalRole;
 use fuser::{Errno, Generation, INodeNo, ReplyEmpty, Request};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::callbacks::Callbacks;
@@ -257,10 +258,6 @@ impl Shared {
     /// Returns the numbers of open files and open directories.
     pub(crate) fn open_handles(&self) -> (usize, usize) {
         (self.files.len(), self.dirs.len())
-    }
-
-    fn opened_by(&self) -> MutexGuard<'_, HashMap<u64, restart::OpenedBy>> {
-        self.opened_by.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Converts attributes for a reply, with the kernel's inode number.

@@ -15,11 +15,12 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use dfs_client::{Ack, Changed};
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -117,10 +118,6 @@ struct Names {
 }
 
 impl Mounted {
-    fn names(&self) -> MutexGuard<'_, Names> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Invalidates all names. Returns false if the kernel cannot, or if that would unmount a submount.
     fn invalidate_all_entries(&self) -> bool {
         self.check_invalidate_all() && self.kernel.invalidate_all_entries().is_ok()
@@ -128,7 +125,7 @@ impl Mounted {
 
     fn check_invalidate_all(&self) -> bool {
         let may = self.supports_epoch && !(self.submounts)();
-        self.names().can_invalidate_all = may;
+        self.names.lock().can_invalidate_all = may;
         may
     }
 }
@@ -164,7 +161,7 @@ async fn submit<T>(thread: &mpsc::Sender<Job<T>>, items: Vec<T>) {
 impl Callbacks {
     /// Returns how long the kernel may cache a name whose lease lasts for `left`.
     pub(crate) fn name_ttl(&self, left: Duration) -> Duration {
-        let names = self.mounted.get().map(Mounted::names);
+        let names = self.mounted.get().map(|mounted| mounted.names.lock());
         let ttl = match names.filter(|names| names.can_invalidate_all) {
             _ if self.is_suspended.load(Ordering::SeqCst) => Duration::ZERO,
             None => left.min(SHORT_NAME_TTL),
@@ -208,7 +205,7 @@ impl Callbacks {
     /// Records a readdir request. The kernel holds the directory's lock until it has applied the entries.
     pub(crate) fn listing_begins(&self, dir: Ino) {
         if let Some(mounted) = self.mounted.get() {
-            mounted.names().listed = Some((dir, Instant::now()));
+            mounted.names.lock().listed = Some((dir, Instant::now()));
         }
     }
 
@@ -216,7 +213,7 @@ impl Callbacks {
     /// client.
     pub(crate) fn listing_ends(&self, dir: Ino) {
         if let Some(mounted) = self.mounted.get() {
-            mounted.names().listed.take_if(|(listed, _)| *listed == dir);
+            mounted.names.lock().listed.take_if(|(listed, _)| *listed == dir);
         }
     }
 
@@ -253,7 +250,7 @@ impl Callbacks {
 
     async fn drop_names(&self, names: Vec<DirName>) {
         let Some(mounted) = self.mounted.get() else { return };
-        let is_listed = mounted.names().listed.is_some_and(|(listed, at)| {
+        let is_listed = mounted.names.lock().listed.is_some_and(|(listed, at)| {
             at.elapsed() < LISTING_LOCK_WAIT && names.iter().any(|(dir, _)| *dir == listed)
         });
         let limit = if is_listed { LISTING_LOCK_WAIT } else { LOCK_WAIT };
@@ -274,7 +271,7 @@ impl Callbacks {
     async fn drop_all_names(&self) {
         let Some(mounted) = self.mounted.get() else { return };
         if !mounted.invalidate_all_entries() {
-            let until = mounted.names().until.max(Instant::now() + SHORT_NAME_TTL);
+            let until = mounted.names.lock().until.max(Instant::now() + SHORT_NAME_TTL);
             tokio::time::sleep_until(until).await;
         }
     }
@@ -388,11 +385,11 @@ mod tests {
 
     impl Fake {
         fn note(&self, call: String) {
-            self.calls.lock().unwrap().push(call);
+            self.calls.lock().push(call);
         }
 
         fn take(&self) -> Vec<String> {
-            std::mem::take(&mut *self.calls.lock().unwrap())
+            std::mem::take(&mut *self.calls.lock())
         }
     }
 

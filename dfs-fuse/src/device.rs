@@ -5,8 +5,8 @@
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::sync::{RwLock, RwLockWriteGuard};
 
+use parking_lot::{RwLock, RwLockWriteGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// FUSE_NOTIFY_INVAL_INODE, _INVAL_ENTRY, _STORE, _RESEND and _INC_EPOCH.
@@ -25,7 +25,7 @@ static NOTIFYING: RwLock<()> = RwLock::new(());
 
 /// Keeps notifications from starting while the guard lives. Returns `None` if one is in progress.
 pub(crate) fn stop_notifications() -> Option<RwLockWriteGuard<'static, ()>> {
-    NOTIFYING.try_write().ok()
+    NOTIFYING.try_write()
 }
 
 /// The length of `struct fuse_out_header`: length, code, and a request ID, which is 0 for notifications.

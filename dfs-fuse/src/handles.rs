@@ -1,7 +1,8 @@
 //! Maps the file handles in the kernel's requests to open files and directories.
 
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 /// A handle table. No lock of the adapter is taken under its lock.
 #[derive(Debug)]
@@ -16,16 +17,16 @@ impl<T: Clone> Handles<T> {
 
     /// Stores `value` under a number from [`crate::saved::Saved::new_handle`].
     pub(crate) fn insert(&self, number: u64, value: T) {
-        self.open.write().unwrap_or_else(PoisonError::into_inner).insert(number, value);
+        self.open.write().insert(number, value);
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<T> {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
+        self.open.read().get(&number).cloned()
     }
 
     /// Returns the entries that `selects` accepts.
     pub(crate) fn select(&self, selects: impl Fn(&T) -> bool) -> Vec<(u64, T)> {
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.read();
         open.iter()
             .filter(|(_, value)| selects(value))
             .map(|(number, value)| (*number, value.clone()))
@@ -33,10 +34,10 @@ impl<T: Clone> Handles<T> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).len()
+        self.open.read().len()
     }
 
     pub(crate) fn remove(&self, number: u64) -> Option<T> {
-        self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&number)
+        self.open.write().remove(&number)
     }
 }

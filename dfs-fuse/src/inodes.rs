@@ -10,13 +10,13 @@ mod lag;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dfs_client::{Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use dfs_proto::units::Timespec;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::clock;
@@ -206,7 +206,7 @@ impl Inodes {
 
     /// Records an entry reply, with which the kernel takes a reference and caches `attr`. Returns the inode's generation.
     pub(crate) fn entry(&self, attr: &Attr, name: NameHash) -> u64 {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let known = state.known.entry(attr.ino).or_default();
         known.lookups += 1;
         known.name = name;
@@ -220,7 +220,7 @@ impl Inodes {
     /// The kernel marks a removed directory as dead, and keeps it while a process is in it. If the directory comes back from
     /// the trash meanwhile, only a new generation makes the kernel replace the dead inode.
     pub(crate) fn removed(&self, ino: Ino) {
-        if let Some(known) = self.lock().known.get_mut(&ino)
+        if let Some(known) = self.state.lock().known.get_mut(&ino)
             && known.last_attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir)
         {
             known.generation = known.generation.wrapping_add(1);
@@ -231,7 +231,8 @@ impl Inodes {
     /// Records a rename. Returns false if the kernel has another inode under the old name. Only the last name of a file
     /// with several links is recorded, so such a file is assumed to be the right one.
     pub(crate) fn moved(&self, ino: Ino, from: NameHash, to: NameHash) -> bool {
-        self.lock()
+        self.state
+            .lock()
             .known
             .get_mut(&ino)
             .is_some_and(|known| std::mem::replace(&mut known.name, to) == from || known.linked)
@@ -239,22 +240,22 @@ impl Inodes {
 
     /// Returns the name under which the inode was last reported to the kernel.
     pub(crate) fn name(&self, ino: Ino) -> Option<NameHash> {
-        self.lock().known.get(&ino).map(|known| known.name)
+        self.state.lock().known.get(&ino).map(|known| known.name)
     }
 
     /// Returns whether the kernel may have the inode under another name.
     pub(crate) fn has_other_name(&self, ino: Ino, name: NameHash) -> bool {
-        self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0 && known.name != name)
+        self.state.lock().known.get(&ino).is_some_and(|known| known.lookups > 0 && known.name != name)
     }
 
     /// Returns whether the kernel's ownership checks have certainly used the owner in `attr`.
     pub(crate) fn knows_owner(&self, attr: &Attr) -> bool {
-        self.lock().known.get(&attr.ino).is_some_and(|known| known.owner == Owner::Is(attr.uid))
+        self.state.lock().known.get(&attr.ino).is_some_and(|known| known.owner == Owner::Is(attr.uid))
     }
 
     /// Records the reply to a setattr, which the kernel always applies, under the lock that its checks take.
     pub(crate) fn attributes_set(&self, attr: &Attr) {
-        if let Some(known) = self.lock().known.get_mut(&attr.ino) {
+        if let Some(known) = self.state.lock().known.get_mut(&attr.ino) {
             known.owner = Owner::Unreported;
             known.record_reply(attr);
         }
@@ -262,20 +263,20 @@ impl Inodes {
 
     /// Records whether the file was created with O_TMPFILE and still has no name.
     pub(crate) fn set_unnamed(&self, ino: Ino, unnamed: bool) {
-        if let Some(known) = self.lock().known.get_mut(&ino) {
+        if let Some(known) = self.state.lock().known.get_mut(&ino) {
             known.unnamed = unnamed;
             self.save(ino, known);
         }
     }
 
     pub(crate) fn is_unnamed(&self, ino: Ino) -> bool {
-        self.lock().known.get(&ino).is_some_and(|known| known.unnamed)
+        self.state.lock().known.get(&ino).is_some_and(|known| known.unnamed)
     }
 
     /// Records a write, and warns once per open file when both kinds have occurred.
     pub(crate) fn note_shared_write(&self, ino: Ino, write: SharedWrite) {
         let conflicts =
-            self.lock().known.get_mut(&ino).filter(|known| known.opens > 0).is_some_and(|known| {
+            self.state.lock().known.get_mut(&ino).filter(|known| known.opens > 0).is_some_and(|known| {
                 let before = known.shared_writes;
                 known.shared_writes |= write as u8;
                 before != 0 && before != known.shared_writes
@@ -290,19 +291,19 @@ impl Inodes {
 
     /// Records attributes before they are sent in a reply.
     pub(crate) fn attributes(&self, attr: &Attr) {
-        if let Some(known) = self.lock().known.get_mut(&attr.ino) {
+        if let Some(known) = self.state.lock().known.get_mut(&attr.ino) {
             known.record_reply(attr);
         }
     }
 
     /// Works like [`Inodes::attributes`] for a getattr, which proves that the kernel has the inode.
     pub(crate) fn attributes_requested(&self, attr: &Attr) {
-        self.lock().held(attr.ino).record_reply(attr);
+        self.state.lock().held(attr.ino).record_reply(attr);
     }
 
     /// Records that the kernel's attributes are about to be invalidated, including replies that it has not applied yet.
     pub(crate) fn attrs_invalidated(&self, ino: Ino) {
-        if let Some(known) = self.lock().known.get_mut(&ino) {
+        if let Some(known) = self.state.lock().known.get_mut(&ino) {
             (known.reported, known.ambiguous) = (None, false);
             known.lag.attrs_invalidated();
         }
@@ -311,7 +312,7 @@ impl Inodes {
     /// Records that open files may have changed while this client had no session. Their reopens get grants before the
     /// kernel's caches are invalidated, and that invalidation makes the kernel discard the reply to a concurrent getattr.
     pub(crate) fn session_opened(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state
             .known
             .values_mut()
@@ -321,22 +322,22 @@ impl Inodes {
 
     /// Reads or updates the file's [`Lag`]. Returns the default for an inode that the kernel does not know.
     pub(crate) fn lag<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut Lag) -> T) -> T {
-        self.lock().known.get_mut(&ino).map(|known| with(&mut known.lag)).unwrap_or_default()
+        self.state.lock().known.get_mut(&ino).map(|known| with(&mut known.lag)).unwrap_or_default()
     }
 
     /// Returns whether the kernel holds a reference to the inode.
     pub(crate) fn is_known(&self, ino: Ino) -> bool {
-        self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0)
+        self.state.lock().known.get(&ino).is_some_and(|known| known.lookups > 0)
     }
 
     /// Returns whether the kernel has a descriptor of the file.
     pub(crate) fn is_open(&self, ino: Ino) -> bool {
-        self.lock().known.get(&ino).is_some_and(|known| known.opens > 0)
+        self.state.lock().known.get(&ino).is_some_and(|known| known.opens > 0)
     }
 
     /// Returns the inodes whose attributes the kernel may have cached.
     pub(crate) fn recently_reported(&self) -> Vec<Ino> {
-        let (state, now) = (self.lock(), clock::now());
+        let (state, now) = (self.state.lock(), clock::now());
         let is_recent = |known: &KernelInode| {
             known.ambiguous || known.reported.is_some_and(|(_, at)| now.duration_since(at) < KERNEL_TTL_MAX)
         };
@@ -345,7 +346,7 @@ impl Inodes {
 
     /// Releases kernel references (FUSE FORGET).
     pub(crate) fn forget(&self, ino: Ino, lookups: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(known) = state.known.get_mut(&ino) {
             known.lookups = known.lookups.saturating_sub(lookups);
             state.drop_if_unused(ino);
@@ -354,7 +355,7 @@ impl Inodes {
 
     /// Records an open before its reply is sent. `cached` is true if the descriptor uses the page cache.
     pub(crate) fn opened(&self, ino: Ino, cached: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let known = state.known.entry(ino).or_default();
         known.opens += 1;
         known.cached_opens += u32::from(cached);
@@ -362,7 +363,7 @@ impl Inodes {
 
     /// Records that the kernel released a descriptor.
     pub(crate) fn released(&self, ino: Ino, cached: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(known) = state.known.get_mut(&ino) {
             known.opens = known.opens.saturating_sub(1);
             known.cached_opens = known.cached_opens.saturating_sub(u32::from(cached));
@@ -379,13 +380,13 @@ impl Inodes {
 
     /// Returns whether a descriptor or a mapping may use the file's cached pages.
     pub(crate) fn has_pages(&self, ino: Ino) -> bool {
-        self.lock().known.get(&ino).is_some_and(|known| known.cached_opens > 0)
+        self.state.lock().known.get(&ino).is_some_and(|known| known.cached_opens > 0)
     }
 
     /// Returns whether the kernel's cached attributes, if it has any, equal `fresh`. Pass `None` if the current
     /// attributes are unknown.
     pub(crate) fn kernel_attrs_match(&self, ino: Ino, fresh: Option<&Attr>) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let Some(known) = state.known.get(&ino) else { return true };
         let Some((Some(reported), _)) = known.reported else { return !known.ambiguous };
         !known.ambiguous && fresh.is_some_and(|attr| AttrVersion::from(attr) == reported)
@@ -393,30 +394,30 @@ impl Inodes {
 
     /// Returns the attributes of an inode that has lost its last name but is still open or a working directory.
     pub(crate) fn unlinked_attr(&self, ino: Ino) -> Option<ToldAttr> {
-        let last_attr = *self.lock().known.get(&ino)?.last_attr.as_deref()?;
+        let last_attr = *self.state.lock().known.get(&ino)?.last_attr.as_deref()?;
         Some(ToldAttr { attr: Attr { nlink: 0, ..last_attr }, told: Told::default() })
     }
 
     /// Records a change by this client, before its reply is sent.
     pub(crate) fn changed(&self, ino: Ino) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let uncommitted = state.change_of(ino) == Some(Change::Uncommitted);
         state.note(ino, if uncommitted { Change::Uncommitted } else { Change::Committed(clock::now()) });
     }
 
     /// Records that the cluster has all of this client's writes to the inode.
     pub(crate) fn committed(&self, ino: Ino) {
-        self.lock().note(ino, Change::Committed(clock::now()));
+        self.state.lock().note(ino, Change::Committed(clock::now()));
     }
 
     /// Records that writes to the inode will be committed at an unknown later time.
     pub(crate) fn uncommitted(&self, ino: Ino) {
-        self.lock().note(ino, Change::Uncommitted);
+        self.state.lock().note(ino, Change::Uncommitted);
     }
 
     /// Records an uncommitted write up to `end`. The kernel itself invalidates the attributes that a write changes.
     pub(crate) fn written(&self, ino: Ino, end: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.note(ino, Change::Uncommitted);
         if let Some(known) = state.known.get_mut(&ino) {
             known.reported.iter_mut().for_each(|(version, _)| *version = None);
@@ -428,7 +429,7 @@ impl Inodes {
     /// [`CHANGE_RETENTION`] ago. They may not if this client has changed the inode since, or may hold uncommitted data
     /// for it.
     pub(crate) fn is_listing_valid(&self, ino: Ino, requested: Instant) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.rotate();
         let known = match state.change_of(ino) {
             None => true,
@@ -440,7 +441,7 @@ impl Inodes {
 
     /// Registers a read that fills the page cache.
     pub(crate) fn read_begins(&self, ino: Ino) -> ReadToken {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let known = state.known.entry(ino).or_default();
         let (sender, _) = known.reads.get_or_insert_with(|| mpsc::channel(1));
         ReadToken(sender.clone())
@@ -448,15 +449,11 @@ impl Inodes {
 
     /// Returns the reads started so far, or `None` if none is in flight.
     pub(crate) fn reads(&self, ino: Ino) -> Option<PendingReads> {
-        let (sender, receiver) = self.lock().known.get_mut(&ino)?.reads.take()?;
+        let (sender, receiver) = self.state.lock().known.get_mut(&ino)?.reads.take()?;
         // Later reads use a new channel, so they cannot prolong the wait.
         let others = sender.strong_count() > 1;
         drop(sender);
         others.then_some(PendingReads(receiver))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -528,7 +525,7 @@ mod tests {
         assert!(!inodes.kernel_attrs_match(INO, None));
         inodes.released(INO, true);
         assert!(inodes.kernel_attrs_match(INO, None));
-        assert!(inodes.lock().known.is_empty());
+        assert!(inodes.state.lock().known.is_empty());
     }
 
     #[test]
@@ -554,7 +551,7 @@ mod tests {
         inodes.attrs_invalidated(INO);
         inodes.attributes(&attr(3));
         assert!(inodes.kernel_attrs_match(INO, Some(&attr(3))));
-        inodes.lock().known.get_mut(&INO).unwrap().reported.as_mut().unwrap().1 -= CHANGE_RETENTION;
+        inodes.state.lock().known.get_mut(&INO).unwrap().reported.as_mut().unwrap().1 -= CHANGE_RETENTION;
         inodes.attributes(&attr(4));
         assert!(inodes.kernel_attrs_match(INO, Some(&attr(4))));
     }
@@ -578,9 +575,9 @@ mod tests {
         inodes.committed(INO);
         assert!(inodes.is_listing_valid(INO, clock::now() + CHANGE_RETENTION));
         inodes.written(INO, 1);
-        inodes.lock().rotated -= CHANGE_RETENTION;
+        inodes.state.lock().rotated -= CHANGE_RETENTION;
         assert!(!inodes.is_listing_valid(INO, after), "a change is kept at least this long");
-        inodes.lock().rotated -= CHANGE_RETENTION;
+        inodes.state.lock().rotated -= CHANGE_RETENTION;
         assert!(inodes.is_listing_valid(INO, requested));
         inodes.opened(INO, true);
         assert!(!inodes.is_listing_valid(INO, requested));
@@ -610,7 +607,7 @@ mod tests {
             inodes.opened(INO, true);
         }
         drop(inodes.read_begins(INO));
-        let has_channel = || inodes.lock().known[&INO].reads.is_some();
+        let has_channel = || inodes.state.lock().known[&INO].reads.is_some();
         inodes.released(INO, true);
         assert!(has_channel());
         let in_flight = inodes.read_begins(INO);

@@ -12,10 +12,11 @@
 //! - Attributes, for which other requests wait too, are invalidated by another thread ([`crate::callbacks`]).
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 
 use dfs_client::Ack;
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 
 /// The kernel's caches of this mount.
 pub(crate) trait KernelCache: Send + Sync + 'static {
@@ -107,7 +108,7 @@ impl Jobs {
 }
 
 fn next(jobs: &Mutex<mpsc::Receiver<Job>>) -> Option<Job> {
-    jobs.lock().unwrap_or_else(PoisonError::into_inner).recv().ok()
+    jobs.lock().recv().ok()
 }
 
 fn log_failure(ino: Ino, result: io::Result<()>) {
@@ -129,7 +130,7 @@ mod tests {
     impl KernelCache for Fake {
         fn invalidate_pages(&self, ino: Ino, _: u64, _: u64) -> io::Result<()> {
             if ino == Ino(7) {
-                self.0.lock().unwrap().recv().unwrap_err();
+                self.0.lock().recv().unwrap_err();
             }
             Err(io::Error::from_raw_os_error(libc::EINVAL))
         }

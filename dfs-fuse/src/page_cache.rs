@@ -10,10 +10,11 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -133,7 +134,7 @@ impl PageCache {
     /// notices at its next read. The refresh completes in the background. The returned future resolves then, or when
     /// the kernel has taken too long for this file.
     pub(crate) fn refresh(&self, ino: Ino, size: u64) -> impl Future<Output = ()> + Send + use<> {
-        let mut all = self.in_progress();
+        let mut all = self.0.in_progress.lock();
         let file = all.entry(ino).or_insert_with(|| {
             tokio::spawn(self.clone().run_refreshes(ino));
             InProgress { since: Instant::now(), next: None }
@@ -174,14 +175,10 @@ impl PageCache {
     }
 
     fn take_next(&self, ino: Ino) -> Option<Refresh> {
-        let mut all = self.in_progress();
+        let mut all = self.0.in_progress.lock();
         let next = all.remove(&ino)?.next?;
         all.insert(ino, InProgress { since: Instant::now(), next: None });
         Some(next)
-    }
-
-    fn in_progress(&self) -> MutexGuard<'_, HashMap<Ino, InProgress>> {
-        self.0.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -206,7 +203,7 @@ mod tests {
     impl KernelCache for Fake {
         fn invalidate_pages(&self, ino: Ino, _: u64, _: u64) -> io::Result<()> {
             if ino == HELD {
-                self.0.lock().unwrap().recv().unwrap_err();
+                self.0.lock().recv().unwrap_err();
             }
             Ok(())
         }

@@ -7,9 +7,9 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 
 const READS_KEPT: usize = 1024;
 
@@ -40,7 +40,7 @@ pub(crate) struct Overtaken {
 impl PageReads {
     /// Records a read. Call it before its data is fetched.
     pub(crate) fn begins(&self, request: u64, ino: Ino, range: Range<u64>) {
-        let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log = self.log.lock();
         if log.reads.len() == READS_KEPT
             && let Some((oldest, ..)) = log.reads.pop_front()
         {
@@ -55,7 +55,7 @@ impl PageReads {
         if self.newest.load(Ordering::SeqCst) < request {
             return None;
         }
-        let log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let log = self.log.lock();
         let later = log.reads.iter().filter(|(read, of, _)| *read > request && *of == ino);
         let common = later.map(|(.., read)| read.start.max(written.start)..read.end.min(written.end));
         let parts = common.filter(|part| !part.is_empty()).collect();

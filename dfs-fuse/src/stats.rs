@@ -6,13 +6,13 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use dfs_admin::Histogram;
 use dfs_proto::admin::{Flight, Side};
 use dfs_proto::ids::Ino;
 use dfs_proto::trace::{self, Entered, Trace};
+use parking_lot::Mutex;
 
 use crate::{clock, procfs};
 
@@ -139,15 +139,11 @@ impl Stats {
         }
     }
 
-    fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Defers this thread's request, whose caller is the thread `pid`. [`Stats::finish_deferred`] must follow the
     /// reply.
     pub(crate) fn defer(&self, pid: u32) -> Option<Deferred> {
         let waiting = CURRENT.take()?;
-        let mut pending = self.pending();
+        let mut pending = self.pending.lock();
         pending.next += 1;
         let number = pending.next;
         pending.table.insert(number, (waiting, pid));
@@ -156,7 +152,7 @@ impl Stats {
 
     /// Records the reply to a deferred request.
     pub(crate) fn finish_deferred(&self, deferred: Deferred) {
-        self.pending().table.remove(&deferred.number);
+        self.pending.lock().table.remove(&deferred.number);
         self.record(deferred.waiting);
     }
 
@@ -164,7 +160,7 @@ impl Stats {
     pub(crate) fn waiting(&self) -> Vec<(RequestInfo, u64, u32)> {
         let now = clock::now();
         let age = |began| u64::try_from(now.saturating_duration_since(began).as_micros()).unwrap_or(u64::MAX);
-        let pending = self.pending();
+        let pending = self.pending.lock();
         pending.table.values().map(|(waiting, pid)| (*waiting, age(waiting.began), *pid)).collect()
     }
 

@@ -8,7 +8,6 @@ use dfs_proto::meta::{Attr, FileKind};
 
 use crate::cache::Caches;
 use crate::lease::{Marks, Told, ToldAttr};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Reply;
 
@@ -82,19 +81,19 @@ impl AttrCache {
 impl<N: Net> Caches<N> {
     /// Records whether an inode is bare, for as long as `told` holds.
     pub(crate) fn note_attr(&self, attr: &Attr, told: Told) {
-        lock(&self.attrs).note(attr, told);
+        self.attrs.lock().note(attr, told);
     }
 
     /// Returns a directory's attributes as of this client's last change, while their lease holds.
     pub(crate) fn dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
-        let seen = lock(&self.attrs).dirs.get(&ino)?.seen;
+        let seen = self.attrs.lock().dirs.get(&ino)?.seen;
         (!self.trust(ino, seen.told).is_zero()).then_some(seen)
     }
 
     /// Returns the lease under which the inode is known to be bare, while it is valid.
     pub(crate) fn bare_lease(&self, ino: Ino) -> Option<Told> {
         let told = {
-            let attrs = lock(&self.attrs);
+            let attrs = self.attrs.lock();
             let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
             [attrs.bare.last(ino), dir.map(|dir| dir.told)]
         };
@@ -105,18 +104,18 @@ impl<N: Net> Caches<N> {
 
     /// Saves the lease from [`Caches::bare_lease`] before a local change that leaves the inode bare.
     pub(crate) fn stays_bare(&self, ino: Ino, told: Option<Told>) -> Option<Bare> {
-        told.map(|told| Bare { told, last_change: lock(&self.leases).last_change(ino) })
+        told.map(|told| Bare { told, last_change: self.leases.lock().last_change(ino) })
     }
 
     /// Works like [`Caches::changed_attrs`], but keeps the inode cached as bare. Copy tools change one attribute after
     /// another, and query the extended attributes in between.
     pub(crate) fn changed_but_bare(&self, ino: Ino, bare: Option<Bare>) {
         // Another local change may have added an extended attribute or a special bit.
-        let bare = bare.filter(|bare| lock(&self.leases).last_change(ino) == bare.last_change);
+        let bare = bare.filter(|bare| self.leases.lock().last_change(ino) == bare.last_change);
         self.changed_attrs(ino);
         if let Some(bare) = bare {
-            let told = lock(&self.leases).change(ino, bare.told, self.env.now());
-            lock(&self.attrs).bare.insert_within(BARE_MAX, ino, told);
+            let told = self.leases.lock().change(ino, bare.told, self.env.now());
+            self.attrs.lock().bare.insert_within(BARE_MAX, ino, told);
         }
     }
 
@@ -127,21 +126,21 @@ impl<N: Net> Caches<N> {
         let now = self.env.now();
         let mut lease = reply.told;
         for attr in dirs {
-            lease = lock(&self.leases).change(attr.ino, reply.told, now);
-            lock(&self.attrs).note_dir(*attr, lease, reply.index);
+            lease = self.leases.lock().change(attr.ino, reply.told, now);
+            self.attrs.lock().note_dir(*attr, lease, reply.index);
         }
         Some(lease)
     }
 
     /// Records a local change of the inode. Invalidates its cached attributes and the replies to earlier requests.
     pub(crate) fn changed_attrs(&self, ino: Ino) {
-        lock(&self.leases).change(ino, Told::default(), self.env.now());
+        self.leases.lock().change(ino, Told::default(), self.env.now());
         self.invalidate_attrs(ino);
     }
 
     /// Drops the cached attributes of an inode.
     pub(crate) fn invalidate_attrs(&self, ino: Ino) {
-        lock(&self.attrs).invalidate(ino, self.session.log_seen().0);
+        self.attrs.lock().invalidate(ino, self.session.log_seen().0);
         if let Some(inode) = self.inodes.get(ino) {
             inode.lock().attrs.invalidate();
         }
@@ -150,7 +149,7 @@ impl<N: Net> Caches<N> {
     /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Caches::note_dirs`]. The reply may have
     /// waited for one client while another found the inode and changed it.
     pub(crate) fn lease_of_new(&self, attr: Attr, told: Told, dirs_lease: Option<Told>) -> ToldAttr {
-        let is_changed = lock(&self.leases).is_called_back(attr.ino, told);
+        let is_changed = self.leases.lock().is_called_back(attr.ino, told);
         ToldAttr { attr, told: if is_changed { Told::default() } else { dirs_lease.unwrap_or(told) } }
     }
 }

@@ -14,7 +14,6 @@ use crate::cache::Caches;
 use crate::cache::attrs::AttrCache;
 use crate::config::{Ack, Changed};
 use crate::deadline::Until;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Rpc, Scope};
 
@@ -37,7 +36,7 @@ impl<N: Net> Caches<N> {
     ) {
         let Callback { number, inos, names, dirs, files, ended: _ } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);
-        lock(&self.leases).call(inos.iter().copied().chain(parents.clone()), &dirs, self.env.now());
+        self.leases.lock().call(inos.iter().copied().chain(parents.clone()), &dirs, self.env.now());
         parents.clone().for_each(|dir| self.dir_changed(dir));
         inos.iter().copied().chain(parents).for_each(|ino| self.invalidate_attrs(ino));
         let (ack, done) = Ack::new();
@@ -60,7 +59,7 @@ impl<N: Net> Caches<N> {
     /// Acknowledges a callback. One message is in flight at a time, and the next carries all that finished meanwhile.
     async fn confirm(&self, rpc: &Rpc<N>, done: CalledBack, incarnation: u64) {
         {
-            let mut acks = lock(&self.acks);
+            let mut acks = self.acks.lock();
             acks.done.numbers.extend(done.numbers);
             acks.done.unused.extend(done.unused);
             if std::mem::replace(&mut acks.is_sending, true) {
@@ -69,7 +68,7 @@ impl<N: Net> Caches<N> {
         }
         loop {
             let request = {
-                let mut acks = lock(&self.acks);
+                let mut acks = self.acks.lock();
                 acks.is_sending = !acks.done.numbers.is_empty();
                 std::mem::take(&mut acks.done)
             };
@@ -90,8 +89,8 @@ impl<N: Net> Caches<N> {
     pub(crate) fn revoke_leases(&self) {
         // First, so that no lease from the tables is younger than the revocation.
         self.dirs.revoke_all();
-        lock(&self.leases).end_all();
-        *lock(&self.attrs) = AttrCache::default();
+        self.leases.lock().end_all();
+        *self.attrs.lock() = AttrCache::default();
     }
 
     /// Revokes all metadata leases, and invalidates the kernel's caches without waiting.
@@ -104,7 +103,7 @@ impl<N: Net> Caches<N> {
     /// resume of the session, because the master then assumes that the client caches nothing.
     pub(crate) async fn invalidate_all_and_wait(&self) {
         self.revoke_leases();
-        if !lock(&self.leases).take_has_leased() {
+        if !self.leases.lock().take_has_leased() {
             return;
         }
         let (ack, done) = Ack::new();

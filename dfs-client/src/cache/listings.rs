@@ -15,7 +15,6 @@ use dfs_proto::units::Micros;
 
 use crate::cache::Caches;
 use crate::cache::page::Page;
-use crate::mutex::lock;
 use crate::net::Net;
 
 /// The lease time that a cached listing must have left to be served: enough for an application to walk the directory.
@@ -66,35 +65,35 @@ impl<N: Net> Caches<N> {
     pub(crate) fn cache_listing(&self, dir: Ino, page: &Page) {
         let is_complete = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
         if is_complete && self.trust(dir, page.told) >= LISTING_LEFT {
-            lock(&self.listings).add(dir, page.clone());
+            self.listings.lock().add(dir, page.clone());
         }
     }
 
     /// Returns the entries that [`Caches::cached_listing`] would probably return, without validating each one.
     pub(crate) fn cached_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
-        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        let page = self.listings.lock().pages.get(&dir)?.clone();
         (self.trust(dir, page.told) >= LISTING_LEFT).then_some(page.entries)
     }
 
     /// Returns the cached listing if the master would return the same now.
     pub(crate) fn cached_listing(&self, dir: Ino) -> Option<Page> {
-        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        let page = self.listings.lock().pages.get(&dir)?.clone();
         let now = self.env.now();
         let inos = || page.entries.iter().map(|entry| entry.ino);
         // Checked first, because a writer is noted in the leases before it leaves the inode.
         if inos().any(|ino| self.inodes.get(ino).is_some_and(|inode| inode.lock().is_written())) {
             return None;
         }
-        let leases = lock(&self.leases);
+        let leases = self.leases.lock();
         let is_valid = inos().chain([dir]).all(|ino| leases.unwritten(ino, page.told, now) >= LISTING_LEFT);
         is_valid.then_some(Page { requested: now, ..page })
     }
 
     /// Evicts the listings whose lease has expired.
     pub(crate) fn sweep_listings(&self) {
-        let (now, life) = (self.env.now(), lock(&self.leases).life());
+        let (now, life) = (self.env.now(), self.leases.lock().life());
         let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.requested.0)) > life;
-        let mut listings = lock(&self.listings);
+        let mut listings = self.listings.lock();
         while listings.order.front().is_some_and(is_over) {
             listings.drop_oldest();
         }

@@ -15,7 +15,6 @@ use dfs_proto::units::NAME_MAX;
 
 use crate::cache::Caches;
 use crate::lease::Told;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 
 /// The most names in all directories, about 16 MiB. Beyond that, the whole cache is cleared.
@@ -38,7 +37,7 @@ pub(crate) struct PendingMkdir<'a, N: Net>(&'a Caches<N>);
 
 impl<N: Net> Drop for PendingMkdir<'_, N> {
     fn drop(&mut self) {
-        let mut negative = lock(&self.0.negative);
+        let mut negative = self.0.negative.lock();
         negative.mkdirs -= 1;
         if negative.mkdirs == 0 {
             negative.changed.clear();
@@ -69,13 +68,13 @@ impl NegativeCache {
 impl<N: Net> Caches<N> {
     /// Registers a mkdir that is about to be sent.
     pub(crate) fn begin_mkdir(&self) -> PendingMkdir<'_, N> {
-        lock(&self.negative).mkdirs += 1;
+        self.negative.lock().mkdirs += 1;
         PendingMkdir(self)
     }
 
     /// Starts caching a new, empty directory, whose changes the master reports over `link`.
     pub(crate) fn mark_complete(&self, dir: Ino, link: LinkId) {
-        let mut negative = lock(&self.negative);
+        let mut negative = self.negative.lock();
         // Checked under the lock, so that a later loss of the link clears this entry.
         if self.session.view().link == Some(link) && !negative.changed.contains(&dir) {
             negative.dirs.insert(dir, BTreeSet::new());
@@ -84,7 +83,7 @@ impl<N: Net> Caches<N> {
 
     /// Records that the name may exist from now on.
     pub(crate) fn note_may_exist(&self, parent: Ino, name: &[u8]) {
-        let mut negative = lock(&self.negative);
+        let mut negative = self.negative.lock();
         let Some(names) = negative.dirs.get_mut(&parent) else {
             if negative.mkdirs > 0 {
                 negative.changed.insert(parent);
@@ -101,7 +100,7 @@ impl<N: Net> Caches<N> {
 
     /// Drops a directory in which another client has changed a name.
     pub(super) fn dir_changed(&self, dir: Ino) {
-        let mut negative = lock(&self.negative);
+        let mut negative = self.negative.lock();
         negative.invalidate(dir);
         if negative.mkdirs > 0 {
             negative.changed.insert(dir);
@@ -110,12 +109,12 @@ impl<N: Net> Caches<N> {
 
     /// Drops a directory that was removed.
     pub(crate) fn dir_removed(&self, dir: Ino) {
-        lock(&self.negative).invalidate(dir);
+        self.negative.lock().invalidate(dir);
     }
 
     /// Clears the cache. Without the link, the master no longer reports changes.
     pub(crate) fn clear_negative(&self) {
-        lock(&self.negative).clear();
+        self.negative.lock().clear();
     }
 
     /// Returns the directory's lease if the name is known not to exist.
@@ -124,10 +123,10 @@ impl<N: Net> Caches<N> {
         if name.len() > NAME_MAX || name == SNAPSHOTS_DIR {
             return None;
         }
-        let negative = lock(&self.negative);
+        let negative = self.negative.lock();
         negative.dirs.get(&parent).filter(|names| !names.contains(&hash(name)))?;
         let (life, told) = {
-            let leases = lock(&self.leases);
+            let leases = self.leases.lock();
             (leases.life(), leases.nothing_found(parent, leases.count()))
         };
         self.session.replied_within(self.env.now(), life).then_some(told)

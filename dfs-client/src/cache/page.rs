@@ -12,7 +12,6 @@ use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::lease::Told;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Reply, Rpc, Scope};
 
@@ -77,7 +76,7 @@ impl<N: Net> Caches<N> {
         }
         let (listing, told, index) = Box::pin(self.request_page(rpc, dir, cookie, until)).await?;
         {
-            let mut attrs = lock(&self.attrs);
+            let mut attrs = self.attrs.lock();
             for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
                 attrs.note(attr, told);
             }

@@ -13,7 +13,6 @@ use crate::chunk::locate::map_write;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
 
@@ -50,7 +49,7 @@ impl<N: Net> ChunkOps<N> {
         until: Until,
     ) -> Option<T> {
         let mut call = pin!(call);
-        let moved = *lock(&self.moved);
+        let moved = *self.moved.lock();
         let again = moved.is_some_and(|at| self.env.now().0.saturating_sub(at.0) < RECENT_FAILOVER_US);
         let wait = if again { QUERY_AFTER_FAILOVER } else { QUERY_AFTER };
         if let Ok(reply) = tokio::time::timeout(wait, &mut call).await {
@@ -81,11 +80,11 @@ impl<N: Net> ChunkOps<N> {
             }
             let wait = match (moved, changing) {
                 (true, false) => {
-                    *lock(&self.moved) = Some(self.env.now());
+                    *self.moved.lock() = Some(self.env.now());
                     return;
                 }
                 // Wait for all chunks: a retry would stall again on one that has not moved yet.
-                (_, true) => backoff.next(&mut lock(&self.env.rng)),
+                (_, true) => backoff.next(&mut self.env.rng.lock()),
                 (false, false) => POLL_INTERVAL,
             };
             tokio::time::sleep(wait).await;

@@ -19,7 +19,6 @@ use super::tables::{Node, Slot, Table};
 use super::{Dirs, State};
 use crate::config::{Caller, SetAttrs};
 use crate::lease::ToldAttr;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::permission::{SEARCH, SPECIAL, WRITE, surely_permits};
 
@@ -160,7 +159,7 @@ impl<N: Net> Dirs<N> {
         dirs: Vec<Ino>,
         inos: Vec<Ino>,
     ) -> Entry {
-        let (now, mut leases) = (self.env.now(), lock(&self.leases));
+        let (now, mut leases) = (self.env.now(), self.leases.lock());
         let changes_names =
             matches!(change, Change::Create { .. } | Change::Remove { .. } | Change::Rename { .. });
         for ino in inos.iter().chain(dirs.iter().filter(|_| changes_names)) {
@@ -200,7 +199,7 @@ impl<N: Net> Dirs<N> {
 
     /// Returns the class of the staged inode with which the entry could be created now.
     pub(crate) fn class_for(&self, new: &NewEntry<'_>) -> Option<(u32, u8)> {
-        self.check_create(&mut lock(&self.state), new).map(|(_, terms)| terms.class)
+        self.check_create(&mut self.state.lock(), new).map(|(_, terms)| terms.class)
     }
 
     fn check_create(&self, state: &mut State, new: &NewEntry<'_>) -> Option<(Attr, GrantTerms)> {
@@ -221,7 +220,7 @@ impl<N: Net> Dirs<N> {
         new: &NewEntry<'_>,
         (ino, class, incarnation): (Ino, (u32, u8), u64),
     ) -> Option<(ToldAttr, Option<FileNote>)> {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let (dir, terms) = self.check_create(state, new)?;
         let is_usable = terms.class == class && self.session.incarnation() == incarnation;
         let stamp @ Stamp { at, by } = self.stamp(state, new.caller).filter(|_| is_usable)?;
@@ -285,7 +284,7 @@ impl<N: Net> Dirs<N> {
         (victim, is_open): (Ino, bool),
         caller: Caller,
     ) -> Option<Removed> {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let RemoveName { parent, name, remover, has_listed, open, .. } = request.clone();
         let stamp = self.stamp(state, caller)?;
         self.writable(state, parent, stamp.by)?;
@@ -318,7 +317,7 @@ impl<N: Net> Dirs<N> {
         victim: Option<(Ino, bool)>,
         caller: Caller,
     ) -> Option<(Renamed, Ticket)> {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let (name, new_name) = (Name::from(name), Name::from(new_name));
         let stamp = self.stamp(state, caller)?;
         self.writable(state, parent, stamp.by).and(self.writable(state, new_parent, stamp.by))?;

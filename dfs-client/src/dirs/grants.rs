@@ -14,7 +14,6 @@ use super::tables::Slot;
 use super::{Dirs, State};
 use crate::config::Queueing;
 use crate::error::Result;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 
 /// A grant is returned after this long without a change.
@@ -98,7 +97,7 @@ impl<N: Net> Dirs<N> {
 
     /// Returns whether a change in the directory can be queued. Starts a request only if the change `gains` from a grant.
     pub(crate) fn readiness(&self, dir: Ino, gains: bool) -> Readiness {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if self.granted(&mut state, dir).is_some() {
             return Readiness::Granted;
         }
@@ -149,7 +148,7 @@ impl<N: Net> Dirs<N> {
         if let Ok(Some((granted, link, sent))) = &result {
             fetch.merge(&granted.view, (None, 0), *link, *sent);
         }
-        let (mut state, now) = (lock(&self.state), self.env.now());
+        let (mut state, now) = (self.state.lock(), self.env.now());
         let is_returned = state.grants.requested.remove(&dir) != Some(false);
         match result {
             Ok(Some((DirGranted { terms, .. }, ..))) if !is_returned => {
@@ -198,7 +197,7 @@ impl<N: Net> Dirs<N> {
 
     /// Handles the master's recall.
     pub(crate) fn recalled(&self, RecallDirs { dirs, all }: RecallDirs) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let unknown: Vec<Ino> =
             dirs.into_iter().filter(|dir| !(all && state.grants.held.contains_key(dir))).collect();
         if all {

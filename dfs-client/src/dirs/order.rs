@@ -11,7 +11,6 @@ use dfs_proto::request::Op;
 use super::{Dirs, State};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::mutex::lock;
 use crate::net::Net;
 
 /// A request in flight. What it changes is unknown to the tables until this is dropped.
@@ -26,7 +25,7 @@ impl<N: Net> Fence<'_, N> {
     /// Ends the request. `changed` are the attributes of the directories in its reply.
     pub(crate) fn end(&mut self, changed: &[Attr]) {
         let Some(subjects) = self.changes.take() else { return };
-        let mut state = lock(&self.dirs.state);
+        let mut state = self.dirs.state.lock();
         state.forget(&subjects);
         for ino in distinct_inos(&subjects) {
             if state.tables.end_request(ino)
@@ -88,7 +87,7 @@ impl<N: Net> Dirs<N> {
         let Some(subjects) = Subjects::of(op, body) else { return Ok(fence) };
         let reach = subjects.reach;
         let after = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             let seen = subjects.all_inos().filter_map(|ino| state.queue.last_change(ino)).max();
             if reach != Reach::Reads {
                 state.forget(&subjects);
@@ -113,7 +112,7 @@ impl<N: Net> Dirs<N> {
             _ = Box::pin(until.bound(self.outcome(after))).await?;
         }
         if reach == Reach::Changes {
-            self.report_to_change(&mut lock(&self.state))?;
+            self.report_to_change(&mut self.state.lock())?;
         }
         Ok(fence)
     }

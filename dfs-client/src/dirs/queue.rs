@@ -14,7 +14,6 @@ use super::{Dirs, State};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::handover::QueueAtRisk;
-use crate::mutex::lock;
 use crate::net::Net;
 
 /// How long a change waits for others before it is sent.
@@ -195,13 +194,13 @@ impl<N: Net> Dirs<N> {
 
     /// Returns whether a loss is yet to be reported to a change, and to a directory's fsync.
     pub(crate) fn unreported_loss(&self) -> (bool, bool) {
-        let queue = &lock(&self.state).queue;
+        let queue = &self.state.lock().queue;
         (queue.fails_change, queue.fails_sync)
     }
 
     /// Adopts a predecessor's [`Dirs::unreported_loss`].
     pub(crate) fn restore_loss(&self, unreported: (bool, bool)) {
-        let queue = &mut lock(&self.state).queue;
+        let queue = &mut self.state.lock().queue;
         (queue.fails_change, queue.fails_sync) = unreported;
     }
 
@@ -214,7 +213,7 @@ impl<N: Net> Dirs<N> {
     }
 
     pub(crate) fn send_up_to(&self, ticket: Ticket) {
-        self.hurry(&mut lock(&self.state), ticket);
+        self.hurry(&mut self.state.lock(), ticket);
     }
 
     /// Sends all queued changes without further delay. Returns the last one, if there is any.
@@ -273,7 +272,7 @@ impl<N: Net> Dirs<N> {
 
     /// Decides on a size that waits for its data.
     pub(crate) fn decide(&self, ticket: Ticket, verdict: Verdict) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(entry) = state.queue.entry(ticket).filter(|entry| entry.verdict.is_none()) else { return };
         entry.verdict = Some(verdict);
         if let (Change::Commit { ino, size_at_least, .. }, Verdict::Withdrawn) =
@@ -288,7 +287,7 @@ impl<N: Net> Dirs<N> {
 
     /// Returns whether the batch in flight must not be sent again.
     pub(super) fn is_batch_void(&self) -> bool {
-        lock(&self.state).queue.is_void
+        self.state.lock().queue.is_void
     }
 
     /// Loses all queued changes, because they may depend on some that the master has lost.
@@ -321,7 +320,7 @@ impl<N: Net> Dirs<N> {
 
     /// Takes the next batch, or returns the time until one is due.
     fn take_batch(&self) -> Result<Batch, Option<Duration>> {
-        let queue = &mut lock(&self.state).queue;
+        let queue = &mut self.state.lock().queue;
         let oldest = queue.entries.front().filter(|oldest| oldest.verdict.is_some()).ok_or(None)?;
         let age =
             Duration::from_micros(self.env.now().0.saturating_sub(oldest.queued.max(queue.idle_since).0));
@@ -338,7 +337,7 @@ impl<N: Net> Dirs<N> {
     /// Records that the first `applied` changes of a batch took effect. If that is not all, or the batch is empty, the rest of the
     /// queue is lost and returned. [`Dirs::publish_outcomes`] must follow.
     pub(crate) fn end_batch(&self, batch: &Batch, applied: usize) -> Vec<Entry> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.queue.resolved != batch.after {
             // The end of the session has resolved it.
             return Vec::new();

@@ -14,7 +14,6 @@ use super::tables::{Node, Slot, Table, Tables};
 use super::{Dirs, State, is_plain_name};
 use crate::config::Caller;
 use crate::lease::{Found, Told, ToldAttr};
-use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::permission::{READ, SEARCH, surely_permits};
 
@@ -47,7 +46,7 @@ pub(crate) struct LeasedFile {
 
 impl<N: Net> Drop for Fetch<'_, N> {
     fn drop(&mut self) {
-        lock(&self.dirs.state).tables.end_fetch();
+        self.dirs.state.lock().tables.end_fetch();
     }
 }
 
@@ -62,7 +61,7 @@ impl<N: Net> Fetch<'_, N> {
     ) {
         let Some(renewal) = view.renewal else { return };
         self.dirs.renewed(renewal, link, sent);
-        let mut state = lock(&self.dirs.state);
+        let mut state = self.dirs.state.lock();
         // Checked under the lock, so that a later loss of the link drops this table.
         if self.dirs.session.view().link == Some(link) {
             state.tables.merge(view, name, cookie, self.since);
@@ -71,19 +70,19 @@ impl<N: Net> Fetch<'_, N> {
 
     /// Returns whether the reply may lack a queued change of the inode.
     pub(crate) fn may_lack_change(&self, ino: Ino) -> bool {
-        let state = lock(&self.dirs.state);
+        let state = self.dirs.state.lock();
         state.queue.last_change(ino).is_some() || state.tables.has_changed(ino, self.since)
     }
 }
 
 impl<N: Net> Dirs<N> {
     pub(crate) fn begin_fetch(&self) -> Fetch<'_, N> {
-        Fetch { dirs: self, since: lock(&self.state).tables.begin_fetch() }
+        Fetch { dirs: self, since: self.state.lock().tables.begin_fetch() }
     }
 
     /// Builds the request for a lookup of `name`, or without one for a listing from `cookie`.
     pub(crate) fn request(&self, dir: Ino, name: Option<Name>, cookie: u64) -> LeaseDir {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let (cookie, max) = match (&name, state.tables.dirs.get(&dir)) {
             (None, _) => (cookie, READDIR_MAX),
             (Some(_), Some(table)) if !table.is_complete => {
@@ -98,7 +97,7 @@ impl<N: Net> Dirs<N> {
 
     /// Returns the lease of an answer from the table of `dir`, unless little is left of the last renewal.
     pub(super) fn lease(&self, state: &mut State, dir: Ino) -> Option<Told> {
-        let (now, mut leases) = (self.env.now(), lock(&self.leases));
+        let (now, mut leases) = (self.env.now(), self.leases.lock());
         if state.is_expiring(now, leases.life().as_micros() / 4) {
             return None;
         }
@@ -110,7 +109,7 @@ impl<N: Net> Dirs<N> {
     /// Returns whether a call in this directory needs a renewal and no other request.
     pub(crate) fn needs_renewal(&self, dir: Ino) -> bool {
         self.lock().is_some_and(|state| {
-            let quarter = lock(&self.leases).life().as_micros() / 4;
+            let quarter = self.leases.lock().life().as_micros() / 4;
             state.tables.dirs.contains_key(&dir) && state.is_expiring(self.env.now(), quarter)
         })
     }
@@ -118,7 +117,7 @@ impl<N: Net> Dirs<N> {
     /// Returns whether to renew in the background: the tables were used since the last renewal, or `are_needed`.
     pub(crate) fn is_renewal_due(&self, are_needed: bool) -> bool {
         self.lock().is_some_and(|state| {
-            let life = lock(&self.leases).life().as_micros();
+            let life = self.leases.lock().life().as_micros();
             let is_used = u128::from(state.used.0) + life > u128::from(state.renewed_until.0);
             (is_used || are_needed)
                 && !state.tables.dirs.is_empty()

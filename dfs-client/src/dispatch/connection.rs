@@ -20,7 +20,6 @@ use dfs_proto::units::Micros;
 use dfs_proto::words::printable;
 
 use crate::error::Result;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net, NetError, Notices, Peer};
 use crate::rpc::Backoff;
 use crate::session::View;
@@ -147,7 +146,7 @@ impl<N: Net> Shared<N> {
                 }
                 _ => log::debug!("cannot reconnect to the master: {error}"),
             }
-            let wait = backoff.next(&mut lock(&self.env.rng));
+            let wait = backoff.next(&mut self.env.rng.lock());
             tokio::time::sleep(wait).await;
         }
     }
@@ -189,12 +188,12 @@ impl<N: Net> Shared<N> {
             seen_index,
         };
         let (opened, sent) = self.call_on(link, &request, self.env.config.master_deadline).await?;
-        let _changing = lock(&self.session_change);
+        let _changing = self.session_change.lock();
         // The previous session may have been lost with the master's log tail.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
         self.env.upcalls.session_opened(opened.session);
-        lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
+        self.leases.lock().hold_for(self.session.facts().metadata_lease_ms());
         self.rpc.replace_servers(opened.servers);
         self.session.publish_new(link);
         Ok(())
@@ -235,7 +234,7 @@ impl<N: Net> Shared<N> {
         };
         match self.call_on(link, &request, self.env.config.master_deadline).await {
             Ok((resumed, sent)) => {
-                let _changing = lock(&self.session_change);
+                let _changing = self.session_change.lock();
                 if resumed.tail_lost {
                     log::error!("the master lost the tail of its log; unsynced changes may be lost");
                     self.lose_changes_after(durable);
@@ -243,7 +242,7 @@ impl<N: Net> Shared<N> {
                 self.session.resumed(&resumed, sent);
                 self.files.apply_resume(&resumed, durable, resumed.term != seen_term);
                 self.session.confirm_caches(resumed.cache_ms, sent);
-                lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
+                self.leases.lock().hold_for(self.session.facts().metadata_lease_ms());
                 self.rpc.replace_servers(resumed.servers);
                 self.session.publish(link);
                 Ok(())
@@ -259,7 +258,7 @@ impl<N: Net> Shared<N> {
             "the master ended the session: unflushed writes and locks are lost, open files are reopened"
         );
         {
-            let _changing = lock(&self.session_change);
+            let _changing = self.session_change.lock();
             self.session.ended();
             self.namespace.drop_session();
             self.files.drop_session();

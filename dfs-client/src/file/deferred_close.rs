@@ -13,7 +13,6 @@ use dfs_proto::meta::{Access, Attr};
 use crate::config::Caller;
 use crate::file::Files;
 use crate::inode::{FileHandle, Gate, Inode, OpenFile, Pages, State};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::permission::{READ, surely_permits};
 
@@ -42,7 +41,7 @@ impl<N: Net> Files<N> {
             self.env.memory.free(state.drop_ahead());
         }
         let oldest = {
-            let mut deferred = lock(&self.deferred);
+            let mut deferred = self.deferred.lock();
             deferred.insert(open.id, Arc::clone(inode));
             deferred.values().next().filter(|_| deferred.len() > DEFERRED_MAX).cloned()
         };
@@ -75,7 +74,7 @@ impl<N: Net> Files<N> {
 
     fn take_deferred(&self, state: &mut State) -> Option<Handle> {
         let id = state.handles.take_deferred()?;
-        lock(&self.deferred).remove(&id);
+        self.deferred.lock().remove(&id);
         Some(id)
     }
 
@@ -88,7 +87,7 @@ impl<N: Net> Files<N> {
 
     /// Closes the handles that no open could reuse any more.
     pub(crate) fn sweep_deferred(self: &Arc<Self>) {
-        let inodes: Vec<_> = lock(&self.deferred).values().cloned().collect();
+        let inodes: Vec<_> = self.deferred.lock().values().cloned().collect();
         for inode in inodes {
             let is_over = self.unchanged(&inode.lock()).is_none();
             if is_over {

@@ -11,13 +11,12 @@ use crate::error::Error;
 use crate::file::Files;
 use crate::handover::{SavedHandle, SavedInode, SavedPhase};
 use crate::inode::{FileHandle, Inode, Pages, Phase, State};
-use crate::mutex::lock;
 use crate::net::Net;
 
 impl<N: Net> Files<N> {
     /// Returns whether the master may hold a handle for this client that has not arrived, or lacks one that it needs.
     pub(crate) fn is_opening(&self) -> bool {
-        let suspended = lock(&self.suspended).all();
+        let suspended = self.suspended.lock().all();
         let has_reopens = suspended.iter().any(|file| file.binding().phase == Phase::Reopening);
         has_reopens || self.has_unregistered() || self.is_staging()
     }
@@ -79,7 +78,7 @@ impl<N: Net> Files<N> {
             file.binding().phase = Phase::Failed;
         } else {
             file.binding().phase = Phase::Suspended(None);
-            lock(&self.suspended).insert(&file);
+            self.suspended.lock().insert(&file);
         }
         file
     }
@@ -95,7 +94,7 @@ impl<N: Net> Files<N> {
         let pages = if saved.cached { Pages::Fresh } else { Pages::Uncached };
         let file = FileHandle::restored(inode, state, &attr, (saved.first_id, id, saved.access), pages);
         if let Some(status) = saved.error {
-            lock(&file.open().seen).inherit(Error::from_status(status));
+            file.open().seen.lock().inherit(Error::from_status(status));
         }
         if let Some(uid) = saved.lockers.1 {
             file.0.lock_quota.get_or_init(|| self.locks.quotas.of(uid));

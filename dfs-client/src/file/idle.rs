@@ -11,7 +11,6 @@ use crate::error::Error;
 use crate::file::Files;
 use crate::file::recall::GrantReturn;
 use crate::inode::{Gate, Inode};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
 
@@ -24,7 +23,7 @@ impl<N: Net> Files<N> {
     pub(super) fn trim_idle(self: &Arc<Self>) {
         let most = self.env.config.idle_grants;
         let oldest = {
-            let mut idle = lock(&self.idle);
+            let mut idle = self.idle.lock();
             if idle.len() < most + (most / 2).clamp(1, GRANTS_BACK_BATCH) {
                 return;
             }
@@ -41,7 +40,7 @@ impl<N: Net> Files<N> {
     /// Evicts the inodes that are still idle under these numbers.
     pub(super) fn evict_idle(self: &Arc<Self>, numbers: &[u64]) {
         let inodes: Vec<_> = {
-            let mut idle = lock(&self.idle);
+            let mut idle = self.idle.lock();
             numbers.iter().filter_map(|number| idle.remove_entry(number)).collect()
         };
         if !inodes.is_empty() {

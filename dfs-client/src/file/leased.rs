@@ -17,7 +17,6 @@ use crate::error::Result;
 use crate::file::Files;
 use crate::inode::{FileHandle, Inode, Mapped, Phase};
 use crate::lease::{Told, ToldAttr};
-use crate::mutex::lock;
 use crate::net::Net;
 
 const READ: Access = Access { read: true, write: false };
@@ -57,7 +56,7 @@ impl<N: Net> Files<N> {
             (state.is_written() || state.ops.any_in_doubt(), place)
         });
         // Held throughout, so that a callback or removal that follows the check finds the handle.
-        let mut leased = lock(&self.leased);
+        let mut leased = self.leased.lock();
         let LeasedFile { mut attr, dir, first, mut in_kernel } = self.dirs.open(ino, caller)?;
         if may_change {
             // The first read registers the handle. Many programs open a new file only to set its attributes.
@@ -99,7 +98,7 @@ impl<N: Net> Files<N> {
     }
 
     fn leased_where(&self, selects: impl Fn(&Entry) -> bool) -> Vec<FileHandle> {
-        lock(&self.leased).0.values().filter(|entry| selects(entry)).map(|entry| entry.file.clone()).collect()
+        self.leased.lock().0.values().filter(|entry| selects(entry)).map(|entry| entry.file.clone()).collect()
     }
 
     /// Handles a callback. Returns the files whose pages the kernel must drop before it is acknowledged.
@@ -131,7 +130,7 @@ impl<N: Net> Files<N> {
 
     /// Handles the release of a handle that was opened under a lease. `is_registered` is false if it never was.
     pub(super) fn release_leased(&self, file: &FileHandle, inode: &Inode, is_registered: bool) {
-        lock(&self.leased).0.remove(&(file.ino(), file.0.first_id));
+        self.leased.lock().0.remove(&(file.ino(), file.0.first_id));
         self.release_loose(file.ino(), file.0.first_id);
         if !is_registered {
             self.end_private(inode);
@@ -144,7 +143,7 @@ impl<N: Net> Files<N> {
         for file in self.leased_where(|entry| now.ms_since(entry.since) >= REGISTER_AFTER_MS) {
             self.register(&file);
         }
-        let mut leased = lock(&self.leased);
+        let mut leased = self.leased.lock();
         let done = leased.0.extract_if(.., |_, entry| {
             let is_registered = !matches!(entry.file.binding().phase, Phase::Leased | Phase::Reopening);
             std::mem::replace(&mut entry.is_done, is_registered)

@@ -7,7 +7,6 @@ use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{GrantKind, OpenClaim};
 
 use crate::file::Files;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 
 /// Each handle with whether it is open for writing.
@@ -16,7 +15,7 @@ pub(super) type Loose = BTreeMap<(Ino, Handle), bool>;
 impl<N: Net> Files<N> {
     /// Adds a writable handle whose reply came over `link`. Returns false if a resume may have dropped it.
     pub(super) fn add_loose(&self, ino: Ino, handle: Handle, link: LinkId) -> bool {
-        let mut loose = lock(&self.loose);
+        let mut loose = self.loose.lock();
         let is_open = self.session.view().link == Some(link);
         loose.extend(is_open.then_some(((ino, handle), true)));
         is_open
@@ -24,8 +23,8 @@ impl<N: Net> Files<N> {
 
     /// Returns the claims for a resume. They keep unregistered opens from being freed until they are registered.
     pub(super) fn loose_claims(&self) -> Vec<OpenClaim> {
-        let leased = lock(&self.leased);
-        let mut loose = lock(&self.loose);
+        let leased = self.leased.lock();
+        let mut loose = self.loose.lock();
         loose.extend(leased.handles().map(|key| (key, false)));
         let claim = |(&(ino, handle), &write)| OpenClaim {
             ino,
@@ -38,14 +37,14 @@ impl<N: Net> Files<N> {
     }
 
     pub(super) fn release_loose(&self, ino: Ino, handle: Handle) {
-        if lock(&self.loose).remove(&(ino, handle)).is_some() {
+        if self.loose.lock().remove(&(ino, handle)).is_some() {
             self.report_closed(ino, handle, None);
         }
     }
 
     pub(crate) fn release_all_loose(&self, ino: Ino) {
         let of_inode = (ino, Handle(0))..=(ino, Handle(u64::MAX));
-        let handles: Vec<_> = lock(&self.loose).extract_if(of_inode, |_, _| true).collect();
+        let handles: Vec<_> = self.loose.lock().extract_if(of_inode, |_, _| true).collect();
         handles.into_iter().for_each(|((ino, handle), _)| self.report_closed(ino, handle, None));
     }
 }

@@ -12,7 +12,6 @@ use crate::file::Files;
 use crate::inode::{FileHandle, Gate, Pages};
 use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 use crate::session::View;
@@ -66,13 +65,13 @@ pub(crate) struct OpenTurn<'a, N: Net> {
 
 impl<'a, N: Net> OpenTurn<'a, N> {
     pub(crate) fn begin(files: &'a Files<N>) -> OpenTurn<'a, N> {
-        OpenTurn { files, number: lock(&files.returns).begin_open() }
+        OpenTurn { files, number: files.returns.lock().begin_open() }
     }
 }
 
 impl<N: Net> Drop for OpenTurn<'_, N> {
     fn drop(&mut self) {
-        lock(&self.files.returns).end_open(self.number);
+        self.files.returns.lock().end_open(self.number);
     }
 }
 
@@ -185,7 +184,7 @@ impl<N: Net> Files<N> {
             state.grant.take(grant);
         }
         if let Some(idle) = state.handles.insert(handle, access) {
-            lock(&self.idle).remove(&idle);
+            self.idle.lock().remove(&idle);
         }
         if !held || !state.may_cache() {
             self.env.memory.free(state.drop_ahead());

@@ -17,7 +17,6 @@ use dfs_proto::planted;
 use crate::deadline::Until;
 use crate::file::Files;
 use crate::inode::{Gate, Inode, State};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
@@ -42,7 +41,7 @@ impl<N: Net> Files<N> {
             return;
         }
         if id > state.grant.last_id() {
-            lock(&self.returns).refuse(ino, id);
+            self.returns.lock().refuse(ino, id);
         }
 
         self.drain_grant(&inode, &mut state, Some(id));
@@ -53,7 +52,7 @@ impl<N: Net> Files<N> {
     /// another client keeps until this one is returned.
     fn recalled_unknown(self: &Arc<Self>, ino: Ino, id: GrantId) {
         // An earlier return, with its report of abandoned writes, may still be in flight.
-        let left = lock(&self.returns).refuse(ino, id).left;
+        let left = self.returns.lock().refuse(ino, id).left;
         if self.inodes.get(ino).is_some() {
             // An open has just installed its reply, possibly before the grant was voided.
             self.recalled(ino, id);
@@ -121,12 +120,12 @@ impl<N: Net> Files<N> {
 
     /// Voids a returned grant, which the reply to an open may still carry. A later returned grant stays recorded.
     pub(super) fn note_returned(&self, ino: Ino, id: GrantId, left: Option<u64>) {
-        lock(&self.returns).refuse(ino, id).left = left;
+        self.returns.lock().refuse(ino, id).left = left;
     }
 
     /// Returns whether this grant or a later one was returned.
     pub(super) fn is_returned(&self, ino: Ino, id: GrantId) -> bool {
-        lock(&self.returns).is_refused(ino, id)
+        self.returns.lock().is_refused(ino, id)
     }
 
     /// Sends returned grants to the master.
@@ -143,7 +142,7 @@ impl<N: Net> Files<N> {
                 .rpc
                 .warn_unless_closed(format_args!("cannot release {} grants: {error}", request.grants.len())),
         }
-        let mut returns = lock(&self.returns);
+        let mut returns = self.returns.lock();
         request.grants.iter().for_each(|(ino, grant)| returns.taken(*ino, *grant));
     }
 }

@@ -1,16 +1,16 @@
 //! Releases handles, and reports them to the master in batches.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::Release;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::deadline::Until;
 use crate::file::Files;
 use crate::inode::{FileHandle, Inode};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
 
@@ -42,7 +42,7 @@ impl<N: Net> Files<N> {
     /// Releases a handle. Its unlocks and its flush continue in the background.
     pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
         // Only now is that close known to be the final one.
-        if lock(&handle.open().seen).close_failed() {
+        if handle.open().seen.lock().close_failed() {
             self.note_loss_reported(&handle);
         }
         let open = self.unbind(&handle);
@@ -57,7 +57,7 @@ impl<N: Net> Files<N> {
         let (flushed, lockers) = {
             let mut state = inode.lock();
             state.handles.unbind(open.id);
-            state.errors.released(*lock(&open.seen));
+            state.errors.released(*open.seen.lock());
             (state.is_flushed(), state.locks.close_handle(open.id))
         };
         // The master needs the handle to apply a queued creation or commit.
@@ -101,9 +101,9 @@ impl<N: Net> Files<N> {
             self.env.memory.free(state.drop_ahead());
             let number = self.env.number();
             state.handles.mark_idle(number);
-            lock(&self.idle).insert(number, Arc::clone(inode));
+            self.idle.lock().insert(number, Arc::clone(inode));
             if state.handles.is_published() && state.may_buffer() {
-                lock(&self.releases.published).push(number);
+                self.releases.published.lock().push(number);
             }
         } else {
             self.env.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
@@ -118,7 +118,7 @@ impl<N: Net> Files<N> {
     /// Queues the release of a handle. `left` is the number of abandoned writes, if some are unreported.
     pub(super) fn report_closed(&self, ino: Ino, handle: Handle, left: Option<u64>) {
         let many = {
-            let mut list = lock(&self.releases.list);
+            let mut list = self.releases.list.lock();
             list.push((ino, handle, left));
             list.len() == 1 || list.len() >= RELEASE_BATCH
         };
@@ -143,10 +143,10 @@ impl<N: Net> Files<N> {
             if self.session.view().closed {
                 return;
             }
-            if lock(&self.releases.list).len() < RELEASE_BATCH {
+            if self.releases.list.lock().len() < RELEASE_BATCH {
                 tokio::time::sleep(RELEASE_GATHER).await;
             }
-            let published = std::mem::take(&mut *lock(&self.releases.published));
+            let published = std::mem::take(&mut *self.releases.published.lock());
             self.release_now().await;
             self.evict_idle(&published);
         }
@@ -156,7 +156,7 @@ impl<N: Net> Files<N> {
     /// prevent a grant to the waiting client.
     pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
         self.close_deferred(inode);
-        let is_unreported = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
+        let is_unreported = self.releases.list.lock().iter().any(|(ino, ..)| *ino == inode.ino);
         if is_unreported {
             self.release_now().await;
         }
@@ -164,7 +164,7 @@ impl<N: Net> Files<N> {
 
     pub(crate) async fn release_now(&self) {
         let incarnation = self.session.incarnation();
-        let list = std::mem::take(&mut *lock(&self.releases.list));
+        let list = std::mem::take(&mut *self.releases.list.lock());
         if list.is_empty() {
             return;
         }

@@ -24,7 +24,6 @@ use crate::file::leased::has_same_data;
 use crate::file::open::{OpenMode, OpenTurn};
 use crate::inode::{FileHandle, Inode, Leased, OpenFile, Phase, State};
 use crate::lease::ToldAttr;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
 
@@ -89,7 +88,7 @@ impl<N: Net> Files<N> {
                 "a lock"
             } else {
                 binding.phase = Phase::Suspended(None);
-                lock(&self.suspended).insert(&file);
+                self.suspended.lock().insert(&file);
                 continue;
             };
             log::error!(ino:%; "a descriptor lost {lost} with the session; the application must open the file again");
@@ -102,9 +101,9 @@ impl<N: Net> Files<N> {
     /// inode had taken over their unsynced chunks, so its errors can concern their writes.
     pub(super) fn pass_errors_to_suspended(&self, ino: Ino, state: &State) {
         let Some(error) = state.errors.last() else { return };
-        let files: Vec<_> = lock(&self.suspended).of(ino).cloned().collect();
+        let files: Vec<_> = self.suspended.lock().of(ino).cloned().collect();
         for file in files {
-            lock(&file.open().seen).inherit(error);
+            file.open().seen.lock().inherit(error);
         }
     }
 
@@ -112,7 +111,7 @@ impl<N: Net> Files<N> {
     pub(super) fn unbind(&self, file: &FileHandle) -> Arc<OpenFile> {
         let mut binding = file.binding();
         if std::mem::replace(&mut binding.phase, Phase::Released) != Phase::Open {
-            lock(&self.suspended).remove(file);
+            self.suspended.lock().remove(file);
         }
         Arc::clone(&binding.open)
     }
@@ -177,7 +176,7 @@ impl<N: Net> Files<N> {
 
     /// Reopens all suspended handles.
     pub(crate) async fn reopen_suspended(self: Arc<Self>) {
-        let files = lock(&self.suspended).all();
+        let files = self.suspended.lock().all();
         let mut tasks = JoinSet::new();
         for file in files {
             if tasks.len() >= REOPENS_MAX {
@@ -266,12 +265,12 @@ impl<N: Net> Files<N> {
             return false;
         }
         state.handles.bind(new.id, &file.0);
-        let seen = old_errors.carry_over(*lock(&old.seen));
-        *lock(&new.seen) = seen;
-        let limit = lock(&old.stream).limit();
-        lock(&new.stream).set_limit(limit);
+        let seen = old_errors.carry_over(*old.seen.lock());
+        *new.seen.lock() = seen;
+        let limit = old.stream.lock().limit();
+        new.stream.lock().set_limit(limit);
         (binding.open, binding.phase) = (Arc::clone(new), Phase::Open);
-        lock(&self.suspended).remove(file);
+        self.suspended.lock().remove(file);
         true
     }
 
@@ -284,7 +283,7 @@ impl<N: Net> Files<N> {
         if matches!(error, Error::Stale | Error::NotFound | Error::IsDir | Error::Loop | Error::Invalid) {
             log::warn!(ino:% = file.ino(); "cannot reopen the file: it was deleted");
             binding.phase = Phase::Failed;
-            lock(&self.suspended).remove(file);
+            self.suspended.lock().remove(file);
         } else {
             log::warn!(ino:% = file.ino(); "cannot reopen the file: {error}; the next call on it retries");
             binding.phase = Phase::Suspended(Some(error));

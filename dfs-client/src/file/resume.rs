@@ -10,7 +10,6 @@ use dfs_proto::planted;
 
 use crate::config::Ack;
 use crate::file::Files;
-use crate::mutex::lock;
 use crate::net::Net;
 
 impl<N: Net> Files<N> {
@@ -75,12 +74,12 @@ impl<N: Net> Files<N> {
     /// Drops all inodes of a session that the master has ended. The next session learns whether their last changes survived.
     pub(crate) fn drop_session(self: &Arc<Self>) {
         self.sweep_staged(true);
-        lock(&self.loose).clear();
+        self.loose.lock().clear();
         let inodes = self.inodes.take_all();
         self.io.clear_dirty();
-        lock(&self.idle).clear();
+        self.idle.lock().clear();
         let durable = self.session.log_seen().1;
-        lock(&self.returns).clear();
+        self.returns.lock().clear();
         for inode in inodes.values() {
             let mut state = inode.lock();
             state.drop_flushed_mtime();

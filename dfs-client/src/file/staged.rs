@@ -2,12 +2,13 @@
 //! master frees when this client closes it or fails. Those for regular files come with their first chunk.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, CreateStaged, CreateUnnamed, NewMode};
 use dfs_proto::note::FileNote;
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::Caller;
@@ -16,7 +17,6 @@ use crate::error::Result;
 use crate::file::{Files, Installed, OpenTurn, Opening};
 use crate::inode::{FileHandle, Gate, Pages, Phase};
 use crate::lease::ToldAttr;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
 
@@ -76,7 +76,7 @@ impl<N: Net> Files<N> {
             let mut arrived = std::pin::pin!(self.staging.arrived.notified());
             arrived.as_mut().enable();
             let (staged, more) = {
-                let mut pools = lock(&self.staging.pools);
+                let mut pools = self.staging.pools.lock();
                 let pool = pools.entry(purpose).or_default();
                 let staged = pool.ready.pop_front();
                 if staged.is_none() && has_waited && pool.in_flight == 0 {
@@ -105,7 +105,7 @@ impl<N: Net> Files<N> {
 
     /// Returns whether a request for a staged inode is in flight.
     pub(super) fn is_staging(&self) -> bool {
-        lock(&self.staging.pools).values().any(|pool| pool.in_flight > 0)
+        self.staging.pools.lock().values().any(|pool| pool.in_flight > 0)
     }
 
     fn is_usable(&self, staged: &Staged) -> bool {
@@ -120,7 +120,7 @@ impl<N: Net> Files<N> {
     async fn stage(self: Arc<Self>, purpose: Purpose, parent: Ino, caller: Caller) {
         let staged = self.request_staged(purpose.is_file, parent, caller).await;
         {
-            let mut pools = lock(&self.staging.pools);
+            let mut pools = self.staging.pools.lock();
             let pool = pools.entry(purpose).or_default();
             pool.in_flight -= 1;
             pool.ready.extend(staged);
@@ -210,7 +210,7 @@ impl<N: Net> Files<N> {
     /// Closes the staged inodes that are no longer of use, or all of them.
     pub(crate) fn sweep_staged(self: &Arc<Self>, all: bool) {
         let (now, mut dropped) = (self.env.now(), Vec::new());
-        lock(&self.staging.pools).retain(|_, pool| {
+        self.staging.pools.lock().retain(|_, pool| {
             let is_idle = all || now.ms_since(pool.used) >= IDLE_MS;
             while let Some(staged) =
                 pool.ready.pop_front_if(|staged| is_idle || now.ms_since(staged.since) >= AGE_MAX_MS)

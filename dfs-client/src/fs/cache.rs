@@ -6,15 +6,14 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::Mutex;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
 use dfs_proto::protect::USAGE_XATTR;
+use parking_lot::Mutex;
 
 use super::common::current_attr;
 use super::view::View;
-use crate::mutex::lock;
 use crate::{Error, Result, Told, ToldAttr};
 
 /// The entries in each of a table's two generations. The three tables take about 30 MiB when they are full of typical entries.
@@ -34,11 +33,11 @@ impl<K, V> Default for Table<K, V> {
 
 impl<K: Eq + Hash, V: Clone> Table<K, V> {
     fn get(&self, key: &K) -> Option<V> {
-        lock(&self.0).iter().find_map(|generation| generation.get(key)).cloned()
+        self.0.lock().iter().find_map(|generation| generation.get(key)).cloned()
     }
 
     fn insert(&self, key: K, value: V) {
-        let [young, old] = &mut *lock(&self.0);
+        let [young, old] = &mut *self.0.lock();
         if young.len() >= GENERATION_MAX {
             *old = std::mem::take(young);
         }

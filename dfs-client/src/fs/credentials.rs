@@ -1,11 +1,12 @@
 //! The user that an operation runs as, and the table from which the client gets that user's groups.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Creds;
 use dfs_proto::security::Squash;
+use parking_lot::Mutex;
 use rustix::process::{getegid, geteuid, getgroups};
 
 use crate::{Ack, Caller, Changed, Upcalls};
@@ -68,7 +69,7 @@ struct Table {
 
 impl GroupTable {
     pub(super) fn register(self: &Arc<Self>, credentials: Credentials) -> User {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         // Numbers are reused as late as possible: the client hands a prefetched file to any caller with the same one.
         let mut number = table.last.wrapping_add(1);
         while table.groups.contains_key(&number) {
@@ -77,10 +78,6 @@ impl GroupTable {
         table.last = number;
         table.groups.insert(number, credentials.groups.clone());
         User { credentials, number, table: Arc::clone(self) }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -99,7 +96,7 @@ impl Upcalls for GroupTable {
     }
 
     fn groups(&self, pid: u32) -> Option<Vec<u32>> {
-        self.lock().groups.get(&pid).cloned()
+        self.0.lock().groups.get(&pid).cloned()
     }
 }
 
@@ -119,7 +116,7 @@ impl User {
 
 impl Drop for User {
     fn drop(&mut self) {
-        self.table.lock().groups.remove(&self.number);
+        self.table.0.lock().groups.remove(&self.number);
     }
 }
 
@@ -131,11 +128,11 @@ mod tests {
     fn numbers_skip_live_users_and_entries_end_with_them() {
         let table = Arc::new(GroupTable::default());
         let first = table.register(Credentials::new(1, 1).groups([7]));
-        table.lock().last = 0;
+        table.0.lock().last = 0;
         let second = table.register(Credentials::new(1, 1).groups([8]));
         assert_eq!(table.groups(first.caller().pid), Some(vec![7]));
         assert_eq!(table.groups(second.caller().pid), Some(vec![8]));
         drop((first, second));
-        assert!(table.lock().groups.is_empty());
+        assert!(table.0.lock().groups.is_empty());
     }
 }

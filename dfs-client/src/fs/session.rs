@@ -8,11 +8,12 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dfs_proto::meta::Name;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinError, JoinHandle};
@@ -22,7 +23,6 @@ use super::common::FlagCache;
 use super::credentials::GroupTable;
 use super::error::{Cause, Error, Result};
 use crate::Client;
-use crate::mutex::lock;
 use crate::net::tcp::TcpNet;
 
 /// A client with its running operations. Dropping it ends the session in the background.
@@ -112,7 +112,7 @@ impl Session {
         operation: impl Future<Output = crate::Result<T>> + Send + 'static,
     ) -> BoxFuture<'_, Result<T, Cause>> {
         Box::pin(async move {
-            let earlier = lock(&self.abandoned).get(&uid).cloned();
+            let earlier = self.abandoned.lock().get(&uid).cloned();
             ended(earlier).await;
             let mut change = Change { session: self, uid, task: Some(self.start(operation)?) };
             let result = change.task.as_mut().expect("the task was just set").await;
@@ -125,7 +125,7 @@ impl Session {
     pub(super) fn abandon(&self, uid: u32, end: impl Future + Send + 'static) {
         let (pending, latest) = watch::channel(());
         let earlier = {
-            let mut abandoned = lock(&self.abandoned);
+            let mut abandoned = self.abandoned.lock();
             abandoned.retain(|_, changes| changes.has_changed().is_ok());
             abandoned.insert(uid, latest)
         };

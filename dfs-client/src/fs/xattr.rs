@@ -17,7 +17,6 @@ use super::listing::unless_gone;
 use super::metadata::Metadata;
 use super::view::{Kind, View};
 use crate::Error;
-use crate::mutex::lock;
 
 /// Linux's limit on the length of a name.
 const XATTR_NAME_MAX: usize = 255;
@@ -154,7 +153,7 @@ impl View {
     /// Fetches the attribute that was last read from an open file. A server reads the same one after every open, and so
     /// gets it without a round trip of its own.
     pub(super) async fn prefetch_xattr(&self, attr: &Attr) {
-        let name = lock(&self.session.last_xattr).clone();
+        let name = self.session.last_xattr.lock().clone();
         if let Some(name) = name.filter(|_| attr.xattrs && self.cached_attr(attr.ino).is_some()) {
             // The read that needs the value reports a failure.
             _ = Box::pin(self.xattr_of(attr.ino, &name)).await;

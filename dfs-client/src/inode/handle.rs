@@ -2,11 +2,12 @@
 //! belongs to one session and is replaced by `file::reopen`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, Attr};
 use dfs_proto::units::Timespec;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::{Error, Result};
 use crate::handover::{AtRisk, SavedHandle, SavedPhase};
@@ -16,7 +17,6 @@ use crate::inode::lock_quota::{LockCharge, LockQuota};
 use crate::inode::read_pattern::Stream;
 use crate::inode::state::State;
 use crate::lease::ToldAttr;
-use crate::mutex::lock;
 
 /// An open file. Clones are the same open file.
 ///
@@ -102,12 +102,12 @@ impl OpenFile {
 
     /// Returns an error of an earlier write that this handle has not reported, once.
     pub(crate) fn report(&self) -> Result<()> {
-        self.inode.lock().errors.check(&mut lock(&self.seen))
+        self.inode.lock().errors.check(&mut self.seen.lock())
     }
 
     /// Returns the same error as [`OpenFile::report`], but leaves it for the next fsync to report again.
     pub(crate) fn at_close(&self) -> Result<()> {
-        self.inode.lock().errors.at_close(&mut lock(&self.seen))
+        self.inode.lock().errors.at_close(&mut self.seen.lock())
     }
 }
 
@@ -162,7 +162,7 @@ impl FileHandle {
     pub(crate) fn save(&self) -> SavedHandle {
         let (open, phase) = (self.open(), self.binding().phase);
         let state = open.inode.lock();
-        let error = state.errors.due(*lock(&open.seen)).err().map(Error::status);
+        let error = state.errors.due(*open.seen.lock()).err().map(Error::status);
         SavedHandle {
             ino: self.0.ino,
             btime: self.0.btime,
@@ -216,7 +216,7 @@ impl FileHandle {
     }
 
     pub(crate) fn binding(&self) -> MutexGuard<'_, Binding> {
-        lock(&self.0.binding)
+        self.0.binding.lock()
     }
 
     /// Returns the most recent open. Its session may have ended.
@@ -301,7 +301,7 @@ impl FileHandle {
 
     /// Stops reads through this handle from prefetching at or beyond `end`.
     pub fn limit_read_ahead(&self, end: u64) {
-        lock(&self.open().stream).set_limit(Some(end));
+        self.open().stream.lock().set_limit(Some(end));
     }
 
     /// Returns whether the handle has failed permanently: it lost unflushed writes or a lock when its session ended, or its file

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use dfs_proto::locks::SESSION_LOCKS_MAX;
+use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::mutex::lock;
 
 /// Locked ranges and lock requests of one user. The rest of the session's limit is left for other users and for appends.
 const USER_LOCKS_MAX: usize = SESSION_LOCKS_MAX / 2;
@@ -18,7 +18,7 @@ pub(crate) struct LockQuotas(Mutex<BTreeMap<u32, Weak<AtomicUsize>>>);
 
 impl LockQuotas {
     pub(crate) fn of(&self, uid: u32) -> LockQuota {
-        let mut users = lock(&self.0);
+        let mut users = self.0.lock();
         let used = users.get(&uid).and_then(Weak::upgrade).unwrap_or_else(|| {
             users.retain(|_, used| used.strong_count() > 0);
             let used = Arc::default();

@@ -2,12 +2,10 @@
 //!
 //! A file has a pool of its own if it has no name, if its pool is not known yet, or if the master predates pools.
 
-use std::sync::Mutex;
-
 use dfs_proto::protect::{Allowance, PoolId};
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 
-use crate::mutex::lock;
 use crate::net::LinkId;
 
 #[derive(Debug, Default)]
@@ -42,7 +40,7 @@ impl Pool {
 
     /// Debits `bytes` if the allowance covers them.
     pub(crate) fn take(&self, bytes: u64, now: Micros) -> bool {
-        let mut credit = lock(&self.credit);
+        let mut credit = self.credit.lock();
         let is_covered = bytes <= credit.left && now < credit.expires;
         if is_covered {
             credit.left -= bytes;
@@ -53,7 +51,7 @@ impl Pool {
 
     /// Reduces the rest of the allowance to at most `bytes`, and returns it with the sum of all debits.
     pub(crate) fn keep_at_most(&self, bytes: u64) -> (u64, u64) {
-        let mut credit = lock(&self.credit);
+        let mut credit = self.credit.lock();
         (credit.left, credit.renew_at) = (credit.left.min(bytes), None);
         (credit.left, credit.spent)
     }
@@ -65,13 +63,13 @@ impl Pool {
 
     /// Adopts the allowance of an open that was sent at `sent`. It is not renewed ahead, since most files are small.
     pub(crate) fn start(&self, allowance: Allowance, sent: Micros) {
-        let mut credit = lock(&self.credit);
+        let mut credit = self.credit.lock();
         (credit.left, credit.expires, credit.renew_at) = (allowance.bytes, end_of(allowance, sent), None);
     }
 
     /// Adopts a requested allowance. `spent` was the sum of all debits at the time of the request.
     pub(crate) fn renew(&self, allowance: Allowance, sent: Micros, spent: u64) {
-        let (mut credit, expires) = (lock(&self.credit), end_of(allowance, sent));
+        let (mut credit, expires) = (self.credit.lock(), end_of(allowance, sent));
         credit.left = allowance.bytes.saturating_sub(credit.spent.wrapping_sub(spent));
         credit.renew_at = Some((allowance.bytes / 2, Micros(sent.0.midpoint(expires.0))));
         (credit.expires, credit.is_full) = (expires, false);
@@ -79,29 +77,29 @@ impl Pool {
 
     /// Returns true, once per allowance, when half of its bytes or of its time are used and some bytes are left.
     pub(crate) fn take_renewal(&self, now: Micros) -> bool {
-        let mut credit = lock(&self.credit);
+        let mut credit = self.credit.lock();
         let left = credit.left;
         credit.renew_at.take_if(|(bytes, time)| left > 0 && (left < *bytes || now >= *time)).is_some()
     }
 
     pub(crate) fn note_full(&self) {
-        lock(&self.credit).is_full = true;
+        self.credit.lock().is_full = true;
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        lock(&self.credit).is_full
+        self.credit.lock().is_full
     }
 
     pub(crate) fn has_expired(&self, now: Micros) -> bool {
-        now >= lock(&self.credit).expires
+        now >= self.credit.lock().expires
     }
 
     pub(crate) fn reserved_on(&self) -> Option<LinkId> {
-        lock(&self.credit).reserved_on
+        self.credit.lock().reserved_on
     }
 
     pub(crate) fn set_reserved_on(&self, link: Option<LinkId>) {
-        lock(&self.credit).reserved_on = link;
+        self.credit.lock().reserved_on = link;
     }
 }
 

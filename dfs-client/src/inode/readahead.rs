@@ -3,15 +3,15 @@
 //! Invariant: each window is charged to the memory budget once. The methods that remove windows return the bytes to free.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_proto::ids::Handle;
 use dfs_proto::units::ChunkSize;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::memory::FarBytes;
-use crate::mutex::lock;
 use crate::split::window;
 
 /// One read-ahead window.
@@ -40,7 +40,7 @@ impl Slot {
     }
 
     pub(crate) fn is_pending(&self) -> bool {
-        matches!(*lock(&self.state), Fetched::Pending)
+        matches!(*self.state.lock(), Fetched::Pending)
     }
 
     /// Returns the bytes that the window counts against the memory budget.
@@ -50,7 +50,7 @@ impl Slot {
 
     /// Returns at most `len` bytes from `offset`, if the window has arrived.
     pub(crate) fn ready(&self, offset: u64, len: u64) -> Option<Bytes> {
-        match &*lock(&self.state) {
+        match &*self.state.lock() {
             Fetched::Ready(bytes) => Some(self.clip(bytes, offset, len)),
             Fetched::Pending | Fetched::Failed => None,
         }
@@ -61,7 +61,7 @@ impl Slot {
         loop {
             let mut done = std::pin::pin!(self.done.notified());
             done.as_mut().enable();
-            match &*lock(&self.state) {
+            match &*self.state.lock() {
                 Fetched::Ready(bytes) => return Some(self.clip(bytes, offset, len)),
                 Fetched::Failed => return None,
                 Fetched::Pending => {}
@@ -92,7 +92,7 @@ impl Slot {
 
     /// Ends the fetch and wakes its readers. `None` means that it failed.
     pub(crate) fn complete(&self, bytes: Option<Bytes>) {
-        *lock(&self.state) = bytes.map_or(Fetched::Failed, Fetched::Ready);
+        *self.state.lock() = bytes.map_or(Fetched::Failed, Fetched::Ready);
         self.done.notify_waiters();
     }
 }

@@ -1,13 +1,13 @@
 //! The inode table: the live inodes of the current session.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkSize;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::inode::Inode;
-use crate::mutex::lock;
 
 #[derive(Debug, Default)]
 pub(crate) struct InodeTable(Mutex<BTreeMap<Ino, Arc<Inode>>>);
@@ -17,25 +17,25 @@ pub(crate) struct TableGuard<'a>(MutexGuard<'a, BTreeMap<Ino, Arc<Inode>>>);
 
 impl InodeTable {
     pub(crate) fn get(&self, ino: Ino) -> Option<Arc<Inode>> {
-        lock(&self.0).get(&ino).cloned()
+        self.0.lock().get(&ino).cloned()
     }
 
     /// Returns a snapshot of all inodes, in order of their numbers.
     pub(crate) fn all(&self) -> Vec<Arc<Inode>> {
-        lock(&self.0).values().cloned().collect()
+        self.0.lock().values().cloned().collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.0).is_empty()
+        self.0.lock().is_empty()
     }
 
     /// Empties the table.
     pub(crate) fn take_all(&self) -> BTreeMap<Ino, Arc<Inode>> {
-        std::mem::take(&mut lock(&self.0))
+        std::mem::take(&mut self.0.lock())
     }
 
     pub(crate) fn lock(&self) -> TableGuard<'_> {
-        TableGuard(lock(&self.0))
+        TableGuard(self.0.lock())
     }
 }
 

@@ -19,7 +19,6 @@ use crate::error::Result;
 use crate::inode::{Gate, Inode};
 use crate::io::Io;
 use crate::io::writeback::Extra;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::permission::SPECIAL;
 
@@ -118,7 +117,7 @@ impl<N: Net> Io<N> {
         let first = state.writeback.start_timer(|| now);
         drop(state);
         if first {
-            lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
+            self.dirty.lock().insert(inode.ino, Arc::clone(inode));
         }
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
         Some((shown, batch.map(|batch| async move { io.write_batch(&inode, batch).await })))

@@ -6,12 +6,13 @@
 //! A pause names inode numbers, so it also covers a file whose open has not completed here.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{PAUSE_LEASE_MS, Pause, Paused};
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::deadline::Until;
@@ -19,7 +20,6 @@ use crate::env::Env;
 use crate::error::Error;
 use crate::inode::{Inode, InodeTable, State};
 use crate::io::Io;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::rpc::Scope;
 use crate::session::Session;
@@ -68,7 +68,7 @@ impl<N: Net> Pauses<N> {
     /// changes after a `false`.
     pub(super) fn is_paused(&self, inode: &Inode, _locked: &State) -> bool {
         self.any.load(Ordering::Acquire)
-            && lock(&self.all).values().any(|entry| entry.inos.contains(&inode.ino))
+            && self.all.lock().values().any(|entry| entry.inos.contains(&inode.ino))
     }
 
     /// Ends all pauses.
@@ -84,7 +84,7 @@ impl<N: Net> Pauses<N> {
 
     fn end_pauses(&self, ends: impl Fn(&Key, &Entry) -> bool) {
         let ended: Vec<_> = {
-            let mut all = lock(&self.all);
+            let mut all = self.all.lock();
             let ended = all.extract_if(.., |key, entry| ends(key, entry)).collect();
             self.any.store(!all.is_empty(), Ordering::Release);
             ended
@@ -103,7 +103,7 @@ impl<N: Net> Io<N> {
         let (key, expires) = ((link, number), self.env.now().plus_ms(PAUSE_LEASE_MS));
         let running = Flush::Running(self.env.number());
         let before = {
-            let mut all = lock(&self.pauses.all);
+            let mut all = self.pauses.all.lock();
             self.pauses.any.store(true, Ordering::Release);
             let new = || Entry { inos: inos.iter().copied().collect(), expires, flush: Flush::Due };
             let entry = all.entry(key).or_insert_with(new);
@@ -118,7 +118,7 @@ impl<N: Net> Io<N> {
         self.env.spawn(async move {
             if before == Flush::Due {
                 let flush = io.flush_paused(&inos).await;
-                let mut all = lock(&io.pauses.all);
+                let mut all = io.pauses.all.lock();
                 if let Some(entry) = all.get_mut(&key).filter(|entry| entry.flush == running) {
                     entry.flush = flush;
                 }
@@ -153,7 +153,7 @@ impl<N: Net> Io<N> {
 
     /// Reports the state of a pause once. If the report is lost, the master repeats the pause.
     async fn report_pause(&self, key: Key) {
-        let flush = lock(&self.pauses.all).get(&key).map(|entry| entry.flush);
+        let flush = self.pauses.all.lock().get(&key).map(|entry| entry.flush);
         let Some(flush) = flush.filter(|_| self.session.view().link == Some(key.0)) else { return };
         let paused = Paused { number: key.1, flushed: flush == Flush::Done };
         if let Err(error) =

@@ -10,7 +10,6 @@ use tokio::task::JoinSet;
 use crate::deadline::Until;
 use crate::inode::{Inode, Pool};
 use crate::io::Io;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::rpc::Scope;
 
@@ -20,7 +19,7 @@ impl<N: Net> Io<N> {
     /// Returns the shared pool with this id, or without one a pool for one file.
     pub(crate) fn pool(&self, id: Option<PoolId>) -> Arc<Pool> {
         let new = || Arc::new(Pool::new(id));
-        id.map_or_else(new, |id| Arc::clone(lock(&self.pools).entry(id).or_insert_with(new)))
+        id.map_or_else(new, |id| Arc::clone(self.pools.lock().entry(id).or_insert_with(new)))
     }
 
     /// Returns the bytes that a shared pool's files have accepted, and that the master does not count yet.
@@ -116,7 +115,7 @@ impl<N: Net> Io<N> {
         let (now, link) = (self.env.now(), self.session.view().link);
         let is_reserved = |pool: &Pool| link.is_some() && pool.reserved_on() == link;
         let expired: Vec<Arc<Pool>> = {
-            let mut pools = lock(&self.pools);
+            let mut pools = self.pools.lock();
             pools.retain(|_, pool| Arc::strong_count(pool) > 1 || is_reserved(pool));
             pools.values().filter(|pool| is_reserved(pool) && pool.has_expired(now)).cloned().collect()
         };

@@ -11,7 +11,6 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Held, Inode, OpenFile, Slot, State};
 use crate::io::Io;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 use crate::split::{Piece, pieces};
@@ -33,7 +32,7 @@ struct Start {
 impl<N: Net> Io<N> {
     /// Records a read in the handle's access pattern, and starts the read-ahead that it suggests.
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
-        let plan = lock(&open.stream).read(offset, len, state.size.visible());
+        let plan = open.stream.lock().read(offset, len, state.size.visible());
         if let Some(plan) = plan.filter(|_| !self.env.reads_in_bulk()) {
             self.run_ahead(&open.inode, state, (offset, len), (open.id, plan));
         }

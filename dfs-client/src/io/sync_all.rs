@@ -17,7 +17,6 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::Unsynced;
 use crate::io::Io;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
 
@@ -103,7 +102,7 @@ impl<N: Net> Io<N> {
         let in_table = self.inodes.all().into_iter();
         let mut lost: BTreeMap<Ino, u64> =
             in_table.filter_map(|inode| Some((inode.ino, inode.lock().errors.unreported_count()?))).collect();
-        for ino in lock(&self.unsynced).losses() {
+        for ino in self.unsynced.lock().losses() {
             lost.entry(ino).or_insert(1);
         }
         lost
@@ -113,13 +112,13 @@ impl<N: Net> Io<N> {
     pub(crate) fn has_unsynced_changes(&self) -> bool {
         let durable = self.session.log_seen().1;
         self.inodes.all().iter().any(|inode| inode.lock().sync.last_change() > durable)
-            || lock(&self.unsynced).has_change_after(durable)
+            || self.unsynced.lock().has_change_after(durable)
     }
 
     fn unsynced_files(&self) -> Vec<FileChunks> {
         // An inode that is evicted meanwhile is listed twice, and one that is reopened in the second pass.
         let mut files = self.unsynced_in_table();
-        files.extend(lock(&self.unsynced).files());
+        files.extend(self.unsynced.lock().files());
         files.extend(self.unsynced_in_table());
         let by_ino: BTreeMap<Ino, FileChunks> = files.into_iter().map(|file| (file.ino, file)).collect();
         by_ino.into_values().collect()
@@ -199,7 +198,7 @@ impl<N: Net> Io<N> {
         // These locks keep an eviction or an open from moving the state meanwhile.
         let inodes = self.inodes.lock();
         let Some(mut state) = inodes.get(ino).map(crate::inode::Inode::lock) else {
-            return lock(&self.unsynced).end_chunk_sync(ino, synced, version, is_lost);
+            return self.unsynced.lock().end_chunk_sync(ino, synced, version, is_lost);
         };
         // An fsync may have found and reported the loss meanwhile.
         if is_lost && state.sync.has_write_since(synced) {

@@ -22,7 +22,6 @@ use crate::handover::{SavedUnsynced, SyncRisk};
 use crate::inode::{Inode, State, Unsynced};
 use crate::io::Io;
 use crate::io::sync_all::FileChunks;
-use crate::mutex::lock;
 use crate::net::Net;
 
 /// The number of changed inodes at which the durable ones are pruned.
@@ -252,7 +251,7 @@ impl<N: Net> Io<N> {
         };
         let mut saved: Vec<_> = self.inodes.all().into_iter().map(of_inode).collect();
         let durable = self.session.log_seen().1;
-        let UnsyncedFiles { chunks, changes, .. } = &*lock(&self.unsynced);
+        let UnsyncedFiles { chunks, changes, .. } = &*self.unsynced.lock();
         saved.extend(
             chunks.iter().map(|(ino, all)| SavedUnsynced(*ino, saved_chunks(all), LogIndex(0), false)),
         );
@@ -283,7 +282,7 @@ impl<N: Net> Io<N> {
         // These locks keep an eviction or an open from moving the state meanwhile.
         let inodes = self.inodes.lock();
         let state = inodes.get(ino).map(Inode::lock);
-        let table = lock(&self.unsynced);
+        let table = self.unsynced.lock();
         let mut chunks = state.as_ref().map(|state| state.sync.unsynced()).unwrap_or_default();
         chunks.extend(table.chunks.get(&ino).into_iter().flatten());
         let mut change = table.changes.get(&ino).copied().unwrap_or_default();
@@ -297,7 +296,7 @@ impl<N: Net> Io<N> {
     /// Adopts a predecessor's [`Io::save_unsynced`], as if all its inodes had been evicted.
     pub(crate) fn restore_all_unsynced(&self, saved: Vec<SavedUnsynced>) {
         let durable = self.session.log_seen().1;
-        let mut table = lock(&self.unsynced);
+        let mut table = self.unsynced.lock();
         for SavedUnsynced(ino, chunks, last, lost) in saved {
             let unsynced = |(chunk, index, since)| Unsynced { chunk, index, since, last: 1 };
             table.add_chunks(ino, chunks.into_iter().map(unsynced));
@@ -307,12 +306,12 @@ impl<N: Net> Io<N> {
 
     /// Drops the record of a loss that a handle has reported.
     pub(crate) fn forget_loss(&self, ino: Ino) {
-        lock(&self.unsynced).changes.entry(ino).and_modify(|change| change.lost = false);
+        self.unsynced.lock().changes.entry(ino).and_modify(|change| change.lost = false);
     }
 
     /// Starts syncing the oldest entries if there are too many.
     pub(crate) fn trim_unsynced(self: &Arc<Self>) {
-        if lock(&self.unsynced).begin_syncing(self.env.config.owed_files) {
+        if self.unsynced.lock().begin_syncing(self.env.config.owed_files) {
             self.env.spawn(Arc::clone(self).sync_excess());
         }
     }
@@ -321,11 +320,11 @@ impl<N: Net> Io<N> {
         let mut tasks = JoinSet::new();
         loop {
             let more = tasks.len() < SYNCS_MAX && !self.session.view().closed;
-            let due = if more { lock(&self.unsynced).due(self.env.config.owed_files) } else { None };
+            let due = if more { self.unsynced.lock().due(self.env.config.owed_files) } else { None };
             if let Some(due) = due {
                 tasks.spawn_on(trace::carry(Arc::clone(&self).sync_evicted(due)), &self.env.runtime);
             } else if tasks.join_next().await.is_none() {
-                lock(&self.unsynced).is_syncing = false;
+                self.unsynced.lock().is_syncing = false;
                 return;
             }
         }
@@ -367,7 +366,7 @@ impl<N: Net> Io<N> {
             // An immediate refusal must not cause an immediate retry.
             tokio::time::sleep_until(late).await;
         }
-        lock(&self.unsynced).end_sync(ino, number, left);
+        self.unsynced.lock().end_sync(ino, number, left);
     }
 }
 

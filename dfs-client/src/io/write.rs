@@ -16,7 +16,6 @@ use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Gate, Inode, OpenFile, Span};
 use crate::io::Io;
 use crate::io::writeback::SCATTERED_MAX;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 use crate::split::pieces;
@@ -87,7 +86,7 @@ impl<N: Net> Io<N> {
             return Err(Error::BadHandle);
         }
         let state = open.inode.lock();
-        state.errors.at_write(&mut lock(&open.seen))?;
+        state.errors.at_write(&mut open.seen.lock())?;
         if state.is_dead() {
             return Err(Error::Stale);
         }

@@ -13,7 +13,6 @@ use crate::error::{Error, Result};
 use crate::inode::{Batch, Inode, State, SyncedChunk, Unsynced};
 use crate::io::Io;
 use crate::lease::ToldAttr;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
@@ -63,7 +62,7 @@ impl<N: Net> Io<N> {
     /// Adds the inode to the dirty list, so that it is flushed in time.
     pub(super) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
         if state.writeback.start_timer(|| self.env.now()) {
-            lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
+            self.dirty.lock().insert(inode.ino, Arc::clone(inode));
         }
     }
 
@@ -294,7 +293,7 @@ impl<N: Net> Io<N> {
         state.end_commit(scope, (extra.synced, extra.synced_size), &reply);
         if state.is_flushed() {
             state.writeback.mark_clean();
-            lock(&self.dirty).remove(&inode.ino);
+            self.dirty.lock().remove(&inode.ino);
         }
         Ok(Some(ToldAttr { attr: reply.body, told: reply.told }))
     }
@@ -306,7 +305,7 @@ impl<N: Net> Io<N> {
             let mut state = inode.lock();
             if state.is_dead() || state.is_flushed() {
                 state.writeback.mark_clean();
-                lock(&self.dirty).remove(&inode.ino);
+                self.dirty.lock().remove(&inode.ino);
                 continue;
             }
             if !state.writeback.take_due(now, WRITE_BACK_AFTER_US) {

@@ -5,7 +5,6 @@ use dfs_proto::protect::USAGE_XATTR;
 
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::mutex::lock;
 use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
@@ -39,7 +38,7 @@ impl<N: Net> Namespace<N> {
     pub(crate) async fn master_has_quotas(&self, until: Until) -> Result<bool> {
         loop {
             let (link, _) = self.rpc.link(until).await?;
-            if let Some((_, known)) = lock(&self.has_quotas).filter(|(probed, _)| *probed == link) {
+            if let Some((_, known)) = self.has_quotas.lock().filter(|(probed, _)| *probed == link) {
                 return Ok(known);
             }
             let probe = Getxattr { ino: self.env.net.export().root, name: Name::from(USAGE_XATTR) };
@@ -48,7 +47,7 @@ impl<N: Net> Namespace<N> {
                 Err(Refused::Final(Error::NoData | Error::NotSupported | Error::Stale)) => false,
                 Err(refused) => return Err(refused.into()),
             };
-            *lock(&self.has_quotas) = Some((link, known));
+            *self.has_quotas.lock() = Some((link, known));
         }
     }
 }

@@ -1,17 +1,17 @@
 //! Directory handles: listing and fsync. Pages of the maximum size are fetched from the master, the next while one is
 //! being read.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::{Commit, DirEntry};
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 
 use crate::cache::{FRESH, Page};
 use crate::error::{Error, Result};
 use crate::lease::Told;
-use crate::mutex::lock;
 use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
@@ -74,7 +74,7 @@ impl<N: Net> Namespace<N> {
             return Ok(page);
         }
         let is_next =
-            lock(&dir.inner.pages).current.as_ref().is_some_and(|page| page.last_cookie() == cookie);
+            dir.inner.pages.lock().current.as_ref().is_some_and(|page| page.last_cookie() == cookie);
         if cookie != 0 && is_next {
             // Wait for a prefetch in flight instead of repeating it.
             drop(dir.inner.fetching.lock().await);
@@ -96,7 +96,7 @@ impl<N: Net> Namespace<N> {
         }
         let page = Arc::new(page);
         {
-            let mut pages = lock(&dir.inner.pages);
+            let mut pages = dir.inner.pages.lock();
             pages.current = Some(Arc::clone(&page));
             pages.next = None;
         }
@@ -116,7 +116,7 @@ impl<N: Net> Namespace<N> {
             self.is_leased(dir.inner.ino, page, at, called).then(|| (Arc::clone(page), at))
         };
         let found = {
-            let mut pages = lock(&dir.inner.pages);
+            let mut pages = dir.inner.pages.lock();
             if let Some(next) = pages.next.as_ref().and_then(usable) {
                 pages.current = pages.next.take();
                 Some(next)
@@ -195,7 +195,7 @@ impl<N: Net> Namespace<N> {
             return;
         }
         let Ok(fetching) = Arc::clone(&dir.inner.fetching).try_lock_owned() else { return };
-        if lock(&dir.inner.pages).next.is_some() {
+        if dir.inner.pages.lock().next.is_some() {
             return;
         }
         let (namespace, dir, page) = (Arc::clone(self), dir.clone(), Arc::clone(page));
@@ -204,7 +204,7 @@ impl<N: Net> Namespace<N> {
             if let Ok(next) = &next {
                 namespace.prefetch.listed(dir.inner.ino, false, &next.entries, next.end);
             }
-            let mut pages = lock(&dir.inner.pages);
+            let mut pages = dir.inner.pages.lock();
             // Discarded if the listing was rewound since, because it would lack names created before the rewind.
             if pages.current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &page)) {
                 // The request for that page will report a failure.
@@ -217,7 +217,7 @@ impl<N: Net> Namespace<N> {
     /// Returns whether the names in the part at `at` are still valid. Otherwise each name and its attributes would need
     /// a lookup. The part may lack names that other clients have created since the listing began, as POSIX allows.
     fn is_leased(&self, dir: Ino, page: &Page, at: usize, now: Micros) -> bool {
-        let leases = lock(&self.leases);
+        let leases = self.leases.lock();
         let is_trusted = |ino| !leases.trust(ino, page.told, now).is_zero();
         let is_valid = |entry: &DirEntry| entry.attr.is_some() && is_trusted(entry.ino);
         is_trusted(dir)
@@ -229,7 +229,7 @@ impl<N: Net> Namespace<N> {
         let age = page.age(called);
         // A page that was fetched for this call may be served even without a lease.
         if !age.is_zero() {
-            let (leases, now) = (lock(&self.leases), self.env.now());
+            let (leases, now) = (self.leases.lock(), self.env.now());
             for entry in &mut entries {
                 // The caller looks up an entry that has changed since.
                 entry.attr.take_if(|_| leases.trust(entry.ino, page.told, now).is_zero());

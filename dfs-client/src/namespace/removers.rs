@@ -13,7 +13,6 @@ use dfs_proto::protect::{Intent, OPEN_FILES_MAX, RemoveName, Remover};
 
 use crate::config::{Caller, Process};
 use crate::inode::{Descriptor, FileHandle, Phase};
-use crate::mutex::lock;
 use crate::namespace::Namespace;
 use crate::net::Net;
 
@@ -87,7 +86,7 @@ impl<N: Net> Namespace<N> {
         else {
             return;
         };
-        let mut removers = lock(&self.removers);
+        let mut removers = self.removers.lock();
         if let Some(dir) = dir {
             *removers.visits.touch((id, dir)) = Visit::Wrote;
         }
@@ -102,11 +101,11 @@ impl<N: Net> Namespace<N> {
 
     fn note_visit(&self, pid: u32, dir: Ino, change: impl FnOnce(Visit) -> Visit) {
         // A mount that is only read needs no process information.
-        if lock(&self.removers).writers.new.is_empty() {
+        if self.removers.lock().writers.new.is_empty() {
             return;
         }
         let Some(Process { id, .. }) = self.env.upcalls.process(pid) else { return };
-        let mut removers = lock(&self.removers);
+        let mut removers = self.removers.lock();
         if removers.writers.get(&id).is_some() {
             let visit = removers.visits.touch((id, dir));
             *visit = change(*visit);
@@ -124,7 +123,7 @@ impl<N: Net> Namespace<N> {
         let plain = RemoveName { parent, name, creds, remover: None, has_listed: false, open: Vec::new() };
         let Some(Process { id, family }) = self.env.upcalls.process(pid) else { return plain };
         let (visit, writes, open) = {
-            let removers = lock(&self.removers);
+            let removers = self.removers.lock();
             let writer = removers.writers.get(&id);
             let open = writer.filter(|_| !IS_DIR).map(|writer| writer.open.clone()).unwrap_or_default();
             (removers.visits.get(&(id, parent)).copied(), writer.map_or(0, |writer| writer.writes), open)

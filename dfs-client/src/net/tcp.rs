@@ -8,7 +8,7 @@ mod holder;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dfs_proto::chunk::durable_if_offered;
@@ -23,11 +23,11 @@ use dfs_proto::request::Op;
 use dfs_proto::security::{Export, PrincipalRole};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
 use self::holder::Holder;
 use crate::client::Client;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net, NetError, Notice, Notices, Peer};
 
 /// The settings of a [`TcpNet`].
@@ -221,7 +221,7 @@ impl Net for TcpNet {
             }
         }
         let link = LinkId(conn.id());
-        lock(&inner.links).insert(link, conn);
+        inner.links.lock().insert(link, conn);
         Ok(link)
     }
 
@@ -230,7 +230,7 @@ impl Net for TcpNet {
     }
 
     fn hang_up(&self, link: LinkId) {
-        if let Some(conn) = lock(&self.inner.links).remove(&link) {
+        if let Some(conn) = self.inner.links.lock().remove(&link) {
             conn.close();
         }
     }
@@ -241,7 +241,7 @@ impl Net for TcpNet {
 
     async fn call(&self, to: &Peer, out: Outgoing, deadline: Duration) -> Result<Frame, NetError> {
         let conn = match to {
-            Peer::Master(link) => lock(&self.inner.links).get(link).cloned().ok_or(NetError::Closed)?,
+            Peer::Master(link) => self.inner.links.lock().get(link).cloned().ok_or(NetError::Closed)?,
             Peer::Server(addr) => self.inner.server(addr).await?,
         };
         let out = if out.op == Op::Write { durable_if_offered(out, conn.peer()) } else { out };
@@ -266,7 +266,7 @@ impl Inner {
     /// for which the link's capabilities are not valid.
     fn follow_credential(&self) {
         if self.holder.is_replaced(&self.keyring) {
-            lock(&self.links).values().for_each(Conn::close);
+            self.links.lock().values().for_each(Conn::close);
         }
     }
 
@@ -285,7 +285,7 @@ impl Inner {
             return dial_error(error);
         }
         let why = cause.to_string();
-        if lock(&self.denials).insert(server, why.clone()).as_ref() != Some(&why) {
+        if self.denials.lock().insert(server, why.clone()).as_ref() != Some(&why) {
             log::warn!("cannot use chunk server {server}: {why}");
         }
         NetError::Status(Status::NotServing, why)
@@ -314,7 +314,7 @@ impl Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.servers.close_all();
-        lock(&self.links).values().for_each(Conn::close);
+        self.links.lock().values().for_each(Conn::close);
     }
 }
 

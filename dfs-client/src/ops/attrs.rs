@@ -10,7 +10,6 @@ use crate::config::{Caller, SetAttrs};
 use crate::error::{Error, Result, check_live};
 use crate::inode::{FileHandle, Gate, Inode};
 use crate::lease::ToldAttr;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
@@ -39,7 +38,7 @@ impl<N: Net> Client<N> {
             shared.rpc.call_in(&Getattr { ino }, Scope::Any, shared.env.default_deadline()).await?;
         shared.cache.note_attr(&attr, told);
         if attr.kind == FileKind::Dir {
-            lock(&shared.leases).note_dir_lease(ino, told, shared.env.now());
+            shared.leases.lock().note_dir_lease(ino, told, shared.env.now());
         }
         let Some(inode) = inode else { return Ok(ToldAttr { attr, told }) };
         let mut state = inode.lock();

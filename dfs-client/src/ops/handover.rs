@@ -13,7 +13,6 @@ use crate::config::{Config, Upcalls};
 use crate::deadline::Until;
 use crate::handover::{Handover, SavedDirs, SavedSession, SyncRisk};
 use crate::inode::FileHandle;
-use crate::mutex::lock;
 use crate::net::{NOTICES_MAX, Net};
 use crate::shared::Shared;
 
@@ -95,7 +94,7 @@ impl<N: Net> Client<N> {
     /// An outdated result is safe in [`Handover::after_crash`]. After [`Client::term`] has changed, it can cause a needless error.
     #[must_use]
     pub fn sync_risks(&self, ino: Ino) -> Vec<SyncRisk> {
-        let _stable = lock(&self.shared.session_change);
+        let _stable = self.shared.session_change.lock();
         self.shared.io.sync_risks(ino)
     }
 

@@ -15,7 +15,6 @@ use crate::deadline::Until;
 use crate::dirs::{NewEntry, is_plain_name};
 use crate::error::{Error, Result};
 use crate::lease::{Found, Told, ToldAttr};
-use crate::mutex::lock;
 use crate::namespace::NameChange;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
@@ -55,15 +54,15 @@ impl<N: Net> Client<N> {
 
     async fn request_lookup(&self, parent: Ino, name: &[u8], caller: Caller, until: Until) -> Result<Found> {
         let shared = &self.shared;
-        let count = lock(&shared.leases).count();
+        let count = shared.leases.lock().count();
         let (entry, told, index) = match self.send_lookup(parent, name, caller, until).await {
             Err(Error::NotFound) => {
-                return Ok(Found::Nothing(lock(&shared.leases).nothing_found(parent, count)));
+                return Ok(Found::Nothing(shared.leases.lock().nothing_found(parent, count)));
             }
             reply => reply?,
         };
         {
-            let (mut leases, now) = (lock(&shared.leases), shared.env.now());
+            let (mut leases, now) = (shared.leases.lock(), shared.env.now());
             leases.note_dir_lease(parent, told, now);
             if let Some(dir) = entry.as_ref().filter(|entry| entry.kind == FileKind::Dir) {
                 leases.note_dir_lease(dir.ino, told, now);

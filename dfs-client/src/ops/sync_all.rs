@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::client::Client;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::mutex::lock;
 use crate::net::Net;
 
 /// The most files that the log names for one call.
@@ -29,7 +28,7 @@ impl<N: Net> Client<N> {
         }
         let mut lost = shared.io.unreported_losses();
         shared.namespace.unreported_losses().into_iter().for_each(|ino| _ = lost.entry(ino).or_insert(1));
-        let mut reported = lock(&shared.losses_reported);
+        let mut reported = shared.losses_reported.lock();
         let new: Vec<_> =
             lost.iter().filter(|(ino, count)| reported.get(ino) < Some(count)).map(|(ino, _)| *ino).collect();
         for ino in new.iter().take(LOSSES_LOGGED) {

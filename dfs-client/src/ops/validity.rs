@@ -6,7 +6,6 @@ use dfs_proto::ids::Ino;
 
 use crate::client::{CacheState, Client};
 use crate::lease::{Found, Told};
-use crate::mutex::lock;
 use crate::net::Net;
 
 impl<N: Net> Client<N> {
@@ -30,7 +29,7 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
         let now = self.shared.env.now();
-        lock(&self.shared.leases).trust_name(dir, told, now)
+        self.shared.leases.lock().trust_name(dir, told, now)
     }
 
     /// Returns how much longer the names of a listing are valid, provided that their inodes' attributes are. Changes to
@@ -38,7 +37,7 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn trust_listed(&self, dir: Ino, told: Told) -> Duration {
         let now = self.shared.env.now();
-        lock(&self.shared.leases).trust_listed(dir, told, now)
+        self.shared.leases.lock().trust_listed(dir, told, now)
     }
 
     /// Returns the directory's lease if `name` is known not to exist. A kernel must not cache the absence for longer:

@@ -23,7 +23,6 @@ use crate::deadline::Until;
 use crate::file::{OpenMode, OpenTurn};
 use crate::inode::{FileHandle, Gate, Plan};
 use crate::lease::Told;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::prefetch::Prefetch;
 use crate::prefetch::open::predict::Reader;
@@ -76,7 +75,7 @@ impl<N: Net> Prefetch<N> {
     /// Returns the file if it was prefetched for this caller. Also reports the open to the predictor.
     pub(crate) async fn take_open(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
         let (opening, mut next, is_fast) = {
-            let mut opens = lock(&self.opens);
+            let mut opens = self.opens.lock();
             opens.caller = caller;
             (opens.files.remove(&ino), opens.reader.opened(ino), opens.reader.is_fast())
         };
@@ -96,7 +95,7 @@ impl<N: Net> Prefetch<N> {
         if self.is_as_opened(&file, told) {
             // The application opens the file only now, so earlier errors do not concern it.
             let now = file.open().inode.lock().errors.now();
-            *lock(&file.open().seen) = now;
+            *file.open().seen.lock() = now;
             return Some(file);
         }
         self.files.release(file);
@@ -106,7 +105,7 @@ impl<N: Net> Prefetch<N> {
     /// Reports a page of a listing to the predictor. `starts` and `ends` mark the first and the last page.
     pub(crate) fn listed(self: &Arc<Self>, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) {
         let (next, caller) = {
-            let mut opens = lock(&self.opens);
+            let mut opens = self.opens.lock();
             (opens.reader.listed(dir, starts, entries, ends), opens.caller)
         };
         self.prefetch_files(next, caller);
@@ -114,13 +113,13 @@ impl<N: Net> Prefetch<N> {
 
     /// See [`Reader::in_order`].
     pub(super) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
-        lock(&self.opens).reader.in_order(entries, kind)
+        self.opens.lock().reader.in_order(entries, kind)
     }
 
     /// Closes a prefetched file that was removed. The application is deleting the directory's files, not reading them.
     pub(crate) fn was_removed(&self, ino: Ino) {
         let opening = {
-            let mut opens = lock(&self.opens);
+            let mut opens = self.opens.lock();
             let opening = opens.files.remove(&ino);
             if opening.is_some() {
                 opens.reader.note_misprediction();
@@ -147,7 +146,7 @@ impl<N: Net> Prefetch<N> {
         let mut tasks = Vec::with_capacity(files.len());
         let now = self.env.now();
         for ino in files {
-            if let Some(opening) = lock(&self.opens).files.get_mut(&ino)
+            if let Some(opening) = self.opens.lock().files.get_mut(&ino)
                 && has_same_rights(opening.caller, caller)
             {
                 // The file was predicted far ahead, and the application is now close to it.
@@ -156,7 +155,7 @@ impl<N: Net> Prefetch<N> {
                 }
                 continue;
             }
-            if lock(&self.opens).files.len() >= WAITING_MAX {
+            if self.opens.lock().files.len() >= WAITING_MAX {
                 break;
             }
             // The application already has this file open.
@@ -166,7 +165,7 @@ impl<N: Net> Prefetch<N> {
             let (opened, file) = oneshot::channel();
             let opening = Opening { caller, since: now, is_renewed: false, file };
             let (replaced, first) = {
-                let mut opens = lock(&self.opens);
+                let mut opens = self.opens.lock();
                 (opens.files.insert(ino, opening), !std::mem::replace(&mut opens.swept, true))
             };
             self.close_prefetched(replaced);
@@ -234,7 +233,7 @@ impl<N: Net> Prefetch<N> {
             tokio::time::sleep(LIFE / 2).await;
             let now = self.env.now();
             let (old, over) = {
-                let mut opens = lock(&self.opens);
+                let mut opens = self.opens.lock();
                 let is_old = |opening: &Opening| now.0.saturating_sub(opening.since.0) > LIFE_US;
                 let old: Vec<_> = opens.files.extract_if(.., |_, opening| is_old(opening)).collect();
                 opens.swept = !opens.files.is_empty();

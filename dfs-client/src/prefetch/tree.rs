@@ -15,7 +15,6 @@ use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 
 use crate::cache::{FRESH, Page};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::prefetch::Prefetch;
 use crate::prefetch::tree::predict::Walk;
@@ -44,7 +43,7 @@ impl<N: Net> Prefetch<N> {
     /// Returns the directory's first page if it was prefetched and is still valid.
     pub(crate) async fn take_listing(&self, dir: Ino) -> Option<Page> {
         let called = self.env.now();
-        let fetching = lock(&self.walks).pages.get_mut(&dir)?.page.take()?;
+        let fetching = self.walks.lock().pages.get_mut(&dir)?.page.take()?;
         let page = fetching.await.ok()?;
         let fresh = page.age(called) < LIFE;
         (fresh && !self.cache.trust(dir, page.told).is_zero()).then_some(page)
@@ -54,7 +53,7 @@ impl<N: Net> Prefetch<N> {
     pub(crate) fn list_next(self: &Arc<Self>, dir: Ino, entries: &[DirEntry]) {
         let dirs = self.in_order(entries, FileKind::Dir);
         {
-            let Walks { walk, pages } = &mut *lock(&self.walks);
+            let Walks { walk, pages } = &mut *self.walks.lock();
             pages.remove(&dir);
             walk.listed(dir, dirs);
         }
@@ -63,13 +62,13 @@ impl<N: Net> Prefetch<N> {
 
     /// See [`Walk::files`].
     pub(super) fn coming_files(&self) -> Vec<Ino> {
-        lock(&self.walks).walk.files()
+        self.walks.lock().walk.files()
     }
 
     fn list_coming(self: &Arc<Self>) {
         let now = self.env.now();
         let coming = {
-            let Walks { walk, pages } = &mut *lock(&self.walks);
+            let Walks { walk, pages } = &mut *self.walks.lock();
             pages.retain(|_, fetching| Duration::from_micros(now.0.saturating_sub(fetching.since.0)) < LIFE);
             let lacking = walk.dirs().into_iter().filter(|dir| !pages.contains_key(dir));
             lacking.map(|dir| (dir, walk.is_seen(dir))).collect::<Vec<_>>()
@@ -85,7 +84,7 @@ impl<N: Net> Prefetch<N> {
 
     fn prefetch_listing(self: &Arc<Self>, dir: Ino, since: Micros) {
         let (sender, page) = oneshot::channel();
-        match lock(&self.walks).pages.entry(dir) {
+        match self.walks.lock().pages.entry(dir) {
             Entry::Vacant(place) => place.insert(Fetching { since, page: Some(page) }),
             Entry::Occupied(_) => return,
         };
@@ -96,7 +95,7 @@ impl<N: Net> Prefetch<N> {
             let entries = Arc::clone(&first.entries);
             // Only a new directory triggers more prefetching, so that it stops when the application does.
             let is_new = {
-                let Walks { walk, pages } = &*lock(&prefetch.walks);
+                let Walks { walk, pages } = &*prefetch.walks.lock();
                 pages.get(&dir).is_some_and(|fetching| fetching.page.is_some()) && !walk.is_seen(dir)
             };
             if sender.send(first).is_ok() && is_new {
@@ -108,6 +107,6 @@ impl<N: Net> Prefetch<N> {
 
     fn see(&self, dir: Ino, entries: &[DirEntry]) {
         let (dirs, files) = (self.in_order(entries, FileKind::Dir), self.in_order(entries, FileKind::File));
-        lock(&self.walks).walk.seen(dir, dirs, files);
+        self.walks.lock().walk.seen(dir, dirs, files);
     }
 }

@@ -9,7 +9,6 @@ use dfs_proto::chunk::Member;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::units::Micros;
 
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rng::Rng;
 use crate::rpc::Rpc;
@@ -84,8 +83,8 @@ impl<'a, N: Net> Admission<'a, N> {
     fn try_assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
         let (rpc, now) = (self.rpc, self.rpc.env.now());
         let (ticket, since) = *self.ticket.get_or_insert_with(|| (rpc.env.number(), now));
-        let mut rng = Rng::new(lock(&rpc.env.rng).next());
-        let directory = &mut *lock(&rpc.servers);
+        let mut rng = Rng::new(rpc.env.rng.lock().next());
+        let directory = &mut *rpc.servers.lock();
         let good = directory.routes.acceptable(members, tried, now);
         let is_overdue = now.ms_since(since) >= WAIT_MAX_MS * u64::from(self.patience);
         let is_full = |server: &ServerNum| !is_overdue && !directory.windows.admits(*server, ticket);
@@ -107,7 +106,7 @@ impl<'a, N: Net> Admission<'a, N> {
         let Some((ticket, _)) = self.ticket.filter(|_| sent.is_some() || was_queued) else { return };
         let replied = served_by.map(|server| (server, self.rpc.env.now()));
         {
-            let windows = &mut lock(&self.rpc.servers).windows;
+            let windows = &mut self.rpc.servers.lock().windows;
             windows.dequeue(ticket);
             if let Some(sent) = sent {
                 windows

@@ -13,7 +13,6 @@ use dfs_proto::units::Micros;
 
 use crate::config::Hedging;
 use crate::error::Result;
-use crate::mutex::lock;
 use crate::net::{Net, NetError, Peer};
 use crate::rng::Rng;
 use crate::rpc::Rpc;
@@ -122,7 +121,7 @@ struct Running<'a, N: Net> {
 impl<N: Net> Drop for Running<'_, N> {
     fn drop(&mut self) {
         if !self.ended {
-            lock(&self.rpc.servers).routes.dropped(self.server);
+            self.rpc.servers.lock().routes.dropped(self.server);
         }
     }
 }
@@ -140,18 +139,18 @@ impl<N: Net> Rpc<N> {
     /// Chooses a member to read from that is not in `tried`.
     pub(crate) fn choose(&self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
         let now = self.env.now();
-        let mut rng = Rng::new(lock(&self.env.rng).next());
-        let directory = lock(&self.servers);
+        let mut rng = Rng::new(self.env.rng.lock().next());
+        let directory = self.servers.lock();
         directory.routes.choose(members, tried, |num| directory.is_local(num), now, &mut rng)
     }
 
     /// Returns a server's addresses. Asks the master if the server is unknown.
     pub(crate) async fn server_addr(&self, num: ServerNum) -> Option<Arc<ServerAddr>> {
-        if let Some(addr) = lock(&self.servers).get(num) {
+        if let Some(addr) = self.servers.lock().get(num) {
             return Some(addr);
         }
         Box::pin(self.refresh_servers()).await;
-        lock(&self.servers).get(num)
+        self.servers.lock().get(num)
     }
 
     /// Sends one request to a chunk server, and records its latency.
@@ -163,18 +162,18 @@ impl<N: Net> Rpc<N> {
     ) -> Result<Frame, NetError> {
         let addr = self.server_addr(num).await.ok_or(NetError::Unreachable { dead: false })?;
         let sent_bytes = out.payload.len();
-        lock(&self.servers).routes.started(num);
+        self.servers.lock().routes.started(num);
         let mut running = Running { rpc: self, server: num, ended: false };
         let sent = self.env.now();
         let reply = self.env.net.call(&Peer::Server(addr), out, deadline).await;
         let now = self.env.now();
         let took = now.0.saturating_sub(sent.0);
         running.ended = true;
-        if reply.as_ref().is_err_and(|error| lock(&self.servers).should_recheck(error, now)) {
+        if reply.as_ref().is_err_and(|error| self.servers.lock().should_recheck(error, now)) {
             // The probe's reply says whether the list has changed. A busy session would otherwise send no keepalive.
             self.session.suspect_link();
         }
-        let routes = &mut lock(&self.servers).routes;
+        let routes = &mut self.servers.lock().routes;
         match &reply {
             Ok(frame) => {
                 let bytes = u64::try_from(sent_bytes + frame.payload.len()).unwrap_or(u64::MAX);
@@ -191,7 +190,7 @@ impl<N: Net> Rpc<N> {
 
     /// Runs [`Rpc::send_report`], unless the same suspicion was reported recently.
     pub(crate) fn report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
-        if lock(&self.servers).should_report(member, what, self.env.now()) {
+        if self.servers.lock().should_report(member, what, self.env.now()) {
             self.send_report(member, chunk, what);
         }
     }

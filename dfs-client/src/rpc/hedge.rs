@@ -23,7 +23,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::error::Result;
-use crate::mutex::lock;
 use crate::net::{Net, NetError};
 use crate::rpc::Rpc;
 use crate::rpc::retry::{ChunkNext, after_chunk};
@@ -63,7 +62,7 @@ impl<N: Net> Rpc<N> {
         let sent = self.env.now();
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
-            members.iter().any(is_open).then(|| lock(&self.servers).hedges.begin_read(bytes)).flatten();
+            members.iter().any(is_open).then(|| self.servers.lock().hedges.begin_read(bytes)).flatten();
         let (hedge_after, overdue) = self.delays(is_slow_after, deadline);
         let wait = hedge_after.unwrap_or(overdue);
         let mut slow = pin!(self.call_server(first.server, message(first.server), deadline));
@@ -74,7 +73,7 @@ impl<N: Net> Rpc<N> {
         };
         if let Some(reply) = reply {
             if reply.is_ok() {
-                lock(&self.servers).hedges.took(bytes, self.env.now().0.saturating_sub(sent.0));
+                self.servers.lock().hedges.took(bytes, self.env.now().0.saturating_sub(sent.0));
             }
             return (first, reply);
         }
@@ -88,7 +87,7 @@ impl<N: Net> Rpc<N> {
                 reply = &mut slow => return reply,
                 () = unresponsive() => {}
             }
-            lock(&self.servers).routes.unresponsive(first.server, self.env.now());
+            self.servers.lock().routes.unresponsive(first.server, self.env.now());
             slow.await
         };
         let tried = [tried, &[first.server]].concat();
@@ -121,7 +120,7 @@ impl<N: Net> Rpc<N> {
         if reply.is_ok() {
             let now = self.env.now();
             let took = now.0.saturating_sub(sent.0);
-            let mut servers = lock(&self.servers);
+            let mut servers = self.servers.lock();
             servers.hedges.took(bytes, took);
             if from != first {
                 servers.routes.outrun(first.server, took, bytes.into(), now);
@@ -136,7 +135,7 @@ impl<N: Net> Rpc<N> {
         let (_, overdue) = self.delays(None, deadline);
         self.becomes_slow(overdue).await;
         self.until_unresponsive(server, &[], sent, Instant::now()).await;
-        lock(&self.servers).routes.unresponsive(server, self.env.now());
+        self.servers.lock().routes.unresponsive(server, self.env.now());
     }
 
     /// Returns the delay after which a read is hedged, if it is, and the one after which its server counts as unresponsive.
@@ -163,19 +162,19 @@ impl<N: Net> Rpc<N> {
 
     /// Treats the server as one that has just failed a request.
     pub(crate) fn avoid(&self, server: ServerNum) {
-        lock(&self.servers).routes.unresponsive(server, self.env.now());
+        self.servers.lock().routes.unresponsive(server, self.env.now());
     }
 
     /// Returns whether the server has failed a request in the last seconds, and has served none since.
     pub(crate) fn has_failed_lately(&self, server: ServerNum) -> bool {
-        lock(&self.servers).routes.has_failed_lately(server, self.env.now())
+        self.servers.lock().routes.has_failed_lately(server, self.env.now())
     }
 
     /// Returns once `after` has elapsed, or up to [`SLOW_EVERY`] later.
     async fn becomes_slow(self: &Arc<Self>, after: Duration) {
         let (read, slow) = oneshot::channel();
         let is_watched = {
-            let mut timed = lock(&self.timed);
+            let mut timed = self.timed.lock();
             timed.reads.push((Instant::now() + after, read));
             std::mem::replace(&mut timed.is_watched, true)
         };
@@ -192,7 +191,7 @@ impl<N: Net> Rpc<N> {
             tokio::time::sleep(SLOW_EVERY).await;
             let now = Instant::now();
             let (over, any) = {
-                let mut timed = lock(&self.timed);
+                let mut timed = self.timed.lock();
                 timed.is_watched = !timed.reads.is_empty();
                 let is_over = |(slow_at, read): &mut (Instant, oneshot::Sender<Infallible>)| {
                     *slow_at <= now || read.is_closed()
@@ -210,7 +209,7 @@ impl<N: Net> Rpc<N> {
     /// Returns the member for a hedged read. Where reads queue, a duplicate would only lengthen the queue.
     fn hedge(&self, slow: ServerNum, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
         let (second, now) = (self.choose(members, tried)?, self.env.now());
-        let mut servers = lock(&self.servers);
+        let mut servers = self.servers.lock();
         let is_queueing = servers.routes.is_saturated(second.server, now)
             || servers.windows.expected_us(slow, std::iter::once(second.server), now) >= QUEUEING_US;
         (!is_queueing && servers.hedges.take()).then_some(second)
@@ -227,7 +226,7 @@ impl<N: Net> Rpc<N> {
         tokio::time::sleep_until(earliest).await;
         loop {
             let now = self.env.now();
-            let expected_us = lock(&self.servers).windows.expected_us(server, others.iter().copied(), now);
+            let expected_us = self.servers.lock().windows.expected_us(server, others.iter().copied(), now);
             if now.0.saturating_sub(sent.0) >= expected_us.saturating_mul(OVERDUE_FACTOR) {
                 return;
             }

@@ -15,7 +15,6 @@ use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::lease::Told;
-use crate::mutex::lock;
 use crate::net::{LinkId, Net, NetError, Peer};
 use crate::rpc::Rpc;
 use crate::rpc::retry::{Backoff, MasterNext, after_master};
@@ -119,7 +118,7 @@ impl<N: Net> Rpc<N> {
             }
             let out = out.clone().with_words(self.words(ticket.as_ref().map(|ticket| ticket.id)));
             let sent = self.env.now();
-            let count = lock(&self.leases).count();
+            let count = self.leases.lock().count();
             let deadline = until.cap(self.env.config.master_deadline);
             let error = match self.env.net.call(&Peer::Master(link), out, deadline).await {
                 Ok(frame) => {
@@ -128,7 +127,7 @@ impl<N: Net> Rpc<N> {
                     let body = frame.decode().map_err(|_| Error::Io)?;
                     let index = LogIndex(frame.header.words.word0);
                     let is_leased = frame.header.flags.contains(PROMISED) && !fence.is_early;
-                    let told = lock(&self.leases).stamp(count, sent, is_leased);
+                    let told = self.leases.lock().stamp(count, sent, is_leased);
                     let dirs = changed_dirs(&frame.payload);
                     fence.end(dirs.as_deref().unwrap_or_default());
                     return Ok(Reply { body, index, link, sent, dirs, told });

@@ -5,7 +5,6 @@ use dfs_proto::ids::SessionId;
 use super::request_ids::RequestIds;
 use super::{NO_SESSION, Session};
 use crate::handover::{LiveSession, LogPosition};
-use crate::mutex::lock;
 use crate::net::LinkId;
 
 impl Session {
@@ -26,7 +25,7 @@ impl Session {
     }
 
     pub(crate) fn save(&self) -> LiveSession {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         LiveSession {
             id: state.id,
             term: state.term,
@@ -44,7 +43,7 @@ impl Session {
 
     /// Adopts a predecessor's session, frozen and without a lease. The resume brings the other facts.
     pub(crate) fn restore(&self, saved: &LiveSession) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         (state.id, state.seen, state.durable) = (saved.id, saved.seen, saved.durable);
         state.follow(saved.term);
         state.requests = RequestIds::after(saved.last_request);
@@ -58,7 +57,7 @@ impl Session {
 
     /// Starts frozen, as the successor of a crashed client whose files have taken the first `handles` numbers.
     pub(crate) fn succeed(&self, crashed: SessionId, log: LogPosition, handles: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         (state.term, state.seen, state.durable) = (log.term, log.seen, log.durable);
         (state.crashed, state.next_handle) = (Some(crashed).filter(|id| *id != NO_SESSION), handles);
         drop(state);
@@ -67,10 +66,10 @@ impl Session {
 
     /// Returns the session of a crashed predecessor, until [`Session::crashed_has_ended`].
     pub(crate) fn crashed(&self) -> Option<SessionId> {
-        lock(&self.state).crashed
+        self.state.lock().crashed
     }
 
     pub(crate) fn crashed_has_ended(&self) {
-        lock(&self.state).crashed = None;
+        self.state.lock().crashed = None;
     }
 }

@@ -1,11 +1,9 @@
 //! The state of the master link, as a value that tasks can wait for. Waiters wake in arrival order, so that simulations
 //! are reproducible. tokio's watch channel wakes them in random order.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::mutex::lock;
 use crate::net::LinkId;
 
 /// A snapshot of the link's state.
@@ -33,11 +31,11 @@ impl Watched {
     }
 
     pub(super) fn get(&self) -> View {
-        *lock(&self.view)
+        *self.view.lock()
     }
 
     pub(super) fn modify(&self, change: impl FnOnce(&mut View)) {
-        change(&mut lock(&self.view));
+        change(&mut self.view.lock());
         self.changed.notify_waiters();
     }
 

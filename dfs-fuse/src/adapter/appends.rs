@@ -10,10 +10,11 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::init::THREADS;
@@ -71,12 +72,8 @@ impl Appends {
 
     /// Queues a request. Must be called from its handler.
     pub(super) fn enqueue(self: &Arc<Self>, ino: Ino, offset: u64) -> Ticket {
-        self.queue().insert((ino, offset));
+        self.queue.lock().insert((ino, offset));
         Ticket { appends: Arc::clone(self), key: (ino, offset), reader: reader_index() }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, BTreeSet<(Ino, u64)>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until a reader has dispatched any request that it holds now.
@@ -105,7 +102,7 @@ impl Ticket {
         }
         loop {
             let finished = self.appends.finished.notified();
-            if self.appends.queue().range((self.key.0, 0)..self.key).next().is_none() {
+            if self.appends.queue.lock().range((self.key.0, 0)..self.key).next().is_none() {
                 return;
             }
             finished.await;
@@ -115,7 +112,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.appends.queue().remove(&self.key);
+        self.appends.queue.lock().remove(&self.key);
         self.appends.finished.notify_waiters();
     }
 }

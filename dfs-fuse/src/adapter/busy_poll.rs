@@ -12,8 +12,9 @@
 //! Invariant: a thread stands by for at most twice [`STAND_BY`] after the other one last began to poll.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::{clock, procfs};
 
@@ -131,7 +132,7 @@ impl BusyPoll {
             return;
         }
         let waits = has_request();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.in_a_row = if waits { state.in_a_row.saturating_add(1) } else { 0 };
         if waits {
             if state.in_a_row >= BACKLOG && state.stands_by {
@@ -141,7 +142,7 @@ impl BusyPoll {
             state.polls += 1;
             drop(state);
             let polled = poll(has_request);
-            self.state().window.polled += polled;
+            self.state.lock().window.polled += polled;
         } else {
             self.stand_by(state);
         }
@@ -155,7 +156,7 @@ impl BusyPoll {
         let next_if_over =
             |ms| (Duration::from_millis(now_ms.saturating_sub(ms)) >= WINDOW).then_some(now_ms);
         if self.window_began_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_if_over).is_ok() {
-            let (next, mut state) = (Window::new(now, procfs::idle_time()), self.state());
+            let (next, mut state) = (Window::new(now, procfs::idle_time()), self.state.lock());
             let requests = self.requests.swap(0, Ordering::Relaxed);
             self.worthwhile.store(state.window.favours_polling(requests, &next), Ordering::Relaxed);
             state.window = next;
@@ -167,13 +168,9 @@ impl BusyPoll {
         state.stands_by = true;
         while state.stands_by {
             let polls = state.polls;
-            (state, _) = self.wake.wait_timeout(state, STAND_BY).unwrap_or_else(PoisonError::into_inner);
+            self.wake.wait_for(&mut state, STAND_BY);
             state.stands_by = state.keeps_standing_by(polls);
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -247,7 +244,7 @@ mod tests {
             scope.spawn(thread);
             thread();
         });
-        assert!(!poll.state().stands_by);
+        assert!(!poll.state.lock().stands_by);
     }
 
     #[test]
@@ -259,14 +256,14 @@ mod tests {
     #[test]
     fn backlog_ends_the_standby() {
         let poll = enabled();
-        let stays = || poll.state().keeps_standing_by(0);
+        let stays = || poll.state.lock().keeps_standing_by(0);
         assert!(!stays(), "the other thread does not poll");
-        poll.state().polls = 1;
+        poll.state.lock().polls = 1;
         (1..BACKLOG).for_each(|_| poll.serve(|| (), || true));
         assert!(stays());
         poll.serve(|| (), || true);
         assert!(!stays());
-        poll.state().stands_by = true;
+        poll.state.lock().stands_by = true;
         assert!(polls(&poll) && stays(), "the backlog has cleared");
     }
 }

@@ -1,12 +1,13 @@
 //! The client's end of `dfs-fuse --restart`: two extended attributes that it serves without the cluster.
 
 use std::collections::HashSet;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use dfs_client::Caller;
 use dfs_daemon::mount_status::Status;
 use fuser::Errno;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::Shared;
@@ -30,10 +31,6 @@ impl std::fmt::Debug for Control {
 }
 
 impl Control {
-    fn lock(&self) -> MutexGuard<'_, (bool, Option<String>)> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits for a request. [`Control::end`] must follow.
     pub(crate) async fn requested(&self) {
         self.requested.notified().await;
@@ -41,11 +38,11 @@ impl Control {
 
     /// Records that this process continues a predecessor's restart. [`Control::end`] must follow.
     pub(crate) fn continues(&self) {
-        *self.lock() = (true, None);
+        *self.state.lock() = (true, None);
     }
 
     pub(crate) fn end(&self, error: Option<String>) {
-        *self.lock() = (false, error);
+        *self.state.lock() = (false, error);
     }
 
     pub(crate) fn watch_supervisor(&self, is_alive: impl Fn() -> bool + Send + Sync + 'static) {
@@ -57,12 +54,12 @@ impl Control {
         self.records_callers.store(true, Ordering::SeqCst);
         let result = work.await;
         self.records_callers.store(false, Ordering::SeqCst);
-        (result, std::mem::take(&mut self.callers.lock().unwrap_or_else(PoisonError::into_inner)))
+        (result, std::mem::take(&mut self.callers.lock()))
     }
 
     pub(super) fn note_caller(&self, thread: u32) {
         if self.records_callers.load(Ordering::SeqCst) {
-            self.callers.lock().unwrap_or_else(PoisonError::into_inner).insert(thread);
+            self.callers.lock().insert(thread);
         }
     }
 }
@@ -78,7 +75,7 @@ impl Shared {
         if !is_allowed {
             return Err(Errno::EPERM);
         }
-        let mut state = self.control.lock();
+        let mut state = self.control.state.lock();
         if state.0 {
             return Err(Errno::EBUSY);
         }
@@ -90,7 +87,7 @@ impl Shared {
 
     /// Returns the [`Status`] as JSON.
     pub(super) fn status(&self) -> Result<Vec<u8>, Errno> {
-        let state = self.control.lock();
+        let state = self.control.state.lock();
         let (version, attempt) = (env!("CARGO_PKG_VERSION").to_owned(), self.saved.restart_attempts());
         let supervisor_lives = self.control.has_supervisor.get().map(|has| has());
         let status = Status {

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dfs_client::fs::common::READ;
@@ -10,6 +10,7 @@ use dfs_client::{Caller, Error, Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
+use parking_lot::Mutex;
 
 use super::listing::{Fill, Line, OpenDir, Sink};
 use super::readdir_cache::CacheUse;
@@ -146,10 +147,6 @@ impl Sink for Filling<'_> {
 /// A reply that the operation fills, or that gets an error if the operation is abandoned.
 type Slot = Arc<Mutex<Option<ReplyDirectoryPlus>>>;
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 pub(crate) fn readdir(
     shared: &Arc<Shared>,
     caller: Caller,
@@ -166,7 +163,7 @@ pub(crate) fn readdir(
     let slot: Slot = Arc::new(Mutex::new(Some(reply)));
     let (lister, other) = (Arc::clone(shared), Arc::clone(&slot));
     shared.tasks.run(caller.pid, async move { list(&lister, &dir, request, &slot).await }, move |result| {
-        if let (Err(code), Some(reply)) = (result, lock(&other).take()) {
+        if let (Err(code), Some(reply)) = (result, other.lock().take()) {
             reply.error(code);
         }
     });
@@ -189,7 +186,7 @@ fn fill(
     reply: &mut ReplyDirectoryPlus,
 ) -> Fill {
     let mut filling = Filling { shared, reply, dir: dir.dir.ino(), viewer: request.viewer, name_ttl: None };
-    lock(&dir.listing).fill(request.offset, restart, request.began, &mut filling)
+    dir.listing.lock().fill(request.offset, restart, request.began, &mut filling)
 }
 
 /// Fills the reply from entries that are already fetched. Returns whether they sufficed.
@@ -209,7 +206,7 @@ fn fill_at_once(
         Fill::Fetch { cookie } => {
             let called = clock::now();
             let Some(page) = shared.client.try_readdir(&dir.dir, cookie) else { return false };
-            lock(&dir.listing).fetched(cookie, page, called);
+            dir.listing.lock().fetched(cookie, page, called);
             fill(shared, dir, request, false, reply) == Fill::Done
         }
     }
@@ -228,7 +225,7 @@ async fn list(
     }
     loop {
         let missing = {
-            let mut slot = lock(slot);
+            let mut slot = slot.lock();
             let Some(reply) = slot.as_mut() else { return Ok(()) };
             let missing = fill(shared, dir, request, restart, reply);
             if missing == Fill::Done {
@@ -248,7 +245,7 @@ async fn list(
                     let left = |dir, stamp| shared.name_ttl(dir, stamp);
                     shared.readdir_cache.fill_begins(dir.dir.ino(), page.told, left);
                 }
-                lock(&dir.listing).fetched(cookie, page, called);
+                dir.listing.lock().fetched(cookie, page, called);
                 restart = false;
             }
             Fill::Verify { ino } => {
@@ -257,7 +254,7 @@ async fn list(
                     Err(Error::NotFound | Error::Stale) => None,
                     Err(error) => return Err(error),
                 };
-                lock(&dir.listing).verified(ino, attr);
+                dir.listing.lock().verified(ino, attr);
             }
         }
     }

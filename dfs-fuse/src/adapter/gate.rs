@@ -1,7 +1,8 @@
 //! Parks the reader threads between two requests, so that further requests stay in the kernel's queue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::init::THREADS;
 
@@ -18,23 +19,20 @@ pub(crate) struct Gate {
 pub(crate) struct Closed<'a>(&'a Gate);
 
 impl Gate {
-    fn lock(&self) -> MutexGuard<'_, usize> {
-        self.parked.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Parks the calling reader while the gate is closed.
     pub(super) fn pass(&self) {
         let is_closed = || self.is_closed.load(Ordering::Acquire);
         if is_closed() {
-            let mut parked = self.lock();
+            let mut parked = self.parked.lock();
             *parked += 1;
-            *self.opened.wait_while(parked, |_| is_closed()).unwrap_or_else(PoisonError::into_inner) -= 1;
+            self.opened.wait_while(&mut parked, |_| is_closed());
+            *parked -= 1;
         }
     }
 
     /// Closes the gate. An idle reader parks only after its next request.
     pub(crate) fn close(&self) -> Closed<'_> {
-        let _parked = self.lock();
+        let _parked = self.parked.lock();
         self.is_closed.store(true, Ordering::Release);
         Closed(self)
     }
@@ -43,13 +41,13 @@ impl Gate {
 impl Closed<'_> {
     /// Returns the number of readers that can still take a request.
     pub(crate) fn running_readers(&self) -> usize {
-        THREADS - *self.0.lock()
+        THREADS - *self.0.parked.lock()
     }
 }
 
 impl Drop for Closed<'_> {
     fn drop(&mut self) {
-        let _parked = self.0.lock();
+        let _parked = self.0.parked.lock();
         self.0.is_closed.store(false, Ordering::Release);
         self.0.opened.notify_all();
     }

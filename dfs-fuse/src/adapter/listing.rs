@@ -7,12 +7,12 @@
 //!
 //! This module does no I/O: [`Listing::fill`] reports the data that it lacks.
 
-use std::sync::Mutex;
 use std::time::Instant;
 
 use dfs_client::{DirHandle, DirPage, FRESH, Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::DirEntry;
+use parking_lot::Mutex;
 
 use crate::saved::{Record, flag};
 

@@ -5,11 +5,12 @@
 
 mod snapshots;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use fuser::{Generation, INodeNo};
+use parking_lot::Mutex;
 
 use self::snapshots::SnapshotNumbers;
 use super::Shared;
@@ -31,18 +32,14 @@ impl Numbers {
 
     /// Restores a predecessor's number.
     pub(super) fn inherit(&self, entry: Entry, record: Record) {
-        self.lock().inherit(entry, record);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SnapshotNumbers> {
-        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.snapshots.lock().inherit(entry, record);
     }
 
     /// Returns the cluster's number for one of the kernel's. An unknown number gives inode 0, which is always stale.
     pub(crate) fn inode(&self, number: INodeNo) -> Ino {
         match Ino(number.0) {
             Ino::ROOT => self.root,
-            ino if ino.is_in_snapshot() => self.lock().inode(number.0).unwrap_or(Ino(0)),
+            ino if ino.is_in_snapshot() => self.snapshots.lock().inode(number.0).unwrap_or(Ino(0)),
             ino => ino,
         }
     }
@@ -51,7 +48,7 @@ impl Numbers {
     pub(crate) fn number(&self, ino: Ino) -> INodeNo {
         match ino {
             _ if ino == self.root => INodeNo::ROOT,
-            _ if ino.is_in_snapshot() => INodeNo(self.lock().number(ino)),
+            _ if ino.is_in_snapshot() => INodeNo(self.snapshots.lock().number(ino)),
             _ => INodeNo(ino.0),
         }
     }
@@ -59,7 +56,7 @@ impl Numbers {
     /// Records a directory entry before it is shown, because the name of a snapshot decides its numbers.
     pub(crate) fn note_entry(&self, dir: Ino, name: &[u8], ino: Ino) {
         if snapshots::is_snapshots_dir(dir) {
-            self.lock().note_snapshot(name, ino);
+            self.snapshots.lock().note_snapshot(name, ino);
         }
     }
 }
@@ -71,9 +68,9 @@ impl Shared {
         if !attr.ino.is_in_snapshot() || attr.ino == self.numbers.root {
             return Generation(generation);
         }
-        let mut open = self.numbers.lock().predecessors(attr.ino);
+        let mut open = self.numbers.snapshots.lock().predecessors(attr.ino);
         open.retain(|ino| self.inodes.is_open(*ino));
-        let binding = self.numbers.lock().bind(attr, open);
+        let binding = self.numbers.snapshots.lock().bind(attr, open);
         if let Some((old, lookups)) = binding.replaced {
             self.inodes.forget(old, lookups);
         }
@@ -83,7 +80,7 @@ impl Shared {
     /// Records that the kernel returns references, or that it never got one.
     pub(super) fn drop_references(&self, number: INodeNo, lookups: u64) {
         let (ino, lookups) = if Ino(number.0).is_in_snapshot() {
-            self.numbers.lock().forget(number.0, lookups)
+            self.numbers.snapshots.lock().forget(number.0, lookups)
         } else {
             (self.numbers.inode(number), lookups)
         };

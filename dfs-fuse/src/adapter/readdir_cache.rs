@@ -11,11 +11,11 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dfs_client::{LISTING_LEFT as LEFT, Told};
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 
 /// The most directories to track, about 4 MiB. At the limit, expired entries are evicted. If those are too few, all
 /// are.
@@ -57,14 +57,10 @@ struct State {
 }
 
 impl ReaddirCache {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Claims the cache for a new descriptor. `left` returns the remaining lease of a listing. Unless the result is
     /// `Bypass`, [`ReaddirCache::release`] must follow.
     pub(super) fn take(&self, dir: Ino, left: impl Fn(Ino, Told) -> Duration) -> CacheUse {
-        let State { cached, claimed } = &mut *self.lock();
+        let State { cached, claimed } = &mut *self.state.lock();
         if claimed.contains_key(&dir) {
             return CacheUse::Bypass;
         }
@@ -82,17 +78,17 @@ impl ReaddirCache {
 
     /// Restores the claim of a predecessor's descriptor. What that has put into the cache is never reused.
     pub(super) fn inherit_claim(&self, dir: Ino) {
-        self.lock().claimed.insert(dir, false);
+        self.state.lock().claimed.insert(dir, false);
     }
 
     /// Ends the claim of a descriptor that was released.
     pub(super) fn release(&self, dir: Ino) {
-        self.lock().claimed.remove(&dir);
+        self.state.lock().claimed.remove(&dir);
     }
 
     /// Records that the claiming descriptor reads from the start.
     pub(super) fn fill_begins(&self, dir: Ino, stamp: Told, left: impl Fn(Ino, Told) -> Duration) {
-        let State { cached, claimed } = &mut *self.lock();
+        let State { cached, claimed } = &mut *self.state.lock();
         // The kernel keeps the start of an incomplete listing across a rewind, so a rewind must not renew the stamp.
         if !claimed.get_mut(&dir).is_some_and(std::mem::take) {
             return;
@@ -166,7 +162,7 @@ mod tests {
         for ino in 0..=DIRS_MAX as u64 {
             list(&dirs, Ino(ino), |ino, _| if ino.0 < 9 { LEFT } else { Duration::ZERO });
         }
-        let state = dirs.lock();
+        let state = dirs.state.lock();
         assert_eq!((state.cached.len(), state.claimed.len()), (10, 0));
     }
 }

@@ -4,7 +4,7 @@
 //! Each directory handle has its own connection, because the master takes the user from the handshake.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::Caller;
@@ -18,6 +18,7 @@ use dfs_proto::relay::{self, Part, REQUEST_MAX, RelayReply, RelayRequest, Relaye
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use fuser::{Errno, FileHandle, ReplyIoctl};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Shared;
@@ -55,22 +56,18 @@ impl Drop for Relay {
 }
 
 impl Relays {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Relay>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn any(&self) -> bool {
-        !self.lock().is_empty()
+        !self.0.lock().is_empty()
     }
 
     pub(super) fn release(&self, handle: FileHandle) {
-        self.lock().remove(&handle.0);
+        self.0.lock().remove(&handle.0);
     }
 
     /// Records that the kernel has let this user change an attribute of the directory. The value names the relay, because
     /// another process of that user may see the directory read-only.
     pub(super) fn permit_changes(&self, caller: Caller, dir: Ino, value: &[u8]) {
-        for (handle, relay) in self.lock().iter_mut() {
+        for (handle, relay) in self.0.lock().iter_mut() {
             let is_named = value == number_of(*handle).to_string().as_bytes();
             relay.scope.read_only &= !(is_named && (relay.user.uid, relay.scope.top) == (caller.uid, dir));
         }
@@ -83,13 +80,13 @@ impl Relays {
         (top, handle): (Ino, u64),
         part: Part<'_>,
     ) -> Result<Option<Job>, Errno> {
-        let is_new = !self.lock().contains_key(&handle);
+        let is_new = !self.0.lock().contains_key(&handle);
         // The master gives uid 0 every right, so a container's root must not pass for it.
         if is_new && caller.uid == 0 && !procfs::capable(caller, Capability::SysAdmin) {
             return Err(Errno::EPERM);
         }
         let user = is_new.then(|| user_of(caller));
-        let mut relays = self.lock();
+        let mut relays = self.0.lock();
         if let Some(user) = user {
             let own = relays.values().filter(|relay| relay.user.uid == user.uid).count();
             if own >= PER_USER_MAX || relays.len() >= RELAYS_MAX {
@@ -187,7 +184,7 @@ pub(super) fn send(
 }
 
 pub(super) fn receive(shared: &Shared, caller: Caller, handle: FileHandle, input: &[u8], reply: ReplyIoctl) {
-    let pending = shared.relays.lock().get(&handle.0).and_then(|relay| relay.reply.clone());
+    let pending = shared.relays.0.lock().get(&handle.0).and_then(|relay| relay.reply.clone());
     let (Some(mut pending), Some(Part { offset, .. })) = (pending, Part::parse(input)) else {
         return reply.error(Errno::EINVAL);
     };
@@ -217,7 +214,7 @@ async fn connect(shared: &Shared, handle: u64, user: Creds, scope: Relayed) -> R
         Err(error) => return RelayReply::NotConnected(error.to_string()),
     };
     // An older master would ignore the scope.
-    let mut relays = shared.relays.lock();
+    let mut relays = shared.relays.0.lock();
     let Some(relay) = relays.get_mut(&handle).filter(|_| welcome.features & RELAY != 0) else {
         conn.close();
         let why = "it is too old for commands of users without a credential; upgrade dfs-master";
@@ -281,6 +278,6 @@ mod tests {
         relays.permit_changes(Caller { uid: 1, gid: 1, pid: 0 }, Ino(7), b"1");
         relays.permit_changes(Caller { uid: 1, gid: 1, pid: 0 }, Ino(7), b"2");
         relays.permit_changes(Caller { uid: 2, gid: 2, pid: 0 }, Ino(8), b"2");
-        assert_eq!([1, 2, 3].map(|handle| relays.lock()[&handle].scope.read_only), [false, true, true]);
+        assert_eq!([1, 2, 3].map(|handle| relays.0.lock()[&handle].scope.read_only), [false, true, true]);
     }
 }

@@ -166,7 +166,7 @@ impl Shared {
         let (mut unanswered, mut opened_by) = (Unanswered::default(), HashMap::new());
         for (entry, record) in inherited.records {
             match entry {
-                Entry::Unsynced { ino, risk } => self.risks.unsynced().inherit(ino, risk, record),
+                Entry::Unsynced { ino, risk } => self.risks.unsynced.lock().inherit(ino, risk, record),
                 Entry::File { handle, request, ino, .. } => match files.remove(&handle) {
                     Some(file) => {
                         self.inodes.inherit_open(ino, !record.flags().any(flag::DIRECT));
@@ -194,7 +194,7 @@ impl Shared {
             }
         }
         unanswered.unsaved = inherited.lost;
-        *self.opened_by() = opened_by;
+        *self.opened_by.lock() = opened_by;
         inherited.held.iter().for_each(|attr| self.inodes.inherit_attr(attr));
         self.review_soon();
         unanswered
@@ -216,7 +216,7 @@ impl Shared {
 
     /// Releases the handle that a predecessor opened for this request, because the kernel never received it.
     pub(super) fn release_unsent(&self, request: u64) {
-        let handle = self.opened_by().remove(&(request & !RESENT));
+        let handle = self.opened_by.lock().remove(&(request & !RESENT));
         match handle {
             Some(OpenedBy::File(handle)) => self.release_file(handle),
             Some(OpenedBy::Dir(handle)) => self.release_dir(handle),

@@ -10,12 +10,13 @@
 //! thus claim the same job. A rename is therefore restarted if it finds an inode that the kernel has under another
 //! name.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dfs_client::{Caller, Error, Found};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, FileKind};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Shared;
 use crate::inodes::{Inodes, NameHash};
@@ -102,7 +103,7 @@ impl Retries {
     }
 
     fn recent(&self) -> MutexGuard<'_, Vec<Retry>> {
-        let mut retries = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut retries = self.all.lock();
         retries.retain(|retry| clock::now().duration_since(retry.since) < NEXT_REQUEST);
         retries
     }

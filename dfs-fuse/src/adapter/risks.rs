@@ -3,12 +3,13 @@
 //! A flag is set before the reply that makes it true. It is cleared by the call that makes it false, or else by a sweep. A flag
 //! that is set too long fails a descriptor needlessly, and is never unsafe.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dfs_client::Error;
 use dfs_proto::ids::Ino;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Shared;
 use super::files::Opened;
@@ -27,7 +28,7 @@ pub(super) struct Risks {
     is_due: AtomicBool,
     /// Files that were released with buffered writes.
     closed: Mutex<Vec<Opened>>,
-    unsynced: Mutex<UnsyncedRecords>,
+    pub(super) unsynced: Mutex<UnsyncedRecords>,
 }
 
 impl Risks {
@@ -37,10 +38,6 @@ impl Risks {
             closed: Mutex::default(),
             unsynced: Mutex::new(UnsyncedRecords::new(saved)),
         }
-    }
-
-    pub(super) fn unsynced(&self) -> MutexGuard<'_, UnsyncedRecords> {
-        self.unsynced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -60,7 +57,7 @@ impl Shared {
 
     /// Reviews a handle after a write that may not have been buffered.
     pub(super) fn review_write(&self, file: &Opened) {
-        if self.risks.unsynced().count(file.ino()) <= REVIEWED_PER_WRITE {
+        if self.risks.unsynced.lock().count(file.ino()) <= REVIEWED_PER_WRITE {
             self.review(file);
         }
     }
@@ -71,14 +68,14 @@ impl Shared {
     }
 
     fn follow_term(&self) -> MutexGuard<'_, UnsyncedRecords> {
-        let mut records = self.risks.unsynced();
+        let mut records = self.risks.unsynced.lock();
         records.follow(self.client.term(), |ino| self.client.sync_risks(ino));
         records
     }
 
     /// Removes the record of a file's loss if a call has reported it.
     pub(super) fn review_loss(&self, ino: Ino) {
-        if self.risks.unsynced().has_loss(ino) {
+        if self.risks.unsynced.lock().has_loss(ino) {
             self.save_unsynced(ino);
         }
     }
@@ -131,7 +128,7 @@ impl Shared {
         if file.is_stale() {
             self.save_unsynced(file.ino());
         } else if self.review(file) {
-            self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner).push(file.clone());
+            self.risks.closed.lock().push(file.clone());
             self.review_soon();
         }
     }
@@ -146,7 +143,7 @@ impl Shared {
             }
             let flagged = self.files.select(|file| file.record.flags().any(BUFFERED | LOCKED));
             let buffered = flagged.iter().filter(|(_, file)| self.review(file) && !file.is_stale()).count();
-            let mut closed = self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut closed = self.risks.closed.lock();
             closed.retain(|file| self.review(file));
             if buffered + closed.len() > 0 {
                 self.review_soon();

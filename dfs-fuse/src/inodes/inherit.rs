@@ -19,7 +19,7 @@ impl Inodes {
 
     /// Restores an inode from its record.
     pub(crate) fn inherit(&self, ino: Ino, generation: u64, record: Record) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let known = state.held(ino);
         known.generation = known.generation.max(u16::try_from(generation).unwrap_or(0));
         known.unnamed = record.flags().any(flag::UNNAMED);
@@ -28,14 +28,14 @@ impl Inodes {
 
     /// Restores a descriptor. See [`Inodes::opened`].
     pub(crate) fn inherit_open(&self, ino: Ino, cached: bool) {
-        self.lock().held(ino).lag = Lag::unknown();
+        self.state.lock().held(ino).lag = Lag::unknown();
         self.opened(ino, cached);
     }
 
     /// Returns the attributes that [`Inodes::unlinked_attr`] is likely to need: those of `open_dirs`, of removed directories,
     /// and of FIFOs, sockets and devices.
     pub(crate) fn held_attrs(&self, open_dirs: &HashSet<Ino>) -> Vec<Attr> {
-        let state = self.lock();
+        let state = self.state.lock();
         let all =
             state.known.values().filter_map(|known| Some((known.generation, *known.last_attr.as_deref()?)));
         let is_held = |(generation, attr): &(u16, Attr)| {
@@ -46,6 +46,6 @@ impl Inodes {
 
     /// Restores one of [`Inodes::held_attrs`].
     pub(crate) fn inherit_attr(&self, attr: &Attr) {
-        self.lock().held(attr.ino).last_attr = Some(Box::new(*attr));
+        self.state.lock().held(attr.ino).last_attr = Some(Box::new(*attr));
     }
 }

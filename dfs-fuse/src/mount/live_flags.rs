@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::{Device, Mount, table};
@@ -35,7 +36,7 @@ impl LiveFlags {
     }
 
     pub(crate) fn get(&self) -> Flags {
-        *self.current.read().unwrap_or_else(PoisonError::into_inner)
+        *self.current.read()
     }
 
     /// Starts a thread that follows the mount table.
@@ -43,7 +44,7 @@ impl LiveFlags {
         let table = File::open(table::PATH)?;
         let watched =
             Watched { device: mount.device, path: mount.path().to_owned(), seen: mount.initial_flags };
-        *self.watched.lock().unwrap_or_else(PoisonError::into_inner) = Some(watched);
+        *self.watched.lock() = Some(watched);
         let flags = Arc::clone(self);
         let follow = move || loop {
             flags.refresh();
@@ -56,12 +57,12 @@ impl LiveFlags {
 
     /// Rereads the mount table, which touches no filesystem.
     pub(crate) fn refresh(&self) {
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = self.watched.lock();
         if let Some(Watched { device, path, seen }) = &mut *watched
             && let Some(flags) = device.flags(path)
             && seen.replace(flags) != Some(flags)
         {
-            *self.current.write().unwrap_or_else(PoisonError::into_inner) = flags;
+            *self.current.write() = flags;
             log::info!("remounted {}", if flags.read_only { "read-only" } else { "read-write" });
         }
     }

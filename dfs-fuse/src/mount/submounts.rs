@@ -5,8 +5,8 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::table::{self, Device};
@@ -34,7 +34,7 @@ impl Submounts {
 
     /// Returns whether there is a submount now. This takes one system call, unless the mount table has changed.
     pub(crate) fn any(&self) -> io::Result<bool> {
-        let Seen { table, any } = &mut *self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let Seen { table, any } = &mut *self.seen.lock();
         let mut changes = [PollFd::new(table, PollFlags::PRI)];
         if rustix::io::retry_on_intr(|| poll(&mut changes, Some(&Timespec::default())))? > 0 {
             *any = None;

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry as Slot;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 
 use super::{Entry, Record, Saved};
 
@@ -20,7 +21,7 @@ impl ChangeRecords {
         if !saved.survives_crash() {
             return;
         }
-        match (self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(ino), begins) {
+        match (self.0.lock().entry(ino), begins) {
             (Slot::Vacant(slot), true) => _ = slot.insert((1, saved.add(Entry::Changed { ino }, 0))),
             (Slot::Occupied(mut slot), true) => slot.get_mut().0 += 1,
             (Slot::Occupied(slot), false) if slot.get().0 == 1 => _ = slot.remove(),

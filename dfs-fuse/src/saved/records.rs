@@ -1,11 +1,11 @@
 //! The table of fixed-size records: one for each thing that a successor needs and the cluster does not know.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dfs_client::SyncRisk;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, Term};
 use dfs_proto::units::{ChunkIndex, Timespec};
+use parking_lot::Mutex;
 
 use super::{RECORDS_AT, Saved, Word};
 
@@ -172,17 +172,13 @@ impl Saved {
         &self.words()[RECORDS_AT / 8 + index * WORDS..][..WORDS]
     }
 
-    fn free(&self) -> MutexGuard<'_, Vec<usize>> {
-        self.0.records.free.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn records_used(&self) -> usize {
         usize::try_from(self.get(Word::RecordsUsed)).map_or(CAPACITY, |used| used.min(CAPACITY))
     }
 
     /// Returns the number of records that are not free.
     pub(super) fn record_count(&self) -> usize {
-        let free = self.free();
+        let free = self.0.records.free.lock();
         self.records_used() - free.len()
     }
 
@@ -196,7 +192,7 @@ impl Saved {
             }
         };
         let index = {
-            let (mut free, used) = (self.free(), self.records_used());
+            let (mut free, used) = (self.0.records.free.lock(), self.records_used());
             if used - free.len() >= most {
                 return None;
             }
@@ -215,7 +211,7 @@ impl Saved {
     /// Takes over a predecessor's records. Until [`Saved::successor_started`], dropping one does not free it.
     pub(crate) fn inherit_records(&self) -> Vec<(Entry, Record)> {
         self.0.records.is_starting.store(true, Ordering::Release);
-        let (mut free, mut found) = (self.free(), Vec::new());
+        let (mut free, mut found) = (self.0.records.free.lock(), Vec::new());
         for index in 0..self.records_used() {
             let words = self.record(index);
             match Entry::decode(std::array::from_fn(|nth| words[nth].load(Ordering::Acquire))) {
@@ -269,7 +265,7 @@ impl Drop for Record {
     fn drop(&mut self) {
         if !self.saved.has_predecessor() {
             self.first().store(0, Ordering::Release);
-            self.saved.free().push(self.index);
+            self.saved.0.records.free.lock().push(self.index);
         }
     }
 }
@@ -349,7 +345,7 @@ mod tests {
             (CAPACITY, [false; 3]),
         ] {
             let add = |entry| {
-                saved.free().clear();
+                saved.0.records.free.lock().clear();
                 saved.set(Word::RecordsUsed, used as u64);
                 saved.add(entry, 0).is_some()
             };

@@ -1,10 +1,10 @@
 //! Caches inode flags (`chattr`) and enforces them on file data, which does not pass through the master.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::InodeFlags;
+use parking_lot::Mutex;
 
 use crate::net::Net;
 use crate::{Client, Error, Result, Told, ToldAttr};
@@ -31,7 +31,7 @@ impl FlagCache {
         if !attr.xattrs {
             return Ok(InodeFlags::default());
         }
-        let cached = self.lock().get(&attr.ino).copied();
+        let cached = self.0.lock().get(&attr.ino).copied();
         if let Some((flags, _)) = cached.filter(|(_, lease)| !client.trust(attr.ino, *lease).is_zero()) {
             return Ok(flags);
         }
@@ -41,16 +41,12 @@ impl FlagCache {
             Err(Error::NoData | Error::NotSupported) => InodeFlags::default(),
             Err(error) => return Err(error),
         };
-        let mut cache = self.lock();
+        let mut cache = self.0.lock();
         if cache.len() >= CACHED_MAX {
             cache.clear();
         }
         cache.insert(attr.ino, (flags, attr.told));
         Ok(flags)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Ino, (InodeFlags, Told)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

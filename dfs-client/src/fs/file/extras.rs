@@ -10,7 +10,6 @@ use tokio::sync::oneshot;
 use super::File;
 use crate::fs::error::{Cause, Result};
 use crate::fs::xattr::check_xattr_name;
-use crate::mutex::lock;
 use crate::{ChunkLocation, Error};
 
 impl File {
@@ -27,7 +26,7 @@ impl File {
             if let Some(value) = view.cached_xattr(ino, &name).filter(|_| is_allowed) {
                 return Ok(value);
             }
-            *lock(&view.session.last_xattr) = Some(name.clone());
+            *view.session.last_xattr.lock() = Some(name.clone());
             let fetch = async move {
                 if is_allowed {
                     return open.view.xattr_of(ino, &name).await;

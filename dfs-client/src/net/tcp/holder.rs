@@ -3,13 +3,10 @@
 //! The master binds capabilities to the link's principal, so connections to chunk servers must use the same one. The
 //! credential file can change at any time, through `dfs join`.
 
-use std::sync::Mutex;
-
 use dfs_proto::conn::{Conn, Keyring};
 use dfs_proto::ids::PrincipalId;
 use dfs_proto::security::{Authn, Export};
-
-use crate::mutex::lock;
+use parking_lot::Mutex;
 
 /// The principal and export of the last authenticated master link.
 #[derive(Debug, Default)]
@@ -29,7 +26,7 @@ impl Holder {
         let Some(own) = keyring.identity().filter(|_| link.peer().authn != Authn::Plaintext) else {
             return Ok(false);
         };
-        let (new, mut current) = ((own.principal, keyring.export()), lock(&self.0));
+        let (new, mut current) = ((own.principal, keyring.export()), self.0.lock());
         if current.is_some_and(|(_, export)| export != new.1) {
             return Err(ExportChanged);
         }
@@ -38,23 +35,23 @@ impl Holder {
 
     /// Returns whether the keyring has read another principal's credential since the link was opened.
     pub(super) fn is_replaced(&self, keyring: &Keyring) -> bool {
-        let held = *lock(&self.0);
+        let held = *self.0.lock();
         held.zip(keyring.identity()).is_some_and(|((principal, _), own)| principal != own.principal)
     }
 
     pub(super) fn get(&self) -> Option<(PrincipalId, Export)> {
-        *lock(&self.0)
+        *self.0.lock()
     }
 
     pub(super) fn set(&self, held: Option<(PrincipalId, Export)>) {
-        *lock(&self.0) = held;
+        *self.0.lock() = held;
     }
 
     pub(super) fn is_set(&self) -> bool {
-        lock(&self.0).is_some()
+        self.0.lock().is_some()
     }
 
     pub(super) fn export(&self) -> Export {
-        lock(&self.0).map(|(_, export)| export).unwrap_or_default()
+        self.0.lock().map(|(_, export)| export).unwrap_or_default()
     }
 }

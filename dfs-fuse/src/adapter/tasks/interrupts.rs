@@ -5,10 +5,11 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fuser::RequestId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -77,7 +78,7 @@ impl Interrupts {
 
     /// Marks a request as interrupted. If its handler has not registered it yet, fuser calls again afterwards.
     pub(crate) fn interrupt(&self, request: RequestId) {
-        if let Some(interrupted) = self.waiting().get_mut(&request.0) {
+        if let Some(interrupted) = self.waiting.lock().get_mut(&request.0) {
             *interrupted = true;
         }
         self.changed.notify_waiters();
@@ -99,17 +100,13 @@ impl Interrupts {
 
     pub(super) fn register(self: &Arc<Self>) -> Registration {
         let request = CURRENT.get();
-        self.waiting().insert(request, false);
+        self.waiting.lock().insert(request, false);
         let _record = self.saved.get().and_then(|saved| saved.add(Entry::Request { id: request }, 0));
         Registration { interrupts: Arc::clone(self), request, _record }
     }
 
     fn is_interrupted(&self, request: u64) -> bool {
-        self.waiting().get(&request) == Some(&true)
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, bool>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock().get(&request) == Some(&true)
     }
 }
 
@@ -125,7 +122,7 @@ impl Registration {
     }
 
     fn signalled(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
-        let mut threads = self.interrupts.signalled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = self.interrupts.signalled.lock();
         threads.retain(|_, at| at.elapsed() < AFTERMATH);
         threads
     }
@@ -137,7 +134,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.interrupts.waiting().remove(&self.request);
+        self.interrupts.waiting.lock().remove(&self.request);
     }
 }
 

@@ -6,10 +6,11 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -57,14 +58,10 @@ pub(super) fn begin<F: Future>(mut operation: Pin<Box<F>>) -> Started<F> {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Parking {
     fn resume(&self) {
         let resumed = {
-            let mut slot = lock(&self.slot);
+            let mut slot = self.slot.lock();
             match std::mem::replace(&mut *slot, Slot::Gone) {
                 Slot::Empty | Slot::Woken => {
                     *slot = Slot::Woken;
@@ -94,7 +91,7 @@ impl Parked {
     /// Parks the remainder of an operation until it is woken.
     pub(super) fn park(&self, parking: Arc<Parking>, rest: Rest, runtime: &Handle) {
         let woken = {
-            let mut slot = lock(&parking.slot);
+            let mut slot = parking.slot.lock();
             let woken = matches!(*slot, Slot::Woken);
             *slot = Slot::Waits(rest, runtime.clone());
             woken
@@ -102,7 +99,7 @@ impl Parked {
         if woken {
             parking.resume();
         } else {
-            lock(&self.queue).push_back((Instant::now(), Arc::downgrade(&parking)));
+            self.queue.lock().push_back((Instant::now(), Arc::downgrade(&parking)));
         }
     }
 
@@ -121,7 +118,7 @@ impl Parked {
     }
 
     fn pop_older(&self, now: Instant, age: Duration) -> Option<Weak<Parking>> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         let is_old = queue.front().is_some_and(|(since, _)| now.duration_since(*since) >= age);
         if is_old { queue.pop_front().map(|(_, parking)| parking) } else { None }
     }

@@ -1,10 +1,10 @@
 //! Maps a failure to the application's errno, and logs it if the cluster is at fault rather than the application.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use dfs_client::Error;
 use fuser::Errno;
+use parking_lot::Mutex;
 
 use crate::adapter::retries::Retries;
 use crate::clock;
@@ -76,7 +76,7 @@ impl Call {
 
 /// Returns the suffix for the next log line, or `None` if the line must be suppressed.
 fn may_log(now: Instant) -> Option<&'static str> {
-    let mut limit = RATE_LIMIT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut limit = RATE_LIMIT.lock();
     let old = limit.filter(|limit| now.saturating_duration_since(limit.since) < PERIOD);
     let RateLimit { since, lines } = old.unwrap_or(RateLimit { since: now, lines: 0 });
     *limit = Some(RateLimit { since, lines: lines.saturating_add(1) });
