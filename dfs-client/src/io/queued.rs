@@ -128,17 +128,21 @@ impl<N: Net> Io<N> {
         Some(state.show(attr))
     }
 
-    /// Queues the commit of all writes so far, to be sent once the replicas have them. Returns whether it did.
-    pub(crate) fn commit_behind(self: &Arc<Self>, inode: &Arc<Inode>) -> bool {
-        let queued = self.with_queueable(inode, |state| {
+    /// Queues the commit of all writes so far. Unless it `may_await_data`, none may be buffered or in flight.
+    fn queue_writes(&self, inode: &Inode, may_await_data: bool) -> Option<Committing> {
+        self.with_queueable(inode, |state| {
             let size = if state.buffer.is_clean() {
                 state.size.uncommitted_end()
             } else {
-                Some(state.size.visible())
+                Some(may_await_data.then(|| state.size.visible())?)
             };
             self.queue_commit(inode.ino, state, size, None).map(|(_, commit)| commit)
-        });
-        let Some(commit) = queued else { return false };
+        })
+    }
+
+    /// Queues the commit of all writes so far, to be sent once the replicas have them. Returns whether it did.
+    pub(crate) fn commit_behind(self: &Arc<Self>, inode: &Arc<Inode>) -> bool {
+        let Some(commit) = self.queue_writes(inode, true) else { return false };
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
         self.env.spawn(async move {
             // Each write has a deadline of its own.
@@ -209,23 +213,14 @@ impl<N: Net> Io<N> {
                 return Ok(());
             }
             self.drain(inode, until).await?;
-            if inode.lock().must_commit() && self.commit_drained(inode) {
+            let must_commit = inode.lock().must_commit();
+            if must_commit && let Some(commit) = self.queue_writes(inode, false) {
+                self.env.spawn(Arc::clone(self).end_queued(Arc::clone(inode), commit));
                 self.dirs.send_now();
             }
         }
         self.flush(inode, until).await?;
         if was_written && queueing == Queueing::Changes { self.dirs.drain(until).await } else { Ok(()) }
-    }
-
-    /// Queues the commit of a file that has no write buffered or in flight. Returns whether it did.
-    fn commit_drained(self: &Arc<Self>, inode: &Arc<Inode>) -> bool {
-        let queued = self.with_queueable(inode, |state| {
-            let size = state.buffer.is_clean().then(|| state.size.uncommitted_end())?;
-            self.queue_commit(inode.ino, state, size, None)
-        });
-        queued
-            .map(|(_, commit)| self.env.spawn(Arc::clone(self).end_queued(Arc::clone(inode), commit)))
-            .is_some()
     }
 }
 

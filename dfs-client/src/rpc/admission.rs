@@ -48,9 +48,14 @@ impl<'a, N: Net> Admission<'a, N> {
         Admission { rpc, bytes, ticket: None, is_queued: false, sent: None, patience: 1 }
     }
 
+    /// Returns whether the read counts against a server's window.
+    fn has_window(&self) -> bool {
+        self.bytes >= LARGE_BYTES && !self.rpc.env.reads_in_bulk()
+    }
+
     /// Extends the time limits of a large read if it is part of a crowd.
     pub(crate) fn note_crowd(&mut self, is_crowded: impl FnOnce() -> bool) {
-        if self.bytes >= LARGE_BYTES && !self.rpc.env.reads_in_bulk() && is_crowded() {
+        if self.has_window() && is_crowded() {
             self.patience = CROWD_PATIENCE;
         }
     }
@@ -63,8 +68,7 @@ impl<'a, N: Net> Admission<'a, N> {
     /// Chooses one of `members` that is not in `tried`, or waits briefly for a window.
     pub(crate) async fn assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Assignment {
         let rpc = self.rpc;
-        let has_window = self.bytes >= LARGE_BYTES && !rpc.env.reads_in_bulk();
-        if !has_window || members.iter().all(|member| tried.contains(&member.server)) {
+        if !self.has_window() || members.iter().all(|member| tried.contains(&member.server)) {
             self.release(None);
             return rpc.choose(members, tried).map_or(Assignment::Exhausted, Assignment::Member);
         }
