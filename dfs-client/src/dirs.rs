@@ -96,7 +96,7 @@ impl<N: Net> Dirs<N> {
 
     /// Returns whether requests for this directory should ask for its lease.
     pub(crate) fn may_lease(&self, dir: Ino) -> bool {
-        self.mode.get().is_some() && !dir.is_in_snapshot() && self.session.facts().directory_leases
+        self.mode.get().is_some() && !dir.is_in_snapshot() && self.session.facts().features.directory_leases
     }
 
     /// Locks the state, unless the client uses no directory leases.

@@ -3,6 +3,7 @@
 //! Each session that the client opens is a new *incarnation*. Sends no requests and uses no other folder;
 //! `dispatch::connection` drives it.
 
+mod features;
 mod handover;
 mod link_state;
 mod master_clock;
@@ -22,6 +23,7 @@ use tokio::sync::Notify;
 pub(crate) use self::link_state::View;
 pub(crate) use self::master_clock::Stamp;
 
+use self::features::Features;
 use self::link_state::Watched;
 use self::master_clock::{MasterClock, lease_until};
 use self::request_ids::RequestIds;
@@ -74,14 +76,7 @@ pub(crate) struct Facts {
     pub(crate) cache_ms: u64,
     /// The metadata lease, before the cache lease limits it.
     promise_ms: u64,
-    /// The master knows directory leases and directory grants.
-    pub(crate) directory_leases: bool,
-    /// The master knows listings in key order, conditional unlinks and uploads in parts.
-    pub(crate) format_11: bool,
-    /// The master finalizes written chunks on request.
-    pub(crate) finalizes_written: bool,
-    /// The master lets the holder of a write grant decide the file's locks.
-    pub(crate) local_locks: bool,
+    pub(crate) features: Features,
 }
 
 impl Facts {
@@ -112,10 +107,7 @@ impl Session {
             server_lease_ms: 0,
             cache_ms: 0,
             promise_ms: 0,
-            directory_leases: false,
-            format_11: false,
-            finalizes_written: false,
-            local_locks: false,
+            features: Features::default(),
         };
         let state = State {
             id: NO_SESSION,
@@ -323,10 +315,7 @@ impl Session {
             server_lease_ms: opened.server_lease_ms,
             cache_ms: opened.cache_ms,
             promise_ms: opened.promise_ms,
-            directory_leases: opened.directory_leases,
-            format_11: opened.format_11,
-            finalizes_written: opened.finalizes_written,
-            local_locks: opened.local_locks,
+            features: opened.into(),
         };
         state.follow(opened.term);
         state.lease_until = lease_until(sent, opened.lease_ms);
@@ -341,10 +330,7 @@ impl Session {
         let mut state = self.state.lock();
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
-        state.facts.directory_leases = resumed.directory_leases;
-        state.facts.format_11 = resumed.format_11;
-        state.facts.finalizes_written = resumed.finalizes_written;
-        state.facts.local_locks = resumed.local_locks;
+        state.facts.features = resumed.into();
         // Another leader may grant a shorter lease than the previous one.
         state.lease_until = lease_until(sent, resumed.lease_ms);
         if resumed.server_lease_ms > 0 {

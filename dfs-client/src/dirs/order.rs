@@ -119,13 +119,7 @@ impl<N: Net> Dirs<N> {
 
     /// Checks that the master of the current link may get this operation.
     pub(crate) fn check_sendable(&self, op: Op) -> Result<()> {
-        let needs_leases = matches!(op, Op::LeaseDir | Op::RenewDirs | Op::GrantDir | Op::ApplyChanges);
-        let needs_format_11 = matches!(op, Op::ListKeys | Op::UnlinkIf | Op::ChargeUpload | Op::JoinUpload);
-        if (needs_leases && !self.session.facts().directory_leases)
-            || (op == Op::FinalizeWritten && !self.session.facts().finalizes_written)
-            || (needs_format_11 && !self.session.facts().format_11)
-        {
-            // An older master can close the connection on an unknown operation.
+        if !self.session.facts().features.allow(op) {
             return Err(Error::NotSupported);
         }
         if op == Op::ApplyChanges && self.is_batch_void() { Err(Error::Io) } else { Ok(()) }

@@ -154,7 +154,7 @@ impl<N: Net> Io<N> {
         let (mut pause, mut progressed) = (POLL.0, Instant::now());
         while !(batch.is_empty() && waiting.is_empty()) && progressed.elapsed() < PENDING_MAX {
             self.rpc.link(until).await?;
-            if !self.session.facts().finalizes_written {
+            if !self.session.facts().features.finalizes_written {
                 break;
             }
             batch.extend(waiting.drain(waiting.len().saturating_sub(FINALIZE_WRITTEN_MAX - batch.len())..));

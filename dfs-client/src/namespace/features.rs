@@ -12,7 +12,7 @@ use crate::rpc::{Refused, Scope};
 impl<N: Net> Namespace<N> {
     /// Fails with `NotSupported` if the master predates unnamed files and whiteouts. Such a master closes the connection
     /// on an unknown operation, so the client probes for the inode flags, which arrived in the same version.
-    pub(crate) async fn require_format_2(&self) -> Result<()> {
+    pub(crate) async fn require_unnamed_files(&self) -> Result<()> {
         match self
             .rpc
             .call(&Getxattr { ino: self.env.net.export().root, name: Name::from(InodeFlags::XATTR) })
@@ -25,7 +25,7 @@ impl<N: Net> Namespace<N> {
     }
 
     /// Fails with `NotSupported` if the master predates staged files, which arrived together with quotas.
-    pub(crate) async fn require_format_7(&self) -> Result<()> {
+    pub(crate) async fn require_staged_files(&self) -> Result<()> {
         if self.master_has_quotas(self.env.default_deadline()).await? {
             Ok(())
         } else {

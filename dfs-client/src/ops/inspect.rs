@@ -18,7 +18,7 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::NotFound`] if the inode has no name at or below `root`.
     pub async fn path_of(&self, root: Ino, ino: Ino) -> Result<Vec<Name>> {
-        self.shared.namespace.require_format_7().await?;
+        self.shared.namespace.require_staged_files().await?;
         Ok(self.shared.rpc.call(&PathOf { ino, root }).await?.names)
     }
 
@@ -26,7 +26,7 @@ impl<N: Net> Client<N> {
     /// Files that are being written come without attributes.
     pub async fn readdir_with_xattr(&self, dir: Ino, cookie: u64, name: &[u8]) -> Result<XattrListing> {
         let shared = &self.shared;
-        shared.namespace.require_format_7().await?;
+        shared.namespace.require_staged_files().await?;
         let mut listing = shared.rpc.call(&ReaddirXattr { dir, cookie, name: Name::from(name) }).await?;
         listing.entries.iter_mut().for_each(|(entry, _)| self.drop_attr_if_written(entry));
         Ok(listing)

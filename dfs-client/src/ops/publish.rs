@@ -39,7 +39,7 @@ impl<N: Net> Client<N> {
         mode: NewMode,
         caller: Caller,
     ) -> Result<FileHandle> {
-        self.shared.namespace.require_format_7().await?;
+        self.shared.namespace.require_staged_files().await?;
         let make = |handle, creds| CreateStaged { parent, name: name.map(Name::from), mode, handle, creds };
         Ok(self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await?.1)
     }
@@ -84,7 +84,7 @@ impl<N: Net> Client<N> {
     ) -> Result<Attr> {
         let (shared, until, open) = (&self.shared, self.shared.env.default_deadline(), handle.open());
         let (inode, Publication { condition, mtime, xattr }) = (&open.inode, publication);
-        shared.namespace.require_format_7().await?;
+        shared.namespace.require_staged_files().await?;
         self.sync_staged(handle).await?;
         shared.files.register_named((parent, name), true, until).await?;
         if let Precondition::Unchanged { ino, .. } = condition {

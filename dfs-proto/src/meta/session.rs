@@ -64,9 +64,9 @@ pub struct SessionOpened {
     /// The master knows directory leases and directory grants.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub directory_leases: bool,
-    /// The master knows the requests of record version 11: listings in key order, conditional unlinks and uploads in parts.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub format_11: bool,
+    /// The master knows the requests that object storage needs: listings in key order, conditional unlinks and uploads in parts.
+    #[serde(rename = "format_11", default, skip_serializing_if = "std::ops::Not::not")]
+    pub object_requests: bool,
     /// The master knows [`FinalizeWritten`](super::FinalizeWritten).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finalizes_written: bool,
@@ -139,9 +139,9 @@ pub struct SessionResumed {
     /// See [`SessionOpened::directory_leases`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub directory_leases: bool,
-    /// See [`SessionOpened::format_11`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub format_11: bool,
+    /// See [`SessionOpened::object_requests`].
+    #[serde(rename = "format_11", default, skip_serializing_if = "std::ops::Not::not")]
+    pub object_requests: bool,
     /// See [`SessionOpened::finalizes_written`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finalizes_written: bool,

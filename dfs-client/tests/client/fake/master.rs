@@ -322,7 +322,7 @@ impl Master {
         self.sessions.insert(session, Some(link));
         SessionOpened {
             directory_leases: false,
-            format_11: false,
+            object_requests: false,
             finalizes_written: false,
             session,
             cluster: ClusterId(1),
@@ -348,7 +348,7 @@ impl Master {
         let grants = grants.filter_map(|(ino, file)| file.grant.map(|(_, grant)| (*ino, grant)));
         Ok(SessionResumed {
             directory_leases: false,
-            format_11: false,
+            object_requests: false,
             finalizes_written: false,
             term: Term(self.term.into()),
             lease_ms: 30_000,

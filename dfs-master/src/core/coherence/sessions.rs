@@ -82,7 +82,7 @@ impl Core {
             cache_ms: 0,
             servers: self.state.servers.directory(None),
             directory_leases: true,
-            format_11: true,
+            object_requests: true,
             finalizes_written: true,
         }
     }
@@ -126,7 +126,7 @@ impl Core {
             server_lease_ms: self.config.server_lease_ms,
             servers: self.state.servers.directory(request.known_servers),
             directory_leases: true,
-            format_11: true,
+            object_requests: true,
             finalizes_written: true,
         };
         self.reply(caller, &resumed);
