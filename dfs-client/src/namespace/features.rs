@@ -1,4 +1,4 @@
-//! Probes whether the master is new enough for an operation.
+//! Probes for the features of a master that is too old to announce them.
 
 use dfs_proto::meta::{Getxattr, InodeFlags, Name};
 use dfs_proto::protect::USAGE_XATTR;
@@ -13,6 +13,10 @@ impl<N: Net> Namespace<N> {
     /// Fails with `NotSupported` if the master predates unnamed files and whiteouts. Such a master closes the connection
     /// on an unknown operation, so the client probes for the inode flags, which arrived in the same version.
     pub(crate) async fn require_unnamed_files(&self) -> Result<()> {
+        self.rpc.link(self.env.default_deadline()).await?;
+        if self.session.facts().features.are_announced() {
+            return Ok(());
+        }
         match self
             .rpc
             .call(&Getxattr { ino: self.env.net.export().root, name: Name::from(InodeFlags::XATTR) })
@@ -38,6 +42,9 @@ impl<N: Net> Namespace<N> {
     pub(crate) async fn master_has_quotas(&self, until: Until) -> Result<bool> {
         loop {
             let (link, _) = self.rpc.link(until).await?;
+            if self.session.facts().features.are_announced() {
+                return Ok(true);
+            }
             if let Some((_, known)) = self.has_quotas.lock().filter(|(probed, _)| *probed == link) {
                 return Ok(known);
             }

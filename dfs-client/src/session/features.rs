@@ -17,6 +17,11 @@ pub(crate) struct Features {
 }
 
 impl Features {
+    /// Returns whether the master announces its features. It then also has the older ones, for which the client would otherwise probe.
+    pub(crate) fn are_announced(self) -> bool {
+        self.directory_leases
+    }
+
     /// Returns false for an operation that needs a missing feature. An older master can close the connection on such an operation.
     pub(crate) fn allow(self, op: Op) -> bool {
         match op {
