@@ -1,13 +1,12 @@
 //! The metadata caches, and the invalidation of these and of the kernel's caches.
 //!
-//! Owns cached attributes, negative entries, listings and the queue of callback acknowledgements. May use `inode` and
+//! Owns cached attributes, negative entries and the queue of callback acknowledgements. May use `inode` and
 //! the folders below it. It holds no [`Rpc`](crate::rpc::Rpc), whose events invalidate it: the methods that send
 //! requests take one as an argument.
 
 mod attrs;
 mod dir_views;
 mod invalidate;
-mod listings;
 mod negative;
 mod page;
 
@@ -18,13 +17,11 @@ use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 
 pub(crate) use self::attrs::has_nothing_to_lose;
-pub use self::listings::LISTING_LEFT;
-pub use self::page::FRESH;
 pub(crate) use self::page::Page;
+pub use self::page::{FRESH, LISTING_LEFT};
 
 use self::attrs::AttrCache;
 use self::invalidate::CallbackAcks;
-use self::listings::Listings;
 use self::negative::NegativeCache;
 use crate::dirs::Dirs;
 use crate::env::Env;
@@ -44,7 +41,6 @@ pub(crate) struct Caches<N: Net> {
     attrs: Mutex<AttrCache>,
     /// May be held while the link state or the leases are read.
     negative: Mutex<NegativeCache>,
-    listings: Mutex<Listings>,
     acks: Mutex<CallbackAcks>,
     /// Held during a renewal of the directory leases.
     renewing: tokio::sync::Mutex<()>,
@@ -66,7 +62,6 @@ impl<N: Net> Caches<N> {
             inodes: Arc::clone(inodes),
             attrs: Mutex::default(),
             negative: Mutex::default(),
-            listings: Mutex::default(),
             acks: Mutex::default(),
             renewing: tokio::sync::Mutex::default(),
         })

@@ -28,7 +28,6 @@ impl<N: Net> Shared<N> {
         while !self.session.view().closed {
             tokio::time::sleep(TICK).await;
             self.files.sweep_deferred();
-            self.cache.sweep_listings();
             self.io.write_back();
             self.pauses.expire_pauses();
             self.io.sweep_pools();

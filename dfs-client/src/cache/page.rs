@@ -20,12 +20,14 @@ const SERVE_MAX: usize = 256;
 
 /// How long after its request a page may be served with its attributes. After that, the whole page is fetched again.
 pub const FRESH: Duration = Duration::from_millis(250);
+/// The lease time that a kernel's cached listing must have left to be reused: enough for an application to walk the directory.
+pub const LISTING_LEFT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Page {
     /// The cookie of the request.
     pub(crate) after: u64,
-    /// The time of the request, or of the last revalidation.
+    /// The time of the request.
     pub(crate) requested: Micros,
     pub(crate) told: Told,
     /// The log index at which the master read it.

@@ -84,10 +84,10 @@ impl<N: Net> Namespace<N> {
         }
         let called = self.env.now();
         let (ino, starts) = (dir.inner.ino, cookie == 0);
-        let page = if starts {
-            self.first_page(ino).await?
-        } else {
-            self.cache.fetch_page(&self.rpc, ino, cookie).await?
+        let prefetched = if starts { self.prefetch.take_listing(ino).await } else { None };
+        let page = match prefetched {
+            Some(page) => page,
+            None => self.cache.fetch_page(&self.rpc, ino, cookie).await?,
         };
         self.prefetch.listed(ino, starts, &page.entries, page.end);
         if starts {
@@ -175,18 +175,6 @@ impl<N: Net> Namespace<N> {
             self.rpc.renew(until).await?;
         }
         Ok(())
-    }
-
-    async fn first_page(&self, dir: Ino) -> Result<Page> {
-        if let Some(page) = self.cache.cached_listing(dir) {
-            return Ok(page);
-        }
-        let page = match self.prefetch.take_listing(dir).await {
-            Some(page) => page,
-            None => self.cache.fetch_page(&self.rpc, dir, 0).await?,
-        };
-        self.cache.cache_listing(dir, &page);
-        Ok(page)
     }
 
     /// Prefetches the page after this one.

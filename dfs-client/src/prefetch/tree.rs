@@ -70,22 +70,20 @@ impl<N: Net> Prefetch<N> {
         let coming = {
             let Walks { walk, pages } = &mut *self.walks.lock();
             pages.retain(|_, fetching| Duration::from_micros(now.0.saturating_sub(fetching.since.0)) < LIFE);
-            let lacking = walk.dirs().into_iter().filter(|dir| !pages.contains_key(dir));
-            lacking.map(|dir| (dir, walk.is_seen(dir))).collect::<Vec<_>>()
+            walk.dirs()
         };
-        for (dir, is_seen) in coming {
-            match self.cache.cached_entries(dir) {
-                Some(_) if is_seen => {}
-                Some(entries) => self.see(dir, &entries),
-                None => self.prefetch_listing(dir, now),
-            }
+        for dir in coming {
+            self.prefetch_listing(dir, now);
         }
     }
 
     fn prefetch_listing(self: &Arc<Self>, dir: Ino, since: Micros) {
-        let (sender, page) = oneshot::channel();
-        match self.walks.lock().pages.entry(dir) {
-            Entry::Vacant(place) => place.insert(Fetching { since, page: Some(page) }),
+        let sender = match self.walks.lock().pages.entry(dir) {
+            Entry::Vacant(slot) => {
+                let (sender, page) = oneshot::channel();
+                slot.insert(Fetching { since, page: Some(page) });
+                sender
+            }
             Entry::Occupied(_) => return,
         };
         let prefetch = Arc::clone(self);

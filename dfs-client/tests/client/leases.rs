@@ -161,42 +161,6 @@ async fn buffered_size_is_reported_to_another_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn listing_is_cached_until_the_directory_or_an_entry_changes() {
-    let net = FakeNet::new();
-    let client = net.client().await;
-    let file = make(&client, "a").await;
-    let ino = file.ino();
-    client.release(file);
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    // Returns whether a request was sent, and the file's size.
-    let list = async || {
-        net.take_log();
-        let page = client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap();
-        (net.take_log().contains(&Op::Readdir), page.entries[0].attr.unwrap().size)
-    };
-    assert_eq!([list().await, list().await], [(true, 0), (false, 0)]);
-
-    let file = client.open(ino, RW, false, CALLER).await.unwrap();
-    put(&client, &file, 0, &pattern(10, 1)).await;
-    client.flush(&file).await.unwrap();
-    assert_eq!([list().await, list().await], [(true, 10), (true, 10)], "it is open for writing");
-    put(&client, &file, 10, &pattern(10, 1)).await;
-    client.flush(&file).await.unwrap();
-    client.release(file);
-    assert_eq!([list().await, list().await], [(true, 20), (false, 20)]);
-
-    for changed in [ino, Ino::ROOT] {
-        net.notify(&Callback { number: changed.0, inos: vec![changed], ..Callback::default() });
-        let_tasks_run().await;
-        assert_eq!([list().await, list().await], [(true, 20), (false, 20)]);
-    }
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(list().await, (false, 20));
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(list().await, (true, 20), "the lease is about to expire");
-}
-
-#[tokio::test(start_paused = true)]
 async fn listing_continues_from_the_cache_while_other_names_change() {
     let net = FakeNet::new();
     let client = net.client().await;
