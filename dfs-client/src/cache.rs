@@ -1,35 +1,32 @@
 //! The metadata caches, and the invalidation of these and of the kernel's caches.
 //!
-//! Owns cached attributes, negative entries, listings and the queue of callback acknowledgements. May use `inode` and
+//! Owns cached attributes, negative entries and the queue of callback acknowledgements. May use `inode` and
 //! the folders below it. It holds no [`Rpc`](crate::rpc::Rpc), whose events invalidate it: the methods that send
 //! requests take one as an argument.
 
 mod attrs;
 mod dir_views;
 mod invalidate;
-mod listings;
 mod negative;
 mod page;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
 
 pub(crate) use self::attrs::has_nothing_to_lose;
-pub use self::listings::LISTING_LEFT;
-pub use self::page::FRESH;
 pub(crate) use self::page::Page;
+pub use self::page::{FRESH, LISTING_LEFT};
 
 use self::attrs::AttrCache;
 use self::invalidate::CallbackAcks;
-use self::listings::Listings;
 use self::negative::NegativeCache;
 use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::inode::InodeTable;
 use crate::lease::{Leases, Told};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::session::Session;
 
@@ -44,7 +41,6 @@ pub(crate) struct Caches<N: Net> {
     attrs: Mutex<AttrCache>,
     /// May be held while the link state or the leases are read.
     negative: Mutex<NegativeCache>,
-    listings: Mutex<Listings>,
     acks: Mutex<CallbackAcks>,
     /// Held during a renewal of the directory leases.
     renewing: tokio::sync::Mutex<()>,
@@ -66,7 +62,6 @@ impl<N: Net> Caches<N> {
             inodes: Arc::clone(inodes),
             attrs: Mutex::default(),
             negative: Mutex::default(),
-            listings: Mutex::default(),
             acks: Mutex::default(),
             renewing: tokio::sync::Mutex::default(),
         })
@@ -78,7 +73,7 @@ impl<N: Net> Caches<N> {
             return Duration::ZERO;
         }
         let now = self.env.now();
-        lock(&self.leases).trust(ino, told, now)
+        self.leases.lock().trust(ino, told, now)
     }
 
     /// See [`Client::trust_unwritten`](crate::Client::trust_unwritten).
@@ -88,12 +83,12 @@ impl<N: Net> Caches<N> {
             return Duration::ZERO;
         }
         let now = self.env.now();
-        lock(&self.leases).unwritten(ino, told, now)
+        self.leases.lock().unwritten(ino, told, now)
     }
 
     /// Records that the master knows of a write or truncation by this client, which earlier listings do not show.
     pub(crate) fn note_written(&self, ino: Ino) {
         let now = self.env.now();
-        lock(&self.leases).note_written(ino, now);
+        self.leases.lock().note_written(ino, now);
     }
 }

@@ -12,7 +12,6 @@ use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::lease::Told;
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Reply, Rpc, Scope};
 
@@ -21,12 +20,14 @@ const SERVE_MAX: usize = 256;
 
 /// How long after its request a page may be served with its attributes. After that, the whole page is fetched again.
 pub const FRESH: Duration = Duration::from_millis(250);
+/// The lease time that a kernel's cached listing must have left to be reused: enough for an application to walk the directory.
+pub const LISTING_LEFT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Page {
     /// The cookie of the request.
     pub(crate) after: u64,
-    /// The time of the request, or of the last revalidation.
+    /// The time of the request.
     pub(crate) requested: Micros,
     pub(crate) told: Told,
     /// The log index at which the master read it.
@@ -77,7 +78,7 @@ impl<N: Net> Caches<N> {
         }
         let (listing, told, index) = Box::pin(self.request_page(rpc, dir, cookie, until)).await?;
         {
-            let mut attrs = lock(&self.attrs);
+            let mut attrs = self.attrs.lock();
             for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
                 attrs.note(attr, told);
             }

@@ -1,11 +1,10 @@
-//! Probes whether the master is new enough for an operation.
+//! Probes for the features of a master that is too old to announce them.
 
 use dfs_proto::meta::{Getxattr, InodeFlags, Name};
 use dfs_proto::protect::USAGE_XATTR;
 
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::mutex::lock;
 use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
@@ -13,7 +12,11 @@ use crate::rpc::{Refused, Scope};
 impl<N: Net> Namespace<N> {
     /// Fails with `NotSupported` if the master predates unnamed files and whiteouts. Such a master closes the connection
     /// on an unknown operation, so the client probes for the inode flags, which arrived in the same version.
-    pub(crate) async fn require_format_2(&self) -> Result<()> {
+    pub(crate) async fn require_unnamed_files(&self) -> Result<()> {
+        self.rpc.link(self.env.default_deadline()).await?;
+        if self.session.facts().features.are_announced() {
+            return Ok(());
+        }
         match self
             .rpc
             .call(&Getxattr { ino: self.env.net.export().root, name: Name::from(InodeFlags::XATTR) })
@@ -26,7 +29,7 @@ impl<N: Net> Namespace<N> {
     }
 
     /// Fails with `NotSupported` if the master predates staged files, which arrived together with quotas.
-    pub(crate) async fn require_format_7(&self) -> Result<()> {
+    pub(crate) async fn require_staged_files(&self) -> Result<()> {
         if self.master_has_quotas(self.env.default_deadline()).await? {
             Ok(())
         } else {
@@ -39,7 +42,10 @@ impl<N: Net> Namespace<N> {
     pub(crate) async fn master_has_quotas(&self, until: Until) -> Result<bool> {
         loop {
             let (link, _) = self.rpc.link(until).await?;
-            if let Some((_, known)) = lock(&self.has_quotas).filter(|(probed, _)| *probed == link) {
+            if self.session.facts().features.are_announced() {
+                return Ok(true);
+            }
+            if let Some((_, known)) = self.has_quotas.lock().filter(|(probed, _)| *probed == link) {
                 return Ok(known);
             }
             let probe = Getxattr { ino: self.env.net.export().root, name: Name::from(USAGE_XATTR) };
@@ -48,7 +54,7 @@ impl<N: Net> Namespace<N> {
                 Err(Refused::Final(Error::NoData | Error::NotSupported | Error::Stale)) => false,
                 Err(refused) => return Err(refused.into()),
             };
-            *lock(&self.has_quotas) = Some((link, known));
+            *self.has_quotas.lock() = Some((link, known));
         }
     }
 }

@@ -9,7 +9,6 @@ use dfs_proto::chunk::Member;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::units::Micros;
 
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rng::Rng;
 use crate::rpc::Rpc;
@@ -49,9 +48,14 @@ impl<'a, N: Net> Admission<'a, N> {
         Admission { rpc, bytes, ticket: None, is_queued: false, sent: None, patience: 1 }
     }
 
+    /// Returns whether the read counts against a server's window.
+    fn has_window(&self) -> bool {
+        self.bytes >= LARGE_BYTES && !self.rpc.env.reads_in_bulk()
+    }
+
     /// Extends the time limits of a large read if it is part of a crowd.
     pub(crate) fn note_crowd(&mut self, is_crowded: impl FnOnce() -> bool) {
-        if self.bytes >= LARGE_BYTES && !self.rpc.env.reads_in_bulk() && is_crowded() {
+        if self.has_window() && is_crowded() {
             self.patience = CROWD_PATIENCE;
         }
     }
@@ -64,8 +68,7 @@ impl<'a, N: Net> Admission<'a, N> {
     /// Chooses one of `members` that is not in `tried`, or waits briefly for a window.
     pub(crate) async fn assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Assignment {
         let rpc = self.rpc;
-        let has_window = self.bytes >= LARGE_BYTES && !rpc.env.reads_in_bulk();
-        if !has_window || members.iter().all(|member| tried.contains(&member.server)) {
+        if !self.has_window() || members.iter().all(|member| tried.contains(&member.server)) {
             self.release(None);
             return rpc.choose(members, tried).map_or(Assignment::Exhausted, Assignment::Member);
         }
@@ -84,8 +87,8 @@ impl<'a, N: Net> Admission<'a, N> {
     fn try_assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
         let (rpc, now) = (self.rpc, self.rpc.env.now());
         let (ticket, since) = *self.ticket.get_or_insert_with(|| (rpc.env.number(), now));
-        let mut rng = Rng::new(lock(&rpc.env.rng).next());
-        let directory = &mut *lock(&rpc.servers);
+        let mut rng = Rng::new(rpc.env.rng.lock().next());
+        let directory = &mut *rpc.servers.lock();
         let good = directory.routes.acceptable(members, tried, now);
         let is_overdue = now.ms_since(since) >= WAIT_MAX_MS * u64::from(self.patience);
         let is_full = |server: &ServerNum| !is_overdue && !directory.windows.admits(*server, ticket);
@@ -107,7 +110,7 @@ impl<'a, N: Net> Admission<'a, N> {
         let Some((ticket, _)) = self.ticket.filter(|_| sent.is_some() || was_queued) else { return };
         let replied = served_by.map(|server| (server, self.rpc.env.now()));
         {
-            let windows = &mut lock(&self.rpc.servers).windows;
+            let windows = &mut self.rpc.servers.lock().windows;
             windows.dequeue(ticket);
             if let Some(sent) = sent {
                 windows
