@@ -280,6 +280,13 @@ pub struct HeatDetail {
     pub recent_milli: u64,
 }
 
+impl HeatDetail {
+    /// A server counts no more readers of a chunk than this, so the size of a larger crowd is unknown.
+    pub const READERS_MAX: u16 = 64;
+    /// A crowd has at least this many readers. They can delay each other's replies by seconds.
+    pub const CROWD_READERS_MIN: u16 = 6;
+}
+
 impl Serialize for HeatDetail {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (self.requests_milli, self.written, self.readers, self.recent_milli).serialize(serializer)

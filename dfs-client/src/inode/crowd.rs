@@ -1,11 +1,11 @@
 //! The state of the file's prefetch from later chunks, which runs while many clients stream it. It serves one stream at a time.
 
+use dfs_proto::control::HeatDetail;
 use dfs_proto::ids::Handle;
 use dfs_proto::units::Micros;
 
 /// A reported crowd size is valid for this long.
 const CROWD_MS: u64 = 5_000;
-const LARGE_READERS: u16 = 6;
 
 #[derive(Debug, Default)]
 pub(crate) struct Crowd {
@@ -25,7 +25,7 @@ impl Crowd {
 
     /// Returns whether the last report had enough readers to delay replies by seconds.
     pub(crate) fn is_large(&self) -> bool {
-        self.readers >= LARGE_READERS
+        self.readers >= HeatDetail::CROWD_READERS_MIN
     }
 
     pub(crate) fn was_reported(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::control::HeatDetail;
 use dfs_proto::ids::{ChunkId, SessionId};
 use dfs_proto::units::Micros;
 
@@ -10,7 +11,6 @@ const STREAM_BYTES: u32 = 256 << 10;
 /// A client counts for this long after its last request. On a saturated link, requests can be seconds apart.
 const RECENT_MS: u64 = 3_000;
 const CHUNKS_MAX: usize = 512;
-const READERS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
@@ -25,7 +25,7 @@ impl Streams {
         }
         let readers = self.readers.entry(chunk).or_default();
         readers.retain(|(reader, at)| *reader != session && now.ms_since(*at) < RECENT_MS);
-        if readers.len() < READERS_MAX {
+        if readers.len() < HeatDetail::READERS_MAX.into() {
             readers.push((session, now));
         }
         self.count(chunk)

@@ -23,10 +23,6 @@ use crate::core::policy::{
 };
 use crate::core::state::chunks::ChunkMeta;
 
-/// A crowd has at least this many readers, and more than two per replica.
-const READERS_MIN: u16 = 6;
-/// A server counts no more readers than this, so the length of a larger crowd's pass is unknown.
-const READERS_COUNTED: u16 = 64;
 /// A smaller chunk has too few windows to spread.
 const BYTES_MIN: u64 = 8 << 20;
 /// Most chunks with lanes, and most reports that one tick examines.
@@ -79,7 +75,9 @@ pub(super) struct Crowds {
 
 impl Crowds {
     pub(super) fn note_report(&mut self, server: ServerNum, hot: &[ChunkHeat], details: &[HeatDetail]) {
-        for (heat, detail) in hot.iter().zip(details).filter(|(_, detail)| detail.readers >= READERS_MIN) {
+        for (heat, detail) in
+            hot.iter().zip(details).filter(|(_, detail)| detail.readers >= HeatDetail::CROWD_READERS_MIN)
+        {
             if self.signs.len() < SIGNS_MAX && !detail.written && !self.recent.contains_key(&heat.chunk) {
                 let bytes_per_s = RequestSize::default().bytes_per_s(CostRate(heat.read_milli));
                 let sent_bytes = bytes_per_s.saturating_mul(LIFETIME_MS) / 1000;
@@ -119,7 +117,7 @@ impl Core {
             && is_busy
             && bytes >= BYTES_MIN
             && usize::from(sign.readers) > 2 * replicas
-            && (sign.readers >= READERS_COUNTED
+            && (sign.readers >= HeatDetail::READERS_MAX
                 || sign.sent_bytes.saturating_mul(2 * replicas as u64) < bytes * u64::from(sign.readers))
             && !meta.is_coded()
             && !meta.layout.is_below(self.state.goal_of(meta))
