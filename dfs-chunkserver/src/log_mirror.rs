@@ -20,13 +20,14 @@ mod verify;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use dfs_proto::control::{
     CopyReport, HeartbeatReply, LogListing, MirrorGap, MirrorOrder, mirror_list_digest,
 };
 use dfs_proto::ids::{Generation, LogIndex, NodeId, Term};
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub(crate) use mirror_set::{MirrorSet, files, is_file, name, survey};
@@ -107,7 +108,7 @@ impl MirrorStatus {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut StatusFields) -> T) -> T {
-        work(&mut self.fields.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.fields.lock())
     }
 
     /// Records that the mirror has caught up with the master.

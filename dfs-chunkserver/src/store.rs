@@ -55,12 +55,13 @@ mod trash;
 mod syncfs;
 mod write;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 
 use dfs_disk::Disk;
 use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::ChunkSize;
+use parking_lot::Mutex;
 
 pub use self::block_ops::Durability;
 pub use self::contents::Verified;
@@ -85,7 +86,7 @@ pub use self::scrub::Scrubbed;
 pub(crate) use self::space::{SHORT_RESERVES, reserve_of};
 pub use self::trash::StoreSpace;
 
-use self::chunk::{Chunk, Lifecycle, locked};
+use self::chunk::{Chunk, Lifecycle};
 pub(crate) use self::error::is_resource_exhaustion;
 use self::evidence::Ring;
 use self::fence::Fences;
@@ -209,12 +210,12 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the counter cannot be written.
     pub fn begin(&self, at_least: u64) -> Result<(), OpenError> {
-        let mut hb_ctr = locked(&self.hb_ctr);
+        let mut hb_ctr = self.hb_ctr.lock();
         let next = at_least.max(*hb_ctr + 1);
         record::write_hb_ctr(&self.disk, next).map_err(OpenError::io("cannot write the start counter"))?;
         *hb_ctr = next;
         drop(hb_ctr);
-        locked(&self.fences).preallocate();
+        self.fences.lock().preallocate();
         Ok(())
     }
 
@@ -299,7 +300,7 @@ impl<D: Disk> Store<D> {
     /// Returns the metadata high-water mark: the highest term and log index that a leader has reported.
     #[must_use]
     pub fn mhwm(&self) -> Mhwm {
-        *locked(&self.mhwm)
+        *self.mhwm.lock()
     }
 
     /// Raises the high-water mark durably. Within a generation, neither the term nor the index decreases.
@@ -307,7 +308,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the mark cannot be written. The old one stays in effect.
     pub fn set_mhwm(&self, to: Mhwm) -> Result<(), StoreError> {
-        let mut mhwm = locked(&self.mhwm);
+        let mut mhwm = self.mhwm.lock();
         let new = mhwm.raised_to(to);
         if new != *mhwm {
             record::write_mhwm(&self.disk, new)
@@ -327,7 +328,7 @@ impl<D: Disk> Store<D> {
     /// disk is restored from an old image.
     #[must_use]
     pub fn hb_ctr(&self) -> u64 {
-        *locked(&self.hb_ctr)
+        *self.hb_ctr.lock()
     }
 
     /// Increments the start counter durably, for another registration of the same process.
@@ -335,7 +336,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the counter cannot be written.
     pub fn next_hb_ctr(&self) -> Result<u64, StoreError> {
-        let mut hb_ctr = locked(&self.hb_ctr);
+        let mut hb_ctr = self.hb_ctr.lock();
         record::write_hb_ctr(&self.disk, *hb_ctr + 1)
             .map_err(StoreError::full_or_io("cannot write the start counter"))?;
         *hb_ctr += 1;

@@ -8,9 +8,10 @@ use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
@@ -238,7 +239,7 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self) -> io::Result<()> {
-        let mut held = self.0.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.0.lock.lock();
         if held.is_some() {
             return Ok(());
         }

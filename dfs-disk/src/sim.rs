@@ -20,7 +20,9 @@ pub use rng::Rng;
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use self::faults::{EVERYTHING, Faults, disconnected};
 use self::image::Image;
@@ -70,10 +72,6 @@ pub struct SimFile {
     incarnation: u64,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn errno(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code)
 }
@@ -100,7 +98,7 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.machine.state)
+        self.machine.state.lock()
     }
 
     /// Returns the same disk as opened by another process, which competes for the lock.
@@ -132,7 +130,7 @@ impl SimDisk {
         state.names.power_cut(&mut state.rng);
         state.used = 0;
         for (_, node) in state.names.files() {
-            let mut image = locked(node);
+            let mut image = node.lock();
             image.unlinked = false;
             image.power_cut(&mut state.rng);
             state.used += image.space();
@@ -213,7 +211,7 @@ impl SimDisk {
     /// Flips one bit of the file. Returns false if the file has no data at `offset`.
     pub fn flip_bit(&self, path: &str, offset: u64, bit: u32) -> bool {
         match self.state().names.get(&Path::new(path)) {
-            Some(Target::File(node)) => locked(node).flip_bit(offset, bit),
+            Some(Target::File(node)) => node.lock().flip_bit(offset, bit),
             Some(Target::Dir) | None => false,
         }
     }
@@ -221,7 +219,7 @@ impl SimDisk {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let mut state = locked(&self.machine.state);
+        let mut state = self.machine.state.lock();
         if state.lock == Some(self.id) {
             state.lock = None;
         }
@@ -243,7 +241,7 @@ impl State {
     }
 
     fn unlink(&mut self, node: &Node) {
-        let mut image = locked(node);
+        let mut image = node.lock();
         self.used -= image.space();
         image.unlinked = true;
     }
@@ -315,7 +313,7 @@ impl Disk for SimDisk {
         let entry = |(name, target): (&String, &Target)| {
             let (is_dir, len) = match target {
                 Target::Dir => (true, 0),
-                Target::File(node) => (false, locked(node).len()),
+                Target::File(node) => (false, node.lock().len()),
             };
             Entry { name: name.clone(), is_dir, len }
         };
@@ -375,7 +373,7 @@ impl Disk for SimDisk {
         state.faults.check(Call::Sync, "", 0..0)?;
         let mut result = Ok(());
         for (path, node) in state.names.files() {
-            let mut image = locked(node);
+            let mut image = node.lock();
             if !image.is_dirty() {
                 continue;
             }
@@ -422,12 +420,12 @@ impl SimFile {
         range: Range<u64>,
         act: impl FnOnce(&mut State, &mut Image) -> io::Result<R>,
     ) -> io::Result<R> {
-        let mut state = locked(&self.machine.state);
+        let mut state = self.machine.state.lock();
         if state.incarnation != self.incarnation {
             return Err(disconnected());
         }
         let checked = state.faults.check(call, &self.path, range);
-        let mut image = locked(&self.node);
+        let mut image = self.node.lock();
         if let Err(err) = checked {
             if call == Call::Sync && !state.faults.stopped() {
                 let before = image.space();

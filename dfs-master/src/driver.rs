@@ -32,7 +32,7 @@ pub(crate) mod start;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Condvar, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dfs_disk::real::RealDisk;
@@ -47,6 +47,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
+use parking_lot::{Condvar, Mutex};
 
 use self::stats::StepCause;
 use crate::driver::held::Held;

@@ -8,14 +8,15 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use dfs_admin::{Count, Histogram};
 use dfs_disk::real::RealDisk;
 use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
+use parking_lot::{Condvar, Mutex};
 
 use crate::clock;
 use crate::core::io::{DiskDone, DiskFault, DiskOp};
@@ -216,7 +217,7 @@ impl DiskHandle {
     /// Runs the operation on one of the disk's threads, once no other job waits or runs.
     pub(crate) fn submit_idle(self: &Arc<Self>, op: DiskOp, then: impl FnOnce(DiskDone) + Send + 'static) {
         let disk = Arc::clone(self);
-        self.queue.jobs().idle.push_back(Box::new(move || then(disk.run(&op))));
+        self.queue.jobs.lock().idle.push_back(Box::new(move || then(disk.run(&op))));
         self.queue.wake.notify_one();
     }
 
@@ -276,7 +277,7 @@ impl DiskHandle {
     /// Makes the disk read-only if several of its replicas fail in a row. Must be called periodically.
     pub(crate) fn check_failures(&self) {
         let failed = self.store.metrics().failed;
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         if failures.record(failed, clock::now()) && !self.store.suspect() {
             log::error!("disk {}: several consecutive replicas have failed", self.path.display());
             let store = Arc::clone(&self.store);
@@ -315,14 +316,14 @@ impl DiskHandle {
     /// Measures the disk's space. May block.
     pub(crate) fn measure(&self) -> Result<StoreSpace, String> {
         let space = self.store.space().map_err(|error| error.to_string());
-        self.space.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&space);
+        self.space.lock().clone_from(&space);
         self.measured.store(clock::now().0, Ordering::Relaxed);
         space
     }
 
     /// Returns the last result of [`DiskHandle::measure`].
     pub(crate) fn last_space(&self) -> Result<StoreSpace, String> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.space.lock().clone()
     }
 
     /// Returns the seconds since the last measurement, if it is overdue.
@@ -361,13 +362,13 @@ impl DiskHandle {
     /// Returns whether no job runs or waits.
     #[must_use]
     pub(crate) fn is_idle(&self) -> bool {
-        let jobs = self.queue.jobs();
+        let jobs = self.queue.jobs.lock();
         jobs.running == 0 && jobs.waiting.is_empty() && !self.inline_busy.load(Ordering::Relaxed)
     }
 
     /// Returns the microseconds since the previous call in which requests waited for a thread or for the device.
     pub(crate) fn take_waited(&self, now: Micros) -> u64 {
-        self.queue.jobs().backlog.take(now).max(self.slow_reads.take())
+        self.queue.jobs.lock().backlog.take(now).max(self.slow_reads.take())
     }
 
     /// Runs `last` on one of the disk's threads, and allows no later operation, queued or inline. Does nothing and
@@ -442,12 +443,8 @@ impl Queue {
         Queue { threads, jobs: Mutex::new(jobs), wake: Condvar::new() }
     }
 
-    fn jobs(&self) -> MutexGuard<'_, Jobs> {
-        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn push(&self, job: Job, bound: Bound) -> bool {
-        let mut jobs = self.jobs();
+        let mut jobs = self.jobs.lock();
         if jobs.closed || (bound == Bound::Enforced && jobs.waiting.len() >= QUEUE_MAX) {
             return false;
         }
@@ -459,7 +456,7 @@ impl Queue {
     }
 
     fn end_with(&self, last: Job) -> bool {
-        let mut jobs = self.jobs();
+        let mut jobs = self.jobs.lock();
         if jobs.closed || jobs.running > 0 || !jobs.waiting.is_empty() {
             return false;
         }
@@ -471,20 +468,20 @@ impl Queue {
     }
 
     fn work(&self) {
-        let mut jobs = self.jobs();
+        let mut jobs = self.jobs.lock();
         loop {
             if let Some(job) = jobs.next() {
                 jobs.running += 1;
                 jobs.count_backlog(self.threads);
                 drop(jobs);
                 job();
-                jobs = self.jobs();
+                jobs = self.jobs.lock();
                 // A waiting job starts at once, so the backlog is counted after that job has left the queue.
                 jobs.running -= 1;
             } else if jobs.closed {
                 return;
             } else {
-                jobs = self.wake.wait(jobs).unwrap_or_else(PoisonError::into_inner);
+                self.wake.wait(&mut jobs);
             }
         }
     }

@@ -9,8 +9,8 @@ mod share;
 mod sockets;
 mod waits;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dfs_admin::{Count, OpTimes};
@@ -18,6 +18,7 @@ use dfs_proto::control::ServerLoad;
 use dfs_proto::header::Load;
 use dfs_proto::request::Op;
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 
 pub(crate) use share::ReadId;
 pub(crate) use waits::{SlowReads, Waits};
@@ -140,7 +141,7 @@ impl LoadMeter {
 
     /// Sets the interface's speed as the first estimate of the link's capacity.
     pub(crate) fn set_nominal_rate(&self, bytes_per_s: Option<u64>) {
-        lock(&self.samples).link.nominal = bytes_per_s;
+        self.samples.lock().link.nominal = bytes_per_s;
     }
 
     fn wants_probe(&self) -> bool {
@@ -148,7 +149,7 @@ impl LoadMeter {
     }
 
     fn probed(&self, delay_us: u64) {
-        let probes = &mut lock(&self.samples).probes_us;
+        let probes = &mut self.samples.lock().probes_us;
         if probes.len() < PROBES_MAX {
             probes.push(delay_us);
         }
@@ -243,7 +244,7 @@ impl LoadMeter {
     }
 
     fn summarize(&self, at: At, environment: Environment, network: &Activity) -> ServerLoad {
-        let samples = &mut *lock(&self.samples);
+        let samples = &mut *self.samples.lock();
         let last = std::mem::replace(&mut samples.last, at);
         let us = at.now.0.saturating_sub(last.now.0).max(1);
         let per_s = |count: u64| count.saturating_mul(1_000_000) / us;
@@ -313,10 +314,6 @@ impl Samples {
         let is_trusted = self.link.is_configured() || self.link.is_learned();
         (utilisation, queueing == Queueing::Unlocated && !is_trusted)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn permille(part: u64, whole: u64) -> u16 {

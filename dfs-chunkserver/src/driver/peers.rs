@@ -3,8 +3,8 @@
 //! The master supplies the addresses. They are fetched again when a server is unknown or unreachable at its address.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use dfs_proto::ids::{BootId, OsBootId, ServerNum};
 use dfs_proto::meta::{GetServers, Servers};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::clock;
@@ -97,7 +98,7 @@ impl Peers {
 
     /// Returns the request for the changes of the master's table.
     pub(crate) fn request(&self) -> GetServers {
-        GetServers { known: *self.digest.lock().unwrap_or_else(PoisonError::into_inner) }
+        GetServers { known: *self.digest.lock() }
     }
 
     /// Applies the reply to the last [`Peers::request`].
@@ -115,7 +116,7 @@ impl Peers {
             }
             addrs.extend(table);
         });
-        *self.digest.lock().unwrap_or_else(PoisonError::into_inner) = servers.digest;
+        *self.digest.lock() = servers.digest;
     }
 
     fn addrs(&self, server: ServerNum) -> Option<Addrs> {

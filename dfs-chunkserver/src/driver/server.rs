@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use dfs_proto::chunk::{Capability, Committed};
@@ -18,6 +18,7 @@ use dfs_proto::ids::PrincipalId;
 use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use crate::clock;
@@ -106,13 +107,9 @@ impl Server {
         self.peers.get()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs a closure under the core's lock.
     pub(crate) fn with_core<T>(&self, action: impl FnOnce(&mut Core) -> T) -> T {
-        action(&mut self.state().core)
+        action(&mut self.state.lock().core)
     }
 
     /// Applies [`Core::unbind`]. Plaintext peers do not take the core's lock for it.
@@ -132,7 +129,7 @@ impl Server {
         let began = clock::now();
         let mut effects = Vec::new();
         let pending = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let call = state.add_pending(Pending::Call(PendingCall { reply, header, began }));
             state.step(began, input(call), &mut effects)
         };
@@ -142,7 +139,7 @@ impl Server {
     /// Passes an input that needs no reply to the core.
     pub(crate) fn input(self: &Arc<Self>, input: Input) {
         let mut effects = Vec::new();
-        let pending = self.state().step(clock::now(), input, &mut effects);
+        let pending = self.state.lock().step(clock::now(), input, &mut effects);
         self.perform_all(effects, pending);
     }
 
@@ -154,7 +151,7 @@ impl Server {
         while !inputs.is_empty() {
             let (mut effects, mut pending) = (Vec::new(), Vec::new());
             {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 for input in inputs.drain(..) {
                     pending.append(&mut state.step(clock::now(), input, &mut effects));
                 }
@@ -303,7 +300,7 @@ impl Server {
 
     /// Parks a read that waits for a write. Returns the read if too many are parked.
     pub(crate) fn park(&self, read: ReadCall) -> Option<ReadCall> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let request = read.request;
         let call = state.add_pending(Pending::Read(read));
         if state.core.park_read(call, &request) {
@@ -316,7 +313,7 @@ impl Server {
     }
 
     fn arm(&self) {
-        let next = self.state().core.next_wake().map_or(u64::MAX, |at| at.0);
+        let next = self.state.lock().core.next_wake().map_or(u64::MAX, |at| at.0);
         if next < self.armed.fetch_min(next, Ordering::Relaxed) {
             self.rearm.notify_one();
         }
@@ -325,7 +322,7 @@ impl Server {
     /// Delivers [`Input::Tick`] whenever a timer is due. Never returns.
     pub(crate) async fn run_timers(self: Arc<Self>) {
         loop {
-            let next = self.state().core.next_wake();
+            let next = self.state.lock().core.next_wake();
             self.armed.store(next.map_or(u64::MAX, |at| at.0), Ordering::Relaxed);
             let now = clock::now();
             match next {

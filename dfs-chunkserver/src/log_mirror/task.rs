@@ -3,7 +3,7 @@
 //! When the mirror is up to date, the task verifies a stored piece if one is due. Disk work runs on blocking threads,
 //! so a hung disk stops only the mirroring.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_disk::Disk;
@@ -12,6 +12,7 @@ use dfs_proto::conn::{CallError, Conn};
 use dfs_proto::control::{ListLog, LogListing, MirrorOrder};
 use dfs_proto::ids::{Generation, Term};
 use dfs_proto::status::Status;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::mirror_set::{MirrorError, MirrorSet, Next};
@@ -110,7 +111,7 @@ async fn retire<D: Disk>(
         MirrorOrder::DeleteAll => Generation(0)..=generation,
     };
     let mirrors = Arc::clone(mirrors);
-    let delete = move || mirrors.lock().unwrap_or_else(PoisonError::into_inner).delete(&generations);
+    let delete = move || mirrors.lock().delete(&generations);
     tokio::task::spawn_blocking(delete).await?
 }
 
@@ -123,7 +124,7 @@ async fn update<D: Disk, A: MirrorHost>(
     host: &Arc<A>,
     pass: &mut Pass,
 ) -> Result<Duration, Stopped> {
-    let pinned = mirrors.lock().unwrap_or_else(PoisonError::into_inner).source(&led);
+    let pinned = mirrors.lock().source(&led);
     let (conn, listing) = sources.select((leader, &led), pinned).await?;
     let listing = Arc::new(listing);
     let pause = match round(mirrors, &conn, &listing, mirror_status, host).await? {
@@ -185,7 +186,7 @@ async fn verify<D: Disk, A: MirrorHost>(
 ) -> Result<(), Stopped> {
     let now = clock::now();
     let (disk_index, (piece, pieces)) = {
-        let mirrors = mirrors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mirrors = mirrors.lock();
         (mirrors.current_disk(), mirrors.next_to_verify(pass, listing))
     };
     if !pass.is_due(now) || !disk_index.is_some_and(|disk_index| host.is_idle(disk_index)) {
@@ -219,9 +220,7 @@ async fn on_disk<D: Disk, T: Send + 'static>(
     work: impl FnOnce(&mut MirrorSet<D>, &LogListing) -> Result<T, MirrorError> + Send + 'static,
 ) -> Result<T, MirrorError> {
     let (mirrors, listing) = (Arc::clone(mirrors), Arc::clone(listing));
-    let done = tokio::task::spawn_blocking(move || {
-        work(&mut mirrors.lock().unwrap_or_else(PoisonError::into_inner), &listing)
-    });
+    let done = tokio::task::spawn_blocking(move || work(&mut mirrors.lock(), &listing));
     done.await.unwrap_or(Err(MirrorError::NoDisk))
 }
 
@@ -258,7 +257,7 @@ async fn handle_error<D: Disk>(
             };
             let mirrors = Arc::clone(mirrors);
             let reopened = tokio::task::spawn_blocking(move || {
-                let mut mirrors = mirrors.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut mirrors = mirrors.lock();
                 match failed {
                     Some(disk_index) => mirrors.abandon_disk(disk_index),
                     None => mirrors.reopen(),

@@ -2,12 +2,13 @@
 //! the write, read and sync paths share.
 
 use std::io::{self, IoSlice};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, ConfigNum, OpenNum};
 use dfs_proto::units::BLOCK_SIZE;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Store;
 use super::error::StoreError;
@@ -122,10 +123,6 @@ pub(super) struct Stream {
 
 pub(super) type Shared<F> = Arc<Chunk<F>>;
 
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl<F> Chunk<F> {
     pub(super) fn new(header: Header, lifecycle: Lifecycle, slots: Slots, blocks: u32) -> Chunk<F> {
         let state = State {
@@ -175,11 +172,11 @@ impl<F> Chunk<F> {
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, State<F>> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, State<F>> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 }
 

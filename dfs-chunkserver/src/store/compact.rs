@@ -6,13 +6,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, TryLockError};
 
 use dfs_disk::Disk;
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::locked;
 use super::error::StoreError;
 use super::layout::{TRASH, index, pack_path, trashed_pack_name};
 use super::pack::{Location, Pressure, Record, read_whole};
@@ -32,7 +30,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// The first failure. It loses nothing, and a later step retries.
     pub fn maintain(&self, now_s: u64) -> Result<bool, StoreError> {
-        let Some(mut rounds) = self.try_maintaining() else { return Ok(false) };
+        let Some(mut rounds) = self.maintaining.try_lock() else { return Ok(false) };
         let new_round = self.set_time(now_s);
         if new_round {
             *rounds += 1;
@@ -83,14 +81,6 @@ impl<D: Disk> Store<D> {
         self.now_s.swap(now_s, Ordering::Relaxed) != now_s
     }
 
-    fn try_maintaining(&self) -> Option<MutexGuard<'_, u64>> {
-        match self.maintaining.try_lock() {
-            Ok(guard) => Some(guard),
-            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
-            Err(TryLockError::WouldBlock) => None,
-        }
-    }
-
     /// Makes the disk read-only if a sync of its packs has failed.
     pub(super) fn check_packs(&self) {
         if self.packs.has_failed() {
@@ -108,7 +98,7 @@ impl<D: Disk> Store<D> {
     pub(super) fn limit_unsealed(&self) {
         if self.packs.unsealed_over(UNSEALED_MAX)
             && !self.suspect()
-            && let Some(_one) = self.try_maintaining()
+            && let Some(_one) = self.maintaining.try_lock()
             && let Err(error) = self.seal_packs()
         {
             log::warn!("{error}; retrying later");
@@ -117,7 +107,7 @@ impl<D: Disk> Store<D> {
 
     /// Writes the index and all footers, so that the next start scans nothing.
     pub(super) fn prepare_next_start(&self) -> Result<(), StoreError> {
-        let _one = locked(&self.maintaining);
+        let _one = self.maintaining.lock();
         self.rest_idle();
         self.packs.close_active();
         let indexed = self.index.flush(&self.packs).map_err(StoreError::io("cannot write the index"));

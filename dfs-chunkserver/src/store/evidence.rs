@@ -12,7 +12,6 @@ use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum};
 
 use super::Store;
-use super::chunk::locked;
 use super::error::StoreError;
 use super::layout::{BLOCK, EVIDENCE, SECTOR};
 
@@ -92,7 +91,7 @@ impl<D: Disk> Store<D> {
         if records.is_empty() {
             return Ok(());
         }
-        let mut ring = locked(&self.evidence);
+        let mut ring = self.evidence.lock();
         self.open_ring(&mut ring).map_err(evidence_error)?;
         let mut next = ring.next;
         let Some(file) = &ring.file else { return Ok(()) };
@@ -121,7 +120,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the file cannot be read.
     pub fn evidence(&self) -> Result<Vec<Evidence>, StoreError> {
-        let _ring = locked(&self.evidence);
+        let _ring = self.evidence.lock();
         match self.disk.open(EVIDENCE, Open::Existing) {
             Ok(file) => read_ring(&file).map_err(StoreError::io("cannot read evidence.log")),
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

@@ -13,7 +13,6 @@ use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::{ChunkId, ChunkVersion};
 
 use super::Store;
-use super::chunk::locked;
 use super::error::{OpenError, StoreError};
 use super::header::{Header, HeaderChange};
 use super::layout::{FENCES, SECTOR};
@@ -185,7 +184,7 @@ impl<D: Disk> Store<D> {
         &self,
         fences: &[(ChunkId, ChunkVersion)],
     ) -> Result<Vec<Result<(), StoreError>>, StoreError> {
-        let mut log = locked(&self.fences);
+        let mut log = self.fences.lock();
         let mut entries = Vec::with_capacity(fences.len());
         let mut results = Vec::with_capacity(fences.len());
         for (id, version) in fences {

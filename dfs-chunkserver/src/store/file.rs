@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dfs_disk::DiskFile;
+use parking_lot::Mutex;
 
-use super::chunk::locked;
 use super::layout::{BLOCK, DATA_AT, index};
 use super::pack::{DATA_MAX, Data};
 
@@ -65,7 +65,7 @@ fn read_view<F>(
     let start = in_chunk(offset).expect("a packed replica's header and table are read from its record");
     // Not locked during the read, so that a cached read never waits behind one that seeks.
     let (pack, data, all_staged) = {
-        let view = locked(view);
+        let view = view.lock();
         let all_staged = (start..start + buf.len()).step_by(BLOCK).all(|at| view.staged.contains_key(&at));
         (view.pack.clone(), view.data, all_staged)
     };
@@ -78,7 +78,7 @@ fn read_view<F>(
         filled = len;
     }
     buf[filled..].fill(0);
-    for (at, block) in locked(view).staged.range(start..start + buf.len()) {
+    for (at, block) in view.lock().staged.range(start..start + buf.len()) {
         buf[at - start..][..BLOCK].copy_from_slice(block);
     }
     Ok(Some(buf.len()))
@@ -116,7 +116,7 @@ impl<F: DiskFile> DiskFile for ChunkFile<F> {
         let (Some(view), Some(start)) = (self.view(), in_chunk(offset)) else {
             return self.if_own(|file| file.write_at(bufs, offset));
         };
-        let mut view = locked(view);
+        let mut view = view.lock();
         for (block, at) in bufs.iter().flat_map(|buf| buf.chunks(BLOCK)).zip((start..).step_by(BLOCK)) {
             assert!(block.len() == BLOCK && at < index(DATA_MAX), "whole blocks within the pack limit");
             view.staged.insert(at, block.to_vec());
@@ -135,7 +135,7 @@ impl<F: DiskFile> DiskFile for ChunkFile<F> {
     fn len(&self) -> io::Result<u64> {
         match self {
             ChunkFile::Own(file) => file.len(),
-            ChunkFile::Packed(view) => Ok(DATA_AT + u64::from(locked(view).data.len)),
+            ChunkFile::Packed(view) => Ok(DATA_AT + u64::from(view.lock().data.len)),
         }
     }
 
@@ -150,7 +150,7 @@ impl<F: DiskFile> DiskFile for ChunkFile<F> {
     /// The table already has the holes; a packed replica's next record omits their bytes.
     fn punch(&self, offset: u64, len: u64) -> io::Result<()> {
         if let Some(view) = self.view() {
-            locked(view).changed = true;
+            view.lock().changed = true;
         }
         self.if_own(|file| file.punch(offset, len))
     }

@@ -5,14 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
-use std::sync::Mutex;
 
 use dfs_disk::{Disk, DiskFile, Open, replace_file};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::{ChunkId, DiskId};
+use parking_lot::Mutex;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::chunk::locked;
 use super::error::{OpenError, is_resource_exhaustion};
 use super::layout::INDEX;
 use super::pack::Packs;
@@ -126,12 +125,12 @@ impl<D: Disk> Index<D> {
 
     /// Queues the summary of a durable header.
     pub(super) fn add(&self, summary: Summary) {
-        locked(&self.queue).entries.push((ADD, summary));
+        self.queue.lock().entries.push((ADD, summary));
     }
 
     /// Queues the withdrawal of a summary. This suffices for a removed file, because a start lists the directories.
     pub(super) fn forget(&self, id: ChunkId) {
-        let mut queue = locked(&self.queue);
+        let mut queue = self.queue.lock();
         queue.entries.push((WITHDRAW, Summary::naming(id)));
         queue.withdrawn.insert(id);
     }
@@ -139,18 +138,18 @@ impl<D: Disk> Index<D> {
     /// Withdraws a summary durably, before the file's header changes.
     pub(super) fn before_change(&self, packs: &Packs<D>, id: ChunkId) -> io::Result<()> {
         self.forget(id);
-        self.write(packs, &mut locked(&self.file))
+        self.write(packs, &mut self.file.lock())
     }
 
     /// Ensures that a new file cannot be taken for a removed one of the same chunk.
     pub(super) fn before_create(&self, packs: &Packs<D>, id: ChunkId) -> io::Result<()> {
-        let pending = locked(&self.queue).withdrawn.contains(&id);
-        if pending { self.write(packs, &mut locked(&self.file)) } else { Ok(()) }
+        let pending = self.queue.lock().withdrawn.contains(&id);
+        if pending { self.write(packs, &mut self.file.lock()) } else { Ok(()) }
     }
 
     /// Writes the queued entries, and rewrites a log that has grown long.
     pub(super) fn flush(&self, packs: &Packs<D>) -> io::Result<()> {
-        let mut log = locked(&self.file);
+        let mut log = self.file.lock();
         self.write(packs, &mut log)?;
         if !log.abandoned && log.entries > log.limit {
             let rewritten = self.rewrite(&mut log);
@@ -160,11 +159,11 @@ impl<D: Disk> Index<D> {
     }
 
     fn write(&self, packs: &Packs<D>, log: &mut Log) -> io::Result<()> {
-        let entries = std::mem::take(&mut locked(&self.queue).entries);
+        let entries = std::mem::take(&mut self.queue.lock().entries);
         let written =
             if log.abandoned || entries.is_empty() { Ok(()) } else { self.append(packs, log, &entries) };
         self.abandon_if_failed(log, written)?;
-        let mut queue = locked(&self.queue);
+        let mut queue = self.queue.lock();
         let withdrawn = queue.entries.iter().filter(|(magic, _)| *magic == WITHDRAW);
         queue.withdrawn = withdrawn.map(|(_, summary)| summary.chunk()).collect();
         Ok(())

@@ -5,12 +5,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, TryLockError};
 
 use dfs_disk::Disk;
+use parking_lot::Mutex;
 
 use super::Store;
-use super::chunk::{Shared, locked};
+use super::chunk::Shared;
 
 #[derive(Debug)]
 pub(super) struct OpenFiles<F> {
@@ -38,7 +38,7 @@ impl<F> OpenFiles<F> {
 
     /// Adds a chunk whose file was just opened.
     pub(super) fn add(&self, chunk: &Shared<F>) {
-        let mut ring = locked(&self.ring);
+        let mut ring = self.ring.lock();
         ring.push_back(chunk.clone());
         self.count.store(ring.len(), Ordering::Relaxed);
     }
@@ -48,15 +48,15 @@ impl<F> OpenFiles<F> {
     }
 
     pub(super) fn all(&self) -> Vec<Shared<F>> {
-        locked(&self.ring).iter().cloned().collect()
+        self.ring.lock().iter().cloned().collect()
     }
 
     /// Closes packed replicas that were unused since the previous call, and drops entries of closed ones.
     pub(super) fn close_unused_packed(&self) -> u64 {
         let mut closed = 0;
-        let mut ring = locked(&self.ring);
+        let mut ring = self.ring.lock();
         ring.retain(|chunk| {
-            let Ok(mut state) = chunk.state.try_write() else { return true };
+            let Some(mut state) = chunk.state.try_write() else { return true };
             if state.packed.is_some() && !chunk.used.swap(false, Ordering::Relaxed) {
                 closed += u64::from(state.body.take().is_some());
             }
@@ -73,7 +73,7 @@ impl<F> OpenFiles<F> {
         let mut left = 2 * self.count.load(Ordering::Relaxed);
         while left > 0 {
             left -= 1;
-            let mut ring = locked(&self.ring);
+            let mut ring = self.ring.lock();
             if ring.len() <= limit {
                 break;
             }
@@ -84,12 +84,12 @@ impl<F> OpenFiles<F> {
             }
             let keep = match chunk.state.try_write() {
                 // A pack keeps its own descriptor until it is synced.
-                Ok(mut state) if !state.dirty() || state.packed.is_some() || state.body.is_none() => {
+                Some(mut state) if !state.dirty() || state.packed.is_some() || state.body.is_none() => {
                     state.body = None;
                     closed += 1;
                     false
                 }
-                Ok(_) | Err(TryLockError::WouldBlock | TryLockError::Poisoned(_)) => true,
+                Some(_) | None => true,
             };
             if keep {
                 ring.push_back(chunk);
@@ -114,7 +114,7 @@ impl<D: Disk> Store<D> {
         if self.open.over(2) {
             return self.sync_and_evict();
         }
-        if let Ok(_closing) = self.open.closing.try_lock()
+        if let Some(_closing) = self.open.closing.try_lock()
             && !self.open.must_sync.load(Ordering::Relaxed)
         {
             self.counters.closed.add(self.open.close_some(self.open.limit));
@@ -136,7 +136,7 @@ impl<D: Disk> Store<D> {
     /// Syncs the open files and closes enough of them to meet the limit. May block until the disk has written all its
     /// dirty data.
     pub fn sync_and_evict(&self) {
-        let _closing = locked(&self.open.closing);
+        let _closing = self.open.closing.lock();
         if self.open.over(1) {
             if let Err(err) = self.sync_open_files() {
                 log::error!("{err}; the disk is now read-only");

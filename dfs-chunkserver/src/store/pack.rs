@@ -12,10 +12,11 @@ mod seal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::ChunkId;
+use parking_lot::Mutex;
 
 pub(super) use self::format::{ChunkRecord, DATA_MAX, Data, Location, Record, Salt};
 pub(super) use self::load::{Listed, read_whole};
@@ -23,7 +24,6 @@ pub(super) use self::reclaim::Pressure;
 pub(super) use self::reserve::{Reserve, is_full};
 
 use self::format::{ALIGN, ENTRY, Entry};
-use super::chunk::locked;
 use super::error::is_resource_exhaustion;
 use super::layout::{PACKS, index, pack_path, small};
 use super::record::{self, Label};
@@ -194,12 +194,12 @@ impl<D: Disk> Packs<D> {
     /// Raises the label's format, before a pack or an index is written. A disk that has packs can continue without that,
     /// because a full one needs them to free space.
     pub(super) fn upgrade(&self) -> io::Result<()> {
-        let has_packs = *locked(&self.format) >= record::FORMAT_PACKS;
+        let has_packs = *self.format.lock() >= record::FORMAT_PACKS;
         self.upgrade_to(record::FORMAT).or_else(|error| if has_packs { Ok(()) } else { Err(error) })
     }
 
     pub(super) fn upgrade_to(&self, wanted: u32) -> io::Result<()> {
-        let mut format = locked(&self.format);
+        let mut format = self.format.lock();
         if *format < wanted {
             self.disk.create_dir_all(PACKS)?;
             self.disk.sync_dir("")?;
@@ -221,10 +221,10 @@ impl<D: Disk> Packs<D> {
             self.upgrade()?;
         }
         // An earlier release would take a record with a hash for torn, so the label must keep it out first.
-        let describe = if *locked(&self.format) == record::FORMAT { Data::of } else { Data::with_crc };
+        let describe = if *self.format.lock() == record::FORMAT { Data::of } else { Data::with_crc };
         let fresh = bytes.map(describe);
         let mut record = Record::Chunk(ChunkRecord { data: fresh.unwrap_or(chunk.data), ..chunk });
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         let location = self.append(&mut log, &mut record, bytes, reserve)?;
         log.claim(location);
         if let Some(old) = old {
@@ -238,7 +238,7 @@ impl<D: Disk> Packs<D> {
     ///
     /// A full disk defers the record, because only deletions can free space.
     pub(super) fn delete(&self, id: ChunkId, old: Location, to_trash: bool) -> io::Result<()> {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         let appended = self.append(&mut log, &mut Record::Deleted(id), None, Reserve::Use);
         if is_full(&appended) {
             log.deferred.push(id);
@@ -255,7 +255,7 @@ impl<D: Disk> Packs<D> {
     /// Drops the records of a replica that now has its own file. That file takes precedence at a start, so the deletion
     /// record may be late.
     pub(super) fn moved_out(&self, id: ChunkId, old: Location) {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         log.release(old);
         log.deferred.push(id);
         if let Err(error) = self.with_reserve(&mut log, Reserve::Use, |log| self.write_deferred(log)) {
@@ -265,7 +265,7 @@ impl<D: Disk> Packs<D> {
 
     /// Makes deferred deletion records durable, so that the loss of an own file cannot expose older records.
     pub(super) fn sync_deferred(&self) -> io::Result<()> {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         self.with_reserve(&mut log, Reserve::Use, |log| self.write_deferred(log))?;
         let durable = log.synced >= log.deferred_upto;
         drop(log);
@@ -338,7 +338,7 @@ impl<D: Disk> Packs<D> {
 
     /// Returns the open pack. All replicas in it share one descriptor.
     pub(super) fn file(&self, number: u32) -> io::Result<Arc<D::File>> {
-        if let Some(file) = locked(&self.log).packs.get(&number).and_then(|pack| pack.file.upgrade()) {
+        if let Some(file) = self.log.lock().packs.get(&number).and_then(|pack| pack.file.upgrade()) {
             return Ok(file);
         }
         let opened = self.disk.open(&pack_path(number), Open::Existing);
@@ -347,7 +347,7 @@ impl<D: Disk> Packs<D> {
                 self.note_damage(number);
             }
         })?);
-        if let Some(pack) = locked(&self.log).packs.get_mut(&number) {
+        if let Some(pack) = self.log.lock().packs.get_mut(&number) {
             pack.file = Arc::downgrade(&file);
         }
         Ok(file)

@@ -12,7 +12,7 @@ use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::{Body, Holes, Lifecycle, Packed, State, Stream, locked};
+use super::chunk::{Body, Holes, Lifecycle, Packed, State, Stream};
 use super::error::{Damage, StoreError, is_resource_exhaustion};
 use super::file::{ChunkFile, View};
 use super::header::{Header, Slots};
@@ -124,7 +124,7 @@ impl<D: Disk> Store<D> {
         let (Some(packed), Some(body)) = (&mut state.packed, &state.body) else { return Ok(()) };
         let view = body.file.view().expect("a packed replica has a view");
         let (data, changed) = {
-            let view = locked(view);
+            let view = view.lock();
             (view.data, view.changed)
         };
         let copies = changed || cause == Cause::Relocate { data: true };
@@ -143,7 +143,7 @@ impl<D: Disk> Store<D> {
         packed.writes = packed.writes.saturating_add((cause == Cause::Write && !state.header.learner).into());
         if copies {
             let pack = self.packs.file(data.pack).map_err(StoreError::io("cannot open a pack"))?;
-            *locked(view) = View::new(Some(pack), data);
+            *view.lock() = View::new(Some(pack), data);
         }
         state.blocks = body.table.extent();
         state.unwritten = None;

@@ -2,9 +2,10 @@
 //! it. A buffer's previous contents are never exposed: a reader gets only the part that was filled.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::layout::BLOCK;
 
@@ -31,8 +32,7 @@ impl Pool {
     /// Returns a buffer of exactly `len` bytes with arbitrary contents.
     pub(super) fn take(self: &Arc<Pool>, len: usize) -> Buffer {
         let class = CLASSES.iter().position(|(size, _)| len <= *size);
-        let pooled =
-            class.and_then(|class| self.free[class].lock().unwrap_or_else(PoisonError::into_inner).pop());
+        let pooled = class.and_then(|class| self.free[class].lock().pop());
         let size = class.map_or(len, |class| CLASSES[class].0);
         let bytes = pooled.unwrap_or_else(|| vec![0; size].into_boxed_slice());
         Buffer { bytes, used: 0..len, class, pool: self.clone() }
@@ -59,7 +59,7 @@ impl AsRef<[u8]> for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         let Some(class) = self.class else { return };
-        let mut free = self.pool.free[class].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free = self.pool.free[class].lock();
         if free.len() < CLASSES[class].1 {
             free.push(std::mem::take(&mut self.bytes));
         }
@@ -78,9 +78,9 @@ mod tests {
         let bytes = buffer.freeze();
         let part = bytes.slice(10..20);
         drop(bytes);
-        assert!(pool.free[0].lock().unwrap().is_empty());
+        assert!(pool.free[0].lock().is_empty());
         drop(part);
-        assert_eq!(pool.free[0].lock().unwrap().len(), 1);
+        assert_eq!(pool.free[0].lock().len(), 1);
         assert_eq!(pool.take(3).as_ref().len(), 3);
         assert_eq!(pool.take(3 << 20).as_ref().len(), 3 << 20);
     }

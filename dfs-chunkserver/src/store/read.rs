@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
-use std::sync::{RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
 use bytes::Bytes;
 use dfs_disk::{Disk, DiskFile};
@@ -10,6 +9,7 @@ use dfs_proto::checksum::{Crc, Digest, crc32c};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
+use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
 use super::Store;
 use super::chunk::{Body, Lifecycle, Shared, State};
@@ -143,11 +143,7 @@ impl<D: Disk> Store<D> {
     ) -> Result<RwLockReadGuard<'a, State<D::File>>, StoreError> {
         let state = match mode {
             ReadMode::MayBlock => chunk.read(),
-            ReadMode::CachedOnly => match chunk.state.try_read() {
-                Ok(state) => state,
-                Err(TryLockError::WouldBlock) => return Err(StoreError::WouldBlock),
-                Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            },
+            ReadMode::CachedOnly => chunk.state.try_read().ok_or(StoreError::WouldBlock)?,
         };
         state.usable()?;
         if state.body.is_some() || state.lifecycle == Lifecycle::Uncreated {

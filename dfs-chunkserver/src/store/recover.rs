@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use dfs_disk::{Disk, replace_file};
 use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, OsBootId, ServerId};
 use dfs_proto::planted;
+use parking_lot::Mutex;
 
 use super::chunk::{Chunk, Holes, Shared};
 use super::error::{OpenError, is_resource_exhaustion};

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use dfs_disk::Disk;
 use dfs_proto::ids::ChunkId;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Store;
-use super::chunk::{Chunk, Holes, Lifecycle, Shared, State, locked};
+use super::chunk::{Chunk, Holes, Lifecycle, Shared, State};
 use super::error::{StoreError, is_resource_exhaustion};
 use super::header::Header;
 use super::pack::Location;
@@ -39,11 +40,11 @@ pub(super) struct Shard<F> {
 
 impl<F> Shard<F> {
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Entries<F>> {
-        self.entries.read().unwrap_or_else(PoisonError::into_inner)
+        self.entries.read()
     }
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Entries<F>> {
-        self.entries.write().unwrap_or_else(PoisonError::into_inner)
+        self.entries.write()
     }
 
     fn active(&self) -> Vec<Shared<F>> {
@@ -145,7 +146,7 @@ impl<D: Disk> Store<D> {
             return Ok(chunk);
         }
         let shard = self.replicas.shard(id);
-        let _one = locked(&shard.waking);
+        let _one = shard.waking.lock();
         let home = {
             let entries = shard.read();
             if let Some(chunk) = entries.active.get(&id) {
@@ -199,7 +200,7 @@ impl<D: Disk> Store<D> {
         self.counters.closed.add(self.open.close_unused_packed());
         for shard in &self.replicas.0 {
             for chunk in shard.active() {
-                let Ok(mut state) = chunk.state.try_write() else { continue };
+                let Some(mut state) = chunk.state.try_write() else { continue };
                 if !can_rest(&state) {
                     continue;
                 }
@@ -228,7 +229,7 @@ impl<D: Disk> Store<D> {
     pub(super) fn sync_idle(&self) {
         let (mut unsynced, mut headers) = (Vec::new(), 0);
         for chunk in self.replicas.0.iter().flat_map(Shard::active) {
-            let Ok(mut state) = chunk.state.try_write() else { continue };
+            let Some(mut state) = chunk.state.try_write() else { continue };
             if state.lifecycle != Lifecycle::Present || !summary::is_idle(&state.header) || can_rest(&state) {
                 continue;
             }

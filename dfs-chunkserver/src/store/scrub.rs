@@ -15,7 +15,7 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Lifecycle, Shared, State, locked};
+use super::chunk::{Body, Lifecycle, Shared, State};
 use super::error::StoreError;
 use super::evidence::{BadPart, Evidence};
 use super::file::ChunkFile;
@@ -244,7 +244,7 @@ impl<D: Disk> Store<D> {
         id: ChunkId,
         body: &Body<D::File>,
     ) -> Result<ChunkFile<D::File>, StoreError> {
-        Ok(match body.file.view().map(|view| locked(view).data) {
+        Ok(match body.file.view().map(|view| view.lock().data) {
             Some(data) => {
                 ChunkFile::packed(Some(Arc::new(self.open_past_cache(id, &pack_path(data.pack))?)), data)
             }

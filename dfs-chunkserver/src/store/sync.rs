@@ -11,7 +11,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, Seq};
 use dfs_proto::planted;
 
 use super::Store;
-use super::chunk::{Lifecycle, Shared, State, locked};
+use super::chunk::{Lifecycle, Shared, State};
 use super::error::StoreError;
 use super::file::ChunkFile;
 use super::layout::chunk_dir;
@@ -54,7 +54,7 @@ impl<D: Disk> Store<D> {
     /// durable.
     fn sync_one(&self, id: ChunkId, seq: Option<Seq>) -> Result<(), StoreError> {
         let chunk = self.find(id)?;
-        let _one = locked(&chunk.syncing);
+        let _one = chunk.syncing.lock();
         let Some(Begun { file, named, mark }) = self.begin_sync(&chunk, seq)? else { return Ok(()) };
         self.counters.syncs.add(1);
         let result =
@@ -198,7 +198,7 @@ impl<D: Disk> Store<D> {
         synced: &io::Result<()>,
     ) -> Result<(), StoreError> {
         // Waits for a concurrent sync of this file, because the kernel may report the error to that one.
-        let _one = locked(&chunk.syncing);
+        let _one = chunk.syncing.lock();
         let mut state = chunk.write();
         state.usable()?;
         match synced {

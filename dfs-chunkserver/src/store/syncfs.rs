@@ -3,9 +3,9 @@
 //! Syncing a thousand chunks this way costs the same as syncing one.
 
 use std::io;
-use std::sync::{Condvar, Mutex, PoisonError};
 
-use super::chunk::locked;
+use parking_lot::{Condvar, Mutex};
+
 use super::sync::copy;
 
 #[derive(Debug, Default)]
@@ -30,18 +30,18 @@ impl WholeSync {
     /// # Errors
     /// The error of that sync, or of any earlier one.
     pub(super) fn after_now(&self, sync: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        let mut turns = locked(&self.turns);
+        let mut turns = self.turns.lock();
         // A sync that is already running may have missed the caller's writes.
         let needed = turns.begun + 1;
         while turns.ended < needed {
             if turns.begun > turns.ended {
-                turns = self.finished.wait(turns).unwrap_or_else(PoisonError::into_inner);
+                self.finished.wait(&mut turns);
                 continue;
             }
             turns.begun += 1;
             drop(turns);
             let synced = sync();
-            turns = locked(&self.turns);
+            turns = self.turns.lock();
             turns.ended += 1;
             if let Err(error) = synced {
                 let turn = turns.ended;

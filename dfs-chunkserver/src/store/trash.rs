@@ -3,13 +3,13 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, TryLockError};
 
 use dfs_disk::{Disk, Entry, Space};
 use dfs_proto::ids::ChunkId;
+use parking_lot::Mutex;
 
 use super::Store;
-use super::chunk::{Lifecycle, blocks_of_len, locked};
+use super::chunk::{Lifecycle, blocks_of_len};
 use super::error::StoreError;
 use super::layout::{STRAYS, TRASH, chunk_dir, chunk_path, trash_name, trash_number};
 use super::recover::make_strays;
@@ -118,7 +118,7 @@ impl<D: Disk> Store<D> {
     /// file, as after an aborted backfill that wrote nothing.
     fn remove_replica(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>, StoreError> {
         let chunk = self.find_to_remove(id)?;
-        let _one = locked(&chunk.syncing);
+        let _one = chunk.syncing.lock();
         let mut state = chunk.write();
         if state.lifecycle == Lifecycle::Removed {
             return Err(StoreError::NoChunk(id));
@@ -160,10 +160,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// The first failure. The remaining files are left for the next call.
     pub fn empty_trash(&self, mark: u64) -> Result<u64, StoreError> {
-        let emptying = self.trash.emptying.try_lock();
-        if matches!(emptying, Err(TryLockError::WouldBlock)) {
-            return Ok(0);
-        }
+        let Some(_emptying) = self.trash.emptying.try_lock() else { return Ok(0) };
         // The moves must be durable first, or a power cut could bring an unlinked file back under its old name.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
         let mut unlinked = 0;

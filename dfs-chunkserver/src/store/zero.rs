@@ -14,7 +14,7 @@ use dfs_proto::ids::{ChunkId, SizeEpoch};
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Holes, Lifecycle, Shared, State, locked};
+use super::chunk::{Body, Holes, Lifecycle, Shared, State};
 use super::error::StoreError;
 use super::layout::{BLOCK, chunk_dir, data_at, index};
 use super::pack::is_full;
@@ -34,7 +34,7 @@ impl<D: Disk> Store<D> {
     pub fn zero(&self, id: ChunkId, from: u32, to: u32, epoch: SizeEpoch) -> Result<bool, StoreError> {
         let to = to.min(self.config.chunk_size.bytes());
         let chunk = self.find(id)?;
-        let _one = locked(&chunk.syncing);
+        let _one = chunk.syncing.lock();
         let mut state = chunk.write();
         state.usable()?;
         if epoch <= state.header.size_epoch {

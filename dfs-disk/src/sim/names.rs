@@ -3,7 +3,9 @@
 //! A power cut keeps a prefix of each directory's changes. A rename between two directories is kept or lost atomically.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::image::Image;
 use super::rng::Rng;
@@ -184,7 +186,7 @@ impl Names {
             Target::File(node) => Target::File(
                 copies
                     .entry(Arc::as_ptr(node))
-                    .or_insert_with(|| Arc::new(Mutex::new(super::locked(node).clone())))
+                    .or_insert_with(|| Arc::new(Mutex::new(node.lock().clone())))
                     .clone(),
             ),
         };

@@ -1,9 +1,9 @@
 //! A simulated client: keeps a session through failovers, answers callbacks, and makes the requests of file operations.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -21,6 +21,7 @@ use dfs_proto::protect::{Pause, Paused};
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
 
@@ -54,10 +55,6 @@ struct Session {
 }
 
 impl Client {
-    fn session(&self) -> MutexGuard<'_, Session> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn is_connected(&self) -> bool {
         self.conn.borrow().as_ref().is_some_and(|conn| !conn.is_closed())
     }
@@ -67,7 +64,7 @@ impl Client {
         loop {
             let link = link::connect(&masters, &hello, self.clone()).await;
             if let Err(CallError::Status(Status::NoSession, _)) = self.keep(&link.0, &hello.name).await {
-                self.session().id = None;
+                self.session.lock().id = None;
             }
             self.conn.send_replace(None);
             drop(link);
@@ -76,10 +73,10 @@ impl Client {
     }
 
     async fn keep(&self, conn: &Conn, name: &str) -> Result<(), CallError> {
-        let learn = |servers: Servers| self.session().servers = (servers.epoch, servers.digest);
+        let learn = |servers: Servers| self.session.lock().servers = (servers.epoch, servers.digest);
         if let Some(resume) = self.resumption() {
             let resumed = conn.call(&resume, LIMIT).await?.body;
-            self.session().term = resumed.term;
+            self.session.lock().term = resumed.term;
             learn(resumed.servers);
         } else {
             let open = OpenSession {
@@ -89,13 +86,13 @@ impl Client {
                 ..OpenSession::default()
             };
             let opened = conn.call(&open, LIMIT).await?.body;
-            self.session().id = Some(opened.session);
-            self.session().term = opened.term;
+            self.session.lock().id = Some(opened.session);
+            self.session.lock().term = opened.term;
             learn(opened.servers);
         }
         self.conn.send_replace(Some(conn.clone()));
         while timeout(KEEPALIVE, conn.wait_closed()).await.is_err() {
-            let (servers_epoch, known) = self.session().servers;
+            let (servers_epoch, known) = self.session.lock().servers;
             if conn.call(&KeepAlive { servers_epoch }, LIMIT).await?.body.servers_changed {
                 learn(conn.call(&GetServers { known }, LIMIT).await?.body);
             }
@@ -104,7 +101,7 @@ impl Client {
     }
 
     fn resumption(&self) -> Option<ResumeSession> {
-        let session = self.session();
+        let session = self.session.lock();
         Some(ResumeSession {
             session: session.id?,
             seen_term: session.term,
@@ -143,19 +140,19 @@ impl Client {
     /// Makes a change, which takes effect once.
     async fn change<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
         let words = {
-            let session = &mut *self.session();
+            let session = &mut *self.session.lock();
             session.last_request += 1;
             session.in_flight.insert(session.last_request);
             let done = session.in_flight.first().copied().unwrap_or_default();
             Words { word0: session.last_request, word1: done, ..Words::default() }
         };
         let reply = self.send(request, words).await;
-        self.session().in_flight.remove(&words.word0);
+        self.session.lock().in_flight.remove(&words.word0);
         reply
     }
 
     async fn close(&self, ino: Ino, handle: Handle, grant: GrantId) -> anyhow::Result<()> {
-        self.session().opens.retain(|open| open.handle != handle);
+        self.session.lock().opens.retain(|open| open.handle != handle);
         self.call(&Release { handles: vec![(ino, handle)], unsettled: Vec::new() }).await?;
         self.call(&GrantBack { grants: vec![(ino, grant)], unsettled: Vec::new() }).await.map(drop)
     }
@@ -183,7 +180,7 @@ impl Client {
         };
         let opened = self.change(&create).await?.opened;
         let (ino, size_epoch) = (opened.attr.ino, opened.attr.size_epoch);
-        self.session().opens.push(OpenClaim {
+        self.session.lock().opens.push(OpenClaim {
             ino,
             handle,
             write: true,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dfs_proto::control::{
     ChunkHeat, Close, CloseAnswer, CloseChunk, Closed, Fence, FenceAnswer, FenceChunk, Fenced, HeatDetail,
@@ -12,6 +11,7 @@ use dfs_proto::control::{
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, DiskId, Ino, OpenNum, Seq, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::seed::{self, DIGEST, Layout};
 
@@ -64,10 +64,6 @@ pub(crate) fn new_replica(chunk: ChunkId, ino: Ino) -> ReplicaInfo {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Fleet {
     pub(crate) fn new(layout: Layout) -> Fleet {
         let server = |server| {
@@ -85,11 +81,11 @@ impl Fleet {
     }
 
     pub(crate) fn at(&self, server: ServerNum) -> MutexGuard<'_, Replicas> {
-        lock(&self.servers[usize::from(server.0) - 1])
+        self.servers[usize::from(server.0) - 1].lock()
     }
 
     pub(crate) fn inventories_complete(&self) -> usize {
-        self.servers.iter().filter(|server| lock(server).is_listed).count()
+        self.servers.iter().filter(|server| server.lock().is_listed).count()
     }
 
     /// Counts the replicas of new files that are not finalized.
@@ -98,12 +94,12 @@ impl Fleet {
         let open = |held: &Replicas| {
             held.changed.range(first..).filter(|(_, it)| it.is_some_and(|it| it.closed.is_none())).count()
         };
-        self.servers.iter().map(|server| open(&lock(server))).sum()
+        self.servers.iter().map(|server| open(&server.lock())).sum()
     }
 
     /// Replaces the set of hot files. Returns its size.
     pub(crate) fn set_hot(&self, files: impl Iterator<Item = u64>) -> usize {
-        let mut hot = lock(&self.hot);
+        let mut hot = self.hot.lock();
         hot.clear();
         for file in files.filter(|file| hot.insert(seed::chunk_of(*file), 3).is_none()) {
             for server in self.layout.holders(file) {
@@ -115,12 +111,12 @@ impl Fleet {
 
     /// Counts the hot chunks that have no further replica yet.
     pub(crate) fn unraised(&self) -> usize {
-        lock(&self.hot).values().filter(|members| **members == 3).count()
+        self.hot.lock().values().filter(|members| **members == 3).count()
     }
 
     /// Returns a server's chunk loads, hottest first, and whether it is one of the first holders of a hot chunk.
     pub(crate) fn heat(&self, server: u64) -> (Vec<ChunkHeat>, Vec<HeatDetail>, bool) {
-        let (hot, replicas) = (lock(&self.hot), self.at(seed::number_of(server)));
+        let (hot, replicas) = (self.hot.lock(), self.at(seed::number_of(server)));
         let shares =
             replicas.hot.iter().filter_map(|chunk| Some((*chunk, HOT_MILLI / *hot.get(chunk)? as u64)));
         let is_busy = shares.clone().any(|(_, milli)| milli == HOT_MILLI / 3);
@@ -140,7 +136,7 @@ impl Fleet {
     pub(crate) fn copy(&self, chunk: ChunkId, from: ServerNum, to: ServerNum) {
         let replica = self.at(from).get(chunk);
         self.at(to).set(chunk, replica);
-        if let Some(members) = lock(&self.hot).get_mut(&chunk) {
+        if let Some(members) = self.hot.lock().get_mut(&chunk) {
             *members += 1;
             self.at(to).hot.push(chunk);
             self.raised.fetch_add(1, Relaxed);

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -15,6 +15,7 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use dfs_admin::{Caller, Claims, Denied, Purpose, clock};
 use dfs_proto::security::Mode;
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::page;
@@ -81,7 +82,7 @@ impl Logins {
         let keyring = self.driver.keyring();
         let claims = Claims::verify(link.ticket.as_deref().ok_or(Denied::Missing)?, keyring)?;
         claims.check(&keyring.trust(), now_s)?;
-        self.used.lock().unwrap_or_else(PoisonError::into_inner).insert(&claims, now_s).map(|()| claims)
+        self.used.lock().insert(&claims, now_s).map(|()| claims)
     }
 
     fn sign(&self, claims: &Claims) -> io::Result<String> {

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Query, State};
@@ -19,6 +19,7 @@ use dfs_admin::clock::unix_s;
 use dfs_admin::{Caller, Tally};
 use dfs_proto::admin::ClusterStatus;
 use dfs_proto::group::{GroupReport, ListMasters};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
@@ -127,12 +128,8 @@ async fn history(watch: Arc<Watch>, query: FeedQuery, client: CoreClient) -> Res
     {
         return json_response::<History>(Err(Refusal::Standby(group)));
     }
-    let (samples, now_unix_s) = (lock(&watch.samples).iter().cloned().collect(), unix_s());
-    json_response(Ok(History { samples, day: lock(&watch.day).minutes(now_unix_s), now_unix_s }))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    let (samples, now_unix_s) = (watch.samples.lock().iter().cloned().collect(), unix_s());
+    json_response(Ok(History { samples, day: watch.day.lock().minutes(now_unix_s), now_unix_s }))
 }
 
 fn publish(to: &watch::Sender<Update>, update: &serde_json::Result<Update>) {
@@ -228,9 +225,9 @@ impl Watch {
     }
 
     async fn record(&self, sample: Sample, client: &CoreClient, leader: Option<&str>) {
-        let finished = lock(&self.day).sample(unix_s(), sample.load());
+        let finished = self.day.lock().sample(unix_s(), sample.load());
         {
-            let mut samples = lock(&self.samples);
+            let mut samples = self.samples.lock();
             if samples.len() >= SAMPLES {
                 samples.pop_front();
             }
@@ -239,7 +236,7 @@ impl Watch {
         if let Some(minute) = finished
             && let Ok(status) =
                 fetch(client, leader, async |source| source.call(&ClusterStatus {}).await).await
-            && let Some(save) = lock(&self.day).push(minute.with_state(&status))
+            && let Some(save) = self.day.lock().push(minute.with_state(&status))
         {
             tokio::task::spawn_blocking(save);
         }

@@ -1,10 +1,11 @@
 //! Fetches reports from the leader, for a follower's status page.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::conn::Conn;
 use dfs_proto::request::Request;
+use parking_lot::Mutex;
 
 use super::Driver;
 
@@ -17,7 +18,7 @@ pub(super) struct LeaderLink(Mutex<Option<(String, Conn)>>);
 
 impl LeaderLink {
     fn replace(&self, link: Option<(String, Conn)>) -> Option<(String, Conn)> {
-        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), link)
+        std::mem::replace(&mut self.0.lock(), link)
     }
 }
 

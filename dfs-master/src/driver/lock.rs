@@ -2,7 +2,8 @@
 //! lock, and need a second wake-up.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Condvar, MutexGuard, PoisonError};
+
+use parking_lot::{Condvar, MutexGuard};
 
 use crate::driver::{Driver, Inner};
 
@@ -24,9 +25,8 @@ impl Driver {
 
     /// Returns a guard that wakes no thread. Only the sync thread may use it.
     pub(super) fn lock_plain(&self) -> MutexGuard<'_, Inner> {
-        // A panic inside a step is a bug in the core, and aborts the process (see main). A poisoned lock therefore
-        // never exposes a partial step.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        // A panic inside a step aborts the process (see main), so no thread ever sees a partial step.
+        self.inner.lock()
     }
 }
 

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use dfs_master::core::{ConnId, Copyable};
 use dfs_master::wal::SegmentOffset;
@@ -18,6 +17,7 @@ use dfs_proto::header::Header;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 
 use super::clock;
 use crate::driver::{Driver, Inner};
@@ -93,7 +93,7 @@ impl Driver {
                 self.on_thread(reply, move |driver, reply| driver.send_part(&header, &read, end, reply));
             }
             Ok(read) => {
-                let mut budget = self.read_limiter.budget.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut budget = self.read_limiter.budget.lock();
                 let granted = budget.take(clock::now().mono, u64::from(read.len));
                 drop(budget);
                 if granted {

@@ -4,13 +4,14 @@
 //! TCP's retransmission backoff would stall an old connection for minutes.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::conn::{CallError, Conn, Endpoint, Hello, port};
 use dfs_proto::frame::Outgoing;
 use dfs_proto::request::Op;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
@@ -42,12 +43,8 @@ impl Peers {
         Peers { hello, links: Arc::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Link>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn send(&self, runtime: &Handle, address: String, message: Bytes) {
-        let mut links = self.lock();
+        let mut links = self.links.lock();
         let link = links.entry(address).or_insert_with_key(|address| {
             runtime.spawn(self.clone().maintain(address.clone()));
             Link::default()
@@ -91,7 +88,7 @@ impl Peers {
                 }
             }
             sleep(REDIAL).await;
-            let mut links = self.lock();
+            let mut links = self.links.lock();
             if links.get(&address).is_none_or(|link| link.queue.is_empty()) {
                 links.remove(&address);
                 return;
@@ -114,7 +111,7 @@ impl Peers {
     }
 
     fn with_link<T>(&self, address: &str, change: impl FnOnce(&mut Link) -> T) -> T {
-        change(self.lock().entry(address.to_owned()).or_default())
+        change(self.links.lock().entry(address.to_owned()).or_default())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The sync thread. Runs one `fdatasync` at a time while the next batch accumulates (group commit), and starts the
 //! preallocation of the spare segment.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_disk::Disk;
@@ -9,6 +9,7 @@ use dfs_disk::real::RealDisk;
 use dfs_master::wal::SyncHandle;
 use dfs_master::wal::segment::Spare;
 use dfs_proto::units::Micros;
+use parking_lot::MutexGuard;
 
 use super::clock;
 use crate::driver::{Driver, Inner};
@@ -118,15 +119,12 @@ impl Driver {
             match inner.sync.urgency {
                 Urgency::Now => break,
                 Urgency::Soon => {
-                    let waited = self.dirty.wait_timeout(inner, INTERVAL);
-                    let (woken, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-                    inner = woken;
-                    if timeout.timed_out() {
+                    if self.dirty.wait_for(&mut inner, INTERVAL).timed_out() {
                         break;
                     }
                 }
                 Urgency::Idle if inner.stopping => return None,
-                Urgency::Idle => inner = self.dirty.wait(inner).unwrap_or_else(PoisonError::into_inner),
+                Urgency::Idle => self.dirty.wait(&mut inner),
             }
         }
         (inner.sync.urgency, inner.sync.is_waiting) = (Urgency::Idle, false);

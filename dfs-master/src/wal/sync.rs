@@ -6,10 +6,11 @@
 //! latch after the previous one has updated it.
 
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use dfs_disk::{Disk, DiskFile};
 use dfs_proto::planted;
+use parking_lot::Mutex;
 
 use super::DIR;
 use super::entry::{Position, RecordNum};
@@ -87,7 +88,7 @@ impl<D: Disk> SyncHandle<D> {
     /// # Errors
     /// If the sync fails, or if the log has failed earlier.
     pub fn run(self) -> io::Result<Synced> {
-        let _one_at_a_time = self.latch.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.latch.syncing.lock();
         self.latch.check()?;
         let result = if planted!(LogNotSynced) { Ok(()) } else { self.sync_all() };
         match result {

@@ -3,8 +3,9 @@
 //! The code works on 64 bytes at a time, so any range of whole blocks can be coded on its own.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use reed_solomon_simd::engine::{DefaultEngine, Engine, tables, utils};
 use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 
@@ -34,14 +35,16 @@ static WEIGHTS: Mutex<BTreeMap<Sources, Arc<Weights>>> = Mutex::new(BTreeMap::ne
 #[must_use]
 pub fn encode(code: Code, data: &[&[u8]], number: u8) -> Option<Vec<u8>> {
     let (k, m, len) = (code.data.into(), code.parity.into(), data.first()?.len());
-    let mut encoder = match ENCODERS.lock().ok().and_then(|mut idle| idle.pop()) {
+    let reused = ENCODERS.lock().pop();
+    let mut encoder = match reused {
         Some(mut encoder) => encoder.reset(k, m, len).map(|()| encoder),
         None => ReedSolomonEncoder::new(k, m, len),
     }
     .ok()?;
     data.iter().try_for_each(|piece| encoder.add_original_shard(piece)).ok()?;
     let parity = encoder.encode().ok()?.recovery(number.checked_sub(code.data)?.into())?.to_vec();
-    if let Some(mut idle) = ENCODERS.lock().ok().filter(|idle| idle.len() < IDLE_MAX) {
+    let mut idle = ENCODERS.lock();
+    if idle.len() < IDLE_MAX {
         idle.push(encoder);
     }
     Some(parity)
@@ -63,7 +66,7 @@ pub fn decode(code: Code, pieces: &[(u8, &[u8])], missing: &[u8]) -> Option<Vec<
 }
 
 fn cached_weights(code: Code, sources: Vec<u8>) -> Option<Arc<Weights>> {
-    let (key, cache) = ((code, sources), || WEIGHTS.lock().unwrap_or_else(PoisonError::into_inner));
+    let (key, cache) = ((code, sources), || WEIGHTS.lock());
     if let Some(weights) = cache().get(&key) {
         return Some(Arc::clone(weights));
     }

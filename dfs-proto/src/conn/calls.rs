@@ -4,9 +4,9 @@
 //! reaches the slot's next user. One sweeper task per connection fails overdue calls. A timer per call would wake a
 //! sleeping worker for nearly every call.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
@@ -80,14 +80,10 @@ impl Calls {
         Calls { table: Mutex::new(table), sweep: Notify::new() }
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Allocates a slot for a call that times out at `deadline`.
     pub(crate) fn start(&self, deadline: Instant, entry: Entry) -> Result<Pending<'_>, CallError> {
         let (done, reply) = oneshot::channel();
-        let (id, wake) = self.table().start(Waiting { deadline, entry, done })?;
+        let (id, wake) = self.table.lock().start(Waiting { deadline, entry, done })?;
         if wake {
             self.sweep.notify_one();
         }
@@ -96,12 +92,12 @@ impl Calls {
 
     /// Returns the calls in flight.
     pub(crate) fn entries(&self) -> Vec<Entry> {
-        self.table().slots.iter().filter_map(|slot| Some(slot.waiting.as_ref()?.entry)).collect()
+        self.table.lock().slots.iter().filter_map(|slot| Some(slot.waiting.as_ref()?.entry)).collect()
     }
 
     /// Delivers a reply to its call, or drops it if the call has already ended.
     pub(crate) fn complete(&self, frame: Frame) {
-        let waiting = self.table().end(frame.header.call);
+        let waiting = self.table.lock().end(frame.header.call);
         match waiting {
             // The caller may have dropped the call meanwhile.
             Some(waiting) => drop(waiting.done.send(Ok(frame))),
@@ -111,7 +107,7 @@ impl Calls {
 
     /// Fails overdue calls, and returns when to sweep next.
     pub(crate) fn sweep(&self, now: Instant) -> Sweep {
-        let (overdue, next) = self.table().sweep(now);
+        let (overdue, next) = self.table.lock().sweep(now);
         for waiting in overdue {
             drop(waiting.done.send(Err(CallError::Deadline)));
         }
@@ -126,7 +122,7 @@ impl Calls {
     /// Fails all current and future calls.
     pub(crate) fn close(&self) {
         let waiting: Vec<Waiting> = {
-            let mut table = self.table();
+            let mut table = self.table.lock();
             table.closed = true;
             table.slots.iter_mut().filter_map(|slot| slot.waiting.take()).collect()
         };
@@ -212,7 +208,7 @@ impl Pending<'_> {
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            drop(self.calls.table().end(self.id));
+            drop(self.calls.table.lock().end(self.id));
         }
     }
 }

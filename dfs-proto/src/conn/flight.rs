@@ -5,9 +5,10 @@
 //! table.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Inner, PeerAddr, PeerInfo, PeerSaid};
@@ -30,10 +31,6 @@ static CONNS: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
 static RECENT_SLOW: Mutex<VecDeque<SlowRequest>> = Mutex::new(VecDeque::new());
 /// An additional source of requests in flight; see [`tell_more`].
 static EXTRA_SOURCE: OnceLock<Box<dyn Fn() -> Vec<Flight> + Send + Sync>> = OnceLock::new();
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The inode and chunk of a request, as far as its first bytes show them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -121,7 +118,7 @@ impl Entry {
             return;
         }
         let flight = self.flight(side, peer, took);
-        let mut recent = lock(&RECENT_SLOW);
+        let mut recent = RECENT_SLOW.lock();
         if recent.len() >= RECENT_SLOW_MAX {
             recent.pop_front();
         }
@@ -150,7 +147,7 @@ struct Table {
 
 impl Serving {
     pub(crate) fn begin(&self, entry: Entry) -> usize {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         match table.free.pop() {
             Some(at) => {
                 table.slots[at] = Some(entry);
@@ -164,14 +161,14 @@ impl Serving {
     }
 
     pub(crate) fn end(&self, at: usize) -> Option<Entry> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let entry = table.slots.get_mut(at)?.take()?;
         table.free.push(at);
         Some(entry)
     }
 
     fn entries(&self) -> Vec<Entry> {
-        lock(&self.table).slots.iter().flatten().copied().collect()
+        self.table.lock().slots.iter().flatten().copied().collect()
     }
 }
 
@@ -200,7 +197,7 @@ impl Book {
 
 /// Registers a new connection.
 pub(crate) fn register(inner: Weak<Inner>) {
-    let mut conns = lock(&CONNS);
+    let mut conns = CONNS.lock();
     if conns.len() == conns.capacity() {
         conns.retain(|conn| conn.strong_count() > 0);
     }
@@ -216,7 +213,7 @@ pub fn tell_more(more: impl Fn() -> Vec<Flight> + Send + Sync + 'static) {
 #[must_use]
 pub fn in_flight(request: &InFlight) -> Flights {
     let most = usize::try_from(request.most).unwrap_or(REPORT_MAX).min(REPORT_MAX);
-    let conns: Vec<_> = lock(&CONNS).iter().filter_map(Weak::upgrade).collect();
+    let conns: Vec<_> = CONNS.lock().iter().filter_map(Weak::upgrade).collect();
     let now = Instant::now();
     let mut flights = EXTRA_SOURCE.get().map_or_else(Vec::new, |more| more());
     for inner in conns {
@@ -234,7 +231,8 @@ pub fn in_flight(request: &InFlight) -> Flights {
     flights.truncate(most);
     let ended_ms =
         |at: Instant| u64::try_from(now.saturating_duration_since(at).as_millis()).unwrap_or(u64::MAX);
-    let slow = lock(&RECENT_SLOW)
+    let slow = RECENT_SLOW
+        .lock()
         .iter()
         .rev()
         .take(most)

@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use super::handshake::HANDSHAKE_MAX;
@@ -22,10 +22,6 @@ struct Pool {
 static POOL: Mutex<Pool> = Mutex::new(Pool { jobs: VecDeque::new(), threads: 0 });
 static QUEUED: Condvar = Condvar::new();
 
-fn pool() -> MutexGuard<'static, Pool> {
-    POOL.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Runs one step of a handshake. A step whose caller has left is skipped.
 pub(super) async fn run<T: Send + 'static>(
     is_first: bool,
@@ -38,7 +34,7 @@ pub(super) async fn run<T: Send + 'static>(
         }
     });
     {
-        let mut pool = pool();
+        let mut pool = POOL.lock();
         if pool.threads < THREADS {
             match std::thread::Builder::new().name("handshake".to_owned()).spawn(work) {
                 Ok(_) => pool.threads += 1,
@@ -55,11 +51,10 @@ pub(super) async fn run<T: Send + 'static>(
 
 fn work() {
     loop {
-        let job = QUEUED
-            .wait_while(pool(), |pool| pool.jobs.is_empty())
-            .unwrap_or_else(PoisonError::into_inner)
-            .jobs
-            .pop_front();
+        let mut pool = POOL.lock();
+        QUEUED.wait_while(&mut pool, |pool| pool.jobs.is_empty());
+        let job = pool.jobs.pop_front();
+        drop(pool);
         if let Some(job) = job {
             // A panic fails only its own handshake.
             drop(catch_unwind(AssertUnwindSafe(job)));

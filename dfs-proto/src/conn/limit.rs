@@ -4,10 +4,11 @@
 //! A connection with a request in flight is never evicted.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
@@ -128,7 +129,7 @@ impl ConnLimit {
             in_flight: AtomicUsize::new(0),
             evicted: Notify::new(),
         });
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let id = table.next_id;
         table.next_id += 1;
         table.open.insert(id, Arc::clone(&activity));
@@ -137,7 +138,7 @@ impl ConnLimit {
 
     /// Evicts the least recently used idle connection, if there is one.
     pub fn evict_one(&self) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let idle = table.open.iter().filter_map(|(id, open)| Some((open.evictable_at(self.keep_used)?, *id)));
         let oldest = idle.min().filter(|(at, _)| *at <= Instant::now());
         if let Some(victim) = oldest.and_then(|(_, id)| table.open.remove(&id)) {
@@ -146,22 +147,18 @@ impl ConnLimit {
     }
 
     fn warn_full(&self) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             table.warned = Some(Instant::now());
             drop(table);
             log::warn!("reached the limit of {} {} connections; closing idle ones", self.max, self.name);
         }
     }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        self.limit.table().open.remove(&self.id);
+        self.limit.table.lock().open.remove(&self.id);
     }
 }
 

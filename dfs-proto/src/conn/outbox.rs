@@ -10,9 +10,10 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::conn::stream::WriteHalf;
@@ -140,14 +141,10 @@ impl Outbox {
         self.write.socket()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a frame. Also writes the queue, unless another thread is writing or the connection is corked.
     pub(crate) fn send(&self, frame: WireFrame) -> SendOutcome {
         let batch = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.phase == Phase::Closed || state.ending {
                 return SendOutcome::Closed;
             }
@@ -165,7 +162,7 @@ impl Outbox {
     /// Writes the corked frames.
     pub(crate) fn flush(&self) -> SendOutcome {
         let batch = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.phase != Phase::Idle || state.queue.frames.is_empty() {
                 return SendOutcome::Done;
             }
@@ -177,7 +174,7 @@ impl Outbox {
     /// Continues writing once the socket is writable again. The flusher calls this.
     pub(crate) fn resume(&self) -> SendOutcome {
         let batch = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.phase != Phase::Blocked {
                 return SendOutcome::Done;
             }
@@ -189,7 +186,7 @@ impl Outbox {
     /// Stops accepting frames, and shuts the socket down for writing once the queue is empty.
     pub(crate) fn end(&self) -> SendOutcome {
         let shut = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.ending = true;
             state.phase == Phase::Idle && state.queue.frames.is_empty()
         };
@@ -202,7 +199,7 @@ impl Outbox {
     /// Drops the queue and shuts the socket down in both directions.
     pub(crate) fn close(&self) {
         let queue = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.phase = Phase::Closed;
             std::mem::take(&mut state.queue)
         };
@@ -240,7 +237,7 @@ impl Outbox {
         loop {
             let mut space = std::pin::pin!(self.space.notified());
             space.as_mut().enable();
-            if !self.is_full(waiter) || self.state().phase == Phase::Closed {
+            if !self.is_full(waiter) || self.state.lock().phase == Phase::Closed {
                 return;
             }
             space.await;
@@ -255,13 +252,13 @@ impl Outbox {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return SendOutcome::Broken(error),
             }
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.queue.frames.is_empty() {
                 return self.stop_writing(state, batch);
             }
             std::mem::swap(&mut state.queue, &mut batch);
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.phase == Phase::Closed {
             return SendOutcome::Closed;
         }

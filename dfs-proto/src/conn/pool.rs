@@ -4,9 +4,10 @@
 //! Callers fail at once during the backoff, because they may have another address to try.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
@@ -63,7 +64,7 @@ impl Pool {
 
     /// Replaces the HELLO for future dials.
     pub fn set_hello(&self, hello: Hello) {
-        *lock(&self.hello) = hello;
+        *self.hello.lock() = hello;
     }
 
     /// Returns the live connection to `addr`, or dials a new one.
@@ -87,7 +88,7 @@ impl Pool {
     }
 
     fn introduction(&self) -> (Hello, Arc<dyn Handler>) {
-        let mut hello = lock(&self.hello).clone().with_target(Target::DataPath);
+        let mut hello = self.hello.lock().clone().with_target(Target::DataPath);
         hello.features |= super::DURABLE_WRITES;
         (hello, Arc::clone(&self.handler))
     }
@@ -95,13 +96,13 @@ impl Pool {
     /// Returns the live connection to `addr`, without dialling.
     #[must_use]
     pub fn live(&self, addr: &PeerAddr) -> Option<Conn> {
-        let peer = lock(&self.peers).get(addr).map(Arc::clone);
+        let peer = self.peers.lock().get(addr).map(Arc::clone);
         peer.and_then(|peer| peer.live())
     }
 
     /// Closes and removes the connection to `addr`, and resets its backoff.
     pub fn forget(&self, addr: &PeerAddr) {
-        let peer = lock(&self.peers).remove(addr);
+        let peer = self.peers.lock().remove(addr);
         if let Some(peer) = peer {
             peer.close();
         }
@@ -109,14 +110,14 @@ impl Pool {
 
     /// Closes and removes all connections.
     pub fn close_all(&self) {
-        let peers = std::mem::take(&mut *lock(&self.peers));
+        let peers = std::mem::take(&mut *self.peers.lock());
         for peer in peers.values() {
             peer.close();
         }
     }
 
     fn peer(&self, addr: &PeerAddr) -> Arc<Peer> {
-        let mut peers = lock(&self.peers);
+        let mut peers = self.peers.lock();
         if let Some(peer) = peers.get(addr) {
             return Arc::clone(peer);
         }
@@ -128,14 +129,14 @@ impl Pool {
 
 impl Peer {
     fn live(&self) -> Option<Conn> {
-        match &*lock(&self.link) {
+        match &*self.link.lock() {
             Link::Connected(conn) if !conn.is_closed() => Some(conn.clone()),
             Link::None | Link::Connected(_) | Link::Removed => None,
         }
     }
 
     fn close(&self) {
-        let link = std::mem::replace(&mut *lock(&self.link), Link::Removed);
+        let link = std::mem::replace(&mut *self.link.lock(), Link::Removed);
         if let Link::Connected(conn) = link {
             conn.close();
         }
@@ -163,7 +164,7 @@ impl Peer {
 
     /// Stores the connection, or closes it if the address was removed from the pool.
     fn store(&self, conn: Conn) -> Option<()> {
-        let mut link = lock(&self.link);
+        let mut link = self.link.lock();
         match &*link {
             Link::None | Link::Connected(_) => {
                 *link = Link::Connected(conn);
@@ -195,10 +196,6 @@ impl Failures {
         let retry_in = last.backoff.saturating_sub(last.at.elapsed());
         (!retry_in.is_zero()).then(|| ConnError::BackedOff { retry_in, last: Box::new(last.error.clone()) })
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl std::fmt::Debug for Pool {

@@ -4,9 +4,10 @@
 //! callers. If the name service fails or is slow, the last known addresses stay in use.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -66,7 +67,7 @@ impl Resolver {
     }
 
     fn entry(&self, advertised: &str) -> Result<Arc<Entry>, DialError> {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         if let Some(entry) = entries.get(advertised) {
             return Ok(Arc::clone(entry));
         }

@@ -123,17 +123,17 @@ fn backlog_counts_only_jobs_that_wait_for_a_thread() {
     let worker = Arc::clone(&queue);
     let thread = std::thread::spawn(move || worker.work());
     runs.recv().unwrap();
-    assert_eq!(queue.jobs().backlog.take(clock::now()), 0, "one that runs does not wait");
+    assert_eq!(queue.jobs.lock().backlog.take(clock::now()), 0, "one that runs does not wait");
     let (last, ended) = channel::<()>();
     assert!(queue.push(Box::new(move || last.send(()).unwrap()), Bound::Enforced));
     std::thread::sleep(std::time::Duration::from_millis(20));
     go.send(()).unwrap();
     ended.recv().unwrap();
-    let waited = queue.jobs().backlog.take(clock::now());
+    let waited = queue.jobs.lock().backlog.take(clock::now());
     let in_all = clock::now().0 - began.0;
     assert!((20_000..=in_all).contains(&waited), "{waited} us of {in_all}");
     std::thread::sleep(std::time::Duration::from_millis(5));
-    assert_eq!(queue.jobs().backlog.take(clock::now()), 0);
+    assert_eq!(queue.jobs.lock().backlog.take(clock::now()), 0);
     while !queue.end_with(Box::new(|| {})) {}
     thread.join().unwrap();
 }

@@ -1,14 +1,13 @@
 //! Applies [`LinkShare`] to the server's sockets. Without recent backfills or forwarded writes, a read costs three atomic
 //! loads here.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dfs_proto::conn::Conn;
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 
-use super::lock;
 use super::share::{LinkShare, ReadId};
 use super::sockets::{Activity, Sockets, Traffic};
 
@@ -34,15 +33,15 @@ struct State {
 
 impl NetworkLink {
     pub(crate) fn opened(&self, conn: &Conn) {
-        lock(&self.state).sockets.add(conn);
+        self.state.lock().sockets.add(conn);
     }
 
     pub(crate) fn closed(&self, conn: &Conn) {
-        lock(&self.state).sockets.remove(conn);
+        self.state.lock().sockets.remove(conn);
     }
 
     pub(super) fn sample(&self) -> Activity {
-        lock(&self.state).sockets.sample()
+        self.state.lock().sockets.sample()
     }
 
     pub(super) fn backfill_queued(&self, now: Micros, sources: usize) {
@@ -82,7 +81,7 @@ impl NetworkLink {
         conn_id: u64,
         decide: impl FnOnce(&mut LinkShare) -> T,
     ) -> Option<T> {
-        let State { sockets, share, next_check } = &mut *lock(&self.state);
+        let State { sockets, share, next_check } = &mut *self.state.lock();
         if now >= *next_check {
             *next_check = now.plus_ms(CHECK_MS);
             let learners = sockets.backlogged(Traffic::Backfill);

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use dfs_disk::Disk;
 
 use super::{Log, Pack, Packs};
-use crate::store::chunk::locked;
 use crate::store::layout::pack_path;
 
 impl<F> Log<F> {
@@ -24,7 +23,7 @@ impl<F> Log<F> {
 impl<D: Disk> Packs<D> {
     /// Records a failed read. Only the first requests a check, because the check's own reads fail too.
     pub(super) fn note_damage(&self, number: u32) {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         if log.damaged.insert(number) {
             log.request_check(number);
         }
@@ -32,12 +31,12 @@ impl<D: Disk> Packs<D> {
 
     /// Requests a check of all replicas in a pack.
     pub(in crate::store) fn request_check(&self, number: u32) {
-        locked(&self.log).request_check(number);
+        self.log.lock().request_check(number);
     }
 
     /// Records a pack that the start cannot read. It stays on the disk.
     pub(super) fn note_lost(&self, number: u32) {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         log.packs.insert(number, Pack { unreadable: true, ..Pack::new(0) });
         log.lost.insert(number);
         log.request_check(number);
@@ -49,7 +48,7 @@ impl<D: Disk> Packs<D> {
             return false;
         }
         log::error!(file:% = pack_path(number); "the pack is missing; its replicas will be re-replicated");
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         if let Some(pack) = log.packs.get_mut(&number) {
             pack.unreadable = true;
         }
@@ -59,7 +58,7 @@ impl<D: Disk> Packs<D> {
 
     /// Checks that the active pack still exists. Its open descriptor would accept writes that no restart finds.
     pub(in crate::store) fn check_active(&self) {
-        let active = locked(&self.log).active;
+        let active = self.log.lock().active;
         if let Some(number) = active {
             self.detect_missing(number);
         }
@@ -67,16 +66,16 @@ impl<D: Disk> Packs<D> {
 
     /// Returns the packs whose replicas are due for a check.
     pub(in crate::store) fn take_unchecked(&self) -> BTreeSet<u32> {
-        std::mem::take(&mut locked(&self.log).unchecked)
+        std::mem::take(&mut self.log.lock().unchecked)
     }
 
     /// Returns the packs that the start could not read.
     pub(in crate::store) fn lost(&self) -> BTreeSet<u32> {
-        locked(&self.log).lost.clone()
+        self.log.lock().lost.clone()
     }
 
     /// See [`Log::precedes_lost`].
     pub(in crate::store) fn precedes_lost(&self, number: u32) -> bool {
-        locked(&self.log).precedes_lost(number)
+        self.log.lock().precedes_lost(number)
     }
 }

@@ -4,17 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
+use parking_lot::Mutex;
 use zerocopy::FromBytes;
 
 use super::format::{ALIGN, Data, Entry, Location, Record, Salt, TRAILER, decode_trailer};
 use super::{DISK_PARTS, Log, Pack, Packs, SIZE_MAX, SIZE_MIN, Unsealed, head_bytes};
-use crate::store::chunk::locked;
 use crate::store::error::{OpenError, is_resource_exhaustion};
 use crate::store::layout::{BLOCK, PACKS, index, pack_number, pack_path, small};
 use crate::store::record::{self, Label};
@@ -190,7 +190,7 @@ impl<D: Disk> Packs<D> {
                 deleted,
             });
         }
-        locked(&self.log).packs.insert(number, pack);
+        self.log.lock().packs.insert(number, pack);
         Ok(())
     }
 
@@ -236,7 +236,7 @@ impl<D: Disk> Packs<D> {
     /// Reduces the entries of all packs to the current replicas.
     fn keep_newest(&self, listed: &mut Vec<Listed>) {
         listed.sort_unstable_by_key(|one| (one.summary.chunk(), std::cmp::Reverse(one.location.pack)));
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         listed.dedup_by(|older, newest| {
             let same = older.summary.chunk() == newest.summary.chunk();
             if same && newest.deleted && !older.deleted {
@@ -254,7 +254,7 @@ impl<D: Disk> Packs<D> {
 
     /// Counts a listed replica as live, unless it has its own file: a crash interrupted that move.
     pub(in crate::store) fn adopt(&self, listed: &Listed, has_own_file: bool) {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         if has_own_file { log.deferred.push(listed.summary.chunk()) } else { log.claim(listed.location) }
     }
 

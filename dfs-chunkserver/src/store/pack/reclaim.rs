@@ -8,7 +8,6 @@ use dfs_proto::ids::ChunkId;
 
 use super::format::Record;
 use super::{Log, Pack, Packs, Reserve, head_bytes};
-use crate::store::chunk::locked;
 use crate::store::layout::{PACKS, TRASH, pack_path};
 use crate::store::space::{SHORT_RESERVES, reserve_of};
 
@@ -62,7 +61,7 @@ impl<F> Pack<F> {
 impl<D: Disk> Packs<D> {
     /// Starts a maintenance round. Closes the active pack if it is worth compacting.
     pub(in crate::store) fn age(&self, pressure: Pressure) {
-        let mut guard = locked(&self.log);
+        let mut guard = self.log.lock();
         let log: &mut Log<_> = &mut guard;
         let count = log.packs.len() as u64;
         for (number, pack) in &mut log.packs {
@@ -85,7 +84,7 @@ impl<D: Disk> Packs<D> {
     ///
     /// `unsealed` includes packs whose footer a full disk has refused.
     pub(in crate::store) fn victim(&self, pressure: Pressure, unsealed: bool) -> Option<u32> {
-        let log = locked(&self.log);
+        let log = self.log.lock();
         // A copy would make a record that may be outdated look current to the next start.
         let may_copy = |number| pressure > Pressure::None || !log.precedes_lost(number);
         let candidates = || {
@@ -103,7 +102,7 @@ impl<D: Disk> Packs<D> {
 
     /// Postpones the next compaction of a pack.
     pub(in crate::store) fn postpone(&self, number: u32) {
-        if let Some(pack) = locked(&self.log).packs.get_mut(&number) {
+        if let Some(pack) = self.log.lock().packs.get_mut(&number) {
             (pack.stuck, pack.quiet) = (true, 0);
         }
     }
@@ -113,7 +112,7 @@ impl<D: Disk> Packs<D> {
         let entries = self.entries(victim)?;
         let mut undecided: BTreeSet<ChunkId> =
             entries.iter().filter(|entry| entry.is_deletion()).map(|entry| entry.summary.chunk()).collect();
-        let log = locked(&self.log);
+        let log = self.log.lock();
         if log.packs.range(..victim).any(|(_, pack)| pack.unreadable) {
             return Ok(undecided);
         }
@@ -139,7 +138,7 @@ impl<D: Disk> Packs<D> {
             };
             needed.extend(held.into_iter().filter(|id| undecided.remove(id)));
         }
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         let removed = log.removed;
         // If a full disk cannot take these records, a pack without any is chosen next.
         if let Some(pack) = log.packs.get_mut(&victim) {
@@ -151,7 +150,7 @@ impl<D: Disk> Packs<D> {
 
     /// Repeats a deletion record of `victim`, for a chunk that the caller found not to be packed.
     pub(in crate::store) fn repeat_deletion(&self, victim: u32, id: ChunkId) -> io::Result<()> {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         // The chunk may have been created again since. Nothing is sealed during a compaction, so its record is here.
         let mut newer = log
             .packs
@@ -172,13 +171,13 @@ impl<D: Disk> Packs<D> {
 
     /// Returns whether no replica needs the pack.
     pub(in crate::store) fn is_unused(&self, number: u32) -> bool {
-        locked(&self.log).packs.get(&number).is_some_and(|pack| pack.live == 0)
+        self.log.lock().packs.get(&number).is_some_and(|pack| pack.live == 0)
     }
 
     /// Removes an unused pack, durably. One that holds trashed replicas is renamed to `in_trash`, if that is given; returns
     /// its length.
     pub(in crate::store) fn remove(&self, number: u32, in_trash: Option<&str>) -> io::Result<Option<u64>> {
-        let (path, has_trash) = (pack_path(number), locked(&self.log).packs[&number].has_trash);
+        let (path, has_trash) = (pack_path(number), self.log.lock().packs[&number].has_trash);
         let mut trashed = None;
         if let Some(in_trash) = in_trash.filter(|_| has_trash) {
             let len = self.file(number)?.len()?;
@@ -195,7 +194,7 @@ impl<D: Disk> Packs<D> {
         // Deletion records for its chunks are dropped from now on, so the pack must not come back.
         let synced =
             trashed.map_or(Ok(()), |_| self.disk.sync_dir(TRASH)).and_then(|()| self.disk.sync_dir(PACKS));
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         log.failed |= synced.is_err();
         log.packs.remove(&number);
         log.damaged.remove(&number);

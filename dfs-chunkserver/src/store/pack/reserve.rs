@@ -8,7 +8,6 @@ use std::io;
 use dfs_disk::{Disk, DiskFile, Open};
 
 use super::{Log, Packs, SIZE_MIN};
-use crate::store::chunk::locked;
 use crate::store::layout::{PACK_RESERVE, PACKS, pack_path};
 
 /// Whether an append may use the reserve.
@@ -46,7 +45,7 @@ impl<D: Disk> Packs<D> {
 
     /// Restores the reserve, or as much of it as fits into `free` bytes.
     pub(in crate::store) fn keep_reserve(&self, free: u64) {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         let bytes = u32::try_from(free).unwrap_or(u32::MAX).min(self.size);
         if !log.reserved
             && !log.packs.is_empty()

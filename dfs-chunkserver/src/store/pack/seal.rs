@@ -12,7 +12,6 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use super::format::{Record, encode_footer};
 use super::{Log, Packs, Reserve};
-use crate::store::chunk::locked;
 use crate::store::layout::{PACKS, pack_path};
 
 fn failed_before() -> io::Error {
@@ -22,9 +21,9 @@ fn failed_before() -> io::Error {
 impl<D: Disk> Packs<D> {
     /// Makes all records appended so far durable. Concurrent callers share one sync.
     pub(in crate::store) fn sync(&self) -> io::Result<()> {
-        let wanted = locked(&self.log).appended;
-        let _one = locked(&self.syncing);
-        let mut log = locked(&self.log);
+        let wanted = self.log.lock().appended;
+        let _one = self.syncing.lock();
+        let mut log = self.log.lock();
         if log.synced >= wanted {
             return Ok(());
         }
@@ -51,7 +50,7 @@ impl<D: Disk> Packs<D> {
         if synced.is_ok() && !named && !planted!(SkipDirSync) {
             synced = self.disk.sync_dir(PACKS);
         }
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         log.failed |= synced.is_err() && !planted!(SyncErrorForgotten);
         synced?;
         log.synced = appended;
@@ -75,28 +74,28 @@ impl<D: Disk> Packs<D> {
 
     /// Records that a sync of the whole disk failed, which may have lost unsynced records.
     pub(in crate::store) fn fail(&self) {
-        locked(&self.log).failed = true;
+        self.log.lock().failed = true;
     }
 
     /// Returns whether a sync of a pack has failed.
     pub(in crate::store) fn has_failed(&self) -> bool {
-        locked(&self.log).failed
+        self.log.lock().failed
     }
 
     /// Returns whether more than `most` of the newest packs lack their footer.
     pub(in crate::store) fn unsealed_over(&self, most: usize) -> bool {
-        let log = locked(&self.log);
+        let log = self.log.lock();
         log.packs.values().rev().take_while(|pack| pack.unsealed.is_some()).nth(most).is_some()
     }
 
     /// Ends appends to the active pack, so that [`Packs::seal`] includes it.
     pub(in crate::store) fn close_active(&self) {
-        locked(&self.log).active = None;
+        self.log.lock().active = None;
     }
 
     /// Seals all packs except the active one. The caller must keep other calls and compaction out.
     pub(in crate::store) fn seal(&self) -> io::Result<()> {
-        let mut log = locked(&self.log);
+        let mut log = self.log.lock();
         self.with_reserve(&mut log, Reserve::Use, |log| self.write_deferred(log))?;
         let full =
             log.packs.iter().filter(|(number, pack)| pack.unsealed.is_some() && log.active != Some(**number));
@@ -110,8 +109,8 @@ impl<D: Disk> Packs<D> {
     }
 
     fn write_footer(&self, number: u32) -> io::Result<()> {
-        let _one = locked(&self.syncing);
-        let mut log = locked(&self.log);
+        let _one = self.syncing.lock();
+        let mut log = self.log.lock();
         if log.failed {
             return Err(failed_before());
         }
@@ -126,6 +125,6 @@ impl<D: Disk> Packs<D> {
             log::debug!("cannot release the unused space of {}: {error}", pack_path(number));
         }
         drop(log);
-        file.sync_data().inspect_err(|_| locked(&self.log).failed = true)
+        file.sync_data().inspect_err(|_| self.log.lock().failed = true)
     }
 }

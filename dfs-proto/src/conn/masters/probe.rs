@@ -1,8 +1,9 @@
 //! A connection to one master, subscribed to its view of the group.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::LeaderDial;
@@ -95,7 +96,7 @@ impl Probe {
         }
         // Notifications keep the view current. The request tells a follower that this peer cannot reach the leader.
         self.link.conn.call(&FindLeader {}, dial.limit / 2).await.ok()?;
-        *self.link.filter.handler.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&dial.handler);
+        *self.link.filter.handler.lock() = Arc::clone(&dial.handler);
         Some(self)
     }
 
@@ -159,7 +160,7 @@ impl Drop for Link {
 
 impl Filter {
     fn handler(&self) -> Arc<dyn Handler> {
-        Arc::clone(&self.handler.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.handler.lock())
     }
 }
 

@@ -5,7 +5,9 @@
 //! on that order to refuse late requests. Each search therefore starts a new set, which never includes its leader.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::probe::Probe;
 use crate::ids::NodeId;
@@ -15,22 +17,19 @@ use crate::ids::NodeId;
 pub(super) struct Standby(Mutex<Vec<Probe>>);
 
 impl Standby {
-    fn probes(&self) -> MutexGuard<'_, Vec<Probe>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a connection in place of any other to its master.
     pub(super) fn insert(&self, probe: &Probe) {
         self.remove(probe.master());
-        self.probes().push(probe.clone());
+        self.0.lock().push(probe.clone());
     }
 
     pub(super) fn remove(&self, master: Option<NodeId>) {
-        self.probes().retain(|probe| probe.master() != master && !probe.conn().is_closed());
+        self.0.lock().retain(|probe| probe.master() != master && !probe.conn().is_closed());
     }
 
     pub(super) fn get(&self, master: NodeId) -> Option<Probe> {
-        self.probes()
+        self.0
+            .lock()
             .iter()
             .find(|probe| probe.master() == Some(master) && !probe.conn().is_closed())
             .cloned()
@@ -44,9 +43,9 @@ pub(super) struct LatestStandby(Arc<Mutex<Weak<Standby>>>);
 impl LatestStandby {
     /// Makes `next` the latest set, and takes the connections out of the previous one.
     pub(super) fn replace(&self, next: &Arc<Standby>) -> Vec<Probe> {
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.0.lock();
         let previous = std::mem::replace(&mut *latest, Arc::downgrade(next)).upgrade();
-        previous.map(|standby| std::mem::take(&mut *standby.probes())).unwrap_or_default()
+        previous.map(|standby| std::mem::take(&mut *standby.0.lock())).unwrap_or_default()
     }
 }
 

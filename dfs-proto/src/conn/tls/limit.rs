@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// One source may start 200 handshakes per second.
@@ -44,7 +45,7 @@ impl Limiter {
 /// Counts a handshake, and returns whether it is within the limit.
 pub(crate) fn admit(source: IpAddr) -> bool {
     static LIMITER: LazyLock<Mutex<Limiter>> = LazyLock::new(Mutex::default);
-    LIMITER.lock().unwrap_or_else(PoisonError::into_inner).admit(source, Instant::now())
+    LIMITER.lock().admit(source, Instant::now())
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@
 
 use std::io::{self, BufRead, IoSlice, Write};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use parking_lot::Mutex;
 use rustls::Connection;
 use tokio::io::{AsyncRead, ReadBuf};
 
@@ -19,21 +20,19 @@ const ENCRYPT_MAX: usize = 256 << 10;
 const RECEIVE_MIN: usize = 4 << 10;
 const RECEIVE_MAX: usize = 256 << 10;
 
-#[derive(Clone, Debug)]
-struct State(Arc<Mutex<Connection>>);
-
-impl State {
-    fn lock(&self) -> MutexGuard<'_, Connection> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+type State = Arc<Mutex<Connection>>;
 
 /// Wraps the halves of a socket whose handshake is complete.
 pub(crate) fn wrap(mut tls: Connection, read: ReadHalf, write: WriteHalf) -> (ReadHalf, WriteHalf) {
     tls.set_buffer_limit(Some(ENCRYPT_MAX));
-    let state = State(Arc::new(Mutex::new(tls)));
-    let reader =
-        TlsReader { state: state.clone(), socket: read, received: vec![0; RECEIVE_MIN], start: 0, end: 0 };
+    let state = Arc::new(Mutex::new(tls));
+    let reader = TlsReader {
+        state: Arc::clone(&state),
+        socket: read,
+        received: vec![0; RECEIVE_MIN],
+        start: 0,
+        end: 0,
+    };
     (ReadHalf::Tls(Box::new(reader)), WriteHalf::Tls(Box::new(TlsWriter { state, socket: write })))
 }
 

@@ -5,7 +5,8 @@ mod loads;
 
 use std::panic::catch_unwind;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::model::Cluster;
 
@@ -92,7 +93,7 @@ fn run(shape: &Shape, seeds: u64) -> (RunResult, Vec<u64>) {
                         return;
                     }
                     let one = catch_unwind(|| (shape.run)(seed));
-                    let mut result = result.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut result = result.lock();
                     result.0 = result.0.worse(*one.as_ref().unwrap_or(&RunResult::default()));
                     if !one.is_ok_and(|one| one.satisfies_properties()) {
                         result.1.push(seed);
@@ -101,7 +102,7 @@ fn run(shape: &Shape, seeds: u64) -> (RunResult, Vec<u64>) {
             });
         }
     });
-    result.into_inner().unwrap_or_else(PoisonError::into_inner)
+    result.into_inner()
 }
 
 #[test]
