@@ -21,6 +21,8 @@ use dfs_proto::units::Micros;
 use self::jobs::{Job, Kind};
 pub(crate) use self::plan::Task;
 use crate::core::Core;
+use crate::core::replication::context;
+use crate::core::replication::ranked_queue::{Key, RankedQueue};
 use crate::core::state::command::FinalizedChunk;
 
 /// Most chunks queued, and most with a recorded failure. A later scan finds the others.
@@ -35,10 +37,7 @@ const RETRY_MAX_MS: u64 = 600_000;
 #[derive(Debug, Default)]
 pub(crate) struct Coding {
     /// Ordered by [`Task::rank`].
-    queue: BTreeSet<(usize, ChunkId)>,
-    /// Where the next turn begins, while the head of the queue uses up a tick's visits.
-    turn: ChunkId,
-    ranks: BTreeMap<ChunkId, usize>,
+    queue: RankedQueue,
     jobs: BTreeMap<ChunkId, Job>,
     next_job: u64,
     failures: BTreeMap<ChunkId, Failure>,
@@ -76,24 +75,8 @@ impl Coding {
 
     /// Drops the state of a chunk, except its job, which notices the change itself.
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
-        self.dequeue(chunk);
+        self.queue.remove(chunk);
         self.failures.remove(&chunk);
-    }
-
-    fn dequeue(&mut self, chunk: ChunkId) {
-        if let Some(rank) = self.ranks.remove(&chunk) {
-            self.queue.remove(&(rank, chunk));
-        }
-    }
-
-    /// Queues a chunk. In a full queue it takes the place of a less urgent one.
-    fn enqueue(&mut self, chunk: ChunkId, rank: usize) {
-        self.dequeue(chunk);
-        self.ranks.insert(chunk, rank);
-        self.queue.insert((rank, chunk));
-        if let Some(&(_, last)) = self.queue.last().filter(|_| self.queue.len() > QUEUED_MAX) {
-            self.dequeue(last);
-        }
     }
 
     fn retry_at(&mut self, chunk: ChunkId, at: Micros) {
@@ -129,7 +112,7 @@ impl Core {
         if self.engine.hold().is_active() {
             return;
         }
-        self.expire_departures();
+        self.replication.expire_departures(context!(self));
         self.coding
             .jobs
             .keys()
@@ -145,8 +128,8 @@ impl Core {
         for chunk in self.replication.take_marked(EXAMINED_MAX) {
             let meta = self.state.chunks.get(chunk).filter(|_| !self.coding.is_running(chunk));
             match meta.and_then(|meta| self.tasks(chunk, &meta).first().map(Task::rank)) {
-                Some(rank) => self.coding.enqueue(chunk, rank),
-                None => self.coding.dequeue(chunk),
+                Some(rank) => self.coding.queue.insert(chunk, rank, QUEUED_MAX),
+                None => self.coding.queue.remove(chunk),
             }
         }
         if let Some(rank) = self.replication.backfills().first_rank() {
@@ -169,17 +152,16 @@ impl Core {
     /// Starts the queued jobs up to a rank, as far as the limits allow.
     pub(crate) fn start_queued(&mut self, last_rank: usize) {
         if let Some((rank, next)) = self.start_from((0, ChunkId(0)), last_rank) {
-            let stop = self.start_from((rank, next.max(self.coding.turn)), rank);
-            self.coding.turn = stop.unwrap_or_default().1;
+            let stop = self.start_from(self.coding.queue.begin_turn((rank, next), rank), rank);
+            self.coding.queue.end_turn(stop);
         }
     }
 
     /// Starts jobs within one budget of visits. Returns the key at which that ran out.
-    fn start_from(&mut self, first: (usize, ChunkId), last_rank: usize) -> Option<(usize, ChunkId)> {
-        let queued = self.coding.queue.range(first..=(last_rank, ChunkId(u64::MAX))).take(TRIED_MAX);
+    fn start_from(&mut self, first: Key, last_rank: usize) -> Option<Key> {
         let mut is_conversion_delayed = self.engine.hold().is_active();
         let visits_end = self.cluster.visits_end();
-        for (rank, chunk) in queued.copied().collect::<Vec<_>>() {
+        for (rank, chunk) in self.coding.queue.keys(first, last_rank, TRIED_MAX) {
             if is_conversion_delayed && rank == plan::CONVERSION_RANK {
                 break;
             }
@@ -191,7 +173,7 @@ impl Core {
                 Start::Later => {
                     is_conversion_delayed |= rank == plan::CONVERSION_RANK && !self.has_conversion_capacity()
                 }
-                Start::Begun | Start::Impossible => self.coding.dequeue(chunk),
+                Start::Begun | Start::Impossible => self.coding.queue.remove(chunk),
             }
         }
         None

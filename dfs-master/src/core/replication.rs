@@ -2,11 +2,11 @@
 //!
 //! Owns the leader's knowledge of each replica and all membership changes in progress. May use `coherence`,
 //! `cluster` and `engine`. The balancing folder above requests removals through [`intents`], and learns of
-//! results through [`ReplicaEvent`].
+//! results through [`ReplicaEvent`]. Decisions read their inputs through [`view`].
 
 mod confirmations;
 pub(crate) mod recovery;
-pub(crate) mod rereplicate;
+pub(crate) mod backfills;
 mod repair_events;
 mod remove_member;
 pub(crate) mod finalize;
@@ -21,7 +21,8 @@ mod drain;
 mod configs;
 mod reports;
 pub(crate) mod promotion;
-mod queries;
+mod view;
+pub(crate) mod ranked_queue;
 mod intents;
 pub(crate) mod fragments;
 mod layouts;
@@ -32,10 +33,11 @@ mod crash_losses;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::chunk::Lane;
-use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
 use dfs_proto::meta::FileKind;
 use dfs_proto::units::Micros;
 
+use self::backfills::Backfills;
 use self::backrefs::Backrefs;
 use self::comparison::{Comparisons, Passes};
 use self::confirmations::Confirmed;
@@ -51,12 +53,13 @@ use self::maintenance::AwaitedReturns;
 use self::read_only::ReadOnly;
 use self::recovery::Recovery;
 use self::remove_member::Removals;
-use self::repair_events::Run;
+use self::repair_events::RepairRun;
 use self::reports::Reports;
-use self::rereplicate::Backfills;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::table::CowTable;
+
+pub(crate) use self::view::{Context, ReplicaView, context};
 
 /// Removes all entries of a chunk from a table that is keyed by member.
 fn remove_members<T>(table: &mut BTreeMap<(ChunkId, ServerNum), T>, chunk: ChunkId) {
@@ -95,7 +98,7 @@ pub(crate) struct Replication {
     read_only: ReadOnly,
     recovery: Recovery,
     backfills: Backfills,
-    repair_run: Option<Run>,
+    repair_run: RepairRun,
     removals: Removals,
     intents: Intents,
     maintenance: AwaitedReturns,
@@ -177,8 +180,16 @@ impl Replication {
         &self.finalizer
     }
 
+    pub(crate) fn finalizer_mut(&mut self) -> &mut Finalizer {
+        &mut self.finalizer
+    }
+
     pub(crate) fn gc(&self) -> &Gc {
         &self.gc
+    }
+
+    pub(crate) fn gc_mut(&mut self) -> &mut Gc {
+        &mut self.gc
     }
 
     /// Queues a chunk that is below its goal for re-replication.
@@ -231,63 +242,13 @@ impl Replication {
         self.recovery.zero_bad_blocks(chunk);
     }
 
-    /// Schedules an idle chunk for finalization. Returns false if the queue is full.
-    pub(crate) fn schedule_finalize(&mut self, chunk: ChunkId, due: Micros) -> bool {
-        self.finalizer.schedule(chunk, due)
-    }
-
-    /// Schedules new back-references for a finalized chunk. Returns false if the queue is full.
-    pub(crate) fn schedule_backref_update(&mut self, chunk: ChunkId, now: Micros) -> bool {
-        self.finalizer.schedule_backref_update(chunk, now)
-    }
-
-    /// Records that the session is about to write the chunk.
-    pub(crate) fn note_writer(&mut self, chunk: ChunkId, session: SessionId) {
-        self.finalizer.note_writer(chunk, session);
-    }
-
-    /// Records that all writes to the chunk are on its members' disks.
-    pub(crate) fn note_synced(&mut self, chunk: ChunkId) {
-        self.finalizer.note_synced(chunk);
-    }
-
-    /// Records that record `index` began a new write epoch of the chunk.
-    pub(crate) fn note_reopened(&mut self, chunk: ChunkId, index: LogIndex) {
-        self.finalizer.opened(chunk, index);
-    }
-
     /// Caches an inode's name for back-references.
     pub(crate) fn remember_name(&mut self, kind: FileKind, ino: Ino, name: &[u8]) {
         self.backrefs.cache_name(kind, ino, name);
     }
 
-    /// Records a replica that no configuration includes, as of record `index`.
-    pub(crate) fn mark_stale(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
-        self.gc.stale(server, chunk, index, now);
-    }
-
-    /// Records that a stale replica is a member again.
-    pub(crate) fn unmark_stale(&mut self, server: ServerNum, chunk: ChunkId) {
-        self.gc.not_stale(server, chunk);
-    }
-
-    /// Exempts a stale replica from the deletion delay, because it was above the goal.
-    pub(crate) fn mark_surplus(&mut self, server: ServerNum, chunk: ChunkId) {
-        self.gc.surplus(server, chunk);
-    }
-
-    /// Adds a replica of unknown size to a server's pending deletions.
-    pub(crate) fn add_unsized_deletion(&mut self, server: ServerNum, chunk: ChunkId) {
-        self.gc.add_unsized(server, chunk);
-    }
-
-    /// Handles an applied `FreeInodes` record.
-    pub(crate) fn orphans_freed(&mut self) {
-        self.gc.freed();
-    }
-
-    /// Handles an applied `Tombstones` record.
-    pub(crate) fn tombstones_updated(&mut self) {
-        self.gc.finished();
+    /// Returns whether the chunk has a recovery or a backfill in progress.
+    fn is_reconfiguring(&self, chunk: ChunkId) -> bool {
+        self.recovery.is_running(chunk) || self.backfills.is_running(chunk)
     }
 }

@@ -129,8 +129,9 @@ impl Core {
         let mut needs = Vec::new();
         let mut last = None;
         let all = self.state.servers.iter().map(|server| server.num);
-        let takes_nothing =
-            |server: &ServerNum| self.is_being_emptied(*server) || self.is_in_maintenance(*server);
+        let takes_nothing = |server: &ServerNum| {
+            self.cluster.is_being_emptied(&self.state, *server) || self.state.is_in_maintenance(*server)
+        };
         let idle_up =
             all.filter(|server| takes_nothing(server) && self.cluster.servers().is_up(*server, now)).count();
         let takers = self.cluster.servers().up(now) - idle_up;
@@ -184,14 +185,14 @@ impl Core {
             Need::Finalize => {
                 let due = self.now.mono.plus_ms(self.config.close_after_ms);
                 // If the queue is full, another pass has to offer the chunk again.
-                self.scan.full.busy |= !self.replication.schedule_finalize(chunk, due);
+                self.scan.full.busy |= !self.replication.finalizer_mut().schedule(chunk, due);
             }
             Need::Learner(server) => self.adopt_learner(chunk, meta, server),
             Need::HandOver => self.recover_in_background(chunk, meta),
             Need::Spare => self.drop_spare(ChunkSlot { ino: meta.ino, index: meta.index.awaited() }, chunk),
             Need::DropLearner(server) => self.drop_learner(chunk, server),
             Need::Leave(server) => self.remove_member(chunk, meta, server),
-            Need::AdoptRemoval => self.adopt_removal(chunk, meta),
+            Need::AdoptRemoval => self.replication.adopt_removal(chunk, meta, self.now.mono),
             Need::Coding => self.replication.offer_for_coding(chunk),
             Need::Move(step) => self.plan_class_move(*step),
         }
@@ -202,7 +203,7 @@ impl Core {
     fn is_healthy(&self) -> bool {
         let stays = |server: ServerNum| {
             if self.cluster.servers().is_up(server, self.now.mono) {
-                !self.is_being_emptied(server) && !self.is_in_maintenance(server)
+                !self.cluster.is_being_emptied(&self.state, server) && !self.state.is_in_maintenance(server)
             } else {
                 self.state.chunks.replicas_on(server) == 0
             }
@@ -220,7 +221,7 @@ impl Core {
         let Attendance { serving, unconfirmed, gone, is_unreported, needs_recovery } =
             self.attendance(chunk, meta);
         scan.unconfirmed.extend(unconfirmed.iter());
-        let bytes = self.chunk_bytes(meta);
+        let bytes = self.state.chunk_bytes(meta);
         self.note_impacts(chunk, meta, bytes, serving.as_slice(), scan);
         let stored = self.count_chunk(chunk, meta, bytes, &mut scan.counts);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
@@ -228,7 +229,7 @@ impl Core {
         let serving = serving.len();
         scan.counts.below_goal += u64::from(meta.layout.replicas().len() - gone < goal);
         scan.counts.unavailable +=
-            u64::from((serving == 0 && !is_unreported) || self.is_failed_everywhere(chunk, meta));
+            u64::from((serving == 0 && !is_unreported) || self.replicas().is_failed_everywhere(chunk, meta));
         self.examine_goal(chunk, meta, scan);
         if needs_recovery {
             return Some(Need::Recovery);
@@ -250,10 +251,10 @@ impl Core {
         }
         let urgent = meta.layout.is_below(self.state.min_write(meta));
         let complete = serving == meta.layout.replicas().len();
-        if complete && self.should_hand_over(chunk, meta) {
+        if complete && self.replicas().should_hand_over(chunk, meta) {
             return Some(Need::HandOver);
         }
-        if self.effective_replicas(chunk, meta) < goal.min(takers) {
+        if self.replicas().effective_replicas(chunk, meta) < goal.min(takers) {
             return Some(Need::Repair { urgent });
         }
         if complete && let Some(server) = self.surplus(chunk, meta) {
@@ -266,7 +267,7 @@ impl Core {
         {
             return Some(need);
         }
-        (complete && self.is_idle(chunk, meta)).then_some(Need::Finalize)
+        (complete && self.replicas().is_idle(chunk, meta)).then_some(Need::Finalize)
     }
 
     /// Collects the chunk if its back-references are outdated or it has unneeded surplus replicas.
@@ -293,7 +294,7 @@ impl Core {
             for (chunk, meta) in
                 self.state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| !meta.index.is_spare())
             {
-                self.count_chunk(chunk, &meta, self.chunk_bytes(&meta), &mut counts);
+                self.count_chunk(chunk, &meta, self.state.chunk_bytes(&meta), &mut counts);
             }
             counts
         })
@@ -303,19 +304,19 @@ impl Core {
     fn count_chunk(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, counts: &mut Counts) -> u64 {
         let ns = &self.state.ns;
         let on_disks = |bytes| meta.layout.pieces(bytes).map(|(_, bytes)| bytes).sum::<u64>();
-        counts.open += u64::from(meta.open && self.may_hold_bytes(chunk, meta));
+        counts.open += u64::from(meta.open && self.state.may_hold_bytes(chunk, meta));
         counts.recovering += u64::from(!meta.is_active());
         counts.uncompared += u64::from(self.state.comparison.is_uncompared(chunk));
         counts.all.chunks += 1;
         counts.all.bytes += bytes;
-        let stored = self.stored_bytes(meta, bytes);
+        let stored = self.state.stored_bytes(meta, bytes);
         counts.stored_bytes += stored;
         counts.replica_bytes += on_disks(stored);
         let is_live = |slot: &ChunkSlot| ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk));
         let in_trash = meta.slots().filter(|slot| ns.is_trashed(slot.ino) && is_live(slot)).count() as u64;
         let allocated = stored.next_multiple_of(u64::from(BLOCK_SIZE));
         counts.trash_bytes += allocated * in_trash;
-        if in_trash > 0 && self.is_only_in_trash(chunk, meta) {
+        if in_trash > 0 && self.state.is_only_in_trash(chunk, meta) {
             counts.trash_replica_bytes += on_disks(allocated);
         }
         if !ns.versions(meta.ino).is_empty() && !meta.slots().any(|slot| is_live(&slot)) {
@@ -335,8 +336,10 @@ impl Core {
     ) {
         for server in meta.layout.holders() {
             // A member in maintenance does not count as redundancy.
-            let others =
-                serve.iter().filter(|other| **other != server && !self.is_in_maintenance(**other)).count();
+            let others = serve
+                .iter()
+                .filter(|other| **other != server && !self.state.is_in_maintenance(**other))
+                .count();
             let impact = scan.impact_mut(server);
             impact.bytes += bytes;
             impact.sole += u64::from(others == 0);
@@ -346,13 +349,13 @@ impl Core {
         let ready = meta.is_active() && primary.is_some_and(|primary| serve.contains(&primary));
         for server in meta.layout.holders().filter(|server| self.state.servers.is_draining(*server)) {
             self.note_drain_obstacle(meta, ready, scan.impact_mut(server));
-            scan.impact_mut(server).uncompared += u64::from(self.is_uncompared(chunk, meta));
+            scan.impact_mut(server).uncompared += u64::from(self.state.is_uncompared(chunk, meta));
         }
         for server in meta.learners.iter().filter(|server| self.state.servers.is_draining(**server)) {
             scan.impact_mut(*server).coming += 1;
         }
-        let led = primary.filter(|server| self.is_in_maintenance(*server));
-        if let Some(server) = led.filter(|_| self.has_writer(meta)) {
+        let led = primary.filter(|server| self.state.is_in_maintenance(*server));
+        if let Some(server) = led.filter(|_| self.replicas().has_writer(meta)) {
             scan.impact_mut(server).leads += 1;
         }
     }

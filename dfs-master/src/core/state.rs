@@ -27,6 +27,8 @@ pub mod durability;
 pub mod adoption;
 pub mod uploads;
 mod sparse;
+mod queries;
+pub(crate) mod sizes;
 pub mod check;
 pub(crate) mod events;
 

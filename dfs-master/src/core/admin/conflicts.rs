@@ -34,9 +34,9 @@ impl Core {
                 counted.unwrap_or(u64::MAX).max(1).min(self.state.chunks.len())
             },
             awaits_upgrade: !comparison.has_begun()
-                || self.listed_servers().any(|server| self.awaits_upgrade(server.num)),
+                || self.listed_servers().any(|server| self.replicas().awaits_upgrade(server.num)),
             unverifiable: comparison.unverifiable,
-            forced: self.is_comparison_forced(),
+            forced: self.replicas().is_comparison_forced(),
             unresolved: unresolved as u64,
             resolved: (comparison.conflicts.len() - unresolved) as u64,
         }
@@ -75,7 +75,7 @@ impl Core {
     ) -> Option<ConflictReport> {
         let (ns, meta) = (&self.state.ns, self.state.chunks.get(id.chunk));
         let slot = match of {
-            None => meta.as_ref().map_or(conflict.slot, |meta| self.visible_slot(id.chunk, meta)),
+            None => meta.as_ref().map_or(conflict.slot, |meta| self.state.visible_slot(id.chunk, meta)),
             Some(ino) => {
                 let mut slots =
                     meta.iter().flat_map(|meta| meta.slots()).map(|slot| ChunkSlot { ino, ..slot });
@@ -129,7 +129,7 @@ impl Core {
         if !blocks.iter().all(|block| conflict.blocks.contains(*block)) {
             return Err(Status::Invalid);
         }
-        let request = self.read_version(id, conflict, server, blocks);
+        let request = self.replicas().read_version(id, conflict, server, blocks);
         let is_sent = self.call(
             server,
             &request,
@@ -171,7 +171,7 @@ impl Core {
             }
         };
         let index = self.propose(None, Command::Comparison(command), Then::ReplyDurable(caller))?;
-        let request = self.blocks_request(id, BlocksAction::Release);
+        let request = self.replicas().blocks_request(id, BlocksAction::Release);
         for server in saved {
             self.call(server, &request, PendingCall::ReleaseBlocks(server, id), COMMAND_DEADLINE_MS, index);
         }

@@ -71,7 +71,7 @@ impl Core {
                 part.crash_losses
                     .extend(slots().into_iter().filter_map(|slot| self.crash_loss(slot, chunk, loss)));
             }
-            let faults = self.faults(chunk, &meta);
+            let faults = self.replicas().faults(chunk, &meta);
             let conflict = faults.is_none();
             let Some(replicas) = faults.or_else(|| self.disputed_replicas(chunk)) else { continue };
             conflicts += usize::from(conflict);
@@ -106,7 +106,7 @@ impl Core {
 
     /// Returns the blocks in a coded chunk's data fragments that do not serve intact.
     fn lost_runs(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<Vec<(u32, u32)>> {
-        let (shape, health) = (meta.layout.stripe()?.shape, self.health_of(chunk, meta)?);
+        let (shape, health) = (meta.layout.stripe()?.shape, self.replicas().health_of(chunk, meta)?);
         let lost = (0..shape.code.data).zip(health.fragments).filter(|(_, state)| !state.is_serving());
         let blocks =
             lost.map(|(number, _)| shape.blocks_of(number)).flat_map(|(first, count)| first..first + count);
@@ -144,7 +144,7 @@ impl Core {
             return Err(Status::WrongChunkVersion);
         }
         // Refuse if a good replica still exists.
-        let faults = self.faults(chunk, &meta).ok_or(Status::Busy)?;
+        let faults = self.replicas().faults(chunk, &meta).ok_or(Status::Busy)?;
         if self.engine.hold().is_active() {
             return Err(Status::Hold);
         }
@@ -193,7 +193,7 @@ impl Core {
         meta: &ChunkMeta,
         faults: &[DamagedReplica],
     ) -> Result<Vec<ServerNum>, Status> {
-        let kept = self.discarded_holders(chunk);
+        let kept = self.replicas().discarded_holders(chunk);
         let now = self.now.mono;
         let is_empty_member = |fault: &&DamagedReplica| {
             fault.why == ReplicaFault::Missing
@@ -231,13 +231,13 @@ impl Core {
         );
         self.remove_chunk(chunk);
         for server in &give_up.members {
-            self.replication.unmark_stale(*server, chunk);
+            self.replication.gc_mut().not_stale(*server, chunk);
         }
         let (version, config) = (meta.version, meta.config);
         for server in self.state.accepted_losses.get(&chunk).cloned().unwrap_or_default() {
             self.cluster.queue_event(server, index, ServerEvent::NotMember { chunk, version, config });
         }
-        self.restart_recovery(chunk);
+        self.replication.restart_recovery(chunk);
         // The clients' cached data of the chunk is now stale. The reply does not wait for the recalls, because a client
         // that must flush first can do so only after this.
         self.recall_cached_data(chunk);

@@ -70,7 +70,8 @@ impl Core {
     /// Describes the other servers that are up but accept no replicas.
     fn describe_excluded_servers(&self, server: ServerNum) -> String {
         let idle = |other: &&crate::core::state::servers::Server| {
-            let kept_out = self.is_being_emptied(other.num) || self.is_in_maintenance(other.num);
+            let kept_out = self.cluster.is_being_emptied(&self.state, other.num)
+                || self.state.is_in_maintenance(other.num);
             other.num != server && kept_out && self.cluster.servers().is_up(other.num, self.now.mono)
         };
         let names: Vec<&str> =

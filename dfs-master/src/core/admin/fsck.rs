@@ -131,13 +131,15 @@ impl Core {
         let listed = held.replicas.iter().map(|replica| replica.chunk);
         let corrupt_fragment = |id: ChunkId| {
             let (chunk, meta, _) = self.state.chunks.fragment(id)?;
-            matches!(self.piece_fault(id, held.server)?, PieceFault::Corrupt { .. }).then(|| Finding {
-                kind: FindingKind::Replica,
-                object: format!("chunk {chunk} on {}", held.server),
-                what: format!(
-                    "its fragment {id} has corrupt blocks; inode {}, index {}",
-                    meta.ino, meta.index.0
-                ),
+            matches!(self.replicas().piece_fault(id, held.server)?, PieceFault::Corrupt { .. }).then(|| {
+                Finding {
+                    kind: FindingKind::Replica,
+                    object: format!("chunk {chunk} on {}", held.server),
+                    what: format!(
+                        "its fragment {id} has corrupt blocks; inode {}, index {}",
+                        meta.ino, meta.index.0
+                    ),
+                }
             })
         };
         let fragments = listed.clone().filter_map(corrupt_fragment);

@@ -38,7 +38,7 @@ impl Core {
     ) -> Result<Vec<String>, String> {
         let Some(for_ms) = for_ms else {
             // Replacing all disks ends the maintenance before the operator does.
-            return if self.is_in_maintenance(server) || self.is_replacement(server) {
+            return if self.state.is_in_maintenance(server) || self.is_replacement(server) {
                 Ok(Vec::new())
             } else {
                 Err("it is not in maintenance".to_owned())

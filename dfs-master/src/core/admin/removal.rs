@@ -20,9 +20,11 @@ impl Core {
         let sole =
             self.cluster.census().impact(server).filter(|_| !may_be_connecting).map(|impact| impact.sole);
         let is_up = self.cluster.servers().is_up(server, self.now.mono);
-        let versions = self.unresolved_versions_on(server);
+        let versions = self.state.unresolved_versions_on(server);
         let why = match sole {
-            _ if is_up && self.is_removable(server) => "it is running; stop it, then remove it".to_owned(),
+            _ if is_up && self.replicas().is_removable(server) => {
+                "it is running; stop it, then remove it".to_owned()
+            }
             _ if is_up => {
                 format!("it is running; run `dfs server drain {server} --wait`, stop it, then remove it")
             }

@@ -9,6 +9,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use crate::core::Core;
+use crate::core::replication::context;
 use crate::core::state::servers::{Server, address};
 
 /// The most chunks in one file report.
@@ -20,7 +21,7 @@ impl Core {
         let (counts, current) = (self.cluster.census().counts(), self.current_counts());
         let (blocks_damaged, blocks_hopeless) = self.damaged_blocks();
         let known: Vec<&Server> =
-            self.state.servers.iter().filter(|server| !self.is_gone(server.num)).collect();
+            self.state.servers.iter().filter(|server| !self.replicas().is_gone(server.num)).collect();
         let offline = known.iter().filter(|server| !self.cluster.servers().is_up(server.num, self.now.mono));
         let waiting = known.iter().filter(|server| self.is_waiting(server.num)).count();
         let offline = offline.filter(|server| !self.is_waiting(server.num));
@@ -67,7 +68,7 @@ impl Core {
             goal_highest: u8::try_from(self.state.highest_goal()).unwrap_or(u8::MAX),
             deletions_held: self.replication.gc().held(),
             servers_waiting: u32::try_from(waiting).unwrap_or(u32::MAX),
-            data: Some(self.data_usage(current)),
+            data: Some(self.replication.gc().data_usage(context!(self), current)),
             comparison: Some(self.comparison_report(current.map(|counts| counts.uncompared))),
             group: self.state.group.is_replicated().then(|| self.group_report()),
             security: Some(self.security_report()),
@@ -103,11 +104,15 @@ impl Core {
                 removed: self.state.servers.is_removed(server.num),
                 maintenance_ms: self.maintenance_left_ms(server.num),
                 stake: self.cluster.census().impact(server.num).map(|stake| ServerStake {
-                    conflicts: if server.draining { self.unresolved_versions_on(server.num) } else { 0 },
+                    conflicts: if server.draining {
+                        self.state.unresolved_versions_on(server.num)
+                    } else {
+                        0
+                    },
                     ..stake
                 }),
-                removable: self.is_removable(server.num),
-                given_up: self.discarded_replicas_on(server.num),
+                removable: self.replicas().is_removable(server.num),
+                given_up: self.state.discarded_replicas_on(server.num),
                 traffic: Traffic {
                     bytes_in_per_s: load.bytes_in_per_s,
                     bytes_out_per_s: load.bytes_out_per_s,
@@ -147,7 +152,7 @@ impl Core {
         let chunks = chunks.into_iter().take(FILE_CHUNKS_MAX).filter_map(|(index, chunk)| {
             let meta = self.state.chunks.get(chunk)?;
             let member = |server| ReplicaReport {
-                damaged: self.is_damaged(chunk, &meta, server),
+                damaged: self.replicas().is_damaged(chunk, &meta, server),
                 ..self.replica_report(server)
             };
             Some(ChunkReport {

@@ -93,7 +93,11 @@ impl Core {
 
     /// Returns the numbers of damaged and of unrecoverable blocks, summed over the listed servers.
     pub(super) fn damaged_blocks(&self) -> (u64, u64) {
-        let listed = self.cluster.servers().iter().filter(|(server, _)| !self.is_unlisted(*server));
+        let listed = self
+            .cluster
+            .servers()
+            .iter()
+            .filter(|(server, _)| !self.cluster.is_unlisted(&self.state, *server, self.now.mono));
         let each = listed.map(|(_, live)| (live.scrub.damaged, live.scrub.hopeless));
         each.fold((0, 0), |(damaged, hopeless), (more, lost)| (damaged + more, hopeless + lost))
     }

@@ -87,7 +87,7 @@ impl Core {
     pub(crate) fn update_backrefs(&mut self, chunks: &[ChunkId]) {
         let now = self.now.mono;
         for chunk in chunks {
-            if !self.replication.schedule_backref_update(*chunk, now)
+            if !self.replication.finalizer_mut().schedule_backref_update(*chunk, now)
                 && let Some(meta) = self.state.chunks.get(*chunk)
             {
                 // The queue is full, so leave the rest to the next pass.

@@ -173,15 +173,15 @@ impl Core {
     pub(super) fn may_move(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         !meta.open
             && !self.coding.is_running(chunk)
-            && !self.is_uncompared(chunk, meta)
-            && self.health_of(chunk, meta).is_none_or(|health| health.is_whole())
+            && !self.state.is_uncompared(chunk, meta)
+            && self.replicas().health_of(chunk, meta).is_none_or(|health| health.is_whole())
             && meta.is_active()
             && meta.learners.is_empty()
             && meta.leaving.is_none()
             && meta.layout.replicas().len() == self.state.goal_of(meta)
             && !self.replication.recovery().is_running(chunk)
             && !self.replication.backfills().is_running(chunk)
-            && self.all_serve(chunk, meta, None)
+            && self.replicas().all_serve(chunk, meta, None)
     }
 
     /// Plans moves from the results of a finished pass.
@@ -344,7 +344,7 @@ impl Core {
 
     /// Returns whether the target can still take the replica, and the source still has it.
     fn is_move_valid(&self, step: &Move, meta: &ChunkMeta) -> bool {
-        self.can_accept_replica(step.to, step.chunk, meta)
+        self.replicas().can_accept_replica(step.to, step.chunk, meta)
             && meta.layout.is_held_by(step.from)
             && meta.layout.stripe().is_none_or(|stripe| self.may_move_fragment(stripe, step.from, step.to))
     }

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::ServerNum;
 use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
 
 use super::Cluster;
 use super::liveness::{Incarnation, Inventory, LiveServer, Liveness};
 use super::memo::Memos;
 use crate::core::Core;
 use crate::core::placement::{self, Candidate, FragmentRule, NoTarget, Topology};
+use crate::core::state::State;
 use crate::core::state::servers::Server;
 
 /// A new leader waits at most this long for servers' inventories before it tells a writer that there is no space.
@@ -139,24 +141,28 @@ impl Cluster {
             NoTarget::Disks => Status::DiskFailed,
         })
     }
-}
-
-impl Core {
-    /// Turns `NoSpace` into `Recovering` while [`Self::is_space_unknown`].
-    pub(crate) fn defer_no_space(&self, status: Status) -> Status {
-        if status == Status::NoSpace && self.is_space_unknown() { Status::Recovering } else { status }
-    }
 
     /// Returns whether a new leader still lacks the free space of a server that may be running.
-    pub(crate) fn is_space_unknown(&self) -> bool {
-        let (now, Cluster { servers, candidates, .. }) = (self.now.mono, &self.cluster);
+    pub(crate) fn is_space_unknown(&self, state: &State, now: Micros) -> bool {
+        let Cluster { servers, candidates, .. } = self;
         let is_expected = |server: &Server| {
             !server.draining
-                && !self.is_in_maintenance(server.num)
+                && !state.is_in_maintenance(server.num)
                 && servers.get(server.num).is_some_and(|live| live.liveness(now) != Liveness::Gone)
         };
         now.ms_since(servers.elected()) < INVENTORY_WAIT_MS
-            && self.state.servers.iter().filter(|server| is_expected(server)).count() > candidates.len()
+            && state.servers.iter().filter(|server| is_expected(server)).count() > candidates.len()
+    }
+}
+
+impl Core {
+    /// Turns `NoSpace` into `Recovering` while [`Cluster::is_space_unknown`].
+    pub(crate) fn defer_no_space(&self, status: Status) -> Status {
+        if status == Status::NoSpace && self.cluster.is_space_unknown(&self.state, self.now.mono) {
+            Status::Recovering
+        } else {
+            status
+        }
     }
 
     /// Recomputes the servers that accept new replicas.
@@ -206,7 +212,7 @@ impl Core {
             && live.liveness(self.now.mono) == Liveness::Up
             && live.is_reachable()
             && !server.draining
-            && !self.is_in_maintenance(server.num)
+            && !self.state.is_in_maintenance(server.num)
     }
 
     /// Resets the servers that have been down for longer than the repair delay, so that their event queues stop

@@ -14,6 +14,13 @@ impl Cluster {
     pub(crate) fn usual_p99_us(&self, server: ServerNum) -> u32 {
         self.latency.get(&server).map_or(0, Baseline::median)
     }
+
+    /// Returns whether the server responds to applications markedly slower than usual.
+    pub(crate) fn is_slower_than_usual(&self, server: ServerNum) -> bool {
+        let now_us = self.servers.get(server).map_or(0, |live| live.load.service_p99_us);
+        let usual_us = self.usual_p99_us(server);
+        usual_us > 0 && now_us > NOTICEABLE_US && is_disturbed(now_us, usual_us)
+    }
 }
 
 impl Core {
@@ -24,12 +31,5 @@ impl Core {
             let usual = self.cluster.latency.entry(server).or_default();
             *usual = std::mem::take(usual).observe(live.load.service_p99_us, now);
         }
-    }
-
-    /// Returns whether the server responds to applications markedly slower than usual.
-    pub(crate) fn is_slower_than_usual(&self, server: ServerNum) -> bool {
-        let now_us = self.cluster.servers.get(server).map_or(0, |live| live.load.service_p99_us);
-        let usual_us = self.cluster.usual_p99_us(server);
-        usual_us > 0 && now_us > NOTICEABLE_US && is_disturbed(now_us, usual_us)
     }
 }

@@ -145,13 +145,14 @@ impl Core {
         let live = self.cluster.servers.get(num)?;
         let is_chosen = self.state.servers.log_mirrors().contains(&num);
         let is_available = match live.liveness(now) {
-            Liveness::Up => is_chosen || !self.is_in_maintenance(num),
+            Liveness::Up => is_chosen || !self.state.is_in_maintenance(num),
             Liveness::Unresponsive => is_chosen,
             Liveness::Gone => {
                 is_chosen && !self.cluster.servers.is_absent_for(num, self.config.repair_delay_ms, now)
             }
         };
-        let works = !self.is_being_emptied(num) && !self.cluster.log_mirrors.failed.contains_key(&num);
+        let works = !self.cluster.is_being_emptied(&self.state, num)
+            && !self.cluster.log_mirrors.failed.contains_key(&num);
         (is_available && works).then(|| MirrorHost {
             server: num,
             site: server.site(),

@@ -6,10 +6,22 @@
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::ServerNum;
+use dfs_proto::units::Micros;
 
+use super::Cluster;
 use crate::core::Core;
+use crate::core::state::State;
 use crate::core::state::command::Command;
 use crate::core::state::servers::Server;
+
+impl Cluster {
+    /// Returns whether the server was removed and no chunk depends on it.
+    pub(crate) fn is_unlisted(&self, state: &State, server: ServerNum, now: Micros) -> bool {
+        state.servers.is_removed(server)
+            && state.chunks.replicas_on(server) == 0
+            && !self.servers.is_up(server, now)
+    }
+}
 
 impl Core {
     /// Removes servers that were replaced, and readmits removed servers that are up.
@@ -79,15 +91,11 @@ impl Core {
         self.state.servers.removed().any(|(old, _)| old != server && self.server_name(old) == name)
     }
 
-    /// Returns whether the server was removed and no chunk depends on it.
-    pub(crate) fn is_unlisted(&self, server: ServerNum) -> bool {
-        self.state.servers.is_removed(server)
-            && self.state.chunks.replicas_on(server) == 0
-            && !self.cluster.servers.is_up(server, self.now.mono)
-    }
-
     /// Returns the servers that reports show.
     pub(crate) fn listed_servers(&self) -> impl Iterator<Item = &Server> {
-        self.state.servers.iter().filter(|server| !self.is_unlisted(server.num))
+        self.state
+            .servers
+            .iter()
+            .filter(|server| !self.cluster.is_unlisted(&self.state, server.num, self.now.mono))
     }
 }

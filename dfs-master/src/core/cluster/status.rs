@@ -3,13 +3,57 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::admin::ReplicaReport;
+use dfs_proto::control::ServerFeatures;
 use dfs_proto::ids::ServerNum;
+use dfs_proto::units::Micros;
 
+use super::Cluster;
 use super::liveness::{LiveServer, Liveness};
 use crate::core::Core;
+use crate::core::state::State;
 
 /// A refused server counts as waiting for this long. It retries about once a second.
 const WAITING_MS: u64 = 5_000;
+
+/// Conversions and comparisons yield on a server with this many application requests. A trickle must not stretch them over months.
+const DEFERRING_REQUESTS_PER_S: u64 = 25;
+
+impl Cluster {
+    /// Returns whether all of the server's replicas should move: it is being drained, or none of its disks accepts
+    /// writes.
+    pub(crate) fn is_being_emptied(&self, state: &State, server: ServerNum) -> bool {
+        let read_only = self.servers.get(server).is_some_and(LiveServer::is_read_only);
+        read_only || state.servers.is_draining(server)
+    }
+
+    /// Returns whether the server has writable disks, and all of them are full.
+    pub(crate) fn is_full(&self, server: ServerNum) -> bool {
+        let candidate = self.candidate(server);
+        candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.usable_bytes() == 0)
+    }
+
+    pub(crate) fn compares_contents(&self, server: ServerNum) -> bool {
+        self.servers.get(server).is_some_and(|live| live.features.has(ServerFeatures::CONTENTS))
+    }
+
+    /// Returns whether the server reports a disk that does not respond.
+    pub(crate) fn is_stalled(&self, server: ServerNum) -> bool {
+        let disks = self.servers.get(server).into_iter().flat_map(|live| &live.disks);
+        disks.filter(|disk| disk.failed.is_none()).any(|disk| disk.stalled)
+    }
+
+    /// Returns whether applications keep the server busy enough for background work to yield.
+    pub(crate) fn is_used_by_applications(&self, server: ServerNum) -> bool {
+        self.servers
+            .get(server)
+            .is_some_and(|live| live.load.client_requests_per_s >= DEFERRING_REQUESTS_PER_S)
+    }
+
+    /// Returns whether a server that is gone is no longer expected back after `ms`.
+    pub(crate) fn is_absent_for(&self, state: &State, server: ServerNum, ms: u64, now: Micros) -> bool {
+        state.servers.is_draining(server) || self.servers.is_absent_for(server, ms, now)
+    }
+}
 
 impl Core {
     /// Returns whether only the hold keeps the server from being up. Servers get time for a first attempt.
@@ -18,21 +62,6 @@ impl Core {
         let attempt = self.engine.hold().last_attempt(server).or(first);
         attempt.is_some_and(|at| self.now.mono.ms_since(at) < WAITING_MS)
             && !self.cluster.servers.is_up(server, self.now.mono)
-    }
-
-    /// Returns whether all of the server's replicas should move: it is being drained, or none of its disks accepts
-    /// writes.
-    pub(crate) fn is_being_emptied(&self, server: ServerNum) -> bool {
-        let read_only = self.cluster.servers.get(server).is_some_and(LiveServer::is_read_only);
-        read_only || self.state.servers.is_draining(server)
-    }
-
-    pub(crate) fn is_in_maintenance(&self, server: ServerNum) -> bool {
-        self.state.servers.maintenance(server).is_some()
-    }
-
-    pub(crate) fn no_server_in_maintenance(&self) -> bool {
-        self.state.servers.maintained().next().is_none()
     }
 
     /// Returns why a storage class is refused: no server has it. This also bounds the names that the log stores.
@@ -60,8 +89,8 @@ impl Core {
     pub(crate) fn other_targets(&self, server: ServerNum) -> usize {
         let takes = |other: &crate::core::state::servers::Server| {
             other.num != server
-                && !self.is_being_emptied(other.num)
-                && !self.is_in_maintenance(other.num)
+                && !self.cluster.is_being_emptied(&self.state, other.num)
+                && !self.state.is_in_maintenance(other.num)
                 && self.cluster.servers.is_up(other.num, self.now.mono)
         };
         self.state.servers.iter().filter(|other| takes(other)).count()
@@ -92,11 +121,5 @@ impl Core {
             }
         }
         (total, free)
-    }
-
-    /// Returns whether the server has writable disks, and all of them are full.
-    pub(crate) fn is_full(&self, server: ServerNum) -> bool {
-        let candidate = self.cluster.candidate(server);
-        candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.usable_bytes() == 0)
     }
 }

@@ -24,7 +24,7 @@ impl Core {
         kind: Kind,
     ) -> Result<BuildSource, Status> {
         if let Some(stripe) = meta.layout.stripe() {
-            let health = self.health(chunk, meta, stripe);
+            let health = self.replicas().health(chunk, meta, stripe);
             let has_replica = health.replicas.iter().any(|state| state.is_serving());
             // A replica is the better source than a stripe that depends on corrupt fragments.
             let is_intact = health.fragments.iter().filter(|state| state.is_serving()).count()
@@ -38,8 +38,9 @@ impl Core {
             }
         }
         let replicas = meta.layout.replicas().iter().enumerate();
-        let members: Vec<Member> =
-            replicas.filter_map(|(at, server)| self.piece_state(chunk, meta, at, server).member()).collect();
+        let members: Vec<Member> = replicas
+            .filter_map(|(at, server)| self.replicas().piece_state(chunk, meta, at, server).member())
+            .collect();
         if members.is_empty() {
             Err(Status::NoSource)
         } else {
@@ -84,7 +85,7 @@ impl Core {
             Piece::Replica => {
                 let config = ActiveConfig {
                     members: vec![member],
-                    ..self.active_config(chunk, meta, Vec::new(), BUILT_SEQ)
+                    ..self.replicas().active_config(chunk, meta, Vec::new(), BUILT_SEQ)
                 };
                 let to =
                     BuildTarget { config, note: self.note_of(meta.header_slot().ino, meta), serves: false };
@@ -107,7 +108,9 @@ impl Core {
     /// Returns a file's back-reference. A chunk that only snapshots have gets one without a path.
     fn note_of(&mut self, ino: dfs_proto::ids::Ino, meta: &ChunkMeta) -> Option<FileNote> {
         let (size, chunk_size) = (self.state.ns.largest_size(meta.ino), self.state.ns.chunk_size());
-        self.backref_of(ino).or_else(|| Some(FileNote::new(b"", size, Default::default(), chunk_size)))
+        self.replication
+            .backref_of(&self.state, ino)
+            .or_else(|| Some(FileNote::new(b"", size, Default::default(), chunk_size)))
     }
 
     /// Returns how a fragment is built, and its digest if it replaces a known one.
@@ -122,7 +125,7 @@ impl Core {
         let old = replaced.and_then(|stripe| stripe.fragments[usize::from(number)]);
         let digest = old.map(|old| old.digest);
         if let Some(old) = old.filter(|_| job.kind == Kind::Move)
-            && let Some(member) = self.piece_state(old.id, meta, 0, old.server).member()
+            && let Some(member) = self.replicas().piece_state(old.id, meta, 0, old.server).member()
         {
             let source =
                 BuildSource::Replicas { chunk: old.id, version: FRAGMENT_VERSION, members: vec![member] };

@@ -221,7 +221,7 @@ impl Core {
     }
 
     fn stripe_redundancy(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<usize> {
-        self.health_of(chunk, meta)?.redundancy()
+        self.replicas().health_of(chunk, meta)?.redundancy()
     }
 
     fn send_wave(&mut self, job: &mut Job, meta: &ChunkMeta, wave: u8) -> Result<(), Failed> {
@@ -247,7 +247,7 @@ impl Core {
     }
 
     fn bytes_read(&self, job: &Job, build: &Build, meta: &ChunkMeta) -> u64 {
-        let bytes = self.stored_bytes(meta, self.chunk_bytes(meta));
+        let bytes = self.state.stored_bytes(meta, self.state.chunk_bytes(meta));
         let is_data_fragment = matches!(build.piece, Piece::Fragment(number) if number < job.shape.code.data);
         if is_data_fragment { bytes / u64::from(job.shape.code.data) } else { bytes }
     }
@@ -266,8 +266,9 @@ impl Core {
 
     fn commit_job(&mut self, job: &mut Job, meta: &ChunkMeta) -> Result<(), Failed> {
         let (basis, chunk) = (job.basis, job.basis.chunk);
-        if let Some(faulty) =
-            job.fragments().find(|build| !self.piece_state(build.id, meta, 0, build.server).is_serving())
+        if let Some(faulty) = job
+            .fragments()
+            .find(|build| !self.replicas().piece_state(build.id, meta, 0, build.server).is_serving())
         {
             return Err((Status::DiskFailed, Some(faulty.server)));
         }
@@ -297,7 +298,7 @@ impl Core {
                 Command::Storage(StorageCommand::Replace { basis, number, fragment, digest })
             }
             // A server may have returned meanwhile.
-            (Kind::Salvage, _) if self.faults(chunk, meta).is_none() => {
+            (Kind::Salvage, _) if self.replicas().faults(chunk, meta).is_none() => {
                 return Err((Status::WrongChunkVersion, None));
             }
             (Kind::Salvage, _) => {
@@ -330,7 +331,7 @@ impl Core {
                 }
             }
             StorageCommand::Discard { fragments } => {
-                fragments.iter().for_each(|id| self.discard_clone(*id));
+                fragments.iter().for_each(|id| self.replication.gc_mut().discard_clone(&self.state, *id));
                 self.coding.discarding.clear();
             }
             _ => {}
@@ -376,7 +377,7 @@ impl Core {
             && let Some(old) =
                 before.layout.stripe().and_then(|stripe| stripe.fragments[usize::from(*number)])
         {
-            self.discard_clone(old.id);
+            self.replication.gc_mut().discard_clone(&self.state, old.id);
         }
         self.layout_changed(index, chunk, before, built);
         self.note_conversion(chunk, before, command);
@@ -400,12 +401,12 @@ impl Core {
         }
         let meta = self.state.chunks.get(chunk);
         // A salvage avoids the holders of stale replicas, so each failed one would use up a server.
-        let may_salvage_again =
-            job.kind == Kind::Salvage && meta.as_ref().is_some_and(|meta| self.faults(chunk, meta).is_some());
+        let may_salvage_again = job.kind == Kind::Salvage
+            && meta.as_ref().is_some_and(|meta| self.replicas().faults(chunk, meta).is_some());
         for build in job.builds.iter().filter(|build| build.piece == Piece::Replica && !may_salvage_again) {
             if meta.as_ref().is_none_or(|meta| !meta.layout.replicas().contains(build.server)) {
-                self.replication.mark_stale(build.server, chunk, self.state.applied, now);
-                self.replication.mark_surplus(build.server, chunk);
+                self.replication.gc_mut().stale(build.server, chunk, self.state.applied, now);
+                self.replication.gc_mut().surplus(build.server, chunk);
                 self.replica_event(chunk, ReplicaEvent::BackfillFailed { server: build.server });
             }
         }

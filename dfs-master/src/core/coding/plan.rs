@@ -98,10 +98,12 @@ impl Core {
     }
 
     pub(super) fn check_cold(&self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), NotCold> {
-        if meta.index.is_spare() || self.stored_bytes(meta, self.chunk_bytes(meta)) < self.cold_min_bytes() {
+        if meta.index.is_spare()
+            || self.state.stored_bytes(meta, self.state.chunk_bytes(meta)) < self.cold_min_bytes()
+        {
             return Err(NotCold::Small);
         }
-        if self.is_only_in_trash(chunk, meta) {
+        if self.state.is_only_in_trash(chunk, meta) {
             return Err(NotCold::Deleted);
         }
         if meta.open || !meta.written || self.may_get_writes(chunk, meta) {
@@ -124,7 +126,7 @@ impl Core {
             && !meta.layout.is_above(self.state.goal_of(meta))
             && !self.replication.recovery().is_running(chunk)
             && !self.replication.backfills().is_running(chunk)
-            && self.all_serve(chunk, meta, None);
+            && self.replicas().all_serve(chunk, meta, None);
         if is_quiet { Ok(()) } else { Err(NotCold::Busy) }
     }
 
@@ -138,7 +140,7 @@ impl Core {
                 .map(Task::Encode)
                 .collect();
         };
-        let health = self.health(chunk, meta, stripe);
+        let health = self.replicas().health(chunk, meta, stripe);
         let unfit = self.unfit_replicas(chunk, meta, &health);
         if !unfit.is_empty() {
             return vec![Task::DropReplicas(unfit)];
@@ -171,10 +173,13 @@ impl Core {
             PieceState::Lost => true,
             PieceState::Waiting => false,
             _ if health.is_degraded() && !self.has_other_replica(meta, health, *server) => false,
-            PieceState::Offline => self.is_absent_for(*server, self.config.repair_delay_ms),
+            PieceState::Offline => {
+                self.cluster.is_absent_for(&self.state, *server, self.config.repair_delay_ms, self.now.mono)
+            }
             PieceState::Corrupt(_) => true,
             PieceState::Serving(_) => {
-                self.is_being_emptied(*server) || self.piece_fault(chunk, *server).is_some()
+                self.cluster.is_being_emptied(&self.state, *server)
+                    || self.replicas().piece_fault(chunk, *server).is_some()
             }
         };
         meta.layout
@@ -188,22 +193,24 @@ impl Core {
 
     fn has_other_replica(&self, meta: &ChunkMeta, health: &Health, server: ServerNum) -> bool {
         let mut replicas = meta.layout.replicas().iter().zip(&health.replicas);
-        replicas.any(|(other, state)| other != server && state.is_serving() && !self.is_being_emptied(other))
-    }
-
-    fn is_absent_for(&self, server: ServerNum, ms: u64) -> bool {
-        self.state.servers.is_draining(server)
-            || self.cluster.servers().is_absent_for(server, ms, self.now.mono)
+        replicas.any(|(other, state)| {
+            other != server && state.is_serving() && !self.cluster.is_being_emptied(&self.state, other)
+        })
     }
 
     /// Returns the repairs and evacuations of a stripe, data fragments first: parity can be computed from them.
     fn fragment_tasks(&self, stripe: &Stripe, health: &Health) -> Vec<Task> {
         let (redundancy, delay_ms) = (health.redundancy().unwrap_or(0), self.config.repair_delay_ms);
         let is_overdue = |server| match redundancy {
-            0 => self.is_absent_for(server, delay_ms),
+            0 => self.cluster.is_absent_for(&self.state, server, delay_ms, self.now.mono),
             _ => {
-                !self.is_in_maintenance(server)
-                    && self.is_absent_for(server, delay_ms.saturating_mul(SPARE_DELAYS))
+                !self.state.is_in_maintenance(server)
+                    && self.cluster.is_absent_for(
+                        &self.state,
+                        server,
+                        delay_ms.saturating_mul(SPARE_DELAYS),
+                        self.now.mono,
+                    )
             }
         };
         let task = |(number, (fragment, state)): (
@@ -218,8 +225,10 @@ impl Core {
                     is_overdue(it.server).then_some(Task::Repair { number, redundancy })
                 }
                 (Some(it), PieceState::Serving(_)) => {
-                    let is_stranded = self.piece_fault(it.id, it.server) == Some(PieceFault::Stranded);
-                    (is_stranded || self.is_being_emptied(it.server)).then_some(Task::Evacuate(number))
+                    let is_stranded =
+                        self.replicas().piece_fault(it.id, it.server) == Some(PieceFault::Stranded);
+                    (is_stranded || self.cluster.is_being_emptied(&self.state, it.server))
+                        .then_some(Task::Evacuate(number))
                 }
                 (_, PieceState::Waiting) => None,
             }

@@ -49,7 +49,7 @@ impl Core {
 
     pub(crate) fn stripe_report(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<StripeReport> {
         let stripe = meta.layout.stripe()?;
-        let health = self.health(chunk, meta, stripe);
+        let health = self.replicas().health(chunk, meta, stripe);
         let report = |(fragment, state): (&Option<Fragment>, &PieceState)| {
             let Fragment { id, server, .. } = (*fragment)?;
             let damaged = matches!(state, PieceState::Corrupt(_) | PieceState::Lost);
@@ -124,7 +124,8 @@ impl Core {
         });
         let layout = code.map_or_else(|| "replicated".to_owned(), |code| format!("coded {code}"));
         let class = class.map(|class| format!(", class {class}")).unwrap_or_default();
-        let is_unreadable = self.health_of(chunk, meta).is_some_and(|health| !health.is_readable());
+        let is_unreadable =
+            self.replicas().health_of(chunk, meta).is_some_and(|health| !health.is_readable());
         let unreadable = is_unreadable.then(|| "too few fragments are available to read it".to_owned());
         let clauses: Vec<String> =
             [unreadable, Some(why), job.map(str::to_owned), failure].into_iter().flatten().collect();

@@ -13,8 +13,9 @@ use super::jobs::{Kind, Piece};
 use super::{Start, Task};
 use crate::core::Core;
 use crate::core::placement::{self, Candidate, FragmentRule, Rng, Site};
+use crate::core::replication::backfills::BACKFILLS_PER_SERVER;
 use crate::core::replication::comparison::Compared;
-use crate::core::replication::rereplicate::BACKFILLS_PER_SERVER;
+use crate::core::replication::context;
 use crate::core::state::chunks::{ChunkMeta, Stripe};
 use crate::core::state::command::Command;
 use crate::core::state::storage::{Basis, StorageCommand};
@@ -32,7 +33,7 @@ impl Core {
     pub(super) fn start_task(&mut self, chunk: ChunkId, meta: &ChunkMeta, task: Task) -> Start {
         match task {
             Task::DropReplicas(leaving) => self.drop_replicas(chunk, meta, &leaving),
-            Task::DropStripe if self.may_former_members_serve(chunk) => {
+            Task::DropStripe if self.replicas().may_former_members_serve(chunk) => {
                 self.coding.retry_at(chunk, self.now.mono.plus_ms(DROP_RETRY_MS));
             }
             Task::DropStripe => {
@@ -57,11 +58,15 @@ impl Core {
     fn has_slot(&self, candidate: &Candidate, kind: Kind) -> bool {
         let most = match kind {
             Kind::Repair => BACKFILLS_PER_SERVER,
-            Kind::Encode | Kind::Decode if self.defers_conversions(candidate.server) => return false,
+            Kind::Encode | Kind::Decode
+                if self.replication.backfills().defers_conversions(context!(self), candidate.server) =>
+            {
+                return false;
+            }
             _ if candidate.utilisation_permille > BUSY_PERMILLE => 1,
             _ => BACKGROUND_PER_SERVER,
         };
-        !self.is_at_backfill_limit(candidate.server, most)
+        !self.replication.backfills().is_at_backfill_limit(context!(self), candidate.server, most)
     }
 
     /// Returns the sites of a stripe's fragments, except for one.
@@ -117,8 +122,8 @@ impl Core {
             return Start::Later;
         }
         // A stripe has only one version of each block.
-        match self.demand_comparison(chunk, meta) {
-            Compared::Equal if !self.is_uncompared(chunk, meta) => {}
+        match self.replication.demand_comparison(context!(self), chunk, meta) {
+            Compared::Equal if !self.state.is_uncompared(chunk, meta) => {}
             Compared::Equal | Compared::Pending => return Start::Later,
             Compared::Failed => return Start::Impossible,
         }
@@ -140,7 +145,9 @@ impl Core {
         let blocks = match meta.layout.stripe() {
             Some(stripe) => stripe.shape.blocks,
             None if is_longer => self.state.ns.chunk_size().blocks(),
-            None => u32::try_from(self.chunk_bytes(meta).div_ceil(BLOCK_SIZE.into())).unwrap_or(u32::MAX),
+            None => {
+                u32::try_from(self.state.chunk_bytes(meta).div_ceil(BLOCK_SIZE.into())).unwrap_or(u32::MAX)
+            }
         };
         // The server of a data fragment that the check omits reads the other fragments back.
         let check = targets.first().map(|server| (Piece::Check, *server));
@@ -207,7 +214,7 @@ impl Core {
         };
         let Some(targets) = choose(failed).or_else(|| choose(None)) else { return Start::Impossible };
         let is_ready = |it: &Candidate| {
-            self.has_slot(it, Kind::Decode) && self.can_accept_replica(it.server, chunk, meta)
+            self.has_slot(it, Kind::Decode) && self.replicas().can_accept_replica(it.server, chunk, meta)
         };
         if !self.has_conversion_capacity()
             || !cluster.iter().filter(|it| targets.contains(&it.server)).all(is_ready)

@@ -127,7 +127,7 @@ impl Core {
             return Err(Status::NotSupported);
         }
         // A replica with corrupt blocks still serves, and may be written.
-        let faults = self.faults(chunk, &meta).ok_or(Status::Busy)?;
+        let faults = self.replicas().faults(chunk, &meta).ok_or(Status::Busy)?;
         if !meta.is_coded() && faults.iter().any(|fault| matches!(fault.why, ReplicaFault::Corrupt { .. })) {
             return Err(Status::Busy);
         }
@@ -194,7 +194,7 @@ impl Core {
         let own = stripe_of_same_data(meta, request)
             .filter(|own| own.shape == request.shape && request.chunk == chunk);
         let own = own.into_iter().flat_map(|own| {
-            let health = self.health(chunk, meta, own);
+            let health = self.replicas().health(chunk, meta, own);
             own.numbered()
                 .filter(move |(number, _)| health.fragments[usize::from(*number)].member().is_some())
         });
@@ -224,13 +224,13 @@ impl Core {
             Pieces::Replicas { servers, .. } => {
                 log::warn!(chunk:%, servers:?; "adopted replicas at an operator's request");
                 self.remove_chunk(chunk);
-                servers.iter().for_each(|server| self.replication.unmark_stale(*server, chunk));
-                self.restart_recovery(chunk);
+                servers.iter().for_each(|server| self.replication.gc_mut().not_stale(*server, chunk));
+                self.replication.restart_recovery(chunk);
             }
         }
         for server in unused {
             if !self.state.chunks.get(chunk).is_some_and(|meta| meta.layout.replicas().contains(server)) {
-                self.replication.mark_stale(server, chunk, self.state.applied, self.now.mono);
+                self.replication.gc_mut().stale(server, chunk, self.state.applied, self.now.mono);
             }
         }
         // Clients may have cached the location of the damaged chunk.

@@ -74,7 +74,7 @@ impl Core {
     fn inventoried_unknown(&mut self, server: ServerNum, replica: &ReplicaInfo) {
         let chunk = replica.chunk;
         if self.state.tombstones.get(chunk).is_some() || planted!(DeleteFromInventory) {
-            self.replication.mark_stale(server, chunk, self.state.applied, self.now.mono);
+            self.replication.gc_mut().stale(server, chunk, self.state.applied, self.now.mono);
         } else {
             // D4: the replica stays until an operator decides.
             self.control.unknown.add(server, replica);

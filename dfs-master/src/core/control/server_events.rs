@@ -88,7 +88,7 @@ impl Core {
                 Reported::Down => continue,
                 _ if now.ms_since(last_alive) < GRACE_MS || self.state.servers.is_removed(server) => continue,
                 Reported::Nothing
-                    if !live.lease.is_over(now) || live.conn.is_some() || self.is_gone(server) =>
+                    if !live.lease.is_over(now) || live.conn.is_some() || self.replicas().is_gone(server) =>
                 {
                     continue;
                 }
@@ -98,7 +98,8 @@ impl Core {
             };
             self.observed(server).reported = Reported::Down;
             let (label, replicas) = (self.server_label(server), self.state.chunks.replicas_on(server));
-            let severity = if self.is_in_maintenance(server) { Severity::Info } else { Severity::Warning };
+            let severity =
+                if self.state.is_in_maintenance(server) { Severity::Info } else { Severity::Warning };
             self.event(
                 severity,
                 "server-down",

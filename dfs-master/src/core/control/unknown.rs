@@ -113,7 +113,7 @@ impl Core {
     fn why_keep_copy(&self, unknown: ChunkId) -> Option<String> {
         let &UnknownChunk { ino, index, .. } = self.control.unknown.chunks.get(&unknown)?;
         let chunk = self.state.ns.chunk_at(ino, index).ok()??;
-        self.faults(chunk, &self.state.chunks.get(chunk)?)?;
+        self.replicas().faults(chunk, &self.state.chunks.get(chunk)?)?;
         Some(format!(
             "unknown chunk {unknown} may hold the data of the damaged file {}; run `dfs recover --adopt-fragments`, \
              or first give up that data with `dfs discard-damaged`",
@@ -126,7 +126,7 @@ impl Core {
         for (server, live) in self.cluster.servers().iter() {
             let has_reported =
                 self.cluster.servers().is_up(server, self.now.mono) && live.inventory == Inventory::Complete;
-            if !has_reported && !self.state.servers.is_removed(server) && !self.is_gone(server) {
+            if !has_reported && !self.state.servers.is_removed(server) && !self.replicas().is_gone(server) {
                 return Some(format!(
                     "server {} is not up and may hold newer metadata; start it, remove it, or use --force",
                     self.server_label(server)
@@ -150,7 +150,7 @@ impl Core {
     pub(crate) fn unknown_deleted(&mut self, index: LogIndex, dropped: &[ChunkId]) {
         for chunk in dropped {
             for server in self.control.unknown.remove(*chunk) {
-                self.replication.add_unsized_deletion(server, *chunk);
+                self.replication.gc_mut().add_unsized(server, *chunk);
                 // A server can have reported its replica after the record was proposed.
                 if self
                     .state
@@ -158,7 +158,7 @@ impl Core {
                     .get(*chunk)
                     .is_some_and(|tombstone| !tombstone.servers.contains(&server))
                 {
-                    self.replication.mark_stale(server, *chunk, index, self.now.mono);
+                    self.replication.gc_mut().stale(server, *chunk, index, self.now.mono);
                 }
             }
         }

@@ -6,13 +6,14 @@ use std::ops::Deref;
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, NodeId};
 
 use crate::core::Core;
-use crate::core::replication::gc::ChunkSizes;
+use crate::core::replication::context;
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::{Command, CommandResult, Record};
 use crate::core::state::dir_grants::DirCommand;
 use crate::core::state::durability::DurabilityCommand;
 use crate::core::state::group::GroupCommand;
 use crate::core::state::ops::SetGoal;
+use crate::core::state::sizes::ChunkSizes;
 use crate::core::state::storage::StorageCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};
@@ -83,14 +84,15 @@ impl Core {
         {
             self.master_removed(*node);
         }
-        let outgrown =
-            if self.dispatcher.leading { self.state.outgrown_by(&record.command) } else { Vec::new() };
-        let sizes =
-            if self.dispatcher.leading { self.sizes_before(&record.command) } else { ChunkSizes::new() };
+        let (outgrown, sizes) = if self.dispatcher.leading {
+            (self.state.outgrown_by(&record.command), self.state.sizes_before(&record.command))
+        } else {
+            (Vec::new(), ChunkSizes::new())
+        };
         let removed = self.entries_removed_by(&record.command);
         if self.dispatcher.leading {
             self.note_goals(&record.command);
-            self.note_reconfigured(&record.command);
+            self.replication.finalizer_mut().note_reconfigured(&self.state, &record.command);
         }
         if let (Command::DropHoles { chunks }, true) = (&record.command, self.dispatcher.leading) {
             let files: Vec<Ino> =
@@ -114,7 +116,7 @@ impl Core {
         }
         if self.dispatcher.leading {
             for chunk in &outcome.dropped {
-                self.schedule_deletion(*chunk, &sizes);
+                self.replication.gc_mut().schedule_deletion(&self.state, *chunk, &sizes);
                 self.remove_chunk(*chunk);
             }
             self.references_dropped(&record.command, &sizes);
@@ -178,7 +180,7 @@ impl Core {
     /// Notifies the folders of an applied record, whichever leader proposed it.
     #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
-        self.learn_name(&record.command, &outcome.result);
+        self.replication.learn_name(&self.state, &record.command, &outcome.result);
         self.follow_quotas(&record.command, &outcome.result);
         if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {
             self.claim_logged(origin.session, ino);
@@ -220,16 +222,16 @@ impl Core {
             }
             Command::MaintainServer { .. } => {
                 self.maintenance_applied();
-                self.stop_awaiting_returns();
+                self.replication.stop_awaiting_returns(&self.state);
             }
             Command::RemoveServer { server, .. } => {
                 self.removal_applied(*server);
-                self.stop_awaiting_returns();
+                self.replication.stop_awaiting_returns(&self.state);
             }
             Command::Comparison(command) => self.comparison_applied(index, command, &outcome.result),
             Command::Durability(
                 DurabilityCommand::ReportUnsynced(chunk) | DurabilityCommand::ReportTorn(chunk),
-            ) => self.announce_crash_loss(*chunk),
+            ) => self.replication.announce_crash_loss(&self.state, *chunk),
             Command::Durability(DurabilityCommand::Adopt(adoption))
                 if outcome.result == CommandResult::Done =>
             {
@@ -251,15 +253,15 @@ impl Core {
             }
             Command::Protect(command) => self.protect_applied(command),
             Command::DropHoles { chunks } => self.holes_applied(chunks),
-            Command::Reopen { chunk, .. } => self.replication.note_reopened(*chunk, index),
+            Command::Reopen { chunk, .. } => self.replication.finalizer_mut().opened(*chunk, index),
             Command::NewGeneration { .. } => self.reregister_servers(),
-            Command::FreeInodes(_) => self.replication.orphans_freed(),
-            Command::Tombstones { .. } => self.replication.tombstones_updated(),
+            Command::FreeInodes(_) => self.replication.gc_mut().freed(),
+            Command::Tombstones { .. } => self.replication.gc_mut().finished(),
             Command::Create { first: Some(chunk), .. } | Command::Stage { first: Some(chunk), .. } => {
-                self.allocated(chunk.id)
+                self.replication.allocated(context!(self), chunk.id)
             }
             Command::Allocate { ino, index: at, chunk } => {
-                self.allocated(chunk.id);
+                self.replication.allocated(context!(self), chunk.id);
                 self.spare_allocated(ChunkSlot { ino: *ino, index: at.awaited() }, chunk.id);
             }
             Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.result),

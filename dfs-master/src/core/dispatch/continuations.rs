@@ -24,6 +24,7 @@ use crate::core::fs::open::OpenFlow;
 use crate::core::fs::truncate::Truncation;
 use crate::core::io::{After, CallNum};
 use crate::core::protect::Step;
+use crate::core::replication::context;
 use crate::core::replication::finalize::WriteEpoch;
 use crate::core::replication::promotion::Promotion;
 use crate::core::replication::recovery::{BlocksCall, Process};
@@ -257,7 +258,9 @@ impl Core {
             PendingCall::AddLearner { chunk, learner } => {
                 self.add_learner_completed(chunk, learner, decode(result))
             }
-            PendingCall::Delete { server, chunks } => self.deleted(server, &chunks, decode(result)),
+            PendingCall::Delete { server, chunks } => {
+                self.replication.gc_mut().deleted(context!(self), server, &chunks, decode(result))
+            }
             PendingCall::Finalize { server, chunks } => {
                 self.finalize_completed(server, &chunks, decode(result))
             }
@@ -274,7 +277,7 @@ impl Core {
                 self.learner_emptied(chunk, target, decode(result))
             }
             PendingCall::HashReplicas { server, number } => {
-                self.replicas_hashed(server, number, decode(result))
+                self.replication.replicas_hashed(server, number, decode(result))
             }
             PendingCall::PauseWrites { chunk, since } => self.writes_paused(chunk, since, &decode(result)),
             PendingCall::Blocks(call) => self.blocks_replied(call, decode(result)),

@@ -7,6 +7,7 @@ use super::Engine;
 use crate::core::Core;
 use crate::core::config::CoreConfig;
 use crate::core::io::Effect;
+use crate::core::state::State;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::wal::entry::EntryId;
 
@@ -30,21 +31,21 @@ impl Engine {
     pub(crate) fn is_checkpointing(&self) -> bool {
         self.log.checkpointing
     }
+
+    /// Returns the minimum time between a checkpoint and an early one that deletions need.
+    pub(crate) fn checkpoint_pause_ms(state: &State) -> u64 {
+        state.ns.counts().inodes / INODES_PER_MS
+    }
 }
 
 impl Core {
-    /// Returns the minimum time between a checkpoint and an early one that deletions need.
-    pub(crate) fn checkpoint_pause_ms(&self) -> u64 {
-        self.state.ns.counts().inodes / INODES_PER_MS
-    }
-
     /// Takes a checkpoint if enough was logged since the last one, or on request. `is_urgent`: a writer waits for deletions
     /// that need it.
     pub(crate) fn checkpoint_tick(&mut self, is_urgent: bool) {
         let CoreConfig { checkpoint_bytes, checkpoint_records, .. } = self.config;
         let (bytes, records) = self.state.log_between_checkpoints(checkpoint_bytes, checkpoint_records);
         let speedup = if is_urgent || self.engine.log.checkpoint_urgent { URGENT_SPEEDUP } else { 1 };
-        let pause_ms = self.checkpoint_pause_ms() / speedup;
+        let pause_ms = Engine::checkpoint_pause_ms(&self.state) / speedup;
         let rested = self.now.mono.ms_since(self.engine.log.checkpoint_at) >= pause_ms;
         let due = self.engine.log.bytes >= bytes
             || self.engine.log.records >= records

@@ -46,7 +46,7 @@ impl Core {
         for unused in chunks {
             self.fs.dropping.remove(&unused.chunk);
             if unused.index.is_spare() {
-                self.discard_clone(unused.chunk);
+                self.replication.gc_mut().discard_clone(&self.state, unused.chunk);
             }
         }
     }

@@ -86,7 +86,7 @@ impl Core {
     }
 
     fn terms_of(&mut self, dir: Ino) -> GrantTerms {
-        let note = self.backref_of(dir);
+        let note = self.replication.backref_of(&self.state, dir);
         let (ns, (total, free)) = (&self.state.ns, self.space());
         let has_quota = ns.quotas_above(dir).chain(ns.owner_quotas()).next().is_some();
         let has_memory = self.engine.growth().pressure() == MemoryPressure::None;

@@ -18,6 +18,7 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::engine::request::{Caller, Client};
+use crate::core::replication::context;
 use crate::core::replication::finalize::FinalizeReason;
 use crate::core::state::command::FinalizedChunk;
 
@@ -66,7 +67,11 @@ impl Core {
             && self.coherence.sessions().all_resumed()
             && !self.engine.hold().is_active()
             && self.state.ns.intent(ino).is_none();
-        if may { self.begin_finalize(chunk, &meta, FinalizeReason::Hole) } else { None }
+        if may {
+            self.replication.begin_finalize(context!(self), chunk, &meta, FinalizeReason::Hole)
+        } else {
+            None
+        }
     }
 
     /// Replies to the requests that have no chunk left in finalization.
@@ -93,7 +98,7 @@ impl Core {
     pub(crate) fn holes_applied(&mut self, chunks: &[FinalizedChunk]) {
         for hole in chunks {
             if self.state.chunks.contains(hole.chunk) {
-                self.finalize_failed(hole.chunk);
+                self.replication.finalizer_mut().finalize_failed(hole.chunk, self.now.mono);
             }
         }
     }

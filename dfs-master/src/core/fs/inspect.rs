@@ -18,7 +18,8 @@ impl Core {
         if chain.len() > DEPTH_MAX + 1 {
             return Err(Status::NameTooLong);
         }
-        let names: Option<_> = chain.windows(2).map(|step| self.name_in(step[0], step[1])).collect();
+        let names: Option<_> =
+            chain.windows(2).map(|step| self.replication.name_in(&self.state, step[0], step[1])).collect();
         self.reply(client.caller, &InodePath { names: names.ok_or(Status::NotFound)? });
         Ok(())
     }

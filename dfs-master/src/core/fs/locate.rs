@@ -50,8 +50,8 @@ impl Core {
                 self.read_location(client.session, ChunkSlot { ino, index }, chunk).ok_or(Status::Io)?;
             if index == first {
                 let failed = |meta: ChunkMeta| {
-                    self.is_failed_everywhere(chunk, &meta)
-                        || (place.members.is_empty() && self.is_lost(chunk, &meta))
+                    self.replicas().is_failed_everywhere(chunk, &meta)
+                        || (place.members.is_empty() && self.replicas().is_lost(chunk, &meta))
                 };
                 if place.stripe.is_none() && self.state.chunks.get(chunk).is_some_and(failed) {
                     return Err(Status::DiskFailed);
@@ -175,7 +175,7 @@ impl Core {
         if (is_immutable || has_left) && meta.lossy > since {
             return Err(Status::Lost);
         }
-        if is_immutable && !has_left && meta.open && self.may_be_written(chunk) {
+        if is_immutable && !has_left && meta.open && self.replication.finalizer().may_be_written(chunk) {
             // A snapshot has suspended it, so only its finalization makes the writes durable.
             self.check_disks(chunk, &meta)?;
             self.finalize_source(chunk)?;
@@ -212,7 +212,8 @@ impl Core {
         let Unused { ino, index, chunk } = unused;
         let Some(meta) = self.state.chunks.get(chunk) else { return Ok(false) };
         let can_take = |server: ServerNum| {
-            self.cluster.servers().is_up(server, self.now.mono) && !self.has_failed(chunk, &meta, server)
+            self.cluster.servers().is_up(server, self.now.mono)
+                && !self.replicas().has_failed(chunk, &meta, server)
         };
         let gone = !meta.layout.holders().any(can_take);
         // A client that has not resumed with this leader may have written to the chunk.
@@ -258,10 +259,10 @@ impl Core {
         if self.shed(chunk, &meta) {
             return Err(Status::Recovering);
         }
-        if self.must_reopen(chunk, &meta) {
+        if self.replication.finalizer().must_reopen(chunk, &meta) {
             self.check_not_recounted(chunk)?;
             if !meta.open {
-                self.replication.note_synced(chunk);
+                self.replication.finalizer_mut().note_synced(chunk);
             }
             let open_num = OpenNum(meta.open_num.0 + 1);
             let then = Then::WriteLocation { caller, session, ino, index: at, only };
@@ -335,7 +336,7 @@ impl Core {
 
     /// Returns the fragments that serve now, each with a capability like that of its chunk's location.
     fn stripe_location(&self, place: &ChunkPlace, meta: &ChunkMeta, stripe: &Stripe) -> StripePlace {
-        let health = self.health(place.chunk(), meta, stripe);
+        let health = self.replicas().health(place.chunk(), meta, stripe);
         let holder = self.capability_holder(place.capability.session);
         let fragment = |(fragment, state): (&Option<Fragment>, &PieceState)| {
             let (chunk, member) = (fragment.as_ref()?.id, state.member()?);
@@ -367,17 +368,21 @@ impl Core {
     ) -> Result<ChunkPlace, Status> {
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         if self.fs.dropping.contains(&chunk)
-            || self.must_reopen(chunk, &meta)
+            || self.replication.finalizer().must_reopen(chunk, &meta)
             || self.state.is_immutable(chunk, &meta)
         {
             return Err(Status::Recovering);
         }
         self.check_unfrozen(meta.ino)?;
-        self.replication.note_writer(chunk, session);
+        self.replication.finalizer_mut().note_writer(chunk, session);
         let mut members = self.serving(chunk, &meta);
         if !meta.is_active() || members.len() < meta.layout.replicas().len() {
             self.recover_on_demand(chunk, &meta);
-            return Err(if self.is_lost(chunk, &meta) { Status::DiskFailed } else { Status::Recovering });
+            return Err(if self.replicas().is_lost(chunk, &meta) {
+                Status::DiskFailed
+            } else {
+                Status::Recovering
+            });
         }
         if members.len() < self.state.min_write(&meta) {
             return Err(self.repair_on_demand(chunk, &meta));
@@ -392,7 +397,7 @@ impl Core {
         let mut place = self.build_location(session, at, chunk, &meta, members, rights);
         place.under_quota = self.state.ns.byte_quotas(meta.ino).next().is_some();
         if place.new {
-            place.note = self.backref_of(meta.ino);
+            place.note = self.replication.backref_of(&self.state, meta.ino);
             self.coherence.note_allocation(session, at, chunk);
         }
         Ok(place)
@@ -401,7 +406,7 @@ impl Core {
     /// Returns the members that serve now, each with its confirmed incarnation. The primary is first if it serves.
     fn serving(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Member> {
         let states = meta.layout.replicas().iter().enumerate().map(|(at, server)| {
-            let state = self.member_state(chunk, meta, at, server);
+            let state = self.replicas().member_state(chunk, meta, at, server);
             (server, state)
         });
         let serving = states.filter_map(|(server, state)| match state {
@@ -451,7 +456,7 @@ impl Core {
         };
         let holder = self.capability_holder(session);
         let seals = members.iter().filter_map(|member| self.mac_for(&capability, *member, holder)).collect();
-        let new = self.is_new(chunk, meta);
+        let new = self.replicas().is_new(chunk, meta);
         ChunkPlace {
             index: at.index,
             members,

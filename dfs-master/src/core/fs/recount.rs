@@ -277,9 +277,9 @@ impl Core {
         let (mut chunks, mut holes_max) = (Vec::new(), 0_u64);
         for (chunk, meta) in self.state.chunks.open() {
             // A finalized chunk counts at least one block.
-            let holes = self.chunk_bytes(&meta).div_ceil(BLOCK_SIZE.into()).saturating_sub(1);
+            let holes = self.state.chunk_bytes(&meta).div_ceil(BLOCK_SIZE.into()).saturating_sub(1);
             if holes > 0
-                && self.may_hold_bytes(chunk, &meta)
+                && self.state.may_hold_bytes(chunk, &meta)
                 && (sources.contains(&meta.ino) || self.state.ns.counts_against(meta.ino, is_wanted))
             {
                 holes_max = holes_max.saturating_add(holes * u64::from(BLOCK_SIZE));

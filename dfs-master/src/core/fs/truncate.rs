@@ -149,7 +149,7 @@ impl Core {
     /// Checks that a chunk can be zeroed from an offset on. Once the intent is logged, the file is blocked until it is.
     fn check_can_zero(&mut self, chunk: ChunkId, meta: &ChunkMeta, from: u32) -> Result<(), Status> {
         self.check_disks(chunk, meta)?;
-        if self.is_lost(chunk, meta) {
+        if self.replicas().is_lost(chunk, meta) {
             return Err(Status::Io);
         }
         if !meta.is_coded()
@@ -171,7 +171,7 @@ impl Core {
             && self.state.comparison.disputed_blocks(chunk).iter().any(|block| block >= offset / BLOCK_SIZE);
         is_disputed
             || (!offset.is_multiple_of(BLOCK_SIZE)
-                && self.faults(chunk, meta).is_some_and(|all| all.iter().any(has_block)))
+                && self.replicas().faults(chunk, meta).is_some_and(|all| all.iter().any(has_block)))
     }
 
     /// Continues a truncation after one of its records was applied.
@@ -187,7 +187,7 @@ impl Core {
             CommandResult::Intended => {
                 if let Some(intent) = self.state.ns.intent(ino) {
                     let chunk = intent.boundary.chunk;
-                    self.replication.note_reopened(chunk, index);
+                    self.replication.finalizer_mut().opened(chunk, index);
                 }
                 self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(self.now.mono)));
                 self.zero(ino);
@@ -246,7 +246,8 @@ impl Core {
         }
         let Some(meta) = self.state.chunks.get(chunk) else { return self.abort_truncation(ino) };
         let primary = meta.layout.replicas().primary().filter(|server| {
-            meta.is_active() && matches!(self.member_state(chunk, &meta, 0, *server), MemberState::Serving(_))
+            meta.is_active()
+                && matches!(self.replicas().member_state(chunk, &meta, 0, *server), MemberState::Serving(_))
         });
         let sent = primary.is_some_and(|primary| {
             let (version, config, open_num) = (meta.version, meta.config, meta.open_num);
@@ -288,7 +289,7 @@ impl Core {
         let is_stuck =
             match (meta.layout.replicas().primary(), self.fs.truncations.delays.get(&(ino, size_epoch))) {
                 (Some(primary), Some(full_disk::Delay::Since(since))) => {
-                    self.is_stuck(boundary.chunk, &meta, primary, *since)
+                    self.replicas().is_stuck(boundary.chunk, &meta, primary, *since)
                 }
                 _ => false,
             };

@@ -156,7 +156,7 @@ impl Core {
             job.own().is_some() || (job.source == source && !is_over)
         };
         let job = self.fs.unsharing.jobs.remove(&slot).filter(is_current);
-        let mut job = job.unwrap_or_else(|| Job::new(source, self.replica_size(slot), now));
+        let mut job = job.unwrap_or_else(|| Job::new(source, self.state.replica_size(slot), now));
         job.last_request = now;
         let status = match job.phase {
             Phase::Planning => self.begin_attempt(slot, &mut job, meta).err().unwrap_or(Status::Recovering),
@@ -266,7 +266,7 @@ impl Core {
         let (now, own, digest) = (self.now.mono, attempt.own, attempt.digest);
         let is_lost = |(server, wait): (&ServerNum, &Wait)| {
             !self.cluster.servers().is_up(*server, now)
-                || (wait.due.is_some() && !source.is_coded() && !source.layout.replicas().contains(*server))
+                || (wait.due.is_some() && !source.is_coded() && !source.layout.is_held_by(*server))
         };
         let Some(meta) = self.state.chunks.get(own).filter(|_| !attempt.waits.iter().any(is_lost)) else {
             return Progress::Failed;
@@ -303,9 +303,10 @@ impl Core {
         for (&server, wait) in
             attempt.waits.iter_mut().filter(|(_, wait)| wait.due.is_some_and(|at| at <= now))
         {
-            let mut to = self.active_config(own, &meta, Vec::new(), Seq(1));
+            let mut to = self.replicas().active_config(own, &meta, Vec::new(), Seq(1));
             (to.index, to.closed) = (slot.index, true);
-            let (term, version, note) = (self.term(), source.version, self.backref_of(slot.ino));
+            let (term, version, note) =
+                (self.term(), source.version, self.replication.backref_of(&self.state, slot.ino));
             let is_sent = if source.is_coded() {
                 let pending_call = PendingCall::Rebuild { slot, own, server };
                 let request = self.copy_request(from, source, to, note);
@@ -438,7 +439,7 @@ impl Core {
         job.phase = Phase::Planning;
         let Some(meta) = self.state.chunks.get(own) else { return };
         for server in meta.layout.replicas().iter().filter(|server| !job.faults.contains_key(server)) {
-            self.expect_deletion(server, own, job.bytes);
+            self.replication.gc_mut().expect_deletion(server, own, job.bytes);
         }
         self.drop_spare(slot, own);
     }

@@ -99,7 +99,7 @@ impl Core {
         if meta.open {
             self.finalize_awaited([chunk]);
         }
-        !self.is_unavailable(chunk, &meta)
+        !self.replicas().is_unavailable(chunk, &meta)
     }
 
     /// Returns whether an open of a file with writes in doubt should wait for its grant. A part does while a draft waits
@@ -119,7 +119,7 @@ impl Core {
         let chunks: Vec<_> = self.coherence.abandoned().chunks_of(ino).take(FINALIZE_AHEAD_MAX).collect();
         // An empty chunk cannot be finalized.
         let has_data = |chunk: &ChunkId| {
-            self.state.chunks.get(*chunk).is_some_and(|meta| self.may_hold_bytes(*chunk, &meta))
+            self.state.chunks.get(*chunk).is_some_and(|meta| self.state.may_hold_bytes(*chunk, &meta))
         };
         chunks.iter().all(has_data) && chunks.into_iter().all(|chunk| self.awaits_sharing(Ino(draft), chunk))
     }

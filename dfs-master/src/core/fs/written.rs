@@ -53,7 +53,7 @@ impl Core {
             WrittenState::Durable(meta.version)
         } else if self.replication.finalizer().is_finalizing(chunk)
             || self.replication.recovery().is_running(chunk)
-            || self.is_idle(chunk, &meta)
+            || self.replicas().is_idle(chunk, &meta)
         {
             WrittenState::Pending
         } else {

@@ -188,7 +188,8 @@ impl Core {
                 return Err(refusal(Status::NoSpace, why));
             }
             if self.state.chunks.get(chunk).is_some_and(|meta| {
-                self.is_unavailable(chunk, &meta) || self.is_unrecoverable(chunk, &meta, intent.boundary.from)
+                self.replicas().is_unavailable(chunk, &meta)
+                    || self.is_unrecoverable(chunk, &meta, intent.boundary.from)
             }) {
                 let why = format!(
                     "no snapshot was taken: the truncation of inode {ino} waits for an unavailable chunk; see `dfs damaged`"
@@ -261,7 +262,7 @@ impl Core {
     }
 
     fn is_writable_below(&self, root: Ino, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        self.may_be_written(chunk)
+        self.replication.finalizer().may_be_written(chunk)
             && !meta.index.is_spare()
             && meta.slots().any(|slot| self.state.ns.is_below(root, slot.ino))
     }

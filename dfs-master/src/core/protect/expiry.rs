@@ -194,7 +194,7 @@ impl Core {
             }
             let mut is_useful = false;
             budget -= 1;
-            for (layout, bytes) in self.chunks_freed_with(entry.ino) {
+            for (layout, bytes) in self.state.chunks_freed_with(entry.ino) {
                 budget = budget.saturating_sub(1);
                 for (server, bytes) in layout.pieces(bytes) {
                     let Some(wanted) = demand.get_mut(&server) else { continue };
@@ -205,7 +205,12 @@ impl Core {
             ids.extend(is_useful.then_some(id));
         }
         self.protection.expiry.space_cursor = next.filter(|_| !demand.is_empty()).unwrap_or(0);
-        self.update_trash_demand(demand, next.is_none() && ids.is_empty());
+        self.replication.gc_mut().update_trash_demand(
+            &self.state,
+            demand,
+            next.is_none() && ids.is_empty(),
+            self.now.mono,
+        );
         ids
     }
 }

@@ -57,11 +57,13 @@ impl Core {
             let chunk = *chunk;
             let meta =
                 self.state.chunks.get(chunk).filter(|meta| meta.open && self.state.is_committed(chunk, meta));
-            let Some(meta) = meta.filter(|_| self.may_be_written(chunk)) else { return false };
+            let Some(meta) = meta.filter(|_| self.replication.finalizer().may_be_written(chunk)) else {
+                return false;
+            };
             examined += 1;
             let is_suspended = match *step {
                 Step::Finalizing(at) if now < at || examined > CHUNKS_AT_ONCE => false,
-                Step::Finalizing(_) if self.is_unavailable(chunk, &meta) => {
+                Step::Finalizing(_) if self.replicas().is_unavailable(chunk, &meta) => {
                     unavailable.push(chunk);
                     *step = Step::Deactivating(meta.version);
                     false
@@ -77,7 +79,7 @@ impl Core {
                     false
                 }
                 Step::Deactivating(version) => meta.version > version,
-                Step::Suspending => meta.is_active() || self.members_are_informed(&meta),
+                Step::Suspending => meta.is_active() || self.replicas().members_are_informed(&meta),
             };
             all.suspended.extend(is_suspended.then_some(chunk));
             !is_suspended

@@ -11,7 +11,8 @@ use dfs_proto::meta::{FileKind, Name};
 use dfs_proto::note::{FileNote, NOTE_PATH_MAX, NotedGoals};
 use dfs_proto::protect::SNAPSHOTS_DIR;
 
-use crate::core::Core;
+use super::Replication;
+use crate::core::state::State;
 use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::namespace::{Namespace, snapshots_dir};
 use crate::core::state::ops::{self, NsCommand};
@@ -97,37 +98,37 @@ impl Backrefs {
     }
 }
 
-impl Core {
+impl Replication {
     /// Returns the path for display, or an empty one for an unlinked file. `/...` replaces ancestors that are not found
     /// quickly.
-    pub(crate) fn display_path(&mut self, ino: Ino) -> Vec<u8> {
-        let path = self.replication.backrefs.path_of(&self.state.ns, ino);
-        let named = || self.state.ns.inode(ino).is_ok_and(|inode| inode.nlink > 0);
+    pub(crate) fn display_path(&mut self, state: &State, ino: Ino) -> Vec<u8> {
+        let path = self.backrefs.path_of(&state.ns, ino);
+        let named = || state.ns.inode(ino).is_ok_and(|inode| inode.nlink > 0);
         if path.starts_with(b"/") || !named() { path } else { [b"/.../", &path[..]].concat() }
     }
 
     /// Returns the name of an inode in a directory. Searches the whole directory unless the name is cached.
-    pub(crate) fn name_in(&mut self, dir: Ino, ino: Ino) -> Option<Name> {
+    pub(crate) fn name_in(&mut self, state: &State, dir: Ino, ino: Ino) -> Option<Name> {
         if ino == snapshots_dir(dir) {
             return Some(Name::from(SNAPSHOTS_DIR));
         }
-        let kind = self.state.ns.inode(ino).ok()?.kind;
-        let name = self.replication.backrefs.name_of(&self.state.ns, (ino, kind), dir, usize::MAX)?;
+        let kind = state.ns.inode(ino).ok()?.kind;
+        let name = self.backrefs.name_of(&state.ns, (ino, kind), dir, usize::MAX)?;
         Some(Name::from(&name[..]))
     }
 
     /// Returns the file's current back-reference.
-    pub(crate) fn backref_of(&mut self, ino: Ino) -> Option<FileNote> {
-        let attr = self.state.ns.getattr(ino).ok()?;
-        let path = self.replication.backrefs.path_of(&self.state.ns, ino);
-        let note = FileNote::new(&path, attr.size, attr.size_epoch, self.state.ns.chunk_size());
-        let goal = |ino: Ino| self.state.ns.goals.get(ino);
-        let dir = self.state.ns.inode(ino).ok()?.parent;
+    pub(crate) fn backref_of(&mut self, state: &State, ino: Ino) -> Option<FileNote> {
+        let attr = state.ns.getattr(ino).ok()?;
+        let path = self.backrefs.path_of(&state.ns, ino);
+        let note = FileNote::new(&path, attr.size, attr.size_epoch, state.ns.chunk_size());
+        let goal = |ino: Ino| state.ns.goals.get(ino);
+        let dir = state.ns.inode(ino).ok()?.parent;
         Some(FileNote { goals: NotedGoals { file: goal(ino), dir: goal(dir) }, ..note })
     }
 
     /// Caches the name that an applied record gave to an inode, if any.
-    pub(crate) fn learn_name(&mut self, command: &Command, result: &CommandResult) {
+    pub(crate) fn learn_name(&mut self, state: &State, command: &Command, result: &CommandResult) {
         let (ino, name): (Ino, &Name) = match (command, result) {
             (Command::Create { create, .. }, CommandResult::Created(attr)) => (attr.ino, &create.name),
             (Command::Ns(NsCommand::Mkdir(ops::Mkdir { name, .. })), CommandResult::Attr(attr)) => {
@@ -144,8 +145,8 @@ impl Core {
             ) => (renamed.ino, &op.new_name),
             _ => return,
         };
-        if let Ok(inode) = self.state.ns.inode(ino) {
-            self.replication.backrefs.cache_name(inode.kind, ino, name);
+        if let Ok(inode) = state.ns.inode(ino) {
+            self.backrefs.cache_name(inode.kind, ino, name);
         }
     }
 }

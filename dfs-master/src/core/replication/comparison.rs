@@ -7,9 +7,7 @@ mod jobs;
 mod passes;
 
 use dfs_proto::admin::ConflictId;
-use dfs_proto::control::{
-    BlocksAction, BlocksReply, HashReplicas, ReplicaHash, ReplicaHashes, ServerFeatures,
-};
+use dfs_proto::control::{BlocksAction, BlocksReply, HashReplicas, ReplicaHash, ReplicaHashes};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -17,6 +15,7 @@ use dfs_proto::units::Micros;
 pub(crate) use self::jobs::{Compared, Comparisons};
 use self::jobs::{Reason, Step};
 pub(crate) use self::passes::Passes;
+use super::{Context, Replication, context};
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
@@ -29,104 +28,71 @@ const PAUSED_MAX: usize = 4;
 /// How long a pause waits for the writes in flight.
 const DRAIN_MS: u64 = 1_000;
 
-impl Core {
-    pub(crate) fn compares_contents(&self, server: ServerNum) -> bool {
-        self.cluster.servers().get(server).is_some_and(|live| live.features.has(ServerFeatures::CONTENTS))
-    }
-
+impl Context<'_> {
     /// Returns whether the server is up, and runs release 0.4.0 or an earlier one.
     pub(crate) fn awaits_upgrade(&self, server: ServerNum) -> bool {
-        self.cluster.servers().is_up(server, self.now.mono) && !self.compares_contents(server)
+        self.cluster.servers().is_up(server, self.now.mono) && !self.cluster.compares_contents(server)
     }
 
     fn can_compare(&self, meta: &ChunkMeta) -> bool {
         self.state.comparison.has_begun()
-            && meta.layout.replicas().iter().all(|server| self.compares_contents(server))
+            && meta.layout.replicas().iter().all(|server| self.cluster.compares_contents(server))
     }
+}
 
-    fn has_replicas_to_compare(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        !meta.is_coded()
-            && meta.layout.replicas().len() > 1
-            && (meta.index.is_spare() || self.may_hold_bytes(chunk, meta))
-    }
-
-    /// Returns whether an earlier release may have left the chunk with different replicas. None of them may then be dropped, and a
-    /// new one would distort the vote.
-    pub(crate) fn is_uncompared(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        self.state.comparison.is_uncompared(chunk) && self.has_replicas_to_compare(chunk, meta)
-    }
-
+impl Replication {
     /// Returns whether the replicas were recently found equal, and starts a comparison otherwise.
-    pub(crate) fn demand_comparison(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Compared {
-        if self.state.comparison.is_disputed(chunk) {
+    pub(crate) fn demand_comparison(
+        &mut self,
+        cx: &Context<'_>,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+    ) -> Compared {
+        if cx.state.comparison.is_disputed(chunk) {
             Compared::Failed
-        } else if !self.has_replicas_to_compare(chunk, meta) {
+        } else if !cx.state.has_replicas_to_compare(chunk, meta) {
             Compared::Equal
-        } else if self.can_compare(meta) {
-            let reason = if meta.layout.is_below(self.state.goal_of(meta)) {
-                Reason::Repair
-            } else {
-                Reason::Demanded
-            };
-            self.replication.comparisons.demand(chunk, meta, reason, self.now.mono)
+        } else if cx.can_compare(meta) {
+            let reason =
+                if meta.layout.is_below(cx.state.goal_of(meta)) { Reason::Repair } else { Reason::Demanded };
+            self.comparisons.demand(chunk, meta, reason, cx.now.mono)
         } else {
             Compared::Failed
         }
     }
 
     /// Like [`Self::demand_comparison`], but any earlier comparison is enough.
-    pub(crate) fn demand_first_comparison(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Compared {
-        if !self.is_uncompared(chunk, meta) {
+    pub(crate) fn demand_first_comparison(
+        &mut self,
+        cx: &Context<'_>,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+    ) -> Compared {
+        if !cx.state.is_uncompared(chunk, meta) {
             return Compared::Equal;
         }
         // The result counts once it is in the log.
-        if self.demand_comparison(chunk, meta) == Compared::Failed {
+        if self.demand_comparison(cx, chunk, meta) == Compared::Failed {
             Compared::Failed
         } else {
             Compared::Pending
         }
     }
 
-    pub(crate) fn comparison_tick(&mut self) {
-        if self.engine.hold().is_active() {
-            return;
-        }
-        self.recall_stale_caches();
-        self.advance_passes();
-        let now = self.now.mono;
-        let lost = self
-            .replication
-            .comparisons
-            .calls()
-            .filter(|(server, _)| !self.cluster.servers().is_up(*server, now));
-        for (server, number) in lost.collect::<Vec<_>>() {
-            self.replication.comparisons.end_call(server, number, &[]);
-        }
-        let mut paused = self.replication.comparisons.count_paused();
-        for (chunk, step) in self.replication.comparisons.due(now) {
-            match self.state.chunks.get(chunk) {
-                Some(_) if step == Step::Suspect && paused >= PAUSED_MAX => {}
-                Some(meta) => self.advance_comparison(chunk, &meta, step),
-                None => self.replication.comparisons.finish(chunk, None, now),
-            }
-            paused += usize::from(self.replication.comparisons.is_pausing(chunk));
-        }
-        self.send_hash_requests();
-    }
-
-    fn advance_comparison(&mut self, chunk: ChunkId, meta: &ChunkMeta, step: Step) {
-        let (now, configuration) = (self.now.mono, (meta.version, meta.config));
-        let is_recovering = self.replication.recovery.is_running(chunk);
+    /// Takes a job's next step. Returns whether the chunk's writes must be paused.
+    fn advance_comparison(&mut self, cx: &Context<'_>, chunk: ChunkId, meta: &ChunkMeta, step: Step) -> bool {
+        let (now, configuration) = (cx.now.mono, (meta.version, meta.config));
+        let is_recovering = self.recovery.is_running(chunk);
         let is_ready = meta.is_active()
             && !meta.index.is_spare()
             && meta.leaving.is_none()
             && !is_recovering
-            && self.can_compare(meta)
-            && self.all_serve(chunk, meta, None);
-        let is_trivial = !self.has_replicas_to_compare(chunk, meta);
-        let jobs = &mut self.replication.comparisons;
+            && cx.can_compare(meta)
+            && self.view(cx).all_serve(chunk, meta, None);
+        let is_trivial = !cx.state.has_replicas_to_compare(chunk, meta);
+        let jobs = &mut self.comparisons;
         match step {
-            Step::Waiting if is_trivial => self.note_compared(chunk, meta),
+            Step::Waiting if is_trivial => self.note_compared(cx, chunk, meta),
             Step::Waiting if is_ready => {
                 let hashes = meta.layout.replicas().iter().map(|server| (server, ReplicaHash::Postponed));
                 jobs.set_step(chunk, Step::Hashing(configuration, hashes.collect()));
@@ -137,7 +103,7 @@ impl Core {
                 if hashed != configuration || hashes.clone().any(|hash| hash == ReplicaHash::Unavailable) {
                     jobs.retry(chunk, Step::Waiting, now);
                 } else if hashes.clone().is_sorted_by(|left, right| left == right) {
-                    self.note_compared(chunk, meta);
+                    self.note_compared(cx, chunk, meta);
                 } else if hashes.any(is_corrupt) && !jobs.is_last_attempt(chunk) {
                     // Block repair needs no recovery.
                     jobs.retry(chunk, Step::Waiting, now);
@@ -148,16 +114,62 @@ impl Core {
             // A recovery would restart the backfills.
             Step::Suspect if is_ready && meta.learners.is_empty() => {
                 jobs.set_step(chunk, Step::Pausing);
-                self.pause_writes(chunk, meta, now);
+                return true;
             }
             Step::Recovering if !is_recovering => jobs.retry(chunk, Step::Waiting, now),
             Step::Waiting | Step::Suspect | Step::Pausing | Step::Recovering => jobs.wait(chunk, now),
         }
+        false
+    }
+
+    pub(crate) fn replicas_hashed(
+        &mut self,
+        server: ServerNum,
+        number: u64,
+        result: Result<ReplicaHashes, Status>,
+    ) {
+        self.comparisons.end_call(server, number, &result.map(|reply| reply.results).unwrap_or_default());
+    }
+
+    /// Records that the chunk's members are equal, apart from the blocks of logged conflicts.
+    pub(super) fn note_compared(&mut self, cx: &Context<'_>, chunk: ChunkId, meta: &ChunkMeta) {
+        if cx.awaits_repair(chunk) {
+            self.comparisons.back_off(chunk, cx.now.mono);
+        } else {
+            self.comparisons.finish(chunk, Some(meta.open_num), cx.now.mono);
+        }
+        self.passes.note_compared(cx.state, chunk);
+    }
+}
+
+impl Core {
+    pub(crate) fn comparison_tick(&mut self) {
+        if self.engine.hold().is_active() {
+            return;
+        }
+        self.recall_stale_caches();
+        self.advance_passes();
+        let now = self.now.mono;
+        self.replication.comparisons.end_calls(|server| !self.cluster.servers().is_up(server, now));
+        let mut paused = self.replication.comparisons.count_paused();
+        for (chunk, step) in self.replication.comparisons.due(now) {
+            match self.state.chunks.get(chunk) {
+                Some(_) if step == Step::Suspect && paused >= PAUSED_MAX => {}
+                Some(meta) => {
+                    if self.replication.advance_comparison(context!(self), chunk, &meta, step) {
+                        self.pause_writes(chunk, &meta, now);
+                    }
+                }
+                None => self.replication.comparisons.finish(chunk, None, now),
+            }
+            paused += usize::from(self.replication.comparisons.is_pausing(chunk));
+        }
+        self.send_hash_requests();
     }
 
     fn send_hash_requests(&mut self) {
         for (server, batch) in self.replication.comparisons.next_batches() {
-            let paced = batch.reason.is_paced() && self.is_used_by_applications(server);
+            let paced = batch.reason.is_paced() && self.cluster.is_used_by_applications(server);
             let request = HashReplicas { term: self.term(), chunks: batch.chunks.clone(), paced };
             let number = self.replication.comparisons.begin_call(server, batch);
             let pending_call = PendingCall::HashReplicas { server, number };
@@ -169,21 +181,9 @@ impl Core {
         }
     }
 
-    pub(crate) fn replicas_hashed(
-        &mut self,
-        server: ServerNum,
-        number: u64,
-        result: Result<ReplicaHashes, Status>,
-    ) {
-        self.replication.comparisons.end_call(
-            server,
-            number,
-            &result.map(|reply| reply.results).unwrap_or_default(),
-        );
-    }
-
     fn pause_writes(&mut self, chunk: ChunkId, meta: &ChunkMeta, since: Micros) {
-        let request = self.blocks_request(ConflictId { chunk, version: meta.version }, BlocksAction::Pause);
+        let request =
+            self.replicas().blocks_request(ConflictId { chunk, version: meta.version }, BlocksAction::Pause);
         let (pending_call, index) = (PendingCall::PauseWrites { chunk, since }, self.state.applied);
         if !meta
             .layout
@@ -213,15 +213,5 @@ impl Core {
             }
             _ => self.replication.comparisons.retry(chunk, Step::Suspect, now),
         }
-    }
-
-    /// Records that the chunk's members are equal, apart from the blocks of logged conflicts.
-    pub(super) fn note_compared(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        if self.awaits_repair(chunk) {
-            self.replication.comparisons.back_off(chunk, self.now.mono);
-        } else {
-            self.replication.comparisons.finish(chunk, Some(meta.open_num), self.now.mono);
-        }
-        self.replication.passes.note_compared(&self.state, chunk);
     }
 }

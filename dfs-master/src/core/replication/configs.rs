@@ -4,10 +4,12 @@ use dfs_proto::chunk::Member;
 use dfs_proto::control::{ActiveConfig, ReplicaInfo, ServerEvent};
 use dfs_proto::ids::{ChunkId, LogIndex, Seq, ServerNum};
 
+use super::ReplicaView;
 use crate::core::Core;
+use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot, Members};
 
-impl Core {
+impl ReplicaView<'_> {
     /// Builds the configuration that is sent to a chunk's members.
     pub(crate) fn active_config(
         &self,
@@ -38,7 +40,7 @@ impl Core {
             index,
             ops,
             seq,
-            closed: self.must_reopen(chunk, meta),
+            closed: self.replication.finalizer.must_reopen(chunk, meta),
             lossy: meta.lossy,
             coded: meta.is_coded(),
             disputed: self.state.comparison.disputed_blocks(chunk),
@@ -46,6 +48,37 @@ impl Core {
         }
     }
 
+    /// Returns the server's incarnation if this entry of its inventory confirms it as the member at position `at`.
+    fn incarnation_to_confirm(
+        &self,
+        replica: &ReplicaInfo,
+        meta: &ChunkMeta,
+        at: usize,
+        server: ServerNum,
+    ) -> Option<Incarnation> {
+        // Only a recovery can confirm these replicas:
+        // - A fenced one has missed the event that says where to continue.
+        // - One with a configuration that this log has lost. A server never returns to an older configuration, and
+        //   only a recovery supersedes both.
+        // - One with a write epoch that this log has lost. Its data may differ from the logged digest.
+        let lost = replica.config > meta.config || replica.open_num > meta.open_num;
+        let current = meta.is_active() && replica.version == meta.version && !replica.fenced && !lost;
+        let unchanged = !meta.open
+            && !replica.learner
+            && replica.open_num == meta.open_num
+            && replica.closed == Some(meta.digest);
+        // A member that is being removed must not serve again, whatever it reports.
+        let stays = meta.leaving != Some(server);
+        // A report on demand or a recovery may have confirmed it since the registration.
+        let incarnation = self.cluster.servers().get(server)?.incarnation;
+        let is_unconfirmed = self.replication.confirmed.get(replica.chunk, at) != Some(incarnation);
+        let is_intact =
+            || unchanged || (!meta.is_coded() && self.held_continuously(replica.chunk, at, server));
+        (is_unconfirmed && current && stays && is_intact()).then_some(incarnation)
+    }
+}
+
+impl Core {
     /// Sends the configuration to all confirmed members but `except`. The event would confirm any other process (L5),
     /// and only an inventory or a recovery can verify its replica.
     pub(super) fn notify_confirmed(
@@ -65,64 +98,31 @@ impl Core {
 
     /// Confirms an inventoried replica of a known chunk, or marks it as stale.
     pub(crate) fn inventoried(&mut self, server: ServerNum, replica: &ReplicaInfo, meta: &ChunkMeta) {
-        let chunk = replica.chunk;
-
+        let (chunk, applied) = (replica.chunk, self.state.applied);
         self.replication.seen.insert(chunk.0, ());
         if let Some(at) = meta.layout.replicas().iter().position(|member| member == server) {
-            // Only a recovery can confirm these replicas:
-            // - A fenced one has missed the event that says where to continue.
-            // - One with a configuration that this log has lost. A server never returns to an older configuration, and
-            //   only a recovery supersedes both.
-            // - One with a write epoch that this log has lost. Its data may differ from the logged digest.
-            let lost = replica.config > meta.config || replica.open_num > meta.open_num;
-            let current = meta.is_active() && replica.version == meta.version && !replica.fenced && !lost;
-            let unchanged = !meta.open
-                && !replica.learner
-                && replica.open_num == meta.open_num
-                && replica.closed == Some(meta.digest);
-            // A member that is being removed must not serve again, whatever it reports.
-            let stays = meta.leaving != Some(server);
-            // A report on demand or a recovery may have confirmed it since the registration.
-            let incarnation = self.cluster.servers().get(server).map(|live| live.incarnation);
-            let is_unconfirmed = self.replication.confirmed.get(chunk, at) != incarnation;
-            if is_unconfirmed
-                && current
-                && stays
-                && (unchanged || (!meta.is_coded() && self.held_continuously(chunk, at, server)))
-            {
-                let new = !self.held_continuously(chunk, at, server);
-                self.confirm(chunk, meta, at, server);
-                if new {
-                    self.notify_new_boot(chunk, meta, server);
-                }
-                if at == 0 {
-                    self.replication.backfills.resend_soon(chunk);
-                }
+            let Some(incarnation) = self.replicas().incarnation_to_confirm(replica, meta, at, server) else {
+                return;
+            };
+            let is_new_boot = !self.replicas().held_continuously(chunk, at, server);
+            self.replication.confirmed.set(chunk, at, incarnation);
+            let config = self.replicas().active_config(chunk, meta, Vec::new(), Seq(0));
+            if is_new_boot {
+                // The other members' messages name the boot.
+                self.notify_confirmed(applied, &config, meta.layout.replicas(), Some(server));
+            }
+            self.cluster.queue_event(server, applied, ServerEvent::Active(config));
+            if at == 0 {
+                self.replication.backfills.resend_soon(chunk);
             }
         } else if !meta.learners.contains(&server) {
             let (version, config) = (meta.version, meta.config);
-            let event = ServerEvent::NotMember { chunk, version, config };
-            self.cluster.queue_event(server, self.state.applied, event);
-            self.replication.gc.stale(server, chunk, self.state.applied, self.now.mono);
+            self.cluster.queue_event(server, applied, ServerEvent::NotMember { chunk, version, config });
+            self.replication.gc.stale(server, chunk, applied, self.now.mono);
             // A conversion is no sign of trouble, so the hourly limit does not apply.
             if meta.is_coded() && !self.replication.gc.is_surplus(server, chunk) {
-                self.replication.gc.left(server, chunk, self.state.applied, self.now.mono);
-                let bytes = self.stored_bytes(meta, self.chunk_bytes(meta));
-                self.replication.gc.count_former(server, chunk, bytes);
+                self.replication.gc.converted(&self.state, server, (chunk, meta), applied, self.now.mono);
             }
         }
-    }
-
-    fn confirm(&mut self, chunk: ChunkId, meta: &ChunkMeta, at: usize, server: ServerNum) {
-        let Some(live) = self.cluster.servers().get(server) else { return };
-        self.replication.confirmed.set(chunk, at, live.incarnation);
-        let config = self.active_config(chunk, meta, Vec::new(), Seq(0));
-        self.cluster.queue_event(server, self.state.applied, ServerEvent::Active(config));
-    }
-
-    /// Sends `server`'s new boot to the other members, because their messages name it.
-    fn notify_new_boot(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
-        let config = self.active_config(chunk, meta, Vec::new(), Seq(0));
-        self.notify_confirmed(self.state.applied, &config, meta.layout.replicas(), Some(server));
     }
 }

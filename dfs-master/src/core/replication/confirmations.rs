@@ -81,4 +81,16 @@ impl Confirmed {
             self.far.remove(&key);
         }
     }
+
+    /// Carries the confirmations over from the `old` members to the `new` ones, and confirms those in `built`.
+    pub(super) fn replace(
+        &mut self,
+        chunk: ChunkId,
+        (old, new): (&Members, &Members),
+        built: &[(ServerNum, Incarnation)],
+    ) {
+        let kept = old.iter().enumerate().filter_map(|(at, server)| Some((server, self.get(chunk, at)?)));
+        let incarnations: BTreeMap<ServerNum, Incarnation> = kept.chain(built.iter().copied()).collect();
+        self.set_all(chunk, new, |server| incarnations.get(&server).copied());
+    }
 }

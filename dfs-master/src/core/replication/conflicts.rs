@@ -5,21 +5,60 @@ use dfs_proto::control::{BlocksAction, ReplicaBlocks};
 use dfs_proto::ids::{ChunkId, LogIndex, ServerNum, SessionId};
 use dfs_proto::units::BLOCK_SIZE;
 
+use super::Context;
 use crate::core::Core;
-use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::State;
+use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::comparison::{ComparisonCommand, Conflict, Dispute};
 
 /// The most conflicts in the state. Further ones are reported, and are repaired after others have been released.
 const CONFLICTS_MAX: usize = 65_536;
 
-impl Core {
+/// Returns the severity and the message of a conflict's event.
+fn describe(
+    state: &State,
+    chunk: ChunkId,
+    conflict: &Conflict,
+    name: impl Fn(ServerNum) -> String,
+) -> (Severity, String) {
+    let names =
+        |servers: &[ServerNum]| servers.iter().map(|server| name(*server)).collect::<Vec<_>>().join(", ");
+    let blocks = conflict.blocks.to_vec();
+    let start = conflict.slot.index.0.saturating_mul(state.ns.chunk_size().bytes().into());
+    let offset = start.saturating_add(blocks.first().map_or(0, |block| u64::from(block * BLOCK_SIZE)));
+    let (severity, mut outcome) = if conflict.is_undecided() {
+        (
+            Severity::Error,
+            "there is no majority, so reads and writes there fail until you choose a version".to_owned(),
+        )
+    } else {
+        (
+            Severity::Warning,
+            format!("the data on {} is outvoted, and is kept for inspection", names(&conflict.losers)),
+        )
+    };
+    if !conflict.unsaved.is_empty() {
+        outcome += &format!(
+            "; the replica on {} stays out of service until the conflict is released",
+            names(&conflict.unsaved)
+        );
+    }
+    let count = if blocks.len() == 1 { "1 block".to_owned() } else { format!("{} blocks", blocks.len()) };
+    let message = format!(
+        "the replicas of {} differ at offset {offset} ({count} of chunk {chunk}): {outcome}; see `dfs conflict list`",
+        conflict.path
+    );
+    (severity, message)
+}
+
+impl Context<'_> {
     pub(crate) fn blocks_request(
         &self,
         ConflictId { chunk, version }: ConflictId,
         action: BlocksAction,
     ) -> ReplicaBlocks {
-        ReplicaBlocks { term: self.term(), chunk, version, action }
+        ReplicaBlocks { term: self.engine.raft().term(), chunk, version, action }
     }
 
     /// Returns the request that reads a server's version of a conflict's blocks.
@@ -37,7 +76,7 @@ impl Core {
     pub(super) fn conflicts_allow_replica(&self, chunk: ChunkId, server: ServerNum) -> bool {
         self.state.comparison.conflicts_of(chunk).all(|(_, conflict)| {
             !conflict.unsaved.contains(&server)
-                && (conflict.disputes.is_empty() || self.compares_contents(server))
+                && (conflict.disputes.is_empty() || self.cluster.compares_contents(server))
         })
     }
 
@@ -50,24 +89,26 @@ impl Core {
         self.state.comparison.disputes(chunk).any(|dispute| self.available_winners(dispute).next().is_some())
     }
 
-    /// Returns a slot under which an operator finds the chunk, if need be in a snapshot.
-    pub(crate) fn visible_slot(&self, chunk: ChunkId, meta: &ChunkMeta) -> ChunkSlot {
-        self.state.visible_slots(chunk, meta).next().unwrap_or(ChunkSlot { ino: meta.ino, index: meta.index })
-    }
-
-    /// Returns whether the log can take another conflict. Records an event if it cannot.
-    pub(super) fn may_log_conflict(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let remedy = match &self.state.comparison {
-            comparison if !comparison.has_begun() => "upgrade all masters",
+    /// Returns what an operator must do before a conflict of this chunk can be logged.
+    fn remedy_before_conflict(&self, meta: &ChunkMeta) -> Option<&'static str> {
+        match &self.state.comparison {
+            comparison if !comparison.has_begun() => Some("upgrade all masters"),
             // Such a server has no vote, and would go on serving the disputed blocks.
             _ if meta.layout.replicas().iter().any(|server| self.awaits_upgrade(server)) => {
-                "upgrade all chunk servers"
+                Some("upgrade all chunk servers")
             }
             comparison if comparison.conflicts.len() >= CONFLICTS_MAX => {
-                "release earlier conflicts with `dfs conflict release`"
+                Some("release earlier conflicts with `dfs conflict release`")
             }
-            _ => return true,
-        };
+            _ => None,
+        }
+    }
+}
+
+impl Core {
+    /// Returns whether the log can take another conflict. Records an event if it cannot.
+    pub(super) fn may_log_conflict(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let Some(remedy) = self.replicas().remedy_before_conflict(meta) else { return true };
         self.report_unlogged(chunk, meta, remedy);
         false
     }
@@ -85,7 +126,7 @@ impl Core {
         if !self.replication.comparisons.note_reported(chunk) {
             return;
         }
-        let path = self.path_label(self.visible_slot(chunk, meta).ino);
+        let path = self.path_label(self.state.visible_slot(chunk, meta).ino);
         let message =
             format!("the replicas of {path} differ (chunk {chunk}) and cannot be repaired yet; {remedy}");
         self.event(Severity::Error, "replicas-differ", &message);
@@ -107,7 +148,7 @@ impl Core {
             );
             return false;
         }
-        let slot = self.visible_slot(id.chunk, &meta);
+        let slot = self.state.visible_slot(id.chunk, &meta);
         let blocks = disputes.iter().flat_map(|dispute| dispute.blocks.iter()).collect();
         let conflict =
             Conflict { slot, path: self.path_label(slot.ino), blocks, saved, unsaved, losers, disputes };
@@ -125,7 +166,9 @@ impl Core {
             ComparisonCommand::Compared(_) => self.compared_logged(),
             ComparisonCommand::Found(id, conflict) => {
                 if *result == CommandResult::Done {
-                    self.report_conflict(id.chunk, conflict);
+                    let (severity, message) =
+                        describe(&self.state, id.chunk, conflict, |server| self.server_name(server));
+                    self.event(severity, "replicas-differ", &message);
                     self.recall_cached_data(id.chunk);
                 }
                 self.conflict_logged(*id);
@@ -138,38 +181,6 @@ impl Core {
             }
             ComparisonCommand::Release(_) => self.cluster.request_scan(),
         }
-    }
-
-    fn report_conflict(&mut self, chunk: ChunkId, conflict: &Conflict) {
-        let names = |servers: &[ServerNum]| {
-            servers.iter().map(|server| self.server_name(*server)).collect::<Vec<_>>().join(", ")
-        };
-        let blocks = conflict.blocks.to_vec();
-        let start = conflict.slot.index.0.saturating_mul(self.state.ns.chunk_size().bytes().into());
-        let offset = start.saturating_add(blocks.first().map_or(0, |block| u64::from(block * BLOCK_SIZE)));
-        let (severity, mut outcome) = if conflict.is_undecided() {
-            (
-                Severity::Error,
-                "there is no majority, so reads and writes there fail until you choose a version".to_owned(),
-            )
-        } else {
-            (
-                Severity::Warning,
-                format!("the data on {} is outvoted, and is kept for inspection", names(&conflict.losers)),
-            )
-        };
-        if !conflict.unsaved.is_empty() {
-            outcome += &format!(
-                "; the replica on {} stays out of service until the conflict is released",
-                names(&conflict.unsaved)
-            );
-        }
-        let count = if blocks.len() == 1 { "1 block".to_owned() } else { format!("{} blocks", blocks.len()) };
-        let message = format!(
-            "the replicas of {} differ at offset {offset} ({count} of chunk {chunk}): {outcome}; see `dfs conflict list`",
-            conflict.path
-        );
-        self.event(severity, "replicas-differ", &message);
     }
 
     /// Recalls the grants and leases under which clients cache a chunk whose data changes without a write.

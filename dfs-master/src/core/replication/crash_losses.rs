@@ -6,7 +6,9 @@ use dfs_proto::admin::Severity;
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::units::Micros;
 
+use super::Replication;
 use crate::core::Core;
+use crate::core::state::State;
 use crate::core::state::command::{Command, DURABILITY_VERSION};
 use crate::core::state::durability::DurabilityCommand;
 
@@ -21,28 +23,35 @@ pub(super) struct CrashLosses {
     next_event: Micros,
 }
 
-impl Core {
+impl CrashLosses {
+    /// Returns the files of the next event, if one is due.
+    fn take_due(&mut self, state: &State, now: Micros) -> BTreeSet<Ino> {
+        if self.unannounced.is_empty() || now < self.next_event {
+            return BTreeSet::new();
+        }
+        self.next_event = now.plus_ms(EVENT_INTERVAL_MS);
+        let file_of = |chunk| Some(state.visible_slot(chunk, &state.chunks.get(chunk)?).ino);
+        std::mem::take(&mut self.unannounced).into_iter().filter_map(file_of).collect()
+    }
+}
+
+impl Replication {
     /// Queues an event if the applied record has left the chunk with a report.
-    pub(crate) fn announce_crash_loss(&mut self, chunk: ChunkId) {
-        if self.state.durability.loss(chunk).is_some() {
-            self.replication.crash_losses.unannounced.insert(chunk);
+    pub(crate) fn announce_crash_loss(&mut self, state: &State, chunk: ChunkId) {
+        if state.durability.loss(chunk).is_some() {
+            self.crash_losses.unannounced.insert(chunk);
         }
     }
+}
 
+impl Core {
     pub(crate) fn crash_losses_tick(&mut self) {
         let needs_begin = !self.state.durability.has_begun() && !self.replication.crash_losses.is_beginning;
         if needs_begin && self.supports_version(DURABILITY_VERSION) {
             self.replication.crash_losses.is_beginning =
                 self.propose_own(Command::Durability(DurabilityCommand::Begin));
         }
-        let (losses, now) = (&mut self.replication.crash_losses, self.now.mono);
-        if losses.unannounced.is_empty() || now < losses.next_event {
-            return;
-        }
-        losses.next_event = now.plus_ms(EVENT_INTERVAL_MS);
-        let chunks = std::mem::take(&mut losses.unannounced);
-        let file_of = |chunk| Some(self.visible_slot(chunk, &self.state.chunks.get(chunk)?).ino);
-        let files: BTreeSet<Ino> = chunks.into_iter().filter_map(file_of).collect();
+        let files = self.replication.crash_losses.take_due(&self.state, self.now.mono);
         let Some(first) = files.first().map(|ino| self.path_label(*ino)) else { return };
         let others = match files.len() - 1 {
             0 => String::new(),

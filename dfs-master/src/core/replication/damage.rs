@@ -11,7 +11,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
 use dfs_proto::status::Status;
 
 use super::recovery::MemberState;
-use super::remove_members;
+use super::{Context, ReplicaView, Replication, context, remove_members};
 use crate::core::Core;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::chunks::ChunkMeta;
@@ -52,20 +52,31 @@ impl Damage {
     }
 }
 
-impl Core {
-    /// Handles a server's report that one of its replicas has failed or is missing.
-    pub(crate) fn replica_lost(&mut self, chunk: ChunkId, server: ServerNum) {
-        let live = self.cluster.servers().get(server).map(|live| live.incarnation);
-        if let Some(meta) =
-            self.state.chunks.get(chunk).filter(|meta| !meta.is_coded() && meta.layout.is_held_by(server))
-            && let Some(incarnation) = live
-        {
-            self.replication.damage.note(chunk, server, (meta.version, incarnation));
-            self.note_failure(chunk, server);
-        }
-        self.exclude(chunk, server);
+impl Context<'_> {
+    /// Returns whether a block is corrupt on every member. A backfill of the chunk would fail.
+    pub(crate) fn has_unrecoverable_block(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        meta.layout.replicas().iter().any(|server| !self.unrecoverable_blocks(chunk, server).is_empty())
+            && !meta.is_coded()
     }
 
+    /// Returns the chunk's unrecoverable blocks as reported by a server, if it is up.
+    fn unrecoverable_blocks(&self, chunk: ChunkId, server: ServerNum) -> Vec<u32> {
+        let up = self.cluster.servers().is_up(server, self.now.mono);
+        let live = self.cluster.servers().get(server).filter(|_| up);
+        let blocks = live.into_iter().flat_map(|live| &live.scrub.blocks);
+        let mut blocks: Vec<u32> = blocks.filter(|(of, _)| *of == chunk).map(|(_, block)| *block).collect();
+        blocks.sort_unstable();
+        blocks
+    }
+
+    /// Returns the fault of a piece whose server is offline.
+    pub(super) fn offline_fault(&self, server: ServerNum) -> ReplicaFault {
+        let live = self.cluster.servers().get(server).filter(|live| live.has_heartbeat);
+        ReplicaFault::Away { silent_ms: live.map(|live| self.now.mono.ms_since(live.heard)) }
+    }
+}
+
+impl ReplicaView<'_> {
     /// Returns the servers that keep an old replica for an operator to inspect, of a discarded chunk or of a conflict.
     pub(crate) fn discarded_holders(&self, chunk: ChunkId) -> Vec<ServerNum> {
         let unsaved = self.state.comparison.unsaved(chunk);
@@ -95,21 +106,43 @@ impl Core {
         members.map(|(at, server)| Some(fault(server, self.fault(chunk, meta, at, server)?))).collect()
     }
 
-    /// Returns whether no server's return would bring back a replicated chunk, so that its readers and writers must not wait.
-    pub(crate) fn is_lost(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let is_lost = |(at, server)| match self.fault(chunk, meta, at, server) {
-            Some(ReplicaFault::Failed) => true,
-            Some(ReplicaFault::Missing) => self.is_parked(chunk, meta),
-            Some(ReplicaFault::Away { .. }) => self.state.servers.is_removed(server),
-            Some(ReplicaFault::Corrupt { .. }) | None => false,
-        };
-        !meta.is_coded() && meta.layout.replicas().iter().enumerate().all(is_lost)
+    /// Returns whether every member has a fault that passes `counts`.
+    pub(super) fn all_faulty(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        counts: impl Fn(ServerNum, ReplicaFault) -> bool,
+    ) -> bool {
+        let mut members = meta.layout.replicas().iter().enumerate();
+        members.all(|(at, server)| {
+            self.fault(chunk, meta, at, server).is_some_and(|fault| counts(server, fault))
+        })
     }
 
-    /// Returns whether a block is corrupt on every member. A backfill of the chunk would fail.
-    pub(crate) fn has_unrecoverable_block(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        meta.layout.replicas().iter().any(|server| !self.unrecoverable_blocks(chunk, server).is_empty())
-            && !meta.is_coded()
+    /// Returns whether no server's return would bring back a replicated chunk, so that its readers and writers must not wait.
+    pub(crate) fn is_lost(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let is_final = |server, fault| match fault {
+            ReplicaFault::Failed => true,
+            ReplicaFault::Missing => self.is_parked(chunk, meta),
+            ReplicaFault::Away { .. } => self.state.servers.is_removed(server),
+            ReplicaFault::Corrupt { .. } => false,
+        };
+        !meta.is_coded() && self.all_faulty(chunk, meta, is_final)
+    }
+
+    /// Returns whether all members are present and all their replicas have failed, so that waiting is useless.
+    pub(crate) fn is_failed_everywhere(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let known = !self.replication.damage.is_empty() || !meta.is_active();
+        known
+            && !meta.layout.replicas().is_empty()
+            && self.all_faulty(chunk, meta, |_, fault| fault == ReplicaFault::Failed)
+    }
+
+    pub(crate) fn has_failed(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
+        let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else {
+            return false;
+        };
+        self.fault(chunk, meta, at, server) == Some(ReplicaFault::Failed)
     }
 
     /// Returns whether a member's replica is unreadable or missing, or has unrecoverable blocks.
@@ -122,16 +155,6 @@ impl Core {
                 !self.unrecoverable_blocks(chunk, server).is_empty()
             }
         }
-    }
-
-    /// Returns the chunk's unrecoverable blocks as reported by a server, if it is up.
-    fn unrecoverable_blocks(&self, chunk: ChunkId, server: ServerNum) -> Vec<u32> {
-        let up = self.cluster.servers().is_up(server, self.now.mono);
-        let live = self.cluster.servers().get(server).filter(|_| up);
-        let blocks = live.into_iter().flat_map(|live| &live.scrub.blocks);
-        let mut blocks: Vec<u32> = blocks.filter(|(of, _)| *of == chunk).map(|(_, block)| *block).collect();
-        blocks.sort_unstable();
-        blocks
     }
 
     pub(super) fn fault(
@@ -165,11 +188,26 @@ impl Core {
         match member_state {
             // The member serves, may return, or will report its replica soon.
             MemberState::Serving(_) | MemberState::Waiting | MemberState::Unconfirmed => None,
-            MemberState::Gone => {
-                let live = self.cluster.servers().get(server).filter(|live| live.has_heartbeat);
-                let silent_ms = live.map(|live| self.now.mono.ms_since(live.heard));
-                Some(ReplicaFault::Away { silent_ms })
-            }
+            MemberState::Gone => Some(self.offline_fault(server)),
         }
+    }
+}
+
+impl Replication {
+    fn note_lost(&mut self, cx: &Context<'_>, chunk: ChunkId, server: ServerNum) {
+        let meta =
+            cx.state.chunks.get(chunk).filter(|meta| !meta.is_coded() && meta.layout.is_held_by(server));
+        if let Some((meta, live)) = meta.zip(cx.cluster.servers().get(server)) {
+            self.damage.note(chunk, server, (meta.version, live.incarnation));
+            self.failures.note_unreadable(chunk, server);
+        }
+    }
+}
+
+impl Core {
+    /// Handles a server's report that one of its replicas has failed or is missing.
+    pub(crate) fn replica_lost(&mut self, chunk: ChunkId, server: ServerNum) {
+        self.replication.note_lost(context!(self), chunk, server);
+        self.exclude(chunk, server);
     }
 }

@@ -11,7 +11,7 @@ use dfs_proto::meta::{FailedPlace, SuspectReport, Suspicion};
 use dfs_proto::units::Micros;
 
 use super::fragments::PieceFault;
-use super::remove_members;
+use super::{context, remove_members};
 use crate::core::Core;
 use crate::core::state::chunks::ChunkMeta;
 
@@ -77,73 +77,75 @@ impl Suspicions {
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         remove_members(&mut self.table, chunk);
     }
+
+    /// Records a report. Returns how long the member has been suspected, if that is `enough_ms` and it is to blame.
+    fn report(
+        &mut self,
+        chunk: ChunkId,
+        server: ServerNum,
+        enough_ms: u64,
+        is_from_client: bool,
+        now: Micros,
+    ) -> Option<u64> {
+        let suspected_ms = self.add(chunk, server, now);
+        // A primary waits for its secondaries, so its report about one of them outweighs a client's about the primary.
+        let blame_elsewhere = is_from_client && self.other(chunk, server, now);
+        (suspected_ms >= enough_ms && !blame_elsewhere).then_some(suspected_ms)
+    }
 }
 
 impl Core {
     /// Handles failure reports from the server `by`, or from a client if it is `None`.
     pub(crate) fn suspected(&mut self, by: Option<ServerNum>, reports: &[SuspectReport]) {
         for report in reports {
-            match report.what {
-                Suspicion::RefusedUnix => self.proven_dead(report),
-                // The servers repair the block among themselves, and report the result in heartbeats.
-                Suspicion::Corrupt { block } => {
-                    let chunk = report.chunk.unwrap_or_default();
-                    if matches!(self.piece_fault(chunk, report.server), Some(PieceFault::Corrupt { .. })) {
-                        // The server repeats the report for a fragment until that is replaced.
-                        continue;
-                    }
-                    log::warn!(
-                        chunk:%, block, server:% = report.server;
-                        "corrupt block reported; repairing it from other servers"
-                    );
-                    // A client also reports data that was damaged in transit.
-                    if by == Some(report.server) {
-                        self.replication.failures.note_corrupt(chunk, report.server);
-                        self.piece_failed(chunk, report.server, PieceFault::Corrupt { block });
-                    }
+            let (server, is_own) = (report.server, by == Some(report.server));
+            match (report.what, report.chunk) {
+                (Suspicion::RefusedUnix, _) => self.proven_dead(report),
+                (Suspicion::Corrupt { block }, chunk) => {
+                    self.corrupt(chunk.unwrap_or_default(), block, server, is_own)
                 }
-                Suspicion::Diverged => {
-                    if let Some(chunk) = report.chunk {
-                        log::error!(chunk:%, server:% = report.server; "a replica differs from the others");
-                        self.digests_differ(chunk);
-                    }
+                (_, None) => {}
+                (Suspicion::Diverged, Some(chunk)) => {
+                    log::error!(chunk:%, server:%; "a replica differs from the others");
+                    self.digests_differ(chunk);
                 }
-                Suspicion::ReadOnly => {
-                    if let Some(chunk) = report.chunk {
-                        self.refused_by_disk(chunk, report.server, report.boot);
-                    }
-                }
-                Suspicion::Stranded => {
-                    if let Some(chunk) = report.chunk {
-                        self.stranded(chunk, report.server, report.boot);
-                    }
-                }
+                (Suspicion::ReadOnly, Some(chunk)) => self.refused_by_disk(chunk, server, report.boot),
+                (Suspicion::Stranded, Some(chunk)) => self.stranded(chunk, server, report.boot),
                 // Only a recovery completes the writes that a primary left pending, and no writer may ever request one.
-                Suspicion::Pending => {
-                    if let Some(chunk) = report.chunk
-                        && let Some(meta) = self.state.chunks.get(chunk)
-                    {
+                (Suspicion::Pending, Some(chunk)) => {
+                    if let Some(meta) = self.state.chunks.get(chunk) {
                         self.recover_on_demand(chunk, &meta);
                     }
                 }
-                Suspicion::Missing => {
-                    if let Some(chunk) = report.chunk {
-                        // A server says this of its own replica when that is readable again.
-                        if by == Some(report.server) {
-                            self.replication.recovery.retry_fence(chunk, report.server);
-                            self.piece_offered(chunk, report.server);
-                        }
-                        self.missing(chunk, report.server);
+                (Suspicion::Missing, Some(chunk)) => {
+                    // A server says this of its own replica when that is readable again.
+                    if is_own {
+                        self.replication.recovery.retry_fence(chunk, server);
+                        self.replication.piece_offered(&self.state, chunk, server);
                     }
+                    self.missing(chunk, server);
                 }
-                Suspicion::Silent => {
+                (Suspicion::Silent, Some(chunk)) => {
                     // A former primary may not know yet that it was excluded.
-                    let counts = |chunk: &ChunkId| by.is_none_or(|by| self.is_member(*chunk, by));
-                    if let Some(chunk) = report.chunk.filter(counts) {
-                        self.unresponsive_to_peer(chunk, report.server, by);
+                    if by.is_none_or(|by| self.state.is_member(chunk, by)) {
+                        self.unresponsive_to_peer(chunk, server, by);
                     }
                 }
             }
+        }
+    }
+
+    /// Handles a report of a corrupt block. The servers repair it among themselves, and report the result in heartbeats.
+    fn corrupt(&mut self, chunk: ChunkId, block: u32, server: ServerNum, is_own_report: bool) {
+        // The server repeats the report for a fragment until that is replaced.
+        if matches!(self.replicas().piece_fault(chunk, server), Some(PieceFault::Corrupt { .. })) {
+            return;
+        }
+        log::warn!(chunk:%, block, server:%; "corrupt block reported; repairing it from other servers");
+        // A client also reports data that was damaged in transit.
+        if is_own_report {
+            self.replication.failures.note_corrupt(chunk, server);
+            self.piece_failed(chunk, server, PieceFault::Corrupt { block });
         }
     }
 
@@ -172,7 +174,7 @@ impl Core {
         let is_excluded =
             self.suspect(chunk, server, if is_known { 0 } else { UNRESPONSIVE_TO_PRIMARY_MS }, false);
         // A full server did respond, so it is not partitioned.
-        if let Some(by) = by.filter(|_| is_excluded && !self.is_full(server)) {
+        if let Some(by) = by.filter(|_| is_excluded && !self.cluster.is_full(server)) {
             self.replication.suspicions.mark_partitioned(by, server, now);
         }
     }
@@ -192,27 +194,25 @@ impl Core {
             return false;
         }
         // A primary reports a full secondary as unresponsive. Excluding it would cost a replica for no reason.
-        if self.is_full(server) && self.awaits_full_member(chunk, &meta, server) {
+        if self.cluster.is_full(server)
+            && self.replication.awaits_full_member(context!(self), chunk, &meta, server)
+        {
             self.replication.suspicions.remove_chunk(chunk);
             return false;
         }
-        let suspected_ms = self.replication.suspicions.add(chunk, server, now);
-        // A primary waits for its secondaries, so its report about one of them outweighs a client's about the primary.
-        let blame_elsewhere = is_from_client && self.replication.suspicions.other(chunk, server, now);
-        let excludes = suspected_ms >= enough_ms && !blame_elsewhere && meta.layout.replicas().len() > 1;
-        if excludes {
-            let is_full = self.is_full(server);
-            let why = if is_full { "out of space" } else { "unresponsive" };
-            log::warn!(chunk:%, server:%; "excluding a replica: its server sends heartbeats but was reported {why} (first report \
-             {suspected_ms} ms ago)");
-            self.replication.suspicions.remove_chunk(chunk);
-            if is_full && meta.layout.is_above(self.state.min_write(&meta)) {
-                self.exclude_full(chunk, server);
-            } else {
-                self.exclude(chunk, server);
-            }
+        let verdict = self.replication.suspicions.report(chunk, server, enough_ms, is_from_client, now);
+        let Some(suspected_ms) = verdict.filter(|_| meta.layout.replicas().len() > 1) else { return false };
+        let is_full = self.cluster.is_full(server);
+        let why = if is_full { "out of space" } else { "unresponsive" };
+        log::warn!(chunk:%, server:%; "excluding a replica: its server sends heartbeats but was reported {why} (first report \
+         {suspected_ms} ms ago)");
+        self.replication.suspicions.remove_chunk(chunk);
+        if is_full && meta.layout.is_above(self.state.min_write(&meta)) {
+            self.exclude_full(chunk, server);
+        } else {
+            self.exclude(chunk, server);
         }
-        excludes
+        true
     }
 
     /// Handles a refused connection to a server's Unix socket, which proves that the process has exited (L6).
@@ -227,7 +227,7 @@ impl Core {
 
     /// Readers of a finalized chunk need no recovery, which would have the absent replica overwritten before its first comparison.
     fn recover_after_report(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        if meta.open || !self.is_uncompared(chunk, meta) {
+        if meta.open || !self.state.is_uncompared(chunk, meta) {
             self.recover_on_demand(chunk, meta);
         }
     }

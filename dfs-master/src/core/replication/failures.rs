@@ -8,6 +8,7 @@ use dfs_proto::admin::Severity;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
+use super::{Context, Replication};
 use crate::core::Core;
 
 /// Most failed replicas that count as awaiting repair.
@@ -47,43 +48,52 @@ impl Failures {
         let batch = self.batches.entry(server).or_default();
         batch.corrupt += u64::from(batch.last.replace(chunk) != Some(chunk));
     }
-}
 
-impl Core {
     /// Counts a member whose replica is unreadable or missing.
-    pub(super) fn note_failure(&mut self, chunk: ChunkId, server: ServerNum) {
-        let failures = &mut self.replication.failures;
-        if failures.unrepaired.contains(&(chunk, server)) {
+    pub(super) fn note_unreadable(&mut self, chunk: ChunkId, server: ServerNum) {
+        if self.unrepaired.contains(&(chunk, server)) {
             return;
         }
-        if failures.unrepaired.len() < UNREPAIRED_MAX {
-            failures.unrepaired.insert((chunk, server));
+        if self.unrepaired.len() < UNREPAIRED_MAX {
+            self.unrepaired.insert((chunk, server));
         }
-        failures.total += 1;
-        let batch = failures.batches.entry(server).or_default();
+        self.total += 1;
+        let batch = self.batches.entry(server).or_default();
         (batch.unreadable, batch.last) = (batch.unreadable + 1, Some(chunk));
     }
 
+    /// Removes the batches whose events are due, and starts the next pause of each server that has reported anything.
+    fn take_due(&mut self, now: Micros) -> Vec<(ServerNum, Batch)> {
+        let due: Vec<_> = self.batches.extract_if(.., |_, batch| batch.due <= now).collect();
+        for (server, batch) in due.iter().filter(|(_, batch)| batch.last.is_some()) {
+            let pause_ms = (2 * batch.pause_ms).clamp(PAUSE_MIN_MS, PAUSE_MAX_MS);
+            self.batches.insert(*server, Batch { due: now.plus_ms(pause_ms), pause_ms, ..Batch::default() });
+        }
+        due
+    }
+}
+
+impl Replication {
     /// Drops the failures of chunks that are deleted, or back at their goal.
-    pub(super) fn drop_repaired_failures(&mut self) {
-        let mut unrepaired = std::mem::take(&mut self.replication.failures.unrepaired);
+    pub(super) fn drop_repaired_failures(&mut self, cx: &Context<'_>) {
+        let mut unrepaired = std::mem::take(&mut self.failures.unrepaired);
         unrepaired.retain(|&(chunk, server)| {
-            self.state.chunks.get(chunk).is_some_and(|meta| {
+            cx.state.chunks.get(chunk).is_some_and(|meta| {
                 !meta.is_active()
-                    || self.health_of(chunk, &meta).is_some_and(|health| health.is_degraded())
-                    || meta.layout.is_below(self.state.goal_of(&meta))
-                    || self.has_failed(chunk, &meta, server)
+                    || self.view(cx).health_of(chunk, &meta).is_some_and(|health| health.is_degraded())
+                    || meta.layout.is_below(cx.state.goal_of(&meta))
+                    || self.view(cx).has_failed(chunk, &meta, server)
             })
         });
-        self.replication.failures.unrepaired = unrepaired;
+        self.failures.unrepaired = unrepaired;
     }
+}
 
+impl Core {
     /// Records the events that are due.
     pub(super) fn report_failures(&mut self) {
-        let now = self.now.mono;
-        let due = self.replication.failures.batches.extract_if(.., |_, batch| batch.due <= now);
-        for (server, batch) in due.collect::<Vec<_>>() {
-            let Batch { unreadable, corrupt, last: Some(chunk), pause_ms, .. } = batch else { continue };
+        for (server, batch) in self.replication.failures.take_due(self.now.mono) {
+            let Batch { unreadable, corrupt, last: Some(chunk), .. } = batch else { continue };
             let message = format!(
                 "server {} has damaged replicas: {unreadable} failed or missing, {corrupt} with corrupt blocks, \
                  the latest of chunk {chunk}; check its disks, and `dfs damaged` for data without a good replica",
@@ -91,9 +101,6 @@ impl Core {
             );
             self.event(Severity::Warning, "replica-damaged", &message);
             self.cluster.request_scan();
-            let pause_ms = (2 * pause_ms).clamp(PAUSE_MIN_MS, PAUSE_MAX_MS);
-            let next = Batch { due: now.plus_ms(pause_ms), pause_ms, ..Batch::default() };
-            self.replication.failures.batches.insert(server, next);
         }
     }
 }

@@ -24,10 +24,12 @@ use dfs_proto::units::Micros;
 
 use self::awaited::Awaited;
 use self::waves::Idle;
+use super::{Context, ReplicaView, Replication, context};
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::After;
+use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{BlockCount, Command, FinalizedChunk};
 
@@ -125,7 +127,7 @@ impl Finalizer {
     }
 
     /// Records that all writes to the chunk are on its members' disks.
-    pub(super) fn note_synced(&mut self, chunk: ChunkId) {
+    pub(crate) fn note_synced(&mut self, chunk: ChunkId) {
         self.writers.insert(chunk, Writers::None);
     }
 
@@ -151,7 +153,7 @@ impl Finalizer {
     }
 
     /// Records that the session is about to write the chunk.
-    pub(super) fn note_writer(&mut self, chunk: ChunkId, session: SessionId) {
+    pub(crate) fn note_writer(&mut self, chunk: ChunkId, session: SessionId) {
         self.idle.remove(chunk);
         self.reconfigured.remove(&chunk);
         if let Some(writers) = self.writers.get_mut(&chunk) {
@@ -169,7 +171,7 @@ impl Finalizer {
     }
 
     /// Queues an idle chunk. Returns false if the queue is full.
-    pub(super) fn schedule(&mut self, chunk: ChunkId, due: Micros) -> bool {
+    pub(crate) fn schedule(&mut self, chunk: ChunkId, due: Micros) -> bool {
         self.idle.add(chunk, due)
     }
 
@@ -198,9 +200,130 @@ impl Finalizer {
     pub(crate) fn diverged(&self) -> u64 {
         self.diverged
     }
+
+    /// Records a member's reply, or its absence.
+    fn replied(
+        &mut self,
+        state: &State,
+        (chunk, epoch): (ChunkId, WriteEpoch),
+        server: ServerNum,
+        reply: Option<CloseAnswer>,
+    ) -> Progress {
+        let Some(job) = self.jobs.get_mut(&chunk).filter(|job| job.epoch == epoch) else {
+            return Progress::Wait;
+        };
+        let Some(CloseAnswer::Closed { digest, seq, blocks, extent }) = reply else {
+            log::debug!("chunk {chunk}: {server} refused to finalize it: {reply:?}");
+            return Progress::Refused(if let Some(CloseAnswer::Refused(status)) = reply {
+                Some(status)
+            } else {
+                None
+            });
+        };
+        let (primary_digest, primary_seq) = *job.primary_state.get_or_insert((digest, seq));
+        job.pending.remove(&server);
+        job.extent = job.extent.max(extent);
+        if primary_seq != seq {
+            log::warn!(
+                chunk:%, server:%;
+                "a replica was finalized at write {seq} but its primary at {primary_seq}; starting recovery"
+            );
+            return Progress::Failed;
+        }
+        let (WriteEpoch { version, open_num }, empty) = (epoch, is_of_nothing(digest));
+        let all = FinalizedChunk { chunk, version, open_num, digest };
+        match job.why {
+            _ if primary_digest != digest => Progress::Differs,
+            FinalizeReason::Hole if !empty => Progress::Failed,
+            _ if !job.pending.is_empty() && job.sent_to_secondaries => Progress::Wait,
+            _ if !job.pending.is_empty() => {
+                job.sent_to_secondaries = true;
+                Progress::Secondaries(job.pending.iter().copied().collect())
+            }
+            // Finalizing would drop the empty chunk, but a client may be about to retry a write.
+            FinalizeReason::AbandonedWrite if empty => Progress::WritesRefused,
+            FinalizeReason::BackrefUpdate => Progress::Updated,
+            FinalizeReason::Hole => Progress::Hole(all),
+            FinalizeReason::Idle if empty && becomes_hole(state, chunk) => Progress::Hole(all),
+            FinalizeReason::Idle | FinalizeReason::AbandonedWrite | FinalizeReason::Demanded => {
+                // A replica that was never written has no file, and reports no count.
+                let blocks = blocks.or((empty && job.why == FinalizeReason::Demanded).then_some(0));
+                Progress::Finalized(all, blocks.map(|blocks| BlockCount { chunk, open_num, blocks }))
+            }
+        }
+    }
+
+    /// Drops the write epochs that are durable, and the chunks that are no longer awaited.
+    fn expire(&mut self, durable: LogIndex, now: Micros) {
+        self.opened.retain(|_, index| *index > durable);
+        self.awaited.expire(now);
+    }
+
+    /// Returns whether a client may have a valid write capability for an open chunk, or unsynced writes in it.
+    pub(crate) fn may_be_written(&self, chunk: ChunkId) -> bool {
+        self.writers.get(&chunk) != Some(&Writers::None) && !self.reconfigured.contains(&chunk)
+    }
+
+    /// Notes the finalized chunks that a membership change is about to reopen. Call it before the command is applied.
+    pub(crate) fn note_reconfigured(&mut self, state: &State, command: &Command) {
+        let chunks = match command {
+            Command::Recovering { chunks } => chunks.iter().map(|(chunk, _)| *chunk).collect(),
+            Command::CommitLearner { chunk, .. } => vec![*chunk],
+            _ => return,
+        };
+        let finalized =
+            chunks.into_iter().filter(|chunk| state.chunks.get(*chunk).is_some_and(|meta| !meta.open));
+        self.reconfigured.extend(finalized);
+    }
+
+    /// Returns whether a writer needs a new write epoch.
+    pub(crate) fn must_reopen(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        !meta.open || self.is_refused(chunk)
+    }
+
+    /// Cancels the chunk's finalization, if one is in progress.
+    pub(super) fn cancel_finalize(&mut self, chunk: ChunkId, now: Micros) {
+        if self.jobs.contains_key(&chunk) {
+            self.finalize_failed(chunk, now);
+        }
+    }
+
+    /// Ends a failed finalization and schedules a retry. Some members may have finalized their replicas.
+    pub(crate) fn finalize_failed(&mut self, chunk: ChunkId, now: Micros) {
+        self.jobs.remove(&chunk);
+        let due = now.plus_ms(RETRY_MS);
+        self.schedule(chunk, due);
+    }
 }
 
-impl Core {
+/// The next step of a finalization after a member's reply.
+#[derive(Debug)]
+enum Progress {
+    Wait,
+    /// The primary has replied, so these members are next.
+    Secondaries(Vec<ServerNum>),
+    Failed,
+    /// The member has not finalized its replica, with its reason if it gave one.
+    Refused(Option<Status>),
+    /// The member applied the same writes as the primary, but has another digest.
+    Differs,
+    /// All members refuse the abandoned writes of a chunk that stays open.
+    WritesRefused,
+    /// All members have their new back-references.
+    Updated,
+    Hole(FinalizedChunk),
+    Finalized(FinalizedChunk, Option<BlockCount>),
+}
+
+/// Returns whether an empty chunk can become a hole: it has lost no data, and is not shared.
+fn becomes_hole(state: &State, chunk: ChunkId) -> bool {
+    state
+        .chunks
+        .get(chunk)
+        .is_some_and(|meta| meta.lossy == ChunkVersion(0) && !state.is_immutable(chunk, &meta))
+}
+
+impl ReplicaView<'_> {
     /// Returns whether the chunk can be finalized, and no client can write it without a request to the master.
     pub(crate) fn is_idle(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         self.can_finalize(chunk, meta)
@@ -213,56 +336,11 @@ impl Core {
             && meta.is_active()
             && meta.learners.is_empty()
             && meta.leaving.is_none()
-            && self.may_hold_bytes(chunk, meta)
+            && self.state.may_hold_bytes(chunk, meta)
             && !self.replication.finalizer.is_finalizing(chunk)
             && !self.replication.recovery.is_running(chunk)
             && self.coherence.sessions().all_resumed()
             && self.state.ns.intent(meta.ino).is_none()
-    }
-
-    /// Returns whether an open chunk may contain data of its file. Of the chunks written between two size commits, the
-    /// log marks only the last as written.
-    pub(crate) fn may_hold_bytes(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let is_expected =
-            || self.state.dir_grants.unconfirmed(meta.ino).is_some_and(|pending| pending.chunk == chunk);
-        meta.synced || meta.written || self.state.is_committed(chunk, meta) || is_expected()
-    }
-
-    /// Returns whether a client may have a valid write capability for an open chunk, or unsynced writes in it.
-    pub(crate) fn may_be_written(&self, chunk: ChunkId) -> bool {
-        let finalizer = &self.replication.finalizer;
-        finalizer.writers.get(&chunk) != Some(&Writers::None) && !finalizer.reconfigured.contains(&chunk)
-    }
-
-    /// Notes the finalized chunks that a membership change is about to reopen. Call it before the command is applied.
-    pub(crate) fn note_reconfigured(&mut self, command: &Command) {
-        let chunks = match command {
-            Command::Recovering { chunks } => chunks.iter().map(|(chunk, _)| *chunk).collect(),
-            Command::CommitLearner { chunk, .. } => vec![*chunk],
-            _ => return,
-        };
-        let finalized =
-            chunks.into_iter().filter(|chunk| self.state.chunks.get(*chunk).is_some_and(|meta| !meta.open));
-        self.replication.finalizer.reconfigured.extend(finalized);
-    }
-
-    /// Returns whether a writer needs a new write epoch.
-    pub(crate) fn must_reopen(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        !meta.open || self.replication.finalizer.is_refused(chunk)
-    }
-
-    /// Returns the condition for releasing a write capability: the chunk's write epoch must be durable.
-    pub(crate) fn after_write_epoch(&self, chunk: ChunkId) -> After {
-        self.replication.finalizer.opened.get(&chunk).map_or(After::Now, |index| self.after_durable(*index))
-    }
-
-    pub(crate) fn finalize_tick(&mut self) {
-        let durable = self.engine.log().durable;
-        self.replication.finalizer.opened.retain(|_, index| *index > durable);
-        self.replication.finalizer.awaited.expire(self.now.mono);
-        if !self.engine.hold().is_active() {
-            self.start_wave();
-        }
     }
 
     fn finalize_reason(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<FinalizeReason> {
@@ -274,27 +352,62 @@ impl Core {
             self.is_idle(chunk, meta).then_some(FinalizeReason::Idle)
         }
     }
+}
 
+impl Replication {
     /// Creates a finalization job if all members serve. Returns the primary, which gets the first request.
     pub(crate) fn begin_finalize(
         &mut self,
+        cx: &Context<'_>,
         chunk: ChunkId,
         meta: &ChunkMeta,
         why: FinalizeReason,
     ) -> Option<ServerNum> {
-        let primary = meta.layout.replicas().primary().filter(|_| self.all_serve(chunk, meta, None))?;
+        let primary =
+            meta.layout.replicas().primary().filter(|_| self.view(cx).all_serve(chunk, meta, None))?;
         let epoch = WriteEpoch { version: meta.version, open_num: meta.open_num };
         let job = Job {
             epoch,
-            since: self.now.mono,
+            since: cx.now.mono,
             pending: meta.layout.replicas().iter().collect(),
             sent_to_secondaries: false,
             primary_state: None,
             extent: None,
             why,
         };
-        self.replication.finalizer.jobs.insert(chunk, job);
+        self.finalizer.jobs.insert(chunk, job);
         Some(primary)
+    }
+
+    /// Returns a job's write epoch and its order to a member, which may refuse writes from then on.
+    fn finalize_order(
+        &mut self,
+        state: &State,
+        chunk: ChunkId,
+    ) -> Option<((ChunkId, WriteEpoch), CloseChunk)> {
+        let &Job { epoch, primary_state, why, .. } = self.finalizer.jobs.get(&chunk)?;
+        let (seq, anew) = (primary_state.map(|(_, seq)| seq), why == FinalizeReason::BackrefUpdate);
+        let note = state.chunks.get(chunk).and_then(|meta| self.backref_of(state, meta.ino));
+        if !anew {
+            self.finalizer.tried.insert(chunk);
+        }
+        let WriteEpoch { version, open_num } = epoch;
+        Some(((chunk, epoch), CloseChunk { chunk, version, open_num, seq, note, anew }))
+    }
+}
+
+impl Core {
+    /// Returns the condition for releasing a write capability: the chunk's write epoch must be durable.
+    pub(crate) fn after_write_epoch(&self, chunk: ChunkId) -> After {
+        self.replication.finalizer.opened.get(&chunk).map_or(After::Now, |index| self.after_durable(*index))
+    }
+
+    pub(crate) fn finalize_tick(&mut self) {
+        self.replication.finalizer.expire(self.engine.log().durable, self.now.mono);
+        if !self.engine.hold().is_active() {
+            let wave = self.replication.start_wave(context!(self));
+            self.send_finalize(wave);
+        }
     }
 
     /// Starts to finalize chunks although they may have writers. Starts a recovery where one must come first.
@@ -305,8 +418,11 @@ impl Core {
                 continue;
             };
             match self
+                .replicas()
                 .can_finalize(chunk, &meta)
-                .then(|| self.begin_finalize(chunk, &meta, FinalizeReason::Demanded))
+                .then(|| {
+                    self.replication.begin_finalize(context!(self), chunk, &meta, FinalizeReason::Demanded)
+                })
                 .flatten()
             {
                 Some(primary) => by_server.entry(primary).or_default().push(chunk),
@@ -320,46 +436,24 @@ impl Core {
         let term = self.term();
         for (server, all) in by_server {
             for part in all.chunks(COMMAND_BATCH) {
-                let mut named: Vec<(ChunkId, WriteEpoch)> = Vec::with_capacity(part.len());
-                let mut chunks = Vec::with_capacity(part.len());
-                for chunk in part {
-                    let Some(Job { epoch, primary_state, why, .. }) =
-                        self.replication.finalizer.jobs.get(chunk)
-                    else {
-                        continue;
-                    };
-                    let (epoch, seq, anew) =
-                        (*epoch, primary_state.map(|(_, seq)| seq), *why == FinalizeReason::BackrefUpdate);
-                    let ino = self.state.chunks.get(*chunk).map(|meta| meta.ino);
-                    let note = ino.and_then(|ino| self.backref_of(ino));
-                    if !anew {
-                        self.replication.finalizer.tried.insert(*chunk);
-                    }
-                    let WriteEpoch { version, open_num } = epoch;
-                    chunks.push(CloseChunk { chunk: *chunk, version, open_num, seq, note, anew });
-                    named.push((*chunk, epoch));
-                }
-                let request = Close { term, chunks };
+                let (named, chunks): (Vec<_>, _) = part
+                    .iter()
+                    .filter_map(|chunk| self.replication.finalize_order(&self.state, *chunk))
+                    .unzip();
                 let pending_call = PendingCall::Finalize { server, chunks: named.clone() };
-                if !self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
-                    named.iter().for_each(|(chunk, _)| self.finalize_failed(*chunk));
+                if !self.call(
+                    server,
+                    &Close { term, chunks },
+                    pending_call,
+                    COMMAND_DEADLINE_MS,
+                    self.state.applied,
+                ) {
+                    named.iter().for_each(|(chunk, _)| {
+                        self.replication.finalizer.finalize_failed(*chunk, self.now.mono)
+                    });
                 }
             }
         }
-    }
-
-    /// Cancels the chunk's finalization, if one is in progress.
-    pub(super) fn cancel_finalize(&mut self, chunk: ChunkId) {
-        if self.replication.finalizer.jobs.contains_key(&chunk) {
-            self.finalize_failed(chunk);
-        }
-    }
-
-    /// Ends a failed finalization and schedules a retry. Some members may have finalized their replicas.
-    pub(crate) fn finalize_failed(&mut self, chunk: ChunkId) {
-        self.replication.finalizer.jobs.remove(&chunk);
-        let due = self.now.mono.plus_ms(RETRY_MS);
-        self.replication.finalizer.schedule(chunk, due);
     }
 
     pub(crate) fn finalize_completed(
@@ -372,85 +466,53 @@ impl Core {
         let mut replies = result.map(|closed| closed.answers).unwrap_or_default().into_iter();
         let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         let (mut done, mut holes, mut counts) = (Vec::new(), Vec::new(), Vec::new());
-        for (chunk, epoch) in chunks {
-            let reply = replies.next();
-            let Some(job) = self.replication.finalizer.jobs.get_mut(chunk).filter(|job| job.epoch == *epoch)
-            else {
-                continue;
-            };
-            let Some(CloseAnswer::Closed { digest, seq, blocks, extent }) = reply else {
-                log::debug!("chunk {chunk}: {server} refused to finalize it: {reply:?}");
-                self.finalize_failed(*chunk);
-                match (reply, failure) {
-                    // A committed size marks the chunk as written, and no client may ever request its recovery.
-                    (Some(CloseAnswer::Refused(Status::NoChunk)), _) => self.missing(*chunk, server),
-                    (Some(CloseAnswer::Refused(status)), _) | (_, Some(status)) => {
-                        self.member_failed_to_finalize(*chunk, server, status);
-                    }
-                    _ => {}
+        for &(chunk, epoch) in chunks {
+            match self.replication.finalizer.replied(&self.state, (chunk, epoch), server, replies.next()) {
+                Progress::Wait => {}
+                Progress::Secondaries(others) => {
+                    others.into_iter().for_each(|other| by_server.entry(other).or_default().push(chunk));
                 }
-                continue;
-            };
-            let primary_state = *job.primary_state.get_or_insert((digest, seq));
-            let (why, empty) = (job.why, is_of_nothing(digest));
-            job.pending.remove(&server);
-            job.extent = job.extent.max(extent);
-            if primary_state.1 != seq {
-                log::warn!(
-                    chunk:%, server:%;
-                    "a replica was finalized at write {seq} but its primary at {}; starting recovery", primary_state.1
-                );
-                self.finalize_failed(*chunk);
-            } else if primary_state.0 != digest {
-                self.replicas_differ(*chunk, server);
-            } else if why == FinalizeReason::Hole && !empty {
-                self.finalize_failed(*chunk);
-            } else if job.pending.is_empty() {
-                let WriteEpoch { version, open_num, .. } = *epoch;
-                let all = FinalizedChunk { chunk: *chunk, version, open_num, digest };
-                match why {
-                    FinalizeReason::AbandonedWrite if empty => {
-                        // Finalizing would drop the empty chunk, but a client may be about to retry a write. It is
-                        // enough that all members now refuse earlier writes.
-                        self.coherence.resolve_abandoned_writes(*chunk);
-                        self.finalize_failed(*chunk);
-                    }
-                    FinalizeReason::BackrefUpdate => self.replication.finalizer.remove_chunk(*chunk),
-                    FinalizeReason::Hole => holes.push(all),
-                    FinalizeReason::Idle if empty && self.becomes_hole(*chunk) => holes.push(all),
-                    FinalizeReason::Idle | FinalizeReason::AbandonedWrite | FinalizeReason::Demanded => {
-                        // A replica that was never written has no file, and reports no count.
-                        let blocks = blocks.or((empty && why == FinalizeReason::Demanded).then_some(0));
-                        counts.extend(blocks.map(|blocks| BlockCount { chunk: *chunk, open_num, blocks }));
-                        done.push(all);
+                Progress::Failed => self.replication.finalizer.finalize_failed(chunk, self.now.mono),
+                Progress::Refused(refusal) => {
+                    self.replication.finalizer.finalize_failed(chunk, self.now.mono);
+                    match (refusal, failure) {
+                        // A committed size marks the chunk as written, and no client may ever request its recovery.
+                        (Some(Status::NoChunk), _) => self.missing(chunk, server),
+                        (Some(status), _) | (_, Some(status)) => {
+                            self.member_failed_to_finalize(chunk, server, status)
+                        }
+                        (None, None) => {}
                     }
                 }
-            } else if !job.sent_to_secondaries {
-                job.sent_to_secondaries = true;
-                for other in &job.pending {
-                    by_server.entry(*other).or_default().push(*chunk);
+                Progress::Differs => self.replicas_differ(chunk, server),
+                Progress::WritesRefused => {
+                    self.coherence.resolve_abandoned_writes(chunk);
+                    self.replication.finalizer.finalize_failed(chunk, self.now.mono);
+                }
+                Progress::Updated => self.replication.finalizer.remove_chunk(chunk),
+                Progress::Hole(hole) => holes.push(hole),
+                Progress::Finalized(finalized, count) => {
+                    done.push(finalized);
+                    counts.extend(count);
                 }
             }
         }
         self.send_finalize(by_server);
         self.log_counts(counts);
         if !done.is_empty() && !self.propose_own(Command::FinalizeChunks { chunks: done.clone() }) {
-            done.iter().for_each(|done| self.finalize_failed(done.chunk));
+            done.iter()
+                .for_each(|done| self.replication.finalizer.finalize_failed(done.chunk, self.now.mono));
         }
         if !holes.is_empty() && !self.propose_own(Command::DropHoles { chunks: holes.clone() }) {
-            holes.iter().for_each(|hole| self.finalize_failed(hole.chunk));
+            holes
+                .iter()
+                .for_each(|hole| self.replication.finalizer.finalize_failed(hole.chunk, self.now.mono));
         }
-    }
-
-    /// Returns whether an empty chunk can become a hole: it has lost no data, and is not shared.
-    fn becomes_hole(&self, chunk: ChunkId) -> bool {
-        let meta = self.state.chunks.get(chunk);
-        meta.is_some_and(|meta| meta.lossy == ChunkVersion(0) && !self.state.is_immutable(chunk, &meta))
     }
 
     /// Starts a recovery for members that applied the same writes but have different digests.
     fn replicas_differ(&mut self, chunk: ChunkId, server: ServerNum) {
-        self.finalize_failed(chunk);
+        self.replication.finalizer.finalize_failed(chunk, self.now.mono);
         if self.replication.comparisons.is_known_to_differ(chunk) {
             return;
         }
@@ -472,7 +534,7 @@ impl Core {
                 self.replication.finalizer.remove_chunk(done.chunk);
                 self.coherence.resolve_abandoned_writes(done.chunk);
             } else {
-                self.finalize_failed(done.chunk);
+                self.replication.finalizer.finalize_failed(done.chunk, self.now.mono);
             }
         }
     }

@@ -11,10 +11,11 @@ use dfs_proto::control::{ActiveConfig, FRAGMENT_VERSION, ReplicaInfo, ServerEven
 use dfs_proto::ids::{ChunkId, ConfigNum, Ino, OpenNum, Seq, ServerNum, SizeEpoch};
 use dfs_proto::units::ChunkIndex;
 
-use super::Replication;
 use super::recovery::MemberState;
+use super::{Context, ReplicaView, Replication, context};
 use crate::core::Core;
 use crate::core::cluster::liveness::Incarnation;
+use crate::core::state::State;
 use crate::core::state::chunks::{ChunkMeta, Fragment, Stripe};
 
 /// Most faults tracked, and most chunks marked. Servers repeat their reports, and the scan finds the other chunks.
@@ -159,6 +160,54 @@ impl Replication {
     pub(super) fn clear_piece_fault(&mut self, id: ChunkId, server: ServerNum) {
         self.pieces.faults.remove(&(id, server));
     }
+
+    /// Confirms a fragment for its server's current process, and returns the configuration to send there.
+    fn confirm_fragment(
+        &mut self,
+        cx: &Context<'_>,
+        server: ServerNum,
+        replica: &ReplicaInfo,
+    ) -> Option<ActiveConfig> {
+        let (id, live) = (replica.chunk, cx.cluster.servers().get(server)?);
+        let member = Member { server, boot: live.boot? };
+        self.confirmed.set(id, 0, live.incarnation);
+        // A server does not list a fragment while that has failed.
+        if self.view(cx).piece_fault(id, server) == Some(PieceFault::Failed) {
+            self.clear_piece_fault(id, server);
+        }
+        // Only an epoch above the file's is changed, after the log was rolled back.
+        let size_epoch = cx.state.ns.getattr(replica.ino).map_or(SizeEpoch(u32::MAX), |attr| attr.size_epoch);
+        Some(fragment_config(id, member, (replica.ino, replica.index), size_epoch))
+    }
+
+    /// Records a fault that is worse than the known one, and marks its chunk for coding. Returns whether it did.
+    fn note_piece_fault(
+        &mut self,
+        cx: &Context<'_>,
+        id: ChunkId,
+        server: ServerNum,
+        fault: PieceFault,
+    ) -> bool {
+        let Some(live) = cx.cluster.servers().get(server) else { return false };
+        let has_capacity = self.pieces.faults.len() < TRACKED_MAX;
+        if !self.view(cx).piece_fault(id, server).map_or(has_capacity, |known| known < fault) {
+            return false;
+        }
+        self.pieces.faults.insert((id, server), (live.incarnation, fault));
+        let chunk = cx.state.chunks.chunk_of(id);
+        if fault == PieceFault::Failed {
+            self.failures.note_unreadable(chunk, server);
+        }
+        self.mark_for_coding(chunk);
+        true
+    }
+
+    /// Handles a server's report that a failed piece is readable again. A replica is dropped instead, and rebuilt if needed.
+    pub(super) fn piece_offered(&mut self, state: &State, id: ChunkId, server: ServerNum) {
+        if state.chunks.fragment(id).is_some_and(|(.., fragment)| fragment.server == server) {
+            self.request_report(server, id);
+        }
+    }
 }
 
 /// Returns a fragment's configuration, which never changes.
@@ -187,62 +236,29 @@ pub(crate) fn fragment_config(
     }
 }
 
-impl Core {
-    /// Confirms an inventoried fragment if it is complete. Returns false if the ID is not a fragment's.
-    pub(crate) fn fragment_inventoried(&mut self, server: ServerNum, replica: &ReplicaInfo) -> bool {
-        let id = replica.chunk;
-        let is_expected = match (self.state.chunks.fragment(id), self.state.storage.reserved.get(&id)) {
-            (Some((.., fragment)), _) => fragment.server == server && replica.closed == Some(fragment.digest),
+impl Context<'_> {
+    /// Returns whether this is the fragment that the log expects on the server, or `None` if the ID is not a fragment's.
+    fn is_complete_fragment(&self, server: ServerNum, replica: &ReplicaInfo) -> Option<bool> {
+        let is_expected = match self.state.chunks.fragment(replica.chunk) {
+            Some((.., fragment)) => fragment.server == server && replica.closed == Some(fragment.digest),
             // Its stripe's record may be in flight.
-            (None, Some(builder)) => *builder == server && replica.closed.is_some(),
-            (None, None) => return false,
+            None => *self.state.storage.reserved.get(&replica.chunk)? == server && replica.closed.is_some(),
         };
-        let live = self.cluster.servers().get(server).filter(|_| is_expected && !replica.learner);
-        if let Some((boot, incarnation)) = live.and_then(|live| Some((live.boot?, live.incarnation))) {
-            self.replication.confirmed.set(id, 0, incarnation);
-            // A server does not list a fragment while that has failed.
-            if self.piece_fault(id, server) == Some(PieceFault::Failed) {
-                self.replication.clear_piece_fault(id, server);
-            }
-            // Only an epoch above the file's is changed, after the log was rolled back.
-            let size_epoch =
-                self.state.ns.getattr(replica.ino).map_or(SizeEpoch(u32::MAX), |attr| attr.size_epoch);
-            let config =
-                fragment_config(id, Member { server, boot }, (replica.ino, replica.index), size_epoch);
-            self.cluster.queue_event(server, self.state.applied, ServerEvent::Active(config));
-        }
-        true
+        Some(is_expected && !replica.learner)
     }
 
-    /// Records a fault of a fragment or of a coded chunk's replica. Returns false if the ID is of neither.
-    pub(super) fn piece_failed(&mut self, id: ChunkId, server: ServerNum, fault: PieceFault) -> bool {
+    /// Returns whether the server has this fragment or replica of a coded chunk, or `None` if the ID is of neither.
+    fn holds_piece(&self, id: ChunkId, server: ServerNum) -> Option<bool> {
         let chunk = self.state.chunks.chunk_of(id);
-        let is_piece = match self.state.chunks.get(chunk).filter(ChunkMeta::is_coded) {
-            Some(meta) if id == chunk => meta.layout.replicas().contains(server),
-            Some(meta) => meta.layout.fragments().any(|it| (it.id, it.server) == (id, server)),
-            None if self.state.storage.reserved.get(&id) == Some(&server) => true,
-            None => return false,
-        };
-        let Some(live) = self.cluster.servers().get(server).filter(|_| is_piece) else { return true };
-        let (known, faults) = (self.piece_fault(id, server), &mut self.replication.pieces.faults);
-        if known.is_none_or(|known| known < fault) && (known.is_some() || faults.len() < TRACKED_MAX) {
-            faults.insert((id, server), (live.incarnation, fault));
-            if fault == PieceFault::Failed {
-                self.note_failure(chunk, server);
-            }
-            self.replication.mark_for_coding(chunk);
-            self.cluster.request_scan();
-        }
-        true
-    }
-
-    /// Handles a server's report that a failed piece is readable again. A replica is dropped instead, and rebuilt if needed.
-    pub(super) fn piece_offered(&mut self, id: ChunkId, server: ServerNum) {
-        if self.state.chunks.fragment(id).is_some_and(|(.., fragment)| fragment.server == server) {
-            self.replication.request_report(server, id);
+        match self.state.chunks.get(chunk).filter(ChunkMeta::is_coded) {
+            Some(meta) if id == chunk => Some(meta.layout.replicas().contains(server)),
+            Some(meta) => Some(meta.layout.fragments().any(|it| (it.id, it.server) == (id, server))),
+            None => (self.state.storage.reserved.get(&id) == Some(&server)).then_some(true),
         }
     }
+}
 
+impl ReplicaView<'_> {
     /// Returns the fault that the server's current process has reported.
     pub(crate) fn piece_fault(&self, id: ChunkId, server: ServerNum) -> Option<PieceFault> {
         let (then, fault) = self.replication.pieces.faults.get(&(id, server))?;
@@ -312,16 +328,37 @@ impl Core {
         let fault = |(number, Fragment { id, server, .. }): (u8, Fragment)| {
             let why = match (health.fragments[usize::from(number)], self.piece_fault(id, server)) {
                 (PieceState::Serving(_) | PieceState::Waiting, _) => return None,
-                (PieceState::Offline, _) => {
-                    let live = self.cluster.servers().get(server).filter(|live| live.has_heartbeat);
-                    ReplicaFault::Away { silent_ms: live.map(|live| self.now.mono.ms_since(live.heard)) }
-                }
+                (PieceState::Offline, _) => self.offline_fault(server),
                 (_, Some(PieceFault::Corrupt { block })) => ReplicaFault::Corrupt { blocks: vec![block] },
                 (_, Some(PieceFault::Failed)) => ReplicaFault::Failed,
                 _ => ReplicaFault::Missing,
             };
-            Some(DamagedReplica { server, name: self.server_name(server), why })
+            let name =
+                self.state.servers.get(server).map_or_else(|| server.to_string(), |it| it.info.name.clone());
+            Some(DamagedReplica { server, name, why })
         };
         Some(stripe.numbered().filter_map(fault).collect())
+    }
+}
+
+impl Core {
+    /// Confirms an inventoried fragment if it is complete. Returns false if the ID is not a fragment's.
+    pub(crate) fn fragment_inventoried(&mut self, server: ServerNum, replica: &ReplicaInfo) -> bool {
+        let Some(is_complete) = self.replicas().is_complete_fragment(server, replica) else { return false };
+        if is_complete
+            && let Some(config) = self.replication.confirm_fragment(context!(self), server, replica)
+        {
+            self.cluster.queue_event(server, self.state.applied, ServerEvent::Active(config));
+        }
+        true
+    }
+
+    /// Records a fault of a fragment or of a coded chunk's replica. Returns false if the ID is of neither.
+    pub(super) fn piece_failed(&mut self, id: ChunkId, server: ServerNum, fault: PieceFault) -> bool {
+        let Some(is_held) = self.replicas().holds_piece(id, server) else { return false };
+        if is_held && self.replication.note_piece_fault(context!(self), id, server, fault) {
+            self.cluster.request_scan();
+        }
+        true
     }
 }

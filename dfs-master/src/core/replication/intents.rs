@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
-use super::Replication;
+use super::{Context, Replication};
+use crate::core::placement;
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::{Core, placement};
 
 /// Replicas that should leave their chunks.
 #[derive(Debug, Default)]
@@ -44,6 +44,29 @@ impl Intents {
         self.lowering.remove(&chunk);
         self.shed.remove(&chunk);
         self.moves.remove(&chunk);
+    }
+
+    /// Returns the least useful of a recovery's identical `members`, if the chunk is being shed and they exceed its goal.
+    pub(super) fn next_to_shed(
+        &self,
+        cx: &Context<'_>,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        members: impl ExactSizeIterator<Item = ServerNum>,
+    ) -> Option<ServerNum> {
+        if !self.is_shed(chunk)
+            || members.len() <= cx.state.goal_of(meta)
+            || cx.state.is_uncompared(chunk, meta)
+        {
+            return None;
+        }
+        placement::least_useful(cx.cluster.candidates(), &members.collect::<Vec<_>>())
+    }
+
+    /// Returns the old server of a move whose new server has become a member.
+    pub(crate) fn moved_off(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
+        let (from, to) = *self.moves.get(&chunk)?;
+        (meta.layout.replicas().contains(to) && meta.layout.replicas().contains(from)).then_some(from)
     }
 }
 
@@ -84,29 +107,5 @@ impl Replication {
 
     pub(crate) fn end_move(&mut self, chunk: ChunkId) {
         self.intents.moves.remove(&chunk);
-    }
-}
-
-impl Core {
-    /// Returns the least useful of a recovery's identical `members`, if the chunk is being shed and they exceed its goal.
-    pub(super) fn next_to_shed(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        members: impl ExactSizeIterator<Item = ServerNum>,
-    ) -> Option<ServerNum> {
-        if !self.replication.intents.is_shed(chunk)
-            || members.len() <= self.state.goal_of(meta)
-            || self.is_uncompared(chunk, meta)
-        {
-            return None;
-        }
-        placement::least_useful(self.cluster.candidates(), &members.collect::<Vec<_>>())
-    }
-
-    /// Returns the old server of a move whose new server has become a member.
-    pub(crate) fn moved_off(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
-        let (from, to) = *self.replication.intents.moves.get(&chunk)?;
-        (meta.layout.replicas().contains(to) && meta.layout.replicas().contains(from)).then_some(from)
     }
 }

@@ -9,7 +9,7 @@ use dfs_proto::control::{FRAGMENT_VERSION, ServerEvent};
 use dfs_proto::ids::{ChunkId, ConfigNum, LogIndex, Seq, ServerNum};
 use dfs_proto::units::Micros;
 
-use super::ReplicaEvent;
+use super::{Context, ReplicaEvent, ReplicaView, Replication};
 use crate::core::Core;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::chunks::{ChunkMeta, Members};
@@ -20,6 +20,27 @@ use crate::core::state::storage::{Basis, StorageCommand};
 #[derive(Debug, Default)]
 pub(super) struct Departures(BTreeMap<ChunkId, Micros>);
 
+impl Context<'_> {
+    /// Returns twice the longest lease of a server, which leaves time for clock drift.
+    fn departure_ms(&self) -> u64 {
+        2 * self.config.server_lease_ms.max(self.state.group.leases.server_ms)
+    }
+}
+
+impl ReplicaView<'_> {
+    pub(crate) fn may_former_members_serve(&self, chunk: ChunkId) -> bool {
+        let since = self.replication.departures.0.get(&chunk).copied().unwrap_or(self.engine.elected());
+        self.now.mono.ms_since(since) < self.departure_ms()
+    }
+}
+
+impl Replication {
+    pub(crate) fn expire_departures(&mut self, cx: &Context<'_>) {
+        let (now, most_ms) = (cx.now.mono, cx.departure_ms());
+        self.departures.0.retain(|_, at| now.ms_since(*at) < most_ms);
+    }
+}
+
 impl Core {
     /// Proposes the removal of replicas of a coded chunk.
     pub(crate) fn drop_replicas(&mut self, chunk: ChunkId, meta: &ChunkMeta, leaving: &[ServerNum]) {
@@ -28,21 +49,6 @@ impl Core {
             basis: Basis::of(chunk, meta),
             members,
         }));
-    }
-
-    /// Returns twice the longest lease of a server, which leaves time for clock drift.
-    fn departure_ms(&self) -> u64 {
-        2 * self.config.server_lease_ms.max(self.state.group.leases.server_ms)
-    }
-
-    pub(crate) fn may_former_members_serve(&self, chunk: ChunkId) -> bool {
-        let since = self.replication.departures.0.get(&chunk).copied().unwrap_or(self.engine.elected());
-        self.now.mono.ms_since(since) < self.departure_ms()
-    }
-
-    pub(crate) fn expire_departures(&mut self) {
-        let (now, most_ms) = (self.now.mono, self.departure_ms());
-        self.replication.departures.0.retain(|_, at| now.ms_since(*at) < most_ms);
     }
 
     /// Handles a record that has changed a chunk's layout from `before`. `built` are the new members' incarnations.
@@ -55,20 +61,13 @@ impl Core {
     ) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         let (old, new): (Members, Members) = (*before.layout.replicas(), *meta.layout.replicas());
-        let kept = old
-            .iter()
-            .enumerate()
-            .filter_map(|(at, server)| Some((server, self.replication.confirmed.get(chunk, at)?)));
-        let incarnations: BTreeMap<ServerNum, Incarnation> = kept.chain(built.iter().copied()).collect();
-        self.replication.confirmed.set_all(chunk, &new, |server| incarnations.get(&server).copied());
+        self.replication.confirmed.replace(chunk, (&old, &new), built);
         for server in old.iter().filter(|server| !new.contains(*server)) {
             let (version, config) = (meta.version, meta.config);
             self.cluster.queue_event(server, index, ServerEvent::NotMember { chunk, version, config });
             self.replication.departures.0.insert(chunk, self.now.mono);
             self.replication.clear_piece_fault(chunk, server);
-            self.replication.gc.left(server, chunk, index, self.now.mono);
-            let bytes = self.stored_bytes(&meta, self.chunk_bytes(&meta));
-            self.replication.gc.count_former(server, chunk, bytes);
+            self.replication.gc.converted(&self.state, server, (chunk, &meta), index, self.now.mono);
             if before.is_coded() {
                 self.replication.gc.surplus(server, chunk);
                 self.replica_event(chunk, ReplicaEvent::Removed { meta: &meta, server });
@@ -79,7 +78,7 @@ impl Core {
                 ServerEvent::NotMember { chunk: gone.id, version: FRAGMENT_VERSION, config: ConfigNum(1) };
             self.cluster.queue_event(gone.server, index, event);
         }
-        let config = self.active_config(chunk, &meta, Vec::new(), Seq(0));
+        let config = self.replicas().active_config(chunk, &meta, Vec::new(), Seq(0));
         self.notify_confirmed(index, &config, &new, None);
         for server in new.iter().filter(|server| !old.contains(*server)) {
             self.replication.gc.not_stale(server, chunk);

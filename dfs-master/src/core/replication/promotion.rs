@@ -5,7 +5,9 @@ use dfs_proto::ids::{LogIndex, ServerNum};
 use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 
+use super::Context;
 use crate::core::Core;
+use crate::core::cluster::liveness::Incarnation;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
 use crate::core::state::command::{Command, CommandResult};
@@ -17,6 +19,41 @@ pub(crate) struct Promotion {
     request: LearnerReady,
 }
 
+impl Context<'_> {
+    /// Returns whether the learner is already a member. Its primary must then not continue without it.
+    fn is_promoted(&self, request: &LearnerReady) -> bool {
+        let meta = self.state.chunks.get(request.chunk);
+        meta.is_some_and(|meta| {
+            meta.version == request.version
+                && meta.config > request.config
+                && meta.layout.replicas().contains(request.learner.server)
+        })
+    }
+
+    /// Returns the learner's incarnation, if the process that was backfilled is still up.
+    ///
+    /// # Errors
+    /// `NoChunk` unless the request comes from the primary of the current configuration, and names one of its learners.
+    fn learner_process(
+        &self,
+        primary: ServerNum,
+        request: &LearnerReady,
+    ) -> Result<Option<Incarnation>, Status> {
+        let &LearnerReady { chunk, version, config, learner, .. } = request;
+        let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
+        let current = meta.is_active() && meta.version == version && meta.config == config;
+        if !current
+            || meta.layout.replicas().primary() != Some(primary)
+            || !meta.learners.contains(&learner.server)
+        {
+            return Err(Status::NoChunk);
+        }
+        let servers = self.cluster.servers();
+        let live = servers.get(learner.server).filter(|live| live.boot == Some(learner.boot));
+        Ok(live.filter(|_| servers.is_up(learner.server, self.now.mono)).map(|live| live.incarnation))
+    }
+}
+
 impl Core {
     pub(crate) fn learner_ready(
         &mut self,
@@ -25,24 +62,12 @@ impl Core {
         request: LearnerReady,
     ) -> Result<(), Status> {
         let LearnerReady { chunk, version, config, learner, ready } = request;
-        if self.is_promoted(&request) {
+        if self.replicas().is_promoted(&request) {
             // A retry. The first reply may still be in flight.
             self.acknowledge_promotion(caller, self.state.applied);
             return Ok(());
         }
-        let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
-        let current = meta.is_active() && meta.version == version && meta.config == config;
-        let live = self.cluster.servers().get(learner.server).map(|live| (live.boot, live.incarnation));
-        if !current
-            || meta.layout.replicas().primary() != Some(server)
-            || !meta.learners.contains(&learner.server)
-        {
-            return Err(Status::NoChunk);
-        }
-        let process =
-            live.filter(|(boot, _)| *boot == Some(learner.boot)).map(|(_, incarnation)| incarnation);
-        let process = process.filter(|_| self.cluster.servers().is_up(learner.server, self.now.mono));
-        let Some(process) = process.filter(|_| ready) else {
+        let Some(process) = self.replicas().learner_process(server, &request)?.filter(|_| ready) else {
             self.drop_learner(chunk, learner.server);
             if ready {
                 return Err(Status::NoChunk);
@@ -56,19 +81,9 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether the learner is already a member. Its primary must then not continue without it.
-    fn is_promoted(&self, request: &LearnerReady) -> bool {
-        let meta = self.state.chunks.get(request.chunk);
-        meta.is_some_and(|meta| {
-            meta.version == request.version
-                && meta.config > request.config
-                && meta.layout.replicas().contains(request.learner.server)
-        })
-    }
-
     pub(crate) fn promoted(&mut self, promotion: &Promotion, result: &CommandResult, index: LogIndex) {
         match result {
-            CommandResult::Failed(status) if !self.is_promoted(&promotion.request) => {
+            CommandResult::Failed(status) if !self.replicas().is_promoted(&promotion.request) => {
                 self.fail(promotion.caller, *status)
             }
             _ => self.acknowledge_promotion(promotion.caller, index),

@@ -7,15 +7,15 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::admin::ReplicaFault;
 use dfs_proto::ids::{BootId, ChunkId, ServerNum};
 use dfs_proto::meta::FailedPlace;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::fragments::PieceFault;
-use super::remove_members;
+use super::{ReplicaView, context, remove_members};
 use crate::core::cluster::liveness::{Incarnation, LiveServer};
+use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::{Core, placement};
 
@@ -52,78 +52,55 @@ impl ReadOnly {
     pub(super) fn replica_replaced(&mut self, chunk: ChunkId, server: ServerNum) {
         self.refusals.remove(&(chunk, server));
     }
-}
-
-/// Whether a chunk can be made writable.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Writable {
-    /// All members accept writes, as far as is known.
-    Yes,
-    /// The read-only members are being replaced.
-    Soon,
-    /// No member accepts writes, and no other server is available.
-    No,
-}
-
-impl Core {
-    /// Handles a write that a server refused because its disk is read-only. Ignores reports about an earlier process.
-    pub(super) fn refused_by_disk(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
-        if self.cluster.servers().get(server).is_none_or(|live| live.boot != Some(boot)) {
-            return;
-        }
-        let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.is_coded()) else { return };
-        if meta.learners.contains(&server) {
-            return self.drop_learner(chunk, server);
-        }
-        let Some(live) =
-            self.cluster.servers().get(server).filter(|_| meta.layout.replicas().contains(server))
-        else {
-            return;
-        };
-        let incarnation = live.incarnation;
-        if self.record_refusal(chunk, server, (incarnation, Refusal::Writes)) {
-            log::warn!(chunk:%, server:%; "moving a replica off a read-only disk");
-        }
-        self.leave_read_only(chunk, &meta);
-    }
-
-    /// Moves a replica off a read-only disk although the chunk has no writer.
-    pub(super) fn stranded(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
-        let Some(live) = self.cluster.servers().get(server).filter(|live| live.boot == Some(boot)) else {
-            return;
-        };
-        let incarnation = live.incarnation;
-        if self.piece_failed(chunk, server, PieceFault::Stranded) {
-            return;
-        }
-        if self.is_member(chunk, server) && self.record_refusal(chunk, server, (incarnation, Refusal::Writes))
-        {
-            self.cluster.request_scan();
-            // The copy does not wait for the scan to reach the chunk.
-            if let Some(meta) = self.state.chunks.get(chunk)
-                && self.cluster.candidates().iter().any(|candidate| !meta.layout.is_held_by(candidate.server))
-            {
-                self.replication.request_repair(chunk, meta.layout.replicas().len(), false);
-            }
-        }
-    }
 
     /// Records a refusal. Returns whether it is new.
-    fn record_refusal(&mut self, chunk: ChunkId, server: ServerNum, entry: (Incarnation, Refusal)) -> bool {
-        if self.replication.read_only.refusals.len() >= REFUSALS_MAX {
-            let mut refusals = std::mem::take(&mut self.replication.read_only.refusals);
-            refusals.retain(|&(chunk, server), _| self.is_member(chunk, server));
+    fn record_refusal(
+        &mut self,
+        state: &State,
+        chunk: ChunkId,
+        server: ServerNum,
+        entry: (Incarnation, Refusal),
+    ) -> bool {
+        if self.refusals.len() >= REFUSALS_MAX {
+            let refusals = &mut self.refusals;
+            refusals.retain(|&(chunk, server), _| state.is_member(chunk, server));
             // Dropped entries are reported again.
             let most = refusals.keys().nth(REFUSALS_MAX / 2).copied();
             most.into_iter().for_each(|most| drop(refusals.split_off(&most)));
-            self.replication.read_only.refusals = refusals;
         }
-        self.replication.read_only.refusals.insert((chunk, server), entry) != Some(entry)
+        self.refusals.insert((chunk, server), entry) != Some(entry)
     }
+}
 
+/// Whether a chunk can be made writable.
+#[derive(Debug)]
+enum Writable {
+    /// All members accept writes, as far as is known.
+    Yes,
+    /// It can once these members are excluded.
+    Without(Vec<ServerNum>),
+    /// No member accepts writes. One is the source of a backfill, if a target exists, and these others are excluded.
+    AfterBackfill(Vec<ServerNum>),
+    /// All replicas have failed.
+    No,
+}
+
+/// What to do about a primary whose disk is full.
+#[derive(Clone, Copy, Debug)]
+enum Remedy {
+    /// No other server or disk has spare space.
+    None,
+    Exclude,
+    /// Too few replicas would remain, so this incarnation's replica is copied first.
+    Move(Incarnation),
+    /// It cannot move. A replica that the chunk lacks may still be created.
+    Repair,
+}
+
+impl ReplicaView<'_> {
     /// Returns whether a replica should move: its server is being drained, or its disk refuses writes to it.
     pub(crate) fn should_leave(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.is_being_emptied(server) || self.disk_refusal(chunk, server).is_some()
+        self.cluster.is_being_emptied(self.state, server) || self.disk_refusal(chunk, server).is_some()
     }
 
     /// Returns whether some member must move because its disk refuses writes. That cannot wait for an upgrade or an operator.
@@ -152,29 +129,110 @@ impl Core {
             || self.disk_refusal(chunk, server) == Some(Refusal::Writes)
     }
 
-    /// Excludes the members that accept no writes. If that is all of them, keeps one as the source of a backfill,
-    /// provided that a target exists.
-    fn leave_read_only(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Writable {
-        let can_be_read = |server: &ServerNum| !self.has_failed(chunk, meta, *server);
-        let (stuck, rest): (Vec<ServerNum>, Vec<ServerNum>) =
-            meta.layout.replicas().iter().partition(|server| {
-                self.is_read_only(chunk, *server) || self.has_failed(chunk, meta, *server)
-            });
-        let Some(source) = stuck.iter().copied().find(can_be_read).or(stuck.first().copied()) else {
+    /// Chooses the members to exclude because they accept no writes.
+    fn writability(&self, chunk: ChunkId, meta: &ChunkMeta) -> Writable {
+        let has_failed = |server: ServerNum| self.has_failed(chunk, meta, server);
+        let members = meta.layout.replicas();
+        let mut stuck: Vec<ServerNum> = members
+            .iter()
+            .filter(|server| self.is_read_only(chunk, *server) || has_failed(*server))
+            .collect();
+        if stuck.is_empty() {
             return Writable::Yes;
+        }
+        if stuck.len() < members.len() {
+            return Writable::Without(stuck);
+        }
+        let Some(source) = stuck.iter().position(|server| !has_failed(*server)) else { return Writable::No };
+        stuck.remove(source);
+        Writable::AfterBackfill(stuck)
+    }
+
+    /// Chooses what to do about the full primary of a replicated chunk.
+    fn full_primary_remedy(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> Remedy {
+        let others: Vec<ServerNum> =
+            meta.layout.replicas().iter().filter(|member| *member != server).collect();
+        let with_spare_space = placement::with_spare_space(self.cluster.candidates());
+        let is_replaced = with_spare_space.iter().any(|server| !others.contains(server));
+        if !is_replaced && !others.iter().all(|other| with_spare_space.contains(other)) {
+            return Remedy::None;
+        }
+        if others.len() >= REPLICAS_KEPT.min(self.state.goal_of(meta)) {
+            return Remedy::Exclude;
+        }
+        let can_move = with_spare_space.iter().any(|server| !meta.layout.is_held_by(*server))
+            && !self.is_read_only(chunk, server);
+        let live = self.cluster.servers().get(server).filter(|_| can_move);
+        live.map_or(Remedy::Repair, |live| Remedy::Move(live.incarnation))
+    }
+}
+
+impl Core {
+    /// Handles a write that a server refused because its disk is read-only. Ignores reports about an earlier process.
+    pub(super) fn refused_by_disk(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
+        let Some(live) = self.cluster.servers().get(server).filter(|live| live.boot == Some(boot)) else {
+            return;
         };
-        if rest.is_empty() {
-            let holders: Vec<ServerNum> = meta.layout.holders().collect();
-            if self.has_failed(chunk, meta, source) || self.cluster.choose(&holders, 1, 1).is_err() {
-                return Writable::No;
+        let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.is_coded()) else { return };
+        if meta.learners.contains(&server) {
+            self.drop_learner(chunk, server);
+        } else if meta.layout.is_held_by(server) {
+            if self.replication.read_only.record_refusal(
+                &self.state,
+                chunk,
+                server,
+                (live.incarnation, Refusal::Writes),
+            ) {
+                log::warn!(chunk:%, server:%; "moving a replica off a read-only disk");
+            }
+            _ = self.leave_read_only(chunk, &meta);
+        }
+    }
+
+    /// Moves a replica off a read-only disk although the chunk has no writer.
+    pub(super) fn stranded(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
+        let Some(live) = self.cluster.servers().get(server).filter(|live| live.boot == Some(boot)) else {
+            return;
+        };
+        let incarnation = live.incarnation;
+        if self.piece_failed(chunk, server, PieceFault::Stranded) {
+            return;
+        }
+        if self.state.is_member(chunk, server)
+            && self.replication.read_only.record_refusal(
+                &self.state,
+                chunk,
+                server,
+                (incarnation, Refusal::Writes),
+            )
+        {
+            self.cluster.request_scan();
+            // The copy does not wait for the scan to reach the chunk.
+            if let Some(meta) = self.state.chunks.get(chunk)
+                && self.cluster.candidates().iter().any(|candidate| !meta.layout.is_held_by(candidate.server))
+            {
+                self.replication.request_repair(chunk, meta.layout.replicas().len(), false);
             }
         }
-        let others = stuck.into_iter().filter(|server| !rest.is_empty() || *server != source);
-        others.collect::<Vec<_>>().into_iter().for_each(|server| self.exclude(chunk, server));
-        if rest.is_empty() && meta.layout.replicas().len() == 1 {
-            self.replication.backfills.want(chunk, 1, true);
-        }
-        Writable::Soon
+    }
+
+    /// Replaces the members that accept no writes. Returns the errors of [`Self::check_disks`].
+    fn leave_read_only(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), Status> {
+        let stuck = match self.replicas().writability(chunk, meta) {
+            Writable::Yes => return Ok(()),
+            Writable::No => return Err(Status::DiskFailed),
+            Writable::Without(stuck) => stuck,
+            Writable::AfterBackfill(others) => {
+                let holders: Vec<ServerNum> = meta.layout.holders().collect();
+                self.cluster.choose(&holders, 1, 1).map_err(|_| Status::DiskFailed)?;
+                if others.is_empty() {
+                    self.replication.backfills.want(chunk, 1, true);
+                }
+                others
+            }
+        };
+        stuck.into_iter().for_each(|server| self.exclude(chunk, server));
+        Err(Status::Recovering)
     }
 
     /// Handles a write that a chunk's primary refused for lack of space. Pending deletions come first, then other servers.
@@ -192,49 +250,51 @@ impl Core {
         let Some(meta) = meta.filter(|meta| meta.layout.replicas().primary() == Some(server)) else {
             return Ok(());
         };
-        if !self.all_serve(chunk, &meta, Some(server)) || self.reclaim_for_write(chunk, &meta, server)? {
+        if !self.replicas().all_serve(chunk, &meta, Some(server))
+            || self.replication.reclaim_for_write(context!(self), chunk, &meta, server)?
+        {
             return Ok(());
         }
         match self.replace_full_primary(chunk, &meta, server) {
             // The move may never finish, and the disk has space again.
             Status::Recovering
-                if self.lacks_space(chunk, server)
+                if self.replicas().lacks_space(chunk, server)
                     && self.replication.backfills.keeps_failing(chunk)
-                    && self.disk_deficit(server).is_none() =>
+                    && self.replicas().disk_deficit(server).is_none() =>
             {
                 Ok(())
             }
-            Status::NoSpace if self.awaits_space_for_takeover(server) => Err(Status::Recovering),
+            Status::NoSpace if self.replication.gc.awaits_space_for_takeover(context!(self), server) => {
+                Err(Status::Recovering)
+            }
             status => Err(status),
         }
     }
 
-    /// Excludes a full primary if other servers or disks have spare space, and returns the writer's status.
-    /// If fewer than two replicas would remain, the replica is copied first.
+    /// Replaces a full primary if other servers or disks have spare space, and returns the writer's status.
     fn replace_full_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> Status {
-        let others: Vec<ServerNum> =
-            meta.layout.replicas().iter().filter(|member| *member != server).collect();
-        let with_spare_space = placement::with_spare_space(self.cluster.candidates());
-        let is_replaced = with_spare_space.iter().any(|server| !others.contains(server));
-        if !is_replaced && !others.iter().all(|other| with_spare_space.contains(other)) {
-            return Status::NoSpace;
-        }
-        if others.len() >= REPLICAS_KEPT.min(self.state.goal_of(meta)) {
-            log::info!(chunk:%, server:%; "the primary's disk is full; excluding its replica");
-            self.exclude_full(chunk, server);
-            return Status::Recovering;
-        }
-        if with_spare_space.iter().any(|server| !meta.layout.replicas().contains(*server))
-            && !self.is_read_only(chunk, server)
-            && let Some(incarnation) = self.cluster.servers().get(server).map(|live| live.incarnation)
-        {
-            if !self.lacks_space(chunk, server) {
-                log::info!(chunk:%, server:%; "the primary's disk is full; moving its replica");
+        match self.replicas().full_primary_remedy(chunk, meta, server) {
+            Remedy::None => return Status::NoSpace,
+            Remedy::Exclude => {
+                log::info!(chunk:%, server:%; "the primary's disk is full; excluding its replica");
+                self.exclude_full(chunk, server);
+                return Status::Recovering;
             }
-            self.record_refusal(chunk, server, (incarnation, Refusal::Growth(self.now.mono)));
+            Remedy::Move(incarnation) => {
+                if !self.replicas().lacks_space(chunk, server) {
+                    log::info!(chunk:%, server:%; "the primary's disk is full; moving its replica");
+                }
+                self.replication.read_only.record_refusal(
+                    &self.state,
+                    chunk,
+                    server,
+                    (incarnation, Refusal::Growth(self.now.mono)),
+                );
+            }
+            Remedy::Repair => {}
         }
         // A replica that is expected back from maintenance is not re-replicated, so the writer would wait in vain.
-        let lacks_one = self.effective_replicas(chunk, meta) < self.state.goal_of(meta);
+        let lacks_one = self.replicas().effective_replicas(chunk, meta) < self.state.goal_of(meta);
         if lacks_one && self.repair_on_demand(chunk, meta) == Status::Recovering {
             return Status::Recovering;
         }
@@ -247,29 +307,11 @@ impl Core {
     /// # Errors
     /// `Recovering` while read-only members are being replaced, `DiskFailed` if there is no replacement.
     pub(crate) fn check_disks(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), Status> {
-        let read_only = meta.layout.replicas().iter().any(|server| self.is_read_only(chunk, server));
+        let read_only =
+            meta.layout.replicas().iter().any(|server| self.replicas().is_read_only(chunk, server));
         if meta.is_coded() || (!read_only && self.replication.damage.is_empty() && meta.is_active()) {
             return Ok(());
         }
-        match self.leave_read_only(chunk, meta) {
-            Writable::Yes => Ok(()),
-            Writable::Soon => Err(Status::Recovering),
-            Writable::No => Err(Status::DiskFailed),
-        }
-    }
-
-    /// Returns whether all members are present and all their replicas have failed, so that waiting is useless.
-    pub(crate) fn is_failed_everywhere(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let known = !self.replication.damage.is_empty() || !meta.is_active();
-        known
-            && !meta.layout.replicas().is_empty()
-            && meta.layout.replicas().iter().all(|server| self.has_failed(chunk, meta, server))
-    }
-
-    pub(crate) fn has_failed(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
-        let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else {
-            return false;
-        };
-        self.fault(chunk, meta, at, server) == Some(ReplicaFault::Failed)
+        self.leave_read_only(chunk, meta)
     }
 }

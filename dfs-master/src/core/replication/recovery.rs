@@ -19,12 +19,13 @@ mod equality;
 mod outdated;
 mod parked;
 mod member_state;
+mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::admin::ConflictId;
 use dfs_proto::control::{COMMAND_BATCH, Fence, FenceAnswer, FenceChunk, Fenced, OpRecord, ReplicaClass};
-use dfs_proto::ids::{BootId, ChunkId, ChunkVersion, LogIndex, Seq, ServerNum};
+use dfs_proto::ids::{BootId, ChunkId, ChunkVersion, Generation, LogIndex, Seq, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -33,10 +34,12 @@ use self::base::{Base, choose, most_identical};
 use self::contents::Contents;
 use self::parked::Parked;
 use super::fragments::PieceFault;
+use super::{Context, Replication, context};
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::dispatch::continuations::PendingCall;
+use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Activation, Command};
 use crate::core::state::comparison::Dispute;
@@ -51,10 +54,13 @@ const BACKGROUND_JOBS_MAX: usize = 2048;
 /// of the new process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Process {
-    server: ServerNum,
+    pub(super) server: ServerNum,
     boot: BootId,
     incarnation: Incarnation,
 }
+
+/// The chunks to fence on each server, with their new versions.
+type Fences = BTreeMap<ServerNum, Vec<(ChunkId, ChunkVersion)>>;
 
 /// The progress of fencing a chunk's members.
 #[derive(Clone, Debug)]
@@ -199,6 +205,167 @@ impl Recovery {
         let excluded = self.excluded.get(&chunk).into_iter().flatten();
         excluded.filter(|(_, is_full)| !**is_full).map(|(server, _)| *server).collect()
     }
+
+    fn fencing_at(&mut self, id: ConflictId) -> Option<&mut Fencing> {
+        self.jobs
+            .get_mut(&id.chunk)
+            .and_then(Phase::fencing_mut)
+            .filter(|fencing| fencing.version == id.version)
+    }
+
+    /// Returns the new versions of the next batch of starting recoveries, without the chunks that were deleted.
+    fn next_versions(&self, state: &State, generation: Generation) -> Vec<(ChunkId, ChunkVersion)> {
+        let versioned = self.starting.iter().take(COMMAND_BATCH).filter_map(|chunk| {
+            let fence = state.chunks.get(*chunk)?.fence();
+            Some((*chunk, if planted!(SameVersion) { fence } else { fence.raised(generation) }))
+        });
+        versioned.collect()
+    }
+
+    /// Dequeues the batch for which [`Self::next_versions`] has returned `chunks`.
+    fn versions_proposed(&mut self, chunks: Vec<(ChunkId, ChunkVersion)>) {
+        for chunk in std::iter::from_fn(|| self.starting.pop_first()).take(COMMAND_BATCH) {
+            self.jobs.remove(&chunk);
+        }
+        self.jobs.extend(chunks.into_iter().map(|(chunk, version)| (chunk, Phase::Logged(version))));
+    }
+
+    /// Advances the recovery that has proposed `version`, which record `index` holds. Returns whether there is one.
+    fn begin_fencing(&mut self, chunk: ChunkId, version: ChunkVersion, index: LogIndex, now: Micros) -> bool {
+        let job = self.jobs.get_mut(&chunk);
+        let Some(phase) = job.filter(|phase| matches!(phase, Phase::Logged(logged) if *logged == version))
+        else {
+            return false;
+        };
+        *phase = Phase::Fencing(Fencing {
+            version,
+            index,
+            since: now,
+            outstanding: BTreeSet::new(),
+            replies: BTreeMap::new(),
+            stalled: BTreeMap::new(),
+            synced: None,
+            contents: Contents::default(),
+        });
+        true
+    }
+
+    /// Marks the fences that are due as outstanding. Returns them, and the last record that they depend on.
+    fn take_fences(&mut self, cx: &Context<'_>, chunks: &[ChunkId]) -> (Fences, LogIndex) {
+        let mut by_server = Fences::new();
+        let mut index = LogIndex(0);
+        for chunk in chunks {
+            let Some(meta) = cx.state.chunks.get(*chunk) else { continue };
+            let Some(Phase::Fencing(fencing)) = self.jobs.get_mut(chunk) else {
+                continue;
+            };
+            for server in meta.layout.replicas().iter() {
+                let live = cx.cluster.servers().get(server);
+                let reachable = live.is_some_and(|live| live.is_reachable() && live.boot.is_some());
+                if reachable && !fencing.replies.contains_key(&server) && fencing.outstanding.insert(server) {
+                    by_server.entry(server).or_default().push((*chunk, fencing.version));
+                    index = index.max(fencing.index);
+                }
+            }
+        }
+        (by_server, index)
+    }
+
+    /// Drops replies from earlier incarnations, which say nothing about the current one.
+    fn drop_old_replies(&mut self, cx: &Context<'_>, chunk: ChunkId) {
+        let Some(Phase::Fencing(fencing)) = self.jobs.get_mut(&chunk) else { return };
+        let servers = cx.cluster.servers();
+        let current = |process: &Process| {
+            servers.get(process.server).is_some_and(|live| live.incarnation == process.incarnation)
+        };
+        fencing.replies.retain(|_, (process, _)| current(process));
+    }
+
+    /// Returns the recoveries that wait for fences, after dropping what they know of earlier processes.
+    fn waiting_jobs(&mut self, cx: &Context<'_>) -> Vec<ChunkId> {
+        let mut waiting = self.parked.next_jobs();
+        let mut orphaned = Vec::new();
+        for (chunk, phase) in &self.jobs {
+            match phase {
+                Phase::Fencing(_) if self.parked.has_job(*chunk) => {}
+                Phase::Fencing(_) => waiting.push(*chunk),
+                Phase::Reconciling { base, .. } if cx.process(base.server) != Some(*base) => {
+                    orphaned.push(*chunk)
+                }
+                Phase::Starting
+                | Phase::Logged(_)
+                | Phase::Reconciling { .. }
+                | Phase::Dismissing(_)
+                | Phase::Activating(_) => {}
+            }
+        }
+        for chunk in orphaned {
+            // The base's process has exited. Do not wait for the call's deadline.
+            if let Some(Phase::Reconciling { fencing, .. }) = self.jobs.remove(&chunk) {
+                self.jobs.insert(chunk, Phase::Fencing(fencing));
+                waiting.push(chunk);
+            }
+        }
+        for chunk in &waiting {
+            self.drop_old_replies(cx, *chunk);
+        }
+        waiting
+    }
+}
+
+impl Context<'_> {
+    /// Returns the server's current process.
+    pub(super) fn process(&self, server: ServerNum) -> Option<Process> {
+        let live = self.cluster.servers().get(server)?;
+        Some(Process { server, boot: live.boot?, incarnation: live.incarnation })
+    }
+}
+
+impl Replication {
+    /// Restarts the recovery of a chunk whose members have changed, and discards all earlier replies.
+    pub(crate) fn restart_recovery(&mut self, chunk: ChunkId) {
+        self.recovery.remove_chunk(chunk);
+        self.recovery.start(chunk);
+    }
+
+    /// Records a member's reply to a fence, or its absence. Returns whether the recovery still awaited it.
+    fn record_fence_reply(
+        &mut self,
+        cx: &Context<'_>,
+        process: Process,
+        id: ConflictId,
+        reply: Option<FenceAnswer>,
+    ) -> bool {
+        let Some(fencing) = self.recovery.fencing_at(id) else { return false };
+        let server = process.server;
+        fencing.outstanding.remove(&server);
+        let reply = reply.filter(|_| cx.process(server) == Some(process));
+        // The server fenced the chunk in memory before it began to wait for its disk.
+        if let Some(FenceAnswer::Refused(Status::Deadline | Status::NoSpace)) = reply {
+            fencing.stalled.insert(server, process);
+        }
+        let Some(mut reply) = reply.filter(is_final) else { return true };
+        if let FenceAnswer::Holds(state) = &mut reply
+            && cx.cluster.servers().get(server).is_some_and(|live| live.is_restored)
+            && state.class == ReplicaClass::Restarted
+        {
+            // The kernel is the same, but the restored disk has lost data.
+            state.class = ReplicaClass::Rebooted;
+        }
+        let is_lost = match reply {
+            FenceAnswer::Refused(Status::DiskFailed) => true,
+            // A chunk that was never synced may have no file yet, or have lost it in a power cut.
+            FenceAnswer::Missing | FenceAnswer::Refused(Status::NoChunk) => {
+                cx.state.chunks.get(id.chunk).is_some_and(|meta| meta.synced)
+            }
+            FenceAnswer::Holds(_) | FenceAnswer::Refused(_) => false,
+        };
+        fencing.replies.insert(server, (process, reply));
+        if is_lost {
+            self.failures.note_unreadable(id.chunk, server);
+        }
+        true
+    }
 }
 
 impl Core {
@@ -206,23 +373,17 @@ impl Core {
     pub(crate) fn recover_on_demand(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         self.request_reports(chunk, meta);
         if !self.replication.recovery.is_running(chunk)
-            && !self.is_shelved(chunk, meta)
-            && self.needs_recovery(chunk, meta)
-            && self.can_recover(chunk, meta)
+            && !self.replicas().is_shelved(chunk, meta)
+            && self.replicas().needs_recovery(chunk, meta)
+            && self.replicas().can_recover(chunk, meta)
         {
             self.replication.recovery.start(chunk);
         }
     }
 
-    /// Restarts the recovery of a chunk whose members have changed, and discards all earlier replies.
-    pub(crate) fn restart_recovery(&mut self, chunk: ChunkId) {
-        self.replication.recovery.remove_chunk(chunk);
-        self.replication.recovery.start(chunk);
-    }
-
     /// Starts a recovery for a chunk that needs a new version although its members are healthy.
     pub(crate) fn recover_anyway(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        if self.can_recover(chunk, meta) {
+        if self.replicas().can_recover(chunk, meta) {
             self.replication.recovery.start(chunk);
         }
     }
@@ -230,8 +391,8 @@ impl Core {
     /// Starts a recovery that a scan has found necessary, unless too many are running.
     pub(crate) fn recover_in_background(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let has_capacity = self.replication.recovery.background_capacity() > 0;
-        let is_new = !self.replication.recovery.is_running(chunk) && !self.is_shelved(chunk, meta);
-        if has_capacity && is_new && self.can_recover(chunk, meta) {
+        let is_new = !self.replication.recovery.is_running(chunk) && !self.replicas().is_shelved(chunk, meta);
+        if has_capacity && is_new && self.replicas().can_recover(chunk, meta) {
             self.replication.recovery.start(chunk);
         }
     }
@@ -265,30 +426,15 @@ impl Core {
     /// Proposes the pending `Recovering` and `Activate` records.
     pub(crate) fn recovery_pump(&mut self) {
         while !self.replication.recovery.starting.is_empty() {
-            let batch: Vec<ChunkId> =
-                self.replication.recovery.starting.iter().take(COMMAND_BATCH).copied().collect();
-            let generation = self.generation();
-            let versioned = batch.iter().filter_map(|chunk| {
-                let meta = self.state.chunks.get(*chunk)?;
-                let fence = meta.fence();
-                Some((*chunk, if planted!(SameVersion) { fence } else { fence.raised(generation) }))
-            });
-            let chunks: Vec<_> = versioned.collect();
+            let chunks = self.replication.recovery.next_versions(&self.state, self.generation());
             if !self.propose_own(Command::Recovering { chunks: chunks.clone() }) {
                 break;
             }
-            let recovery = &mut self.replication.recovery;
-            for chunk in &batch {
-                recovery.starting.remove(chunk);
-                recovery.jobs.remove(chunk);
-            }
-            for (chunk, version) in chunks {
-                recovery.jobs.insert(chunk, Phase::Logged(version));
-            }
+            self.replication.recovery.versions_proposed(chunks);
         }
         while !self.replication.recovery.decided.is_empty() {
-            let decided = self.replication.recovery.decided.iter().take(COMMAND_BATCH);
-            let chunks: Vec<Activation> = decided.map(|(_, activation)| activation.clone()).collect();
+            let chunks: Vec<Activation> =
+                self.replication.recovery.decided.values().take(COMMAND_BATCH).cloned().collect();
             if !self.propose_own(Command::Activate { chunks: chunks.clone() }) {
                 break;
             }
@@ -300,28 +446,13 @@ impl Core {
 
     /// Handles an applied `Recovering` record by fencing the members.
     pub(crate) fn recovering_applied(&mut self, index: LogIndex, chunks: &[(ChunkId, ChunkVersion)]) {
-        let since = self.now.mono;
         let mut to_fence = Vec::new();
-        for (chunk, version) in chunks {
-            self.learners_lost(*chunk);
-            self.replication.removals.remove_chunk(*chunk);
-            self.replication.finalizer.opened(*chunk, index);
-            let (outstanding, replies, stalled) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-            let fencing = Fencing {
-                version: *version,
-                index,
-                since,
-                outstanding,
-                replies,
-                stalled,
-                synced: None,
-                contents: Contents::default(),
-            };
-            if let Some(phase) = self.replication.recovery.jobs.get_mut(chunk)
-                && matches!(phase, Phase::Logged(logged) if logged == version)
-            {
-                *phase = Phase::Fencing(fencing);
-                to_fence.push(*chunk);
+        for &(chunk, version) in chunks {
+            self.learners_lost(chunk);
+            self.replication.removals.remove_chunk(chunk);
+            self.replication.finalizer.opened(chunk, index);
+            if self.replication.recovery.begin_fencing(chunk, version, index, self.now.mono) {
+                to_fence.push(chunk);
             }
         }
         self.send_fences(&to_fence);
@@ -329,22 +460,7 @@ impl Core {
 
     /// Sends a batched FENCE to every reachable member that has not replied.
     fn send_fences(&mut self, chunks: &[ChunkId]) {
-        let mut by_server: BTreeMap<ServerNum, Vec<(ChunkId, ChunkVersion)>> = BTreeMap::new();
-        let mut index = LogIndex(0);
-        for chunk in chunks {
-            let Some(meta) = self.state.chunks.get(*chunk) else { continue };
-            let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get_mut(chunk) else {
-                continue;
-            };
-            for server in meta.layout.replicas().iter() {
-                let live = self.cluster.servers().get(server);
-                let reachable = live.is_some_and(|live| live.is_reachable() && live.boot.is_some());
-                if reachable && !fencing.replies.contains_key(&server) && fencing.outstanding.insert(server) {
-                    by_server.entry(server).or_default().push((*chunk, fencing.version));
-                    index = index.max(fencing.index);
-                }
-            }
-        }
+        let (by_server, index) = self.replication.recovery.take_fences(context!(self), chunks);
         let term = self.term();
         for (server, all) in by_server {
             for part in all.chunks(COMMAND_BATCH) {
@@ -352,18 +468,12 @@ impl Core {
                     chunk: *chunk,
                     version: *version,
                 };
-                let Some(process) = self.process(server) else { continue };
+                let Some(process) = self.replicas().process(server) else { continue };
                 let request = Fence { term, chunks: part.iter().map(fence).collect() };
                 let pending_call = PendingCall::Fence { process, chunks: part.to_vec() };
                 self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, index);
             }
         }
-    }
-
-    /// Returns the server's current process.
-    pub(super) fn process(&self, server: ServerNum) -> Option<Process> {
-        let live = self.cluster.servers().get(server)?;
-        Some(Process { server, boot: live.boot?, incarnation: live.incarnation })
     }
 
     /// Handles the reply to a FENCE, or its failure.
@@ -373,77 +483,23 @@ impl Core {
         chunks: &[(ChunkId, ChunkVersion)],
         result: Result<Fenced, Status>,
     ) {
-        let server = process.server;
-        let current = self.process(server) == Some(process);
-        let is_restored = self.cluster.servers().get(server).is_some_and(|live| live.is_restored);
         let mut replies = result.map(|fenced| fenced.answers).unwrap_or_default().into_iter();
-        for (chunk, version) in chunks {
-            let reply = replies.next();
-            let job = self.replication.recovery.jobs.get_mut(chunk);
-            let Some(fencing) = job.and_then(Phase::fencing_mut) else { continue };
-            if fencing.version != *version {
-                continue;
+        for &(chunk, version) in chunks {
+            if self.replication.record_fence_reply(
+                context!(self),
+                process,
+                ConflictId { chunk, version },
+                replies.next(),
+            ) {
+                self.decide(chunk);
             }
-            fencing.outstanding.remove(&server);
-            let reply = reply.filter(|_| current);
-            // The server fenced the chunk in memory before it began to wait for its disk.
-            if let Some(FenceAnswer::Refused(Status::Deadline | Status::NoSpace)) = reply {
-                fencing.stalled.insert(server, process);
-            }
-            if let Some(mut reply) = reply.filter(is_final) {
-                if let FenceAnswer::Holds(state) = &mut reply
-                    && is_restored
-                    && state.class == ReplicaClass::Restarted
-                {
-                    // The kernel is the same, but the restored disk has lost data.
-                    state.class = ReplicaClass::Rebooted;
-                }
-                let is_lost = match reply {
-                    FenceAnswer::Refused(Status::DiskFailed) => true,
-                    // A chunk that was never synced may have no file yet, or have lost it in a power cut.
-                    FenceAnswer::Missing | FenceAnswer::Refused(Status::NoChunk) => {
-                        self.state.chunks.get(*chunk).is_some_and(|meta| meta.synced)
-                    }
-                    FenceAnswer::Holds(_) | FenceAnswer::Refused(_) => false,
-                };
-                fencing.replies.insert(server, (process, reply));
-                if is_lost {
-                    self.note_failure(*chunk, server);
-                }
-            }
-            self.decide(*chunk);
         }
     }
 
     /// Repeats unanswered fences, and advances the recoveries that have enough replies.
     pub(crate) fn recovery_tick(&mut self) {
         self.report_failures();
-        let mut waiting = self.replication.recovery.parked.next_jobs();
-        let mut orphaned = Vec::new();
-        for (chunk, phase) in &self.replication.recovery.jobs {
-            match phase {
-                Phase::Fencing(_) if self.replication.recovery.parked.has_job(*chunk) => {}
-                Phase::Fencing(_) => waiting.push(*chunk),
-                Phase::Reconciling { base, .. } if self.process(base.server) != Some(*base) => {
-                    orphaned.push(*chunk)
-                }
-                Phase::Starting
-                | Phase::Logged(_)
-                | Phase::Reconciling { .. }
-                | Phase::Dismissing(_)
-                | Phase::Activating(_) => {}
-            }
-        }
-        for chunk in orphaned {
-            // The base's process has exited. Do not wait for the call's deadline.
-            if let Some(Phase::Reconciling { fencing, .. }) = self.replication.recovery.jobs.remove(&chunk) {
-                self.replication.recovery.jobs.insert(chunk, Phase::Fencing(fencing));
-                waiting.push(chunk);
-            }
-        }
-        for chunk in &waiting {
-            self.drop_old_replies(*chunk);
-        }
+        let waiting = self.replication.recovery.waiting_jobs(context!(self));
         self.send_fences(&waiting);
         waiting.iter().for_each(|chunk| self.decide(*chunk));
         let excluded: Vec<ChunkId> = self.replication.recovery.excluded.keys().copied().collect();
@@ -453,16 +509,6 @@ impl Core {
                 None => self.replication.recovery.remove_chunk(chunk),
             }
         }
-    }
-
-    /// Drops replies from earlier incarnations, which say nothing about the current one.
-    fn drop_old_replies(&mut self, chunk: ChunkId) {
-        let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get_mut(&chunk) else { return };
-        let servers = self.cluster.servers();
-        let current = |process: &Process| {
-            servers.get(process.server).is_some_and(|live| live.incarnation == process.incarnation)
-        };
-        fencing.replies.retain(|_, (process, _)| current(process));
     }
 }
 

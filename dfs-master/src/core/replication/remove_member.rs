@@ -17,12 +17,13 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::ReplicaEvent;
 use super::comparison::Compared;
 use super::recovery::Process;
+use super::{Context, ReplicaEvent, ReplicaView, Replication, context};
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
+use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Command, MemberRemoval};
 
@@ -82,77 +83,64 @@ impl Removals {
         let job = Job { server, at, since, requested: None, withdrawn: None, ending: false };
         self.jobs.insert(chunk, job);
     }
+
+    fn mark_requested(&mut self, chunk: ChunkId, process: Process) {
+        self.jobs.entry(chunk).and_modify(|job| job.requested = Some(process));
+    }
+
+    fn mark_ending(&mut self, chunk: ChunkId) {
+        self.jobs.entry(chunk).and_modify(|job| job.ending = true);
+    }
+
+    /// Records a member's reply to a withdrawal. Returns whether a recovery must exclude it instead.
+    fn replied(
+        &mut self,
+        state: &State,
+        process: Process,
+        request: &WithdrawChunk,
+        status: Option<Status>,
+    ) -> bool {
+        let Some((meta, job)) = state.chunks.get(request.chunk).zip(self.jobs.get_mut(&request.chunk)) else {
+            return false;
+        };
+        let current = (meta.version, meta.config.0 + 1) == (request.version, request.config.0);
+        if !current || job.requested != Some(process) {
+            return false;
+        }
+        job.requested = None;
+        match status {
+            Some(Status::Ok) => job.withdrawn = Some(process),
+            // The member has no file on which to refuse writes.
+            Some(Status::NoChunk) => self.remove_chunk(request.chunk),
+            Some(_) | None => {}
+        }
+        status == Some(Status::NoChunk)
+    }
+
+    /// Returns the withdrawals to request from each server.
+    fn due_withdrawals(&self, cx: &Context<'_>) -> BTreeMap<ServerNum, Vec<WithdrawChunk>> {
+        let mut by_server: BTreeMap<ServerNum, Vec<WithdrawChunk>> = BTreeMap::new();
+        for (chunk, job) in &self.jobs {
+            let waits = !cx.has_withdrawn(job) && job.requested.is_none() && !job.ending;
+            let meta = cx.state.chunks.get(*chunk).filter(|meta| waits && meta.leaving == Some(job.server));
+            if let Some(meta) = meta {
+                let config = ConfigNum(meta.config.0 + 1);
+                let withdrawal = WithdrawChunk { chunk: *chunk, version: meta.version, config };
+                by_server.entry(job.server).or_default().push(withdrawal);
+            }
+        }
+        by_server
+    }
 }
 
-impl Core {
-    /// Removes a member that a scan has selected. Requires that all members serve.
-    pub(crate) fn remove_member(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
-        if self.removal_awaits_comparison(chunk, meta) {
-            return;
-        }
-        if meta.layout.replicas().primary() == Some(server) {
-            // Only the primary knows the writes that it has numbered, so removing it takes a recovery.
-            self.recover_in_background(chunk, meta);
-        } else {
-            self.replication.removals.want(chunk, server);
-        }
+impl Context<'_> {
+    /// Returns whether the server's current process has stopped serving the chunk.
+    fn has_withdrawn(&self, job: &Job) -> bool {
+        job.withdrawn.is_some() && job.withdrawn == self.process(job.server)
     }
+}
 
-    /// Returns whether the chunk must keep its replicas until they have been compared.
-    pub(super) fn removal_awaits_comparison(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        match self.demand_first_comparison(chunk, meta) {
-            Compared::Equal => false,
-            Compared::Pending => true,
-            Compared::Failed => !self.has_refusing_disk(chunk, meta),
-        }
-    }
-
-    /// Takes over a removal that a previous leader began.
-    pub(crate) fn adopt_removal(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        self.replication.removals.begin(chunk, meta, self.now.mono);
-    }
-
-    pub(crate) fn removal_tick(&mut self) {
-        self.begin_removals();
-        self.send_withdraws();
-        self.end_removals();
-    }
-
-    fn begin_removals(&mut self) {
-        let capacity = JOBS_MAX.saturating_sub(self.replication.removals.jobs.len());
-        let wanted = std::mem::take(&mut self.replication.removals.wanted);
-        let mut leaving = Vec::new();
-        for (chunk, server) in wanted {
-            if let Some(meta) = self.state.chunks.get(chunk).filter(ChunkMeta::is_coded) {
-                if self.health_of(chunk, &meta).is_some_and(|health| health.is_whole())
-                    && meta.layout.replicas().contains(server)
-                {
-                    self.drop_replicas(chunk, &meta, &[server]);
-                }
-                continue;
-            }
-            if self.state.chunks.get(chunk).is_some_and(|meta| self.removal_awaits_comparison(chunk, &meta)) {
-                continue;
-            }
-            match self.removal(chunk, server).filter(|_| !self.is_busy(chunk)) {
-                Some(removal) if leaving.len() < capacity => leaving.push(removal),
-                // Usually the other members have not received the last change yet.
-                None if self.replication.intents.lowering(chunk) == Some(server) => {
-                    self.replication.removals.want(chunk, server)
-                }
-                // A later pass of the scan finds the others again.
-                Some(_) | None => {}
-            }
-        }
-        if !leaving.is_empty() {
-            self.propose_own(Command::BeginRemovals { leaving });
-        }
-    }
-
-    fn is_busy(&self, chunk: ChunkId) -> bool {
-        self.replication.recovery.is_running(chunk) || self.replication.backfills.is_running(chunk)
-    }
-
+impl ReplicaView<'_> {
     /// Returns the record for removing a member, if the others meet the goal and all serve.
     fn removal(&self, chunk: ChunkId, server: ServerNum) -> Option<MemberRemoval> {
         let meta = self.state.chunks.get(chunk).filter(ChunkMeta::is_active)?;
@@ -162,83 +150,8 @@ impl Core {
         is_safe.then_some(MemberRemoval { chunk, version, config, server })
     }
 
-    /// Handles an applied `BeginRemovals` record.
-    pub(crate) fn leave_applied(&mut self, leaving: &[MemberRemoval]) {
-        for MemberRemoval { chunk, server, .. } in leaving {
-            let meta = self.state.chunks.get(*chunk);
-            if let Some(meta) = meta.filter(|meta| meta.leaving == Some(*server)) {
-                // A finalization in progress would wait for the removed member.
-                self.cancel_finalize(*chunk);
-                self.replication.removals.begin(*chunk, &meta, self.now.mono);
-            }
-        }
-        self.send_withdraws();
-    }
-
-    fn send_withdraws(&mut self) {
-        let mut by_server: BTreeMap<ServerNum, Vec<WithdrawChunk>> = BTreeMap::new();
-        for (chunk, job) in &self.replication.removals.jobs {
-            let waits = !self.has_withdrawn(job) && job.requested.is_none() && !job.ending;
-            let meta = self.state.chunks.get(*chunk).filter(|meta| waits && meta.leaving == Some(job.server));
-            if let Some(meta) = meta {
-                let config = ConfigNum(meta.config.0 + 1);
-                let withdrawal = WithdrawChunk { chunk: *chunk, version: meta.version, config };
-                by_server.entry(job.server).or_default().push(withdrawal);
-            }
-        }
-        let term = self.term();
-        for (server, all) in by_server {
-            let Some(process) = self.process(server) else { continue };
-            for part in all.chunks(COMMAND_BATCH) {
-                let request = Withdraw { term, chunks: part.to_vec() };
-                let pending_call = PendingCall::Withdraw { process, chunks: part.to_vec() };
-                if self.call(server, &request, pending_call, CALL_DEADLINE_MS, self.state.applied) {
-                    for withdrawal in part {
-                        if let Some(job) = self.replication.removals.jobs.get_mut(&withdrawal.chunk) {
-                            job.requested = Some(process);
-                        }
-                    }
-                }
-            }
-        }
-    }
-
-    /// Returns whether the server's current process has stopped serving the chunk.
-    fn has_withdrawn(&self, job: &Job) -> bool {
-        job.withdrawn.is_some() && job.withdrawn == self.process(job.server)
-    }
-
-    /// Handles the reply to a WITHDRAW, or its failure.
-    pub(crate) fn withdrew(
-        &mut self,
-        process: Process,
-        chunks: &[WithdrawChunk],
-        result: Result<Withdrawn, Status>,
-    ) {
-        let results = result.map(|withdrawn| withdrawn.results).unwrap_or_default();
-        for (at, requested) in chunks.iter().enumerate() {
-            let Some(meta) = self.state.chunks.get(requested.chunk) else { continue };
-            let current = (meta.version, meta.config.0 + 1) == (requested.version, requested.config.0);
-            let Some(job) = self.replication.removals.jobs.get_mut(&requested.chunk) else { continue };
-            if !current || job.requested != Some(process) {
-                continue;
-            }
-            job.requested = None;
-            match results.get(at) {
-                Some(Status::Ok) => job.withdrawn = Some(process),
-                // The member has no file on which to refuse writes, so a recovery excludes it.
-                Some(Status::NoChunk) => {
-                    let server = job.server;
-                    self.replication.removals.remove_chunk(requested.chunk);
-                    self.exclude(requested.chunk, server);
-                }
-                Some(_) | None => {}
-            }
-        }
-        self.end_removals();
-    }
-
-    fn end_removals(&mut self) {
+    /// Returns the removals that can be logged as finished, and the chunks whose members are late to withdraw.
+    fn ended_removals(&self) -> (Vec<MemberRemoval>, Vec<(ChunkId, ChunkMeta)>) {
         let now = self.now.mono;
         let mut left = Vec::new();
         let mut late = Vec::new();
@@ -254,15 +167,142 @@ impl Core {
                 None => {}
             }
         }
+        (left, late)
+    }
+}
+
+impl Replication {
+    /// Returns whether the chunk must keep its replicas until they have been compared.
+    pub(super) fn removal_awaits_comparison(
+        &mut self,
+        cx: &Context<'_>,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+    ) -> bool {
+        match self.demand_first_comparison(cx, chunk, meta) {
+            Compared::Equal => false,
+            Compared::Pending => true,
+            Compared::Failed => !self.view(cx).has_refusing_disk(chunk, meta),
+        }
+    }
+
+    /// Takes over a removal that a previous leader began.
+    pub(crate) fn adopt_removal(&mut self, chunk: ChunkId, meta: &ChunkMeta, now: Micros) {
+        self.removals.begin(chunk, meta, now);
+    }
+
+    /// Dequeues the removals that can begin: the replicas of coded chunks, which need no withdrawal, and the others.
+    fn take_wanted_removals(
+        &mut self,
+        cx: &Context<'_>,
+    ) -> (Vec<(ChunkId, ChunkMeta, ServerNum)>, Vec<MemberRemoval>) {
+        let capacity = JOBS_MAX.saturating_sub(self.removals.jobs.len());
+        let (mut of_coded, mut leaving) = (Vec::new(), Vec::new());
+        for (chunk, server) in std::mem::take(&mut self.removals.wanted) {
+            if let Some(meta) = cx.state.chunks.get(chunk).filter(ChunkMeta::is_coded) {
+                if self.view(cx).health_of(chunk, &meta).is_some_and(|health| health.is_whole())
+                    && meta.layout.replicas().contains(server)
+                {
+                    of_coded.push((chunk, meta, server));
+                }
+                continue;
+            }
+            if cx.state.chunks.get(chunk).is_some_and(|meta| self.removal_awaits_comparison(cx, chunk, &meta))
+            {
+                continue;
+            }
+            match self.view(cx).removal(chunk, server).filter(|_| !self.is_reconfiguring(chunk)) {
+                Some(removal) if leaving.len() < capacity => leaving.push(removal),
+                // Usually the other members have not received the last change yet.
+                None if self.intents.lowering(chunk) == Some(server) => self.removals.want(chunk, server),
+                // A later pass of the scan finds the others again.
+                Some(_) | None => {}
+            }
+        }
+        (of_coded, leaving)
+    }
+}
+
+impl Core {
+    /// Removes a member that a scan has selected. Requires that all members serve.
+    pub(crate) fn remove_member(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
+        if self.replication.removal_awaits_comparison(context!(self), chunk, meta) {
+            return;
+        }
+        if meta.layout.replicas().primary() == Some(server) {
+            // Only the primary knows the writes that it has numbered, so removing it takes a recovery.
+            self.recover_in_background(chunk, meta);
+        } else {
+            self.replication.removals.want(chunk, server);
+        }
+    }
+
+    pub(crate) fn removal_tick(&mut self) {
+        self.begin_removals();
+        self.send_withdraws();
+        self.end_removals();
+    }
+
+    fn begin_removals(&mut self) {
+        let (of_coded, leaving) = self.replication.take_wanted_removals(context!(self));
+        for (chunk, meta, server) in of_coded {
+            self.drop_replicas(chunk, &meta, &[server]);
+        }
+        if !leaving.is_empty() {
+            self.propose_own(Command::BeginRemovals { leaving });
+        }
+    }
+
+    /// Handles an applied `BeginRemovals` record.
+    pub(crate) fn leave_applied(&mut self, leaving: &[MemberRemoval]) {
+        for MemberRemoval { chunk, server, .. } in leaving {
+            let meta = self.state.chunks.get(*chunk);
+            if let Some(meta) = meta.filter(|meta| meta.leaving == Some(*server)) {
+                // A finalization in progress would wait for the removed member.
+                self.replication.finalizer.cancel_finalize(*chunk, self.now.mono);
+                self.replication.removals.begin(*chunk, &meta, self.now.mono);
+            }
+        }
+        self.send_withdraws();
+    }
+
+    fn send_withdraws(&mut self) {
+        let term = self.term();
+        for (server, all) in self.replication.removals.due_withdrawals(context!(self)) {
+            let Some(process) = self.replicas().process(server) else { continue };
+            for part in all.chunks(COMMAND_BATCH) {
+                let request = Withdraw { term, chunks: part.to_vec() };
+                let pending_call = PendingCall::Withdraw { process, chunks: part.to_vec() };
+                if self.call(server, &request, pending_call, CALL_DEADLINE_MS, self.state.applied) {
+                    part.iter().for_each(|it| self.replication.removals.mark_requested(it.chunk, process));
+                }
+            }
+        }
+    }
+
+    /// Handles the reply to a WITHDRAW, or its failure.
+    pub(crate) fn withdrew(
+        &mut self,
+        process: Process,
+        chunks: &[WithdrawChunk],
+        result: Result<Withdrawn, Status>,
+    ) {
+        let results = result.map(|withdrawn| withdrawn.results).unwrap_or_default();
+        for (at, requested) in chunks.iter().enumerate() {
+            if self.replication.removals.replied(&self.state, process, requested, results.get(at).copied()) {
+                self.exclude(requested.chunk, process.server);
+            }
+        }
+        self.end_removals();
+    }
+
+    fn end_removals(&mut self) {
+        let (left, late) = self.replicas().ended_removals();
         for (chunk, meta) in late {
             self.recover_anyway(chunk, &meta);
         }
         if !left.is_empty() && self.propose_own(Command::FinishRemovals { left: left.clone() }) {
-            for removal in left {
-                if let Some(job) = self.replication.removals.jobs.get_mut(&removal.chunk) {
-                    job.ending = true;
-                }
-            }
+            left.iter().for_each(|removal| self.replication.removals.mark_ending(removal.chunk));
         }
     }
 
@@ -278,7 +318,7 @@ impl Core {
                 continue;
             };
             self.replication.confirmed.leave(*chunk, meta.layout.replicas(), job.at);
-            let active = self.active_config(*chunk, &meta, Vec::new(), Seq(0));
+            let active = self.replicas().active_config(*chunk, &meta, Vec::new(), Seq(0));
             self.notify_confirmed(index, &active, meta.layout.replicas(), None);
             let (chunk, version, config) = (*chunk, meta.version, meta.config);
             self.cluster.queue_event(*server, index, ServerEvent::NotMember { chunk, version, config });

@@ -3,8 +3,11 @@
 use dfs_proto::admin::Severity;
 use dfs_proto::units::Micros;
 
+use super::backfills::Backfills;
+use super::context;
 use crate::core::Core;
 use crate::core::engine::labels::chunks;
+use crate::core::state::State;
 use crate::core::state::command::LearnerChange;
 
 /// A repair is reported as stalled after this long without a copy.
@@ -12,56 +15,85 @@ const STALL_MS: u64 = 60_000;
 
 /// A repair in progress.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Run {
+struct Run {
     started: Micros,
     /// When a copy last started or finished.
     active: Micros,
     created: u64,
 }
 
-impl Core {
-    /// Notes the copies that repair has started. Those that only move a replica do not count.
-    pub(super) fn observe_repair_backfills(&mut self, learners: &[LearnerChange]) {
-        let mut metas = learners.iter().filter_map(|learner| self.state.chunks.get(learner.chunk));
-        if !metas.any(|meta| meta.layout.is_below(self.state.goal_of(&meta))) {
-            return;
+/// The repair in progress, if there is one.
+#[derive(Debug, Default)]
+pub(super) struct RepairRun(Option<Run>);
+
+impl RepairRun {
+    /// Notes the copies that repair has started, and returns whether they begin a run. Moves of a replica do not count.
+    fn backfills_started(&mut self, state: &State, learners: &[LearnerChange], now: Micros) -> bool {
+        let mut metas = learners.iter().filter_map(|learner| state.chunks.get(learner.chunk));
+        if !metas.any(|meta| meta.layout.is_below(state.goal_of(&meta))) {
+            return false;
         }
-        let now = self.now.mono;
-        if let Some(run) = &mut self.replication.repair_run {
-            run.active = now;
-            return;
-        }
-        self.replication.repair_run = Some(Run { started: now, active: now, created: 0 });
-        let below = chunks(self.cluster.census().below_goal_so_far().max(1));
-        self.event(Severity::Info, "repair-started", &format!("repair started: at least {below} below goal"));
+        let is_new = self.0.is_none();
+        self.0.get_or_insert(Run { started: now, active: now, created: 0 }).active = now;
+        is_new
     }
 
-    pub(super) fn observe_repaired_replica(&mut self) {
-        if let Some(run) = &mut self.replication.repair_run {
-            (run.active, run.created) = (self.now.mono, run.created + 1);
+    pub(super) fn replica_created(&mut self, now: Micros) {
+        if let Some(run) = &mut self.0 {
+            (run.active, run.created) = (now, run.created + 1);
+        }
+    }
+
+    /// Ends a run that has finished or stalled, and returns its event. A scan that began at `began` found `below` chunks.
+    fn end(
+        &mut self,
+        began: Micros,
+        below: u64,
+        backfills: &Backfills,
+    ) -> Option<(Severity, &'static str, String)> {
+        let Run { started, active, created } = self.0?;
+        let event = if below == 0 && began > started {
+            let seconds = active.ms_since(started).div_ceil(1000);
+            (
+                Severity::Info,
+                "repair-finished",
+                format!("repair finished in {seconds} s; replicas created: {created}"),
+            )
+        } else if began.ms_since(active) >= STALL_MS && backfills.count_by_target().is_empty() {
+            let message = format!(
+                "repair stalled with {} below goal; check `dfs server list` and `dfs damaged`",
+                chunks(below)
+            );
+            (Severity::Warning, "repair-stalled", message)
+        } else {
+            return None;
+        };
+        self.0 = None;
+        Some(event)
+    }
+}
+
+impl Core {
+    /// Reports the start of a repair, if these learners begin one.
+    pub(super) fn observe_repair_backfills(&mut self, learners: &[LearnerChange]) {
+        if self.replication.repair_run.backfills_started(&self.state, learners, self.now.mono) {
+            let below = chunks(self.cluster.census().below_goal_so_far().max(1));
+            self.event(
+                Severity::Info,
+                "repair-started",
+                &format!("repair started: at least {below} below goal"),
+            );
         }
     }
 
     /// Reports the end of a repair after a chunk scan that began at `began`.
     pub(crate) fn observe_repair_end(&mut self, began: Micros) {
-        self.drop_repaired_failures();
-        let Some(Run { started, active, created }) = self.replication.repair_run else { return };
+        self.replication.drop_repaired_failures(context!(self));
         let below = self.cluster.census().counts().below_goal;
-        if below == 0 && began > started {
-            let seconds = active.ms_since(started).div_ceil(1000);
-            let message = format!("repair finished in {seconds} s; replicas created: {created}");
-            self.event(Severity::Info, "repair-finished", &message);
-        } else if began.ms_since(active) >= STALL_MS
-            && self.replication.backfills.count_by_target().is_empty()
+        if let Some((severity, kind, message)) =
+            self.replication.repair_run.end(began, below, &self.replication.backfills)
         {
-            let message = format!(
-                "repair stalled with {} below goal; check `dfs server list` and `dfs damaged`",
-                chunks(below)
-            );
-            self.event(Severity::Warning, "repair-stalled", &message);
-        } else {
-            return;
+            self.event(severity, kind, &message);
         }
-        self.replication.repair_run = None;
     }
 }

@@ -10,6 +10,7 @@ use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 use dfs_proto::status::Status;
 
 use super::recovery::MemberState;
+use super::{ReplicaView, Replication};
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::cluster::liveness::{Incarnation, Inventory};
@@ -36,9 +37,27 @@ impl Reports {
         self.requested.remove(&server);
         self.unsent.remove(&server);
     }
+
+    /// Queues a request, unless it was made before or too many were.
+    fn request_once(&mut self, server: ServerNum, chunk: ChunkId) {
+        let requested = self.requested.entry(server).or_default();
+        if requested.len() < REQUESTED_MAX && !requested.contains_key(&chunk) {
+            requested.insert(chunk, false);
+            self.unsent.entry(server).or_default().push(chunk);
+        }
+    }
+
+    /// Records a reply, or a failure after which the chunks may be requested again. Returns whether it is still awaited.
+    fn replied(&mut self, server: ServerNum, chunks: &[ChunkId], is_ok: bool) -> bool {
+        let Some(requested) = self.requested.get_mut(&server) else { return false };
+        for chunk in chunks {
+            _ = if is_ok { requested.insert(*chunk, true) } else { requested.remove(chunk) };
+        }
+        true
+    }
 }
 
-impl super::Replication {
+impl Replication {
     /// Queues a request for a piece of a coded chunk that its server may have although no inventory has confirmed it.
     pub(crate) fn request_report(&mut self, server: ServerNum, id: ChunkId) {
         self.reports.requested.entry(server).or_default();
@@ -46,21 +65,21 @@ impl super::Replication {
     }
 }
 
+impl ReplicaView<'_> {
+    fn awaits_report(&self, id: ChunkId, meta: &ChunkMeta, at: usize, server: ServerNum) -> bool {
+        let live = self.cluster.servers().get(server);
+        live.is_some_and(|live| live.reports_on_demand && live.inventory == Inventory::Awaited)
+            && self.member_state(id, meta, at, server) == MemberState::Waiting
+    }
+}
+
 impl Core {
     /// Queues requests to the members that only their inventory keeps from serving the chunk.
     pub(crate) fn request_reports(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let replicas = meta.layout.replicas().iter().enumerate().map(|(at, server)| (chunk, at, server));
-        for (chunk, at, server) in replicas.chain(meta.layout.fragments().map(|it| (it.id, 0, it.server))) {
-            let live = self.cluster.servers().get(server);
-            if live.is_some_and(|live| live.reports_on_demand && live.inventory == Inventory::Awaited)
-                && self.member_state(chunk, meta, at, server) == MemberState::Waiting
-            {
-                let reports = &mut self.replication.reports;
-                let requested = reports.requested.entry(server).or_default();
-                if requested.len() < REQUESTED_MAX && !requested.contains_key(&chunk) {
-                    requested.insert(chunk, false);
-                    reports.unsent.entry(server).or_default().push(chunk);
-                }
+        for (id, at, server) in replicas.chain(meta.layout.fragments().map(|it| (it.id, 0, it.server))) {
+            if self.replicas().awaits_report(id, meta, at, server) {
+                self.replication.reports.request_once(server, id);
             }
         }
     }
@@ -87,17 +106,10 @@ impl Core {
     ) {
         let is_current =
             self.cluster.servers().get(server).is_some_and(|live| live.incarnation == incarnation);
-        let Some(requested) = self.replication.reports.requested.get_mut(&server).filter(|_| is_current)
-        else {
+        if !is_current || !self.replication.reports.replied(server, chunks, result.is_ok()) {
             return;
-        };
-        let Ok(ReportedReplicas { replicas }) = result else {
-            return chunks.iter().for_each(|chunk| {
-                requested.remove(chunk);
-            });
-        };
-        requested.extend(chunks.iter().map(|chunk| (*chunk, true)));
-        for replica in &replicas {
+        }
+        for replica in result.iter().flat_map(|reported| &reported.replicas) {
             match self.state.chunks.get(replica.chunk) {
                 Some(meta) => self.inventoried(server, replica, &meta),
                 None => _ = self.fragment_inventoried(server, replica),

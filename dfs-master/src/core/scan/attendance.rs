@@ -25,7 +25,7 @@ impl Core {
         let mut found = Attendance { needs_recovery: !meta.is_active(), ..Attendance::default() };
         let mut in_maintenance = false;
         for (at, server) in meta.layout.replicas().iter().enumerate() {
-            match self.member_state(chunk, meta, at, server) {
+            match self.replicas().member_state(chunk, meta, at, server) {
                 MemberState::Serving(_) => found.serving.push(server),
                 MemberState::Waiting => {
                     found.unconfirmed.push(server);
@@ -37,11 +37,20 @@ impl Core {
                 }
                 MemberState::Gone => {
                     found.gone += 1;
-                    if self.is_in_maintenance(server) {
-                        in_maintenance |= self.is_overdue(server);
+                    if self.state.is_in_maintenance(server) {
+                        in_maintenance |= self.cluster.is_absent_for(
+                            &self.state,
+                            server,
+                            self.config.repair_delay_ms,
+                            self.now.mono,
+                        );
                     } else {
-                        found.needs_recovery |=
-                            self.is_overdue(server) && !self.is_awaited_for_comparison(chunk, meta, server);
+                        found.needs_recovery |= self.cluster.is_absent_for(
+                            &self.state,
+                            server,
+                            self.config.repair_delay_ms,
+                            self.now.mono,
+                        ) && !self.is_awaited_for_comparison(chunk, meta, server);
                     }
                 }
             }
@@ -56,14 +65,8 @@ impl Core {
     fn is_awaited_for_comparison(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
         let delay_ms = self.config.repair_delay_ms.saturating_mul(UNCOMPARED_DELAYS);
         !meta.open
-            && self.is_uncompared(chunk, meta)
+            && self.state.is_uncompared(chunk, meta)
             && !self.state.servers.is_draining(server)
             && !self.cluster.servers().is_absent_for(server, delay_ms, self.now.mono)
-    }
-
-    /// Returns whether a server that is gone is no longer expected back.
-    pub(super) fn is_overdue(&self, server: ServerNum) -> bool {
-        self.state.servers.is_draining(server)
-            || self.cluster.servers().is_absent_for(server, self.config.repair_delay_ms, self.now.mono)
     }
 }

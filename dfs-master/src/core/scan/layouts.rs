@@ -17,7 +17,7 @@ impl Core {
         stripe: &Stripe,
         scan: &mut FullPass,
     ) -> Option<Need> {
-        let (health, bytes) = (self.health(chunk, meta, stripe), self.chunk_bytes(meta));
+        let (health, bytes) = (self.replicas().health(chunk, meta, stripe), self.state.chunk_bytes(meta));
         let stored = self.count_chunk(chunk, meta, bytes, &mut scan.counts);
         self.count_layout(meta, stored, health.redundancy(), scan);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
@@ -121,7 +121,7 @@ impl Core {
         for (server, bytes) in meta.layout.pieces(bytes) {
             // A server in maintenance does not count as redundancy.
             let others = |of: &[ServerNum]| {
-                of.iter().filter(|other| **other != server && !self.is_in_maintenance(**other)).count()
+                of.iter().filter(|other| **other != server && !self.state.is_in_maintenance(**other)).count()
             };
             let impact = scan.impact_mut(server);
             impact.bytes += bytes;

@@ -100,7 +100,12 @@ impl Core {
             }
             Liveness::Unresponsive => None,
             Liveness::Gone => {
-                let is_lost = self.is_overdue(server) && !self.is_in_maintenance(server);
+                let is_lost = self.cluster.is_absent_for(
+                    &self.state,
+                    server,
+                    self.config.repair_delay_ms,
+                    self.now.mono,
+                ) && !self.state.is_in_maintenance(server);
                 (is_lost && self.state.chunks.replicas_on(server) > 0).then_some(Cause::Dead)
             }
         }

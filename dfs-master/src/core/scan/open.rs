@@ -37,10 +37,14 @@ impl Core {
             let attendance = self.attendance(*chunk, meta);
             if attendance.needs_recovery {
                 self.recover_in_background(*chunk, meta);
-            } else if attendance.serving.len() == meta.layout.replicas().len() && self.is_idle(*chunk, meta) {
+            } else if attendance.serving.len() == meta.layout.replicas().len()
+                && self.replicas().is_idle(*chunk, meta)
+            {
                 // If the queue is full, the next pass offers the chunk again.
-                is_wanted |=
-                    !self.replication.schedule_finalize(*chunk, now.plus_ms(self.config.close_after_ms));
+                is_wanted |= !self
+                    .replication
+                    .finalizer_mut()
+                    .schedule(*chunk, now.plus_ms(self.config.close_after_ms));
             }
         }
         self.scan.open = OpenPass {

@@ -20,7 +20,7 @@ impl Core {
     pub(crate) fn security_report(&self) -> SecurityReport {
         let security = self.security();
         let settings = security.settings;
-        let mut servers = self.state.servers.iter().filter(|server| !self.is_gone(server.num));
+        let mut servers = self.state.servers.iter().filter(|server| !self.replicas().is_gone(server.num));
         SecurityReport {
             mode: settings.mode,
             data_path: settings.data_path,
@@ -53,7 +53,7 @@ impl Core {
         let servers = state
             .servers
             .iter()
-            .filter(|it| !self.is_gone(it.num) && state.security.owner_of(it.info.id).is_none());
+            .filter(|it| !self.replicas().is_gone(it.num) && state.security.owner_of(it.info.id).is_none());
         let clients = state.sessions.iter().filter(|(id, _)| !state.session_owners.contains_key(id));
         let mut all = (masters.into_iter())
             .chain(servers.map(|server| format!("chunk server {}", self.server_label(server.num))))

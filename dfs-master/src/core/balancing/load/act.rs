@@ -7,6 +7,7 @@ use dfs_proto::meta::LocationsChanged;
 
 use crate::core::Core;
 use crate::core::replication::comparison::Compared;
+use crate::core::replication::context;
 use crate::core::state::chunks::ChunkMeta;
 
 impl Core {
@@ -26,7 +27,7 @@ impl Core {
                 meta.layout.replicas().len()
             );
             self.balancing.load.history.add(chunk, self.now.wall, what);
-            self.replication.mark_surplus(server, chunk);
+            self.replication.gc_mut().surplus(server, chunk);
         }
         self.push_location(chunk, meta);
         self.continue_shed(chunk, meta);
@@ -71,7 +72,7 @@ impl Core {
         if meta.layout.replicas().len() != self.state.goal_of(meta) || !self.replication.end_shed(chunk) {
             return;
         }
-        left.iter().for_each(|server| self.replication.mark_surplus(*server, chunk));
+        left.iter().for_each(|server| self.replication.gc_mut().surplus(*server, chunk));
         let what = format!("removed the surplus replicas, now {}", meta.layout.replicas().len());
         self.balancing.load.history.add(chunk, self.now.wall, what);
         self.push_location(chunk, meta);
@@ -94,8 +95,8 @@ impl Core {
     /// Returns whether surplus replicas remain from a higher goal, a move or a drain, possibly under another leader.
     pub(crate) fn is_left_over(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let is_moving = || {
-            self.moved_off(chunk, meta).is_some()
-                || meta.layout.replicas().iter().any(|member| self.should_leave(chunk, member))
+            self.replication.intents().moved_off(chunk, meta).is_some()
+                || meta.layout.replicas().iter().any(|member| self.replicas().should_leave(chunk, member))
         };
         let for_load = self.state.hot_chunks.contains(&chunk);
         !for_load && !self.replication.intents().is_shed(chunk) && !is_moving()
@@ -126,11 +127,11 @@ impl Core {
                 continue;
             }
             // A later pass finds a chunk that cannot be shed now.
-            if !self.all_serve(*chunk, &meta, None) || self.replication.intents().is_shed(*chunk) {
+            if !self.replicas().all_serve(*chunk, &meta, None) || self.replication.intents().is_shed(*chunk) {
                 continue;
             }
             // Fewer replicas may have no majority.
-            match self.demand_comparison(*chunk, &meta) {
+            match self.replication.demand_comparison(context!(self), *chunk, &meta) {
                 Compared::Equal => {}
                 Compared::Failed => continue,
                 Compared::Pending => {
@@ -185,8 +186,13 @@ impl Core {
         if !meta.layout.is_above(self.state.goal_of(meta)) {
             return None;
         }
-        let drained = meta.layout.replicas().iter().filter(|server| self.should_leave(chunk, *server)).last();
-        let moved = || self.moved_off(chunk, meta);
+        let drained = meta
+            .layout
+            .replicas()
+            .iter()
+            .filter(|server| self.replicas().should_leave(chunk, *server))
+            .last();
+        let moved = || self.replication.intents().moved_off(chunk, meta);
         drained.or_else(moved).or_else(|| self.removal_for_load(chunk, meta))
     }
 }

@@ -109,7 +109,7 @@ impl Core {
 
     /// Returns whether the readers overload the chunk's servers, and have most of their first pass ahead.
     fn is_crowded(&self, chunk: ChunkId, meta: &ChunkMeta, sign: Sign) -> bool {
-        let (bytes, replicas) = (self.chunk_bytes(meta), meta.layout.replicas().len());
+        let (bytes, replicas) = (self.state.chunk_bytes(meta), meta.layout.replicas().len());
         let Some(live) = self.cluster.servers().get(sign.server) else { return false };
         // The first report can cover only the start of the crowd, and precedes the measurement of the link.
         let is_busy = live.load.utilisation_unknown || read_utilisation(&live.load, None) > BUSY_PERMILLE;
@@ -123,22 +123,22 @@ impl Core {
             && !meta.layout.is_below(self.state.goal_of(meta))
             && meta.layout.holders().all(|server| self.supports_lanes(server))
             && self.under_way(chunk, meta).is_none()
-            && self.all_serve(chunk, meta, None)
+            && self.replicas().all_serve(chunk, meta, None)
     }
 
     fn supports_lanes(&self, server: ServerNum) -> bool {
         // A learner of release 0.4.0 would serve stale blocks that have the right CRC.
         self.cluster.servers().get(server).is_some_and(|live| live.features.has(ServerFeatures::LANES))
-            && self.compares_contents(server)
+            && self.cluster.compares_contents(server)
     }
 
     fn open_lanes(&mut self, chunk: ChunkId, meta: &ChunkMeta, readers: usize) {
-        let (now, bytes) = (self.now.mono, self.chunk_bytes(meta));
+        let (now, bytes) = (self.now.mono, self.state.chunk_bytes(meta));
         let windows = usize::try_from(bytes.div_ceil(IO_MAX.into())).unwrap_or(usize::MAX);
         let Some(learners) = self.lane_targets(chunk, meta, readers, windows) else { return };
         if meta.open {
             // A later report finds it finalized.
-            return self.finalize_now(self.is_idle(chunk, meta).then_some(chunk));
+            return self.finalize_now(self.replicas().is_idle(chunk, meta).then_some(chunk));
         }
         let lanes = windows.min(learners.len() + meta.layout.replicas().len());
         let Some(lanes) = u8::try_from(lanes).ok().and_then(NonZeroU8::new) else { return };
@@ -184,7 +184,7 @@ impl Core {
         readers: usize,
         most: usize,
     ) -> Option<Vec<ServerNum>> {
-        let (holders, bytes) = (meta.layout.replicas().as_slice(), self.chunk_bytes(meta));
+        let (holders, bytes) = (meta.layout.replicas().as_slice(), self.state.chunk_bytes(meta));
         let first = ChunkIndex(meta.index.0.saturating_sub(CHUNKS_BEFORE));
         let near =
             self.state.ns.chunks(meta.ino, first, CHUNKS_BEFORE + 1 + CHUNKS_AFTER).unwrap_or_default();
@@ -222,7 +222,7 @@ impl Core {
             let is_hot = it.memory.hot_ms(now) >= self.state.policy.raise_after_ms.max(1);
             let may_raise =
                 it.memory.cooldown_left_ms(Direction::Up, self.state.policy.cooldown_ms, now) == 0;
-            is_hot && may_raise && it.pass.remaining(self.chunk_bytes(&meta)).is_none()
+            is_hot && may_raise && it.pass.remaining(self.state.chunk_bytes(&meta)).is_none()
         });
         let raise = self.balancing.load.raises.get_mut(&chunk);
         let Some(crowd) = raise.and_then(|raise| raise.crowd.as_mut()) else { return Ok(()) };
@@ -263,7 +263,7 @@ impl Core {
             "raise: the readers have stayed, so the partial copies are completed".to_owned(),
         );
         for (replicas, target) in (meta.layout.replicas().len()..).zip(targets).skip(1) {
-            if replicas >= wanted || !self.afford_copy(self.chunk_bytes(meta)) {
+            if replicas >= wanted || !self.afford_copy(self.state.chunk_bytes(meta)) {
                 let what = format!("dropped the partial copy on {}", self.server_name(target));
                 self.end_copy(chunk, target, what);
                 self.drop_learner(chunk, target);

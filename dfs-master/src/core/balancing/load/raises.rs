@@ -7,9 +7,10 @@ use dfs_proto::units::Micros;
 use super::crowds::Crowd;
 use crate::core::Core;
 use crate::core::policy::CopyStep;
+use crate::core::replication::backfills::TRIES_IN_A_ROW;
 use crate::core::replication::comparison::Compared;
+use crate::core::replication::context;
 use crate::core::replication::recovery::MemberState;
-use crate::core::replication::rereplicate::TRIES_IN_A_ROW;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Command, LearnerChange};
 
@@ -74,7 +75,7 @@ impl Core {
         if meta.is_coded() {
             return self.advance_coded_raise(chunk, &meta, allowed);
         }
-        match self.demand_first_comparison(chunk, &meta) {
+        match self.replication.demand_first_comparison(context!(self), chunk, &meta) {
             Compared::Equal => {}
             Compared::Pending => return Ok(()),
             Compared::Failed => return Err("its replicas cannot be compared yet"),
@@ -98,7 +99,7 @@ impl Core {
             if now < not_before || self.replication.backfills().targets(chunk).count() >= allowed {
                 break;
             }
-            if self.can_accept_replica(target, chunk, &meta) {
+            if self.replicas().can_accept_replica(target, chunk, &meta) {
                 let lane = crowd.as_ref().and_then(|crowd| crowd.lane_of(target));
                 self.replication.track_raise((chunk, lane), source, target, now);
                 learners.push(LearnerChange { chunk, server: target });
@@ -124,13 +125,13 @@ impl Core {
         else {
             return Ok(());
         };
-        if !self.health_of(chunk, meta).is_some_and(|health| health.is_whole()) {
+        if !self.replicas().health_of(chunk, meta).is_some_and(|health| health.is_whole()) {
             return Err("a fragment is unavailable");
         }
         let due =
             raise.copies.iter().filter(|copy| copy.not_before <= self.now.mono).map(|copy| copy.step.target);
         let (targets, unfit): (Vec<_>, Vec<_>) =
-            due.take(allowed).partition(|target| self.can_accept_replica(*target, chunk, meta));
+            due.take(allowed).partition(|target| self.replicas().can_accept_replica(*target, chunk, meta));
         for target in unfit {
             self.end_copy(
                 chunk,
@@ -149,7 +150,7 @@ impl Core {
         let is_stable =
             meta.is_active() && meta.leaving.is_none() && !self.replication.recovery().is_running(chunk);
         let serves = |primary: &ServerNum| {
-            matches!(self.member_state(chunk, meta, 0, *primary), MemberState::Serving(_))
+            matches!(self.replicas().member_state(chunk, meta, 0, *primary), MemberState::Serving(_))
         };
         meta.layout.replicas().primary().filter(|primary| is_stable && serves(primary))
     }
@@ -157,7 +158,9 @@ impl Core {
     /// Recovers a hot chunk without holders whose lease has expired. Its readers cannot wait for the repair delay.
     pub(super) fn exclude_dead_holders(&mut self, chunk: ChunkId) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
-        let is_gone = |(at, server)| matches!(self.member_state(chunk, &meta, at, server), MemberState::Gone);
+        let is_gone = |(at, server)| {
+            matches!(self.replicas().member_state(chunk, &meta, at, server), MemberState::Gone)
+        };
         if meta.layout.replicas().iter().enumerate().any(is_gone) {
             self.recover_in_background(chunk, &meta);
         }

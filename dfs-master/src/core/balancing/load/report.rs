@@ -106,7 +106,7 @@ impl Core {
 
     fn chunk_heat(&mut self, chunk: ChunkId, limits: &Limits) -> Option<ChunkHeatReport> {
         let meta = self.state.chunks.get(chunk)?;
-        let path = self.display_path(meta.ino);
+        let path = self.replication.display_path(&self.state, meta.ino);
         let tracked = self.balancing.load.chunks.get(&chunk);
         let read = tracked.map(|tracked| tracked.read).unwrap_or_default();
         let to_come = self.balancing.load.raises.get(&chunk).map_or(0, |raise| raise.steps().len());
@@ -231,7 +231,9 @@ impl Core {
         let newest: Vec<_> = self.balancing.load.history.newest().take(most).cloned().collect();
         let changes = newest.into_iter().map(|(chunk, wall, what)| {
             let ino = self.state.chunks.get(chunk).map(|meta| meta.ino);
-            let path = ino.map(|ino| self.display_path(ino)).filter(|path| !path.is_empty());
+            let path = ino
+                .map(|ino| self.replication.display_path(&self.state, ino))
+                .filter(|path| !path.is_empty());
             let path = path.map(|path| path_in_words(&path)).unwrap_or_default();
             ChunkChange { chunk, path, unix_s: wall.sec, what }
         });

@@ -71,7 +71,7 @@ impl Core {
     fn chunk_view(&self, chunk: ChunkId) -> Option<ChunkView> {
         let meta = self.state.chunks.get(chunk)?;
         let tracked = self.balancing.load.chunks.get(&chunk);
-        let bytes = self.chunk_bytes(&meta);
+        let bytes = self.state.chunk_bytes(&meta);
         Some(ChunkView {
             chunk,
             bytes,
@@ -92,7 +92,7 @@ impl Core {
     /// Returns the server that stands for a chunk's stripe: the busiest one with a fragment and no replica, and with data
     /// if possible. The policy takes it for the primary, which it never removes.
     fn stand_in(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
-        let (stripe, health) = (meta.layout.stripe()?, self.health_of(chunk, meta)?);
+        let (stripe, health) = (meta.layout.stripe()?, self.replicas().health_of(chunk, meta)?);
         let load = |server| self.cluster.servers().get(server).map(|live| live.load.utilisation_permille);
         let rank = |(number, fragment): &(u8, Fragment)| {
             let serves = health.fragments[usize::from(*number)].is_serving();
@@ -138,9 +138,9 @@ impl Core {
         let other = !meta.is_active()
             || (meta.is_coded() && self.coding.is_running(chunk))
             || self.is_being_decoded(meta)
-            || self.health_of(chunk, meta).is_some_and(|health| !health.is_whole())
+            || self.replicas().health_of(chunk, meta).is_some_and(|health| !health.is_whole())
             || !meta.learners.is_empty()
-            || self.moved_off(chunk, meta).is_some()
+            || self.replication.intents().moved_off(chunk, meta).is_some()
             || self.replication.recovery().is_running(chunk)
             || self.replication.backfills().is_running(chunk);
         other.then_some(UnderWay::Other)
@@ -198,7 +198,7 @@ impl Core {
             Condition::Down
         } else if server.draining {
             Condition::Draining
-        } else if self.is_being_emptied(server.num) {
+        } else if self.cluster.is_being_emptied(&self.state, server.num) {
             Condition::ReadOnly
         } else if takes() {
             Condition::Serving

@@ -84,10 +84,11 @@ impl Core {
             self.fs.truncations.delays.insert(key, delay);
             let is_full = || {
                 let meta = self.state.chunks.get(boundary.chunk);
-                let is_unusable = |server| self.is_full(server) || !self.cluster.servers().is_up(server, now);
+                let is_unusable =
+                    |server| self.cluster.is_full(server) || !self.cluster.servers().is_up(server, now);
                 meta.is_some_and(|meta| {
                     meta.layout.replicas().iter().all(is_unusable)
-                        && meta.layout.replicas().iter().any(|server| self.is_full(server))
+                        && meta.layout.replicas().iter().any(|server| self.cluster.is_full(server))
                 })
             };
             if matches!(delay, Delay::Since(began) if now.ms_since(began) >= WAIT_MAX_MS && is_full()) {

@@ -11,6 +11,7 @@ use dfs_proto::units::Micros;
 
 use super::Job;
 use crate::core::replication::comparison::Compared;
+use crate::core::replication::context;
 use crate::core::replication::gc::Purge;
 use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
@@ -48,8 +49,15 @@ impl Core {
     /// If no member has the space or a working disk for that.
     pub(in crate::core::fs) fn finalize_source(&mut self, source: ChunkId) -> Result<(), Status> {
         self.finalize_awaited([source]);
-        match self.finalization_obstacle(source) {
-            Some((server, Status::NoSpace)) if self.awaits_space_for_clone(server, 0, Purge::IfNeeded) => {
+        match self.replication.finalizer().finalization_obstacle(source, self.now.mono) {
+            Some((server, Status::NoSpace))
+                if self.replication.gc_mut().awaits_space_for_clone(
+                    context!(self),
+                    server,
+                    0,
+                    Purge::IfNeeded,
+                ) =>
+            {
                 Ok(())
             }
             Some((_, status)) if !status.passes() => Err(status),
@@ -66,7 +74,7 @@ impl Core {
         if meta.is_coded() {
             return self.plan_rebuild(slot, job, meta);
         }
-        if self.is_lost(job.source, meta) {
+        if self.replicas().is_lost(job.source, meta) {
             return Err(Status::Io);
         }
         if meta.is_active() && self.state.comparison.is_disputed(job.source) {
@@ -85,33 +93,33 @@ impl Core {
             .retain(|server, fault| *fault != Fault::Broken || meta.layout.replicas().contains(*server));
         let retries_soon = self.retry_full_holders(job, &holders);
         let untried = select(&holders, |server| !job.faults.contains_key(&server));
-        let roomy = select(&untried, |server| self.fits(server, job.bytes));
+        let roomy = select(&untried, |server| self.replicas().fits(server, job.bytes));
         let full = select(&holders, |server| {
             !roomy.contains(&server) && job.faults.get(&server) != Some(&Fault::Broken)
         });
         let goal = self.state.goal_at(slot.ino).max(1);
         if roomy.is_empty() || self.possible_replicas(&roomy, job.bytes) < goal {
             let is_avoidable = self.possible_replicas(&roomy, job.bytes) >= min_write_for(goal);
-            let purge = self.purge_for_goal(goal, |server| {
-                !meta.layout.is_held_by(server) && self.fits_move(job, server)
-            });
+            let is_usable = |server| !meta.layout.is_held_by(server) && self.fits_move(job, server);
+            let purge = self.replicas().purge_for_goal(goal, is_usable);
             let freeing = full.iter().filter(|server| {
-                self.awaits_space_for_clone(**server, job.bytes, purge)
-                    && (!is_avoidable || self.may_wait_avoidably(**server))
+                self.replication.gc_mut().awaits_space_for_clone(context!(self), **server, job.bytes, purge)
+                    && (!is_avoidable
+                        || self.replication.gc_mut().may_wait_avoidably(**server, self.now.mono))
             });
             if freeing.count() > 0 {
                 return Ok(Plan::Wait);
             }
         }
         let quick = select(&roomy, |server| {
-            !self.fs.unsharing.slow.contains_key(&server) && !self.is_stalled(server)
+            !self.fs.unsharing.slow.contains_key(&server) && !self.cluster.is_stalled(server)
         });
         // A heartbeat's free space is seconds old, so only a member's own refusal can fail the write.
         let mut members =
             [quick, roomy, untried].into_iter().find(|servers| !servers.is_empty()).unwrap_or_default();
         members.truncate(goal);
         if members.len() < holders.len()
-            && self.demand_first_comparison(job.source, meta) == Compared::Pending
+            && self.replication.demand_first_comparison(context!(self), job.source, meta) == Compared::Pending
         {
             return Ok(Plan::Wait);
         }
@@ -123,7 +131,10 @@ impl Core {
                 return Ok(plan);
             }
         }
-        if retries_soon || self.verify_source(job) || self.awaits_space_elsewhere(&holders, 2 * job.bytes) {
+        if retries_soon
+            || self.verify_source(job)
+            || self.replication.gc_mut().awaits_space_elsewhere(context!(self), &holders, 2 * job.bytes)
+        {
             return Ok(Plan::Wait);
         }
         Err(if !full.is_empty() {
@@ -137,7 +148,7 @@ impl Core {
 
     /// Chooses the servers that build the clone of a coded source.
     fn plan_rebuild(&mut self, slot: ChunkSlot, job: &Job, meta: &ChunkMeta) -> Result<Plan, Status> {
-        let health = self.health_of(job.source, meta);
+        let health = self.replicas().health_of(job.source, meta);
         if health.as_ref().is_some_and(|health| health.is_lost()) {
             return Err(Status::Io);
         }
@@ -149,8 +160,9 @@ impl Core {
         self.reclaim_for_new_chunk(goal)?;
         let servers: Vec<ServerNum> =
             self.cluster.candidates().iter().map(|candidate| candidate.server).collect();
-        let unfit =
-            select(&servers, |server| job.faults.contains_key(&server) || !self.fits(server, job.bytes));
+        let unfit = select(&servers, |server| {
+            job.faults.contains_key(&server) || !self.replicas().fits(server, job.bytes)
+        });
         let class = self.state.settings_at(slot.ino).class.as_deref();
         let choose = |avoided: &[ServerNum]| {
             let is_fit = |it: &placement::Candidate| !avoided.contains(&it.server);
@@ -169,7 +181,7 @@ impl Core {
         if job.faults.values().any(|fault| *fault == Fault::Broken) {
             return Err(Status::Io);
         }
-        if self.awaits_space_elsewhere(&[], job.bytes) {
+        if self.replication.gc_mut().awaits_space_elsewhere(context!(self), &[], job.bytes) {
             return Ok(Plan::Wait);
         }
         Err(self.cluster.choose(&[], goal, min_write_for(goal)).err().unwrap_or(Status::NoSpace))
@@ -181,7 +193,7 @@ impl Core {
         for (at, server) in
             meta.layout.replicas().iter().enumerate().filter(|(_, server)| meta.leaving != Some(*server))
         {
-            match self.member_state(source, meta, at, server) {
+            match self.replicas().member_state(source, meta, at, server) {
                 MemberState::Serving(_) => holders.push(server),
                 MemberState::Waiting => return None,
                 MemberState::Unconfirmed | MemberState::Gone => {}
@@ -197,7 +209,7 @@ impl Core {
             return false;
         }
         let refusal = |server: &ServerNum| match job.faults.get(server) {
-            Some(Fault::Full(at)) if self.fits(*server, job.bytes) => Some((*server, *at)),
+            Some(Fault::Full(at)) if self.replicas().fits(*server, job.bytes) => Some((*server, *at)),
             _ => None,
         };
         let refusals: Vec<_> = holders.iter().filter_map(refusal).collect();
@@ -215,20 +227,20 @@ impl Core {
         let others = self.cluster.candidates().iter().map(|candidate| candidate.server);
         members.len()
             + others
-                .filter(|server| !members.contains(server) && self.fits(*server, bytes))
+                .filter(|server| !members.contains(server) && self.replicas().fits(*server, bytes))
                 .take(placement::MEMBERS_MAX)
                 .count()
     }
 
     /// Returns whether a server can take a replica of the source, and its clone.
     fn fits_move(&self, job: &Job, server: ServerNum) -> bool {
-        !job.faults.contains_key(&server) && self.fits(server, 2 * job.bytes)
+        !job.faults.contains_key(&server) && self.replicas().fits(server, 2 * job.bytes)
     }
 
     /// Returns `None` if no server can take a replica.
     fn plan_move(&mut self, job: &mut Job, meta: &ChunkMeta, holders: &[ServerNum]) -> Option<Plan> {
         // A backfill needs a primary that can read its replica.
-        if self.verify_source(job) || !self.all_serve(job.source, meta, None) {
+        if self.verify_source(job) || !self.replicas().all_serve(job.source, meta, None) {
             self.recover_on_demand(job.source, meta);
             return Some(Plan::Wait);
         }
@@ -251,7 +263,7 @@ impl Core {
             .is_some_and(|count| *count >= MOVES_PER_SERVER);
         // A secondary leaves without a recovery.
         let from = *holders.last()?;
-        Some(if is_busy || !self.can_accept_replica(to, job.source, meta) {
+        Some(if is_busy || !self.replicas().can_accept_replica(to, job.source, meta) {
             Plan::Wait
         } else {
             Plan::Move { from, to }

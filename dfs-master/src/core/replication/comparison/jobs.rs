@@ -289,8 +289,12 @@ impl Comparisons {
         self.last_call
     }
 
-    pub(super) fn calls(&self) -> impl Iterator<Item = (ServerNum, u64)> + '_ {
-        self.calls.iter().map(|(server, (number, _))| (*server, *number))
+    /// Ends the calls to the servers that pass `is_lost`, without results.
+    pub(super) fn end_calls(&mut self, is_lost: impl Fn(ServerNum) -> bool) {
+        let calls = self.calls.iter().map(|(server, (number, _))| (*server, *number));
+        for (server, number) in calls.filter(|(server, _)| is_lost(*server)).collect::<Vec<_>>() {
+            self.end_call(server, number, &[]);
+        }
     }
 
     /// Records the results of a call. The replicas without one are unavailable.

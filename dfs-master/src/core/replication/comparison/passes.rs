@@ -15,6 +15,7 @@ use dfs_proto::units::Micros;
 use super::jobs::{Comparisons, Reason};
 use crate::core::Core;
 use crate::core::engine::labels::chunks;
+use crate::core::replication::{Context, ReplicaView, Replication, context};
 use crate::core::state::State;
 use crate::core::state::command::{COMPARISON_VERSION, Command};
 use crate::core::state::comparison::{ComparisonCommand, Cursors, wall_ms};
@@ -157,78 +158,87 @@ impl Passes {
             _ => Some(ComparisonCommand::Compared(self.compared.iter().take(SLICE).cloned().collect())),
         }
     }
-}
 
-impl Core {
-    /// Starts a forced pass over the chunks of one server, or over all.
-    pub(crate) fn force_comparison(&mut self, server: Option<ServerNum>) {
-        let passes = &mut self.replication.passes;
-        let cursors = passes.cursors(&self.state);
+    fn force(&mut self, state: &State, server: Option<ServerNum>) {
+        let cursors = self.cursors(state);
         // The new pass replaces a running one, so it must cover that one's chunks too.
         let server = server.filter(|_| cursors.forced.is_none_or(|(_, running)| running == server));
-        if self.state.comparison.has_begun() && !self.engine.hold().is_active() {
-            (passes.cursors, passes.forced) =
-                (Some(Cursors { forced: Some((ChunkId(0), server)), ..cursors }), Slice::default());
-            self.replication.comparisons.failures = 0;
-            self.log_comparison();
-        }
+        self.cursors = Some(Cursors { forced: Some((ChunkId(0), server)), ..cursors });
+        self.forced = Slice::default();
     }
+}
 
+impl ReplicaView<'_> {
     pub(crate) fn is_comparison_forced(&self) -> bool {
-        self.replication.passes.cursors(&self.state).forced.is_some()
+        self.replication.passes.cursors(self.state).forced.is_some()
     }
+}
 
-    pub(super) fn advance_passes(&mut self) {
-        self.log_comparison();
-        if !self.state.comparison.has_begun() {
-            return;
-        }
-        let (now, state, was_forced) = (self.now.mono, &*self.state, self.is_comparison_forced());
-        let (passes, jobs) = (&mut self.replication.passes, &mut self.replication.comparisons);
+impl Replication {
+    /// Begins the slices that are due. Returns how many chunks a forced pass, or a slice of the periodic one, has ended without
+    /// comparing.
+    fn begin_slices(&mut self, cx: &Context<'_>) -> u64 {
+        let (now, state, was_forced) = (cx.now.mono, cx.state, self.view(cx).is_comparison_forced());
+        let (passes, jobs) = (&mut self.passes, &mut self.comparisons);
         passes.advance_first(state, jobs, now);
         passes.advance_forced(state, jobs);
         // The next slice waits for the report about the last one.
         if passes.end_periodic(state, jobs) && jobs.skipped == 0 && now >= passes.periodic_due {
-            let disks = self.cluster.servers().iter().flat_map(|(_, live)| &live.scrub.disks);
+            let disks = cx.cluster.servers().iter().flat_map(|(_, live)| &live.scrub.disks);
             let period_ms =
                 disks.map(|disk| disk.period_s.saturating_mul(1000) / 100 * PLANNED_PERCENT).min();
-            if !period_ms.is_some_and(|period_ms| {
-                passes.begin_periodic(state, jobs, wall_ms(self.now.wall), period_ms)
-            }) {
+            if !period_ms
+                .is_some_and(|period_ms| passes.begin_periodic(state, jobs, wall_ms(cx.now.wall), period_ms))
+            {
                 passes.periodic_due = now.plus_ms(REVIEW_MS);
             }
         }
         if now >= passes.repairs_due {
             passes.repairs_due = now.plus_ms(REVIEW_MS);
             jobs.resume_suspects(now);
-            self.resume_repairs();
+            self.resume_repairs(cx);
         }
-        self.report_uncompared(was_forced && !self.is_comparison_forced());
-    }
-
-    /// Raises an event for the chunks that a forced pass, or a slice of the periodic one, has ended without comparing.
-    fn report_uncompared(&mut self, has_forced_ended: bool) {
-        let jobs = &mut self.replication.comparisons;
+        let has_forced_ended = was_forced && !self.view(cx).is_comparison_forced();
+        let jobs = &mut self.comparisons;
         let mut failures = if has_forced_ended { jobs.failures } else { 0 };
-        if self.replication.passes.periodic.chunks.is_empty() {
+        if self.passes.periodic.chunks.is_empty() {
             failures += std::mem::take(&mut jobs.skipped);
         }
+        failures
+    }
+
+    /// Retries the repairs that have failed, or that an earlier leader has left.
+    fn resume_repairs(&mut self, cx: &Context<'_>) {
+        let due =
+            cx.state.unresolved_conflicts().map(|(id, _)| id.chunk).filter(|chunk| {
+                cx.awaits_repair(*chunk) && !self.comparisons.is_deferred(*chunk, cx.now.mono)
+            });
+        for chunk in due.take(SLICE).collect::<Vec<_>>() {
+            self.comparisons.repair(chunk);
+        }
+    }
+}
+
+impl Core {
+    /// Starts a forced pass over the chunks of one server, or over all.
+    pub(crate) fn force_comparison(&mut self, server: Option<ServerNum>) {
+        if self.state.comparison.has_begun() && !self.engine.hold().is_active() {
+            self.replication.passes.force(&self.state, server);
+            self.replication.comparisons.failures = 0;
+            self.log_comparison();
+        }
+    }
+
+    pub(super) fn advance_passes(&mut self) {
+        self.log_comparison();
+        let failures =
+            if self.state.comparison.has_begun() { self.replication.begin_slices(context!(self)) } else { 0 };
         if failures > 0 {
             let message = format!(
                 "the scrub could not compare the replicas of {}; run `dfs scrub start` when all servers are up and upgraded, and no repair is running",
                 chunks(failures)
             );
             self.event(Severity::Warning, "replicas-compared", &message);
-        }
-    }
-
-    /// Retries the repairs that have failed, or that an earlier leader has left.
-    fn resume_repairs(&mut self) {
-        let due = self.state.unresolved_conflicts().map(|(id, _)| id.chunk).filter(|chunk| {
-            self.awaits_repair(*chunk) && !self.replication.comparisons.is_deferred(*chunk, self.now.mono)
-        });
-        for chunk in due.take(SLICE).collect::<Vec<_>>() {
-            self.replication.comparisons.repair(chunk);
         }
     }
 

@@ -10,6 +10,7 @@ use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use super::FinalizeReason;
 use crate::core::Core;
 use crate::core::coherence::abandoned_writes::WriteDoubt;
+use crate::core::replication::{Context, Replication, context};
 
 /// Most finalizations that one open starts. A file with more chunks is opened without a grant, and the next open
 /// continues.
@@ -24,6 +25,34 @@ pub(crate) enum GrantReadiness {
     Wait,
     /// The file is opened without a grant.
     InDoubt,
+}
+
+impl Replication {
+    fn begin_finalize_abandoned(&mut self, cx: &Context<'_>, chunk: ChunkId) -> Option<ServerNum> {
+        let meta = cx.state.chunks.get(chunk)?;
+        let may = self.view(cx).can_finalize(chunk, &meta) && !cx.engine.hold().is_active();
+        if may { self.begin_finalize(cx, chunk, &meta, FinalizeReason::AbandonedWrite) } else { None }
+    }
+
+    /// Creates jobs for the file's chunks with abandoned writes. Returns each primary's chunks, and whether all have a job.
+    fn begin_finalize_file(
+        &mut self,
+        cx: &Context<'_>,
+        ino: Ino,
+    ) -> (BTreeMap<ServerNum, Vec<ChunkId>>, bool) {
+        let finalizer = &self.finalizer;
+        let others = cx.coherence.abandoned().chunks_of(ino).filter(|chunk| !finalizer.is_finalizing(*chunk));
+        let chunks: Vec<ChunkId> = others.take(PER_OPEN_MAX).collect();
+        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut all_started = chunks.len() < PER_OPEN_MAX;
+        for chunk in chunks {
+            match self.begin_finalize_abandoned(cx, chunk) {
+                Some(primary) => by_server.entry(primary).or_default().push(chunk),
+                None => all_started = false,
+            }
+        }
+        (by_server, all_started)
+    }
 }
 
 impl Core {
@@ -41,25 +70,8 @@ impl Core {
             }
             WriteDoubt::Blocking { may_wait } => may_wait,
         };
-        let finalizer = &self.replication.finalizer;
-        let others =
-            self.coherence.abandoned().chunks_of(ino).filter(|chunk| !finalizer.is_finalizing(*chunk));
-        let chunks: Vec<ChunkId> = others.take(PER_OPEN_MAX).collect();
-        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
-        let mut all_started = chunks.len() < PER_OPEN_MAX;
-        for chunk in chunks {
-            match self.begin_finalize_abandoned(chunk) {
-                Some(primary) => by_server.entry(primary).or_default().push(chunk),
-                None => all_started = false,
-            }
-        }
+        let (by_server, all_started) = self.replication.begin_finalize_file(context!(self), ino);
         self.send_finalize(by_server);
         if all_started && may_wait { GrantReadiness::Wait } else { GrantReadiness::InDoubt }
-    }
-
-    fn begin_finalize_abandoned(&mut self, chunk: ChunkId) -> Option<ServerNum> {
-        let meta = self.state.chunks.get(chunk)?;
-        let may = self.can_finalize(chunk, &meta) && !self.engine.hold().is_active();
-        if may { self.begin_finalize(chunk, &meta, FinalizeReason::AbandonedWrite) } else { None }
     }
 }

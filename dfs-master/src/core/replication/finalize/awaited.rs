@@ -10,8 +10,9 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use super::Finalizer;
 use crate::core::Core;
-use crate::core::replication::recovery::MemberState;
+use crate::core::replication::{Context, ReplicaView, Replication, context};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
 
@@ -56,43 +57,42 @@ impl Awaited {
     }
 }
 
-impl Core {
-    /// Starts or continues to finalize chunks. The caller repeats the call for as long as it waits.
-    pub(crate) fn finalize_awaited(&mut self, chunks: impl IntoIterator<Item = ChunkId>) {
-        let (chunks, now): (Vec<ChunkId>, _) = (chunks.into_iter().collect(), self.now.mono);
-        for &chunk in &chunks {
-            let Some(meta) = self.state.chunks.get(chunk) else { continue };
-            let finalizer = &mut self.replication.finalizer;
-            let new = Entry { since: now, last_request: now, late: None, obstacle: None };
-            let entry = finalizer.awaited.0.entry(chunk).or_insert(new);
-            entry.last_request = now;
-            if now.ms_since(entry.since) < GRACE_MS {
-                continue;
-            }
-            let job = finalizer.jobs.get(&chunk).filter(|job| now.ms_since(job.since) >= GRACE_MS);
-            let is_outstanding = |server: &ServerNum| {
-                job.is_some_and(|job| {
-                    job.pending.contains(server)
-                        && (job.sent_to_secondaries || meta.layout.replicas().primary() == Some(*server))
-                })
-            };
-            let outstanding: Vec<ServerNum> = meta.layout.replicas().iter().filter(is_outstanding).collect();
-            if let Some(server) = outstanding.into_iter().find(|server| self.is_stalled(*server)) {
-                self.member_failed_to_finalize(chunk, server, Status::Deadline);
-            }
-            if self.replication.finalizer.defers_backfill(chunk) {
-                meta.learners.iter().for_each(|learner| self.drop_learner(chunk, *learner));
-            }
+impl Finalizer {
+    /// Records a request for the chunk. Once its grace period is over, returns the members that have not replied in time.
+    fn note_awaited(&mut self, chunk: ChunkId, meta: &ChunkMeta, now: Micros) -> Option<Vec<ServerNum>> {
+        let new = Entry { since: now, last_request: now, late: None, obstacle: None };
+        let entry = self.awaited.0.entry(chunk).or_insert(new);
+        entry.last_request = now;
+        if now.ms_since(entry.since) < GRACE_MS {
+            return None;
         }
-        self.finalize_now(chunks);
+        let job = self.jobs.get(&chunk).filter(|job| now.ms_since(job.since) >= GRACE_MS);
+        let is_outstanding = |server: &ServerNum| {
+            job.is_some_and(|job| {
+                job.pending.contains(server)
+                    && (job.sent_to_secondaries || meta.layout.replicas().primary() == Some(*server))
+            })
+        };
+        Some(meta.layout.replicas().iter().filter(is_outstanding).collect())
     }
 
-    /// Returns whether the server reports a disk that does not respond.
-    pub(crate) fn is_stalled(&self, server: ServerNum) -> bool {
-        let disks = self.cluster.servers().get(server).into_iter().flat_map(|live| &live.disks);
-        disks.filter(|disk| disk.failed.is_none()).any(|disk| disk.stalled)
+    /// Returns the member that keeps an awaited chunk from being finalized and cannot be excluded, with its error.
+    pub(crate) fn finalization_obstacle(&self, chunk: ChunkId, now: Micros) -> Option<(ServerNum, Status)> {
+        let (server, status, at) = self.awaited.0.get(&chunk)?.obstacle?;
+        (now.ms_since(at) < OBSTACLE_MS).then_some((server, status))
     }
+}
 
+impl Context<'_> {
+    /// Returns whether each member has applied all its events, or cannot serve before it has.
+    pub(crate) fn members_are_informed(&self, meta: &ChunkMeta) -> bool {
+        meta.layout.replicas().iter().filter_map(|server| self.cluster.servers().get(server)).all(|live| {
+            live.lease.is_over(self.now.mono) || (live.boot.is_some() && live.events.backlog() == 0)
+        })
+    }
+}
+
+impl ReplicaView<'_> {
     /// Returns whether a member that has refused a command since `since` should count as hung. It refuses while an earlier
     /// operation on the replica is stuck. The stalled disk may be another one, so all other members must be sound.
     pub(crate) fn is_stuck(
@@ -103,45 +103,84 @@ impl Core {
         since: Micros,
     ) -> bool {
         let is_sound = |(at, other): (usize, ServerNum)| {
-            matches!(self.member_state(chunk, meta, at, other), MemberState::Serving(_))
-                && self.fault(chunk, meta, at, other).is_none()
+            self.serves(chunk, meta, at, other) && self.fault(chunk, meta, at, other).is_none()
         };
-        self.is_stalled(server)
+        self.cluster.is_stalled(server)
             && self.now.mono.ms_since(since) >= GRACE_MS
             && meta.layout.replicas().iter().enumerate().filter(|(_, other)| *other != server).all(is_sound)
     }
 
-    /// Excludes a member that failed to finalize an awaited chunk, if a healthier one remains.
-    pub(super) fn member_failed_to_finalize(&mut self, chunk: ChunkId, server: ServerNum, status: Status) {
-        let (is_stalled, now) = (self.is_stalled(server), self.now.mono);
-        let Some(entry) = self.replication.finalizer.awaited.0.get_mut(&chunk) else { return };
+    /// Returns whether the chunk can be neither written nor finalized until a server returns or an operator acts.
+    pub(crate) fn is_unavailable(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let entry = self.replication.finalizer.awaited.0.get(&chunk);
+        let is_overdue = entry.is_some_and(|entry| self.now.mono.ms_since(entry.since) >= RECOVERY_MAX_MS);
+        self.all_faulty(chunk, meta, |_, _| true)
+            || (is_overdue && !meta.is_active())
+            || self.replication.finalizer.finalization_obstacle(chunk, self.now.mono).is_some()
+    }
+}
+
+impl Replication {
+    /// Records a member's failure to finalize an awaited chunk. Returns whether to exclude it, which needs a healthier member.
+    fn note_finalize_failure(
+        &mut self,
+        cx: &Context<'_>,
+        chunk: ChunkId,
+        server: ServerNum,
+        status: Status,
+    ) -> bool {
+        let (is_stalled, now) = (cx.cluster.is_stalled(server), cx.now.mono);
+        let Some(entry) = self.finalizer.awaited.0.get_mut(&chunk) else { return false };
         let since = entry.since;
         let is_unfit = match status {
             Status::DiskFailed | Status::Io | Status::NoSpace => true,
             // A busy disk may need more than one deadline for its sync.
             Status::Deadline => is_stalled || entry.late.replace(server) == Some(server),
-            _ => self.state.chunks.get(chunk).is_some_and(|meta| self.is_stuck(chunk, &meta, server, since)),
+            _ => cx
+                .state
+                .chunks
+                .get(chunk)
+                .is_some_and(|meta| self.view(cx).is_stuck(chunk, &meta, server, since)),
         };
-        let Some(meta) = self.state.chunks.get(chunk).filter(|_| is_unfit) else { return };
+        let Some(meta) = cx.state.chunks.get(chunk).filter(|_| is_unfit) else { return false };
         let is_healthy = |(at, other): (usize, ServerNum)| {
             other != server
-                && matches!(self.member_state(chunk, &meta, at, other), MemberState::Serving(_))
-                && !(status == Status::NoSpace && self.is_full(other))
-                && !self.is_stalled(other)
-                && self.cluster.servers().get(other).is_some_and(|live| !live.is_read_only())
+                && self.view(cx).serves(chunk, &meta, at, other)
+                && !(status == Status::NoSpace && cx.cluster.is_full(other))
+                && !cx.cluster.is_stalled(other)
+                && cx.cluster.servers().get(other).is_some_and(|live| !live.is_read_only())
         };
-        if meta.layout.replicas().iter().enumerate().any(is_healthy) {
-            log::warn!(chunk:%, server:%; "excluding a replica that cannot be finalized: {status}");
-            self.exclude(chunk, server);
-        } else if let Some(entry) = self.replication.finalizer.awaited.0.get_mut(&chunk) {
+        let has_healthier = meta.layout.replicas().iter().enumerate().any(is_healthy);
+        if !has_healthier && let Some(entry) = self.finalizer.awaited.0.get_mut(&chunk) {
             entry.obstacle = Some((server, status, now));
         }
+        has_healthier
+    }
+}
+
+impl Core {
+    /// Starts or continues to finalize chunks. The caller repeats the call for as long as it waits.
+    pub(crate) fn finalize_awaited(&mut self, chunks: impl IntoIterator<Item = ChunkId>) {
+        let (chunks, now): (Vec<ChunkId>, _) = (chunks.into_iter().collect(), self.now.mono);
+        for &chunk in &chunks {
+            let Some(meta) = self.state.chunks.get(chunk) else { continue };
+            let Some(outstanding) = self.replication.finalizer.note_awaited(chunk, &meta, now) else {
+                continue;
+            };
+            if let Some(server) = outstanding.into_iter().find(|server| self.cluster.is_stalled(*server)) {
+                self.member_failed_to_finalize(chunk, server, Status::Deadline);
+            }
+            if self.replication.finalizer.defers_backfill(chunk) {
+                meta.learners.iter().for_each(|learner| self.drop_learner(chunk, *learner));
+            }
+        }
+        self.finalize_now(chunks);
     }
 
     /// Excludes a primary that has not replied to a command in time. It would have reported a secondary that delays it.
     pub(crate) fn replace_slow_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         // A full secondary stays while it deletes, and the primary waits for it.
-        let can_take_over = |server| !self.is_full(server) && !self.is_stalled(server);
+        let can_take_over = |server| !self.cluster.is_full(server) && !self.cluster.is_stalled(server);
         match meta.layout.replicas().as_slice() {
             [primary, others @ ..] if !others.is_empty() && others.iter().copied().all(can_take_over) => {
                 log::warn!(chunk:%, server:% = primary; "excluding a primary that does not respond");
@@ -149,25 +188,6 @@ impl Core {
             }
             _ => self.recover_on_demand(chunk, meta),
         }
-    }
-
-    /// Returns the member that keeps an awaited chunk from being finalized and cannot be excluded, with its error.
-    pub(crate) fn finalization_obstacle(&self, chunk: ChunkId) -> Option<(ServerNum, Status)> {
-        let (server, status, at) = self.replication.finalizer.awaited.0.get(&chunk)?.obstacle?;
-        (self.now.mono.ms_since(at) < OBSTACLE_MS).then_some((server, status))
-    }
-
-    /// Returns whether the chunk can be neither written nor finalized until a server returns or an operator acts.
-    pub(crate) fn is_unavailable(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let entry = self.replication.finalizer.awaited.0.get(&chunk);
-        let is_overdue = entry.is_some_and(|entry| self.now.mono.ms_since(entry.since) >= RECOVERY_MAX_MS);
-        meta.layout
-            .replicas()
-            .iter()
-            .enumerate()
-            .all(|(at, server)| self.fault(chunk, meta, at, server).is_some())
-            || (is_overdue && !meta.is_active())
-            || self.finalization_obstacle(chunk).is_some()
     }
 
     /// Logs that active chunks need a recovery, without starting one: a scan or a client does that once it can succeed.
@@ -195,10 +215,11 @@ impl Core {
         }
     }
 
-    /// Returns whether each member has applied all its events, or cannot serve before it has.
-    pub(crate) fn members_are_informed(&self, meta: &ChunkMeta) -> bool {
-        meta.layout.replicas().iter().filter_map(|server| self.cluster.servers().get(server)).all(|live| {
-            live.lease.is_over(self.now.mono) || (live.boot.is_some() && live.events.backlog() == 0)
-        })
+    /// Excludes a member that failed to finalize an awaited chunk, if a healthier one remains.
+    pub(super) fn member_failed_to_finalize(&mut self, chunk: ChunkId, server: ServerNum, status: Status) {
+        if self.replication.note_finalize_failure(context!(self), chunk, server, status) {
+            log::warn!(chunk:%, server:%; "excluding a replica that cannot be finalized: {status}");
+            self.exclude(chunk, server);
+        }
     }
 }

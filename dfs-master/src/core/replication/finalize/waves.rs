@@ -10,7 +10,8 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
 use super::{Finalizer, RETRY_MS};
-use crate::core::Core;
+use crate::core::replication::{Context, Replication};
+use crate::core::state::State;
 
 /// Most idle chunks queued. A later scan finds the others.
 const IDLE_MAX: usize = 1 << 19;
@@ -79,29 +80,13 @@ impl Idle {
     }
 }
 
-impl Core {
-    pub(super) fn start_wave(&mut self) {
-        self.sort_due_chunks();
-        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
-        for chunk in self.take_wave() {
-            let Some(meta) = self.state.chunks.get(chunk) else { continue };
-            let Some(why) = self.finalize_reason(chunk, &meta) else { continue };
-            match self.begin_finalize(chunk, &meta, why) {
-                Some(primary) => by_server.entry(primary).or_default().push(chunk),
-                None => _ = self.replication.finalizer.schedule(chunk, self.now.mono.plus_ms(RETRY_MS)),
-            }
-        }
-        self.send_finalize(by_server);
-    }
-
+impl Finalizer {
     /// Moves the chunks that are due to the queues of their primaries.
-    fn sort_due_chunks(&mut self) {
-        let idle = &mut self.replication.finalizer.idle;
+    fn sort_due_chunks(&mut self, state: &State, now: Micros) {
+        let idle = &mut self.idle;
         for _ in 0..WAVE_CHUNKS {
-            let Some(chunk) = idle.take_due(self.now.mono) else { return };
-            if let Some(primary) =
-                self.state.chunks.get(chunk).and_then(|meta| meta.layout.replicas().primary())
-            {
+            let Some(chunk) = idle.take_due(now) else { return };
+            if let Some(primary) = state.chunks.get(chunk).and_then(|meta| meta.layout.replicas().primary()) {
                 idle.ready.entry(primary).or_default().chunks.insert(chunk);
                 idle.primaries.insert(chunk, primary);
             }
@@ -109,8 +94,8 @@ impl Core {
     }
 
     /// Dequeues a batch from each of the next primaries that can take one.
-    fn take_wave(&mut self) -> Vec<ChunkId> {
-        let (now, Finalizer { idle, jobs, .. }) = (self.now.mono, &mut self.replication.finalizer);
+    fn take_wave(&mut self, cx: &Context<'_>) -> Vec<ChunkId> {
+        let (now, idle, jobs) = (cx.now.mono, &mut self.idle, &self.jobs);
         idle.ready.retain(|_, ready| {
             ready.running.retain(|chunk| jobs.contains_key(chunk));
             !ready.chunks.is_empty() || !ready.running.is_empty() || now < ready.next
@@ -123,7 +108,7 @@ impl Core {
             if wave.len() >= WAVE_CHUNKS || jobs.len() >= JOBS_MAX {
                 break;
             }
-            let load = self.cluster.servers().get(*primary).map_or(0, |live| live.load.utilisation_permille);
+            let load = cx.cluster.servers().get(*primary).map_or(0, |live| live.load.utilisation_permille);
             let yields = load > BUSY_PERMILLE && ready.chunks.len() < COMMAND_BATCH;
             let most = if yields { CHUNKS_WHILE_BUSY } else { COMMAND_BATCH };
             ready.running = std::iter::from_fn(|| ready.chunks.pop_first()).take(most).collect();
@@ -132,5 +117,22 @@ impl Core {
         }
         wave.iter().for_each(|chunk| _ = idle.primaries.remove(chunk));
         wave
+    }
+}
+
+impl Replication {
+    /// Creates the jobs of the next wave, and returns each primary's chunks.
+    pub(super) fn start_wave(&mut self, cx: &Context<'_>) -> BTreeMap<ServerNum, Vec<ChunkId>> {
+        self.finalizer.sort_due_chunks(cx.state, cx.now.mono);
+        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        for chunk in self.finalizer.take_wave(cx) {
+            let Some(meta) = cx.state.chunks.get(chunk) else { continue };
+            let Some(why) = self.view(cx).finalize_reason(chunk, &meta) else { continue };
+            match self.begin_finalize(cx, chunk, &meta, why) {
+                Some(primary) => by_server.entry(primary).or_default().push(chunk),
+                None => _ = self.finalizer.schedule(chunk, cx.now.mono.plus_ms(RETRY_MS)),
+            }
+        }
+        by_server
     }
 }

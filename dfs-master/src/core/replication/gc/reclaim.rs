@@ -10,17 +10,17 @@ use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros, RESERVE_PARTS};
 
-use super::Purge;
 use super::backlog::{Backlog, Size};
+use super::{Gc, Purge};
 use crate::core::Core;
 use crate::core::cluster::census::Counts;
+use crate::core::engine::Engine;
 use crate::core::placement::{self, FULL_PARTS, SPARE_PARTS};
 use crate::core::replication::read_only::REPLICAS_KEPT;
+use crate::core::replication::{Context, ReplicaView, Replication, context};
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::Command;
-use crate::core::state::min_write_for;
-use crate::core::state::ops::NsCommand;
-use crate::core::state::protect::ProtectCommand;
+use crate::core::state::sizes::OVERHEAD_BLOCKS;
+use crate::core::state::{State, min_write_for};
 
 /// A server's deletions stay expedited for this long after a writer's last request.
 const EXPEDITE_MS: u64 = 3_000;
@@ -32,8 +32,6 @@ const STALL_MS: u64 = 30_000;
 const RELEASE_MS: u64 = 1_500;
 /// Most orphans, and most chunks of orphans, that one request examines.
 const ORPHAN_SCAN_MAX: usize = 4096;
-/// Blocks of a chunk file besides its data: two headers and the start of the checksum table.
-const OVERHEAD_BLOCKS: u32 = 3;
 /// If a primary refuses a write although its heartbeat shows free space, the writer waits this long for a newer report.
 const MISMATCH_WAIT_MS: u64 = 3_000;
 /// The writer then retries until this time, because the server may have emptied its trash.
@@ -42,9 +40,6 @@ const MISMATCH_RETRY_MS: u64 = 5_000;
 const UNCERTAIN_WAIT_MS: u64 = 10_000;
 /// A primary that has refused writes for this long is replaced if possible, whatever space it reports.
 const REFUSALS_MAX_MS: u64 = 15_000;
-
-/// Estimated replica sizes of the chunks that a record may drop.
-pub(crate) type ChunkSizes = BTreeMap<ChunkId, u32>;
 
 /// An unbroken series of requests.
 #[derive(Clone, Copy, Debug)]
@@ -147,86 +142,37 @@ impl Need {
     }
 }
 
-impl Core {
-    /// Estimates the chunks that `command` may drop. Call it before the command is applied, while their files have sizes.
-    pub(crate) fn sizes_before(&self, command: &Command) -> ChunkSizes {
-        let mut sizes = self.chunk_sizes_before(command);
-        if self.state.chunks.has_stripes() {
-            let stripes = sizes.iter().filter_map(|(chunk, bytes)| {
-                Some((self.state.chunks.get(*chunk)?.layout.stripe().cloned()?, *bytes))
-            });
-            for (stripe, bytes) in stripes.collect::<Vec<_>>() {
-                let each = bytes.div_ceil(stripe.shape.code.data.into());
-                sizes.extend(stripe.numbered().map(|(_, fragment)| (fragment.id, each)));
-            }
-        }
-        sizes
-    }
+/// Returns whether a chunk can replace its `full` member or do without it. `spare` are the other servers with spare space.
+fn can_continue_without(meta: &ChunkMeta, full: ServerNum, spare: &[ServerNum]) -> bool {
+    let is_replaceable = spare.iter().any(|other| !meta.layout.is_held_by(*other));
+    let others: Vec<ServerNum> = meta.layout.holders().filter(|member| *member != full).collect();
+    is_replaceable || (others.len() >= 2 && others.iter().all(|other| spare.contains(other)))
+}
 
-    fn chunk_sizes_before(&self, command: &Command) -> ChunkSizes {
-        let ns = &self.state.ns;
-        let beyond = |ino, size| self.replica_sizes(ino, ChunkIndex(ns.chunk_size().chunks_for(size)));
-        match command {
-            Command::FreeInodes(free) => free.inos.iter().flat_map(|ino| beyond(*ino, 0)).collect(),
-            Command::Ns(NsCommand::Truncate(truncate)) => beyond(truncate.ino, truncate.size).collect(),
-            Command::Ns(NsCommand::TruncateFinal(end)) => {
-                ns.intent(end.ino).into_iter().flat_map(|intent| beyond(end.ino, intent.size)).collect()
-            }
-            Command::Ns(NsCommand::Share(share)) => {
-                self.replica_sizes(share.ino, share.index).take(1).collect()
-            }
-            Command::Unshare(unshare) => self.replica_sizes(unshare.ino, unshare.index).take(1).collect(),
-            // The chunk stays, but its size gives that of the fragments that it may lose.
-            Command::Storage(command) => {
-                let size = |chunk| {
-                    Some((chunk, self.state.chunks.get(chunk)?.layout.stripe()?.shape.blocks * BLOCK_SIZE))
-                };
-                command.basis().and_then(|basis| size(basis.chunk)).into_iter().collect()
-            }
-            Command::Protect(ProtectCommand::Sweep) => ns
-                .chunks_to_sweep()
-                .map(|(chunk, blocks)| (chunk, (blocks + OVERHEAD_BLOCKS) * BLOCK_SIZE))
-                .collect(),
-            // Other commands drop unwritten chunks and holes.
-            _ => ChunkSizes::new(),
-        }
-    }
-
-    /// Estimates the disk usage of one replica of each chunk from `first` on, in the way that `st_blocks` does.
-    pub(super) fn replica_sizes(&self, ino: Ino, first: ChunkIndex) -> impl Iterator<Item = (ChunkId, u32)> {
-        let ns = &self.state.ns;
-        ns.file(ino).into_iter().flat_map(move |inode| {
-            ns.chunks_from(ino, &inode, first).map(move |(index, chunk)| {
-                let blocks = ns.block_counts.get(ino, index).unwrap_or(ns.blocks_below(inode.size, index));
-                (chunk, (blocks + OVERHEAD_BLOCKS) * BLOCK_SIZE)
-            })
-        })
-    }
-
+impl Gc {
     /// Adds the replicas of a chunk that has just received its tombstone to their servers' backlogs.
-    pub(super) fn add_to_backlogs(&mut self, chunk: ChunkId, bytes: u32) {
-        let Some(tombstone) = self.state.tombstones.get(chunk) else { return };
-        let gc = &mut self.replication.gc;
+    pub(super) fn add_to_backlogs(&mut self, state: &State, chunk: ChunkId, bytes: u32) {
+        let Some(tombstone) = state.tombstones.get(chunk) else { return };
         let stale: Vec<_> =
-            gc.stale_holders(chunk).filter(|_| !self.state.accepted_losses.contains_key(&chunk)).collect();
+            self.stale_holders(chunk).filter(|_| !state.accepted_losses.contains_key(&chunk)).collect();
         for server in tombstone.servers.iter().copied().chain(stale) {
-            gc.reclaim.add(server, chunk, Some(bytes));
+            self.reclaim.add(server, chunk, Some(bytes));
         }
     }
 
     /// Returns, per server, the bytes of unlinked files that are about to receive tombstones.
-    pub(super) fn orphan_bytes(&self) -> BTreeMap<ServerNum, u64> {
+    pub(super) fn orphan_bytes(&self, cx: &Context<'_>) -> BTreeMap<ServerNum, u64> {
         let is_closing = |ino: &Ino| {
-            let seen = self.replication.gc.reclaim.open_orphans.get(ino);
-            !self.coherence.grants().is_in_use(*ino)
-                || seen.is_none_or(|seen| self.now.mono.ms_since(*seen) < RELEASE_MS)
+            let seen = self.reclaim.open_orphans.get(ino);
+            !cx.coherence.grants().is_in_use(*ino)
+                || seen.is_none_or(|seen| cx.now.mono.ms_since(*seen) < RELEASE_MS)
         };
-        let orphans = self.state.ns.orphans().take(ORPHAN_SCAN_MAX).filter(is_closing);
+        let orphans = cx.state.ns.orphans().take(ORPHAN_SCAN_MAX).filter(is_closing);
         let mut totals = BTreeMap::new();
         for (chunk, bytes) in
-            orphans.flat_map(|ino| self.replica_sizes(ino, ChunkIndex(0))).take(ORPHAN_SCAN_MAX)
+            orphans.flat_map(|ino| cx.state.replica_sizes(ino, ChunkIndex(0))).take(ORPHAN_SCAN_MAX)
         {
-            let Some(meta) = self.state.chunks.get(chunk).filter(|meta| self.is_only_in_trash(chunk, meta))
+            let Some(meta) = cx.state.chunks.get(chunk).filter(|meta| cx.state.is_only_in_trash(chunk, meta))
             else {
                 continue;
             };
@@ -238,54 +184,172 @@ impl Core {
     }
 
     /// Returns the amounts of data that are stored and that await deletion.
-    pub(crate) fn data_usage(&self, counts: Option<Counts>) -> DataUsage {
-        let listed =
-            self.replication.gc.reclaim.servers.iter().filter(|(server, _)| !self.is_unlisted(**server));
+    pub(crate) fn data_usage(&self, cx: &Context<'_>, counts: Option<Counts>) -> DataUsage {
+        let listed = self
+            .reclaim
+            .servers
+            .iter()
+            .filter(|(server, _)| !cx.cluster.is_unlisted(cx.state, **server, cx.now.mono));
         let pending = listed.fold(Size::default(), |size, (_, state)| size.plus(state.backlog.pending()));
         let (is_counting, counts) =
-            (counts.is_none(), counts.unwrap_or_else(|| self.cluster.census().counts()));
+            (counts.is_none(), counts.unwrap_or_else(|| cx.cluster.census().counts()));
         DataUsage {
             is_counting,
             stored_bytes: counts.stored_bytes,
             replica_bytes: counts.replica_bytes,
-            deleting_chunks: self.replication.gc.unfinished.len() as u64,
+            deleting_chunks: self.unfinished.len() as u64,
             deleting_bytes: pending.bytes,
             deleting_unsized: pending.unknown,
         }
     }
 
-    /// Returns the bytes that are free, await deletion or are in the trash, on all servers that are up.
-    pub(crate) fn available_bytes(&self) -> u64 {
-        self.memoized(|memos| &memos.available_bytes, || self.sum_available_bytes())
-    }
-
-    fn sum_available_bytes(&self) -> u64 {
-        let (now, orphans, none) = (self.now.mono, self.orphan_bytes(), Backlog::default());
-        let chunk_size = u64::from(self.state.ns.chunk_size().bytes());
+    /// Adds the reclaimable bytes to the cluster's free space.
+    fn sum_available_bytes(&self, cx: &Context<'_>, (total, free): (u64, u64)) -> u64 {
+        let (now, orphans, none) = (cx.now.mono, self.orphan_bytes(cx), Backlog::default());
+        let chunk_size = u64::from(cx.state.ns.chunk_size().bytes());
         let (mut sum, mut reported_sum) = (0_u64, 0_u64);
         for (server, live) in
-            self.cluster.servers().iter().filter(|(server, _)| self.cluster.servers().is_up(*server, now))
+            cx.cluster.servers().iter().filter(|(server, _)| cx.cluster.servers().is_up(*server, now))
         {
-            let backlog =
-                self.replication.gc.reclaim.servers.get(&server).map_or(&none, |state| &state.backlog);
+            let backlog = self.reclaim.servers.get(&server).map_or(&none, |state| &state.backlog);
             let (total, reported) = live.space();
             reported_sum += reported;
             let capacity = (total - total / RESERVE_PARTS).max(reported);
             let known =
                 backlog.free(reported, now) + backlog.pending().bytes + orphans.get(&server).unwrap_or(&0);
             // Replicas of unknown size occupy at most the used space that live files do not explain.
-            let overhead = self.state.chunks.replicas_on(server) * u64::from(OVERHEAD_BLOCKS * BLOCK_SIZE);
+            let overhead = cx.state.chunks.replicas_on(server) * u64::from(OVERHEAD_BLOCKS * BLOCK_SIZE);
             let in_files =
-                self.cluster.census().impact(server).map_or(capacity, |impact| impact.bytes + overhead);
+                cx.cluster.census().impact(server).map_or(capacity, |impact| impact.bytes + overhead);
             let unknown = backlog.pending().plus(backlog.unreported(now)).unknown.saturating_mul(chunk_size);
             sum += (known + unknown.min(capacity.saturating_sub(known + in_files))).min(capacity);
         }
         // The sum includes the free space of a shared filesystem once per disk.
-        let (total, free) = self.space();
         let sum = sum.saturating_sub(reported_sum.saturating_sub(free));
-        sum.saturating_add(self.trash_replica_bytes()).min(sum.max(total - total / RESERVE_PARTS)).min(total)
+        sum.saturating_add(cx.trash_replica_bytes()).min(sum.max(total - total / RESERVE_PARTS)).min(total)
     }
 
+    fn expedite(&mut self, server: ServerNum, now: Micros) {
+        self.reclaim.server(server).expedited_until = now.plus_ms(EXPEDITE_MS);
+    }
+
+    /// Expedites the server's deletions, and may purge trash if they are too few. Returns whether they may free `deficit`
+    /// bytes and are making progress.
+    pub(super) fn try_to_free(
+        &mut self,
+        cx: &Context<'_>,
+        server: ServerNum,
+        deficit: u64,
+        purge: Purge,
+        orphans: &BTreeMap<ServerNum, u64>,
+    ) -> bool {
+        self.expedite(server, cx.now.mono);
+        let (now, chunk_size) = (cx.now.mono, u64::from(cx.state.ns.chunk_size().bytes()));
+        let stall_ms = STALL_MS + Engine::checkpoint_pause_ms(cx.state);
+        let state = self.reclaim.server(server);
+        let size = state.backlog.pending().plus(state.backlog.unreported(now));
+        // Preallocation can double the disk usage of a recently written chunk.
+        let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
+        let is_enough = at_most >= deficit;
+        // The space that a deleted snapshot frees is known only after its sweep.
+        let may_free = is_enough
+            || cx.state.ns.needs_sweep()
+            || (purge == Purge::IfNeeded && self.demand_trash(cx, server, deficit + chunk_size));
+        if !may_free {
+            self.reclaim.server(server).waiting = None;
+            return false;
+        }
+        let state = self.reclaim.server(server);
+        extend(&mut state.waiting, now, STALL_MS) < stall_ms
+    }
+
+    /// Bounds the wait of a writer that could continue without the full server. If another program keeps the disk full, a
+    /// steady stream of deletions never makes space.
+    pub(crate) fn may_wait_avoidably(&mut self, server: ServerNum, now: Micros) -> bool {
+        extend(&mut self.reclaim.server(server).avoidable, now, STALL_MS) < UNCERTAIN_WAIT_MS
+    }
+
+    /// Returns whether a chunk can continue without its full member, and has waited long enough for it.
+    fn should_exclude_full(&mut self, cx: &Context<'_>, meta: &ChunkMeta, server: ServerNum) -> bool {
+        can_continue_without(meta, server, &cx.spare_servers_except(server))
+            && !self.may_wait_avoidably(server, cx.now.mono)
+    }
+
+    /// Lets writers wait again for the servers that have got space.
+    pub(super) fn end_avoidable_waits(&mut self, cx: &Context<'_>) {
+        let awaited = self.reclaim.servers.iter().filter(|(_, state)| state.avoidable.is_some());
+        let freed: Vec<ServerNum> =
+            awaited.map(|(server, _)| *server).filter(|server| !cx.cluster.is_full(*server)).collect();
+        freed.into_iter().for_each(|server| self.reclaim.server(server).avoidable = None);
+    }
+
+    /// Expedites deletions on the selected servers that lack space. Returns whether a writer should wait for any of them.
+    pub(in crate::core::replication) fn awaits_space(
+        &mut self,
+        cx: &Context<'_>,
+        need: Need,
+        purge: Purge,
+        selected: impl Fn(ServerNum) -> bool,
+    ) -> bool {
+        let servers = cx.cluster.servers();
+        let up =
+            servers.iter().filter(|(server, _)| selected(*server) && servers.is_up(*server, cx.now.mono));
+        let writable = up.filter(|(_, live)| !live.is_read_only());
+        let deficits = writable.map(|(server, live)| (server, need.deficit(live.space())));
+        let lacking: Vec<_> = deficits.filter(|(_, deficit)| *deficit > 0).collect();
+        if lacking.is_empty() {
+            return false;
+        }
+        let (orphans, mut waits) = (self.orphan_bytes(cx), false);
+        for (server, deficit) in lacking {
+            waits |= self.try_to_free(cx, server, deficit, purge, &orphans);
+        }
+        waits
+    }
+
+    /// Expedites deletions on servers that could take over from a full primary. Returns whether the writer should wait.
+    pub(in crate::core::replication) fn awaits_space_for_takeover(
+        &mut self,
+        cx: &Context<'_>,
+        primary: ServerNum,
+    ) -> bool {
+        self.awaits_space(cx, Need::Takeover, Purge::IfNeeded, |other| other != primary)
+            && self.may_wait_uncertain(primary, cx.now.mono)
+    }
+
+    /// Bounds a wait that a steady stream of unrelated deletions would otherwise prolong forever.
+    pub(super) fn may_wait_uncertain(&mut self, server: ServerNum, now: Micros) -> bool {
+        extend(&mut self.reclaim.server(server).uncertain, now, EXPEDITE_MS) < UNCERTAIN_WAIT_MS
+    }
+
+    /// Expedites deletions on the servers that are low on space. `takers` servers have space for a new chunk.
+    fn make_headroom(&mut self, cx: &Context<'_>, goal: usize, takers: usize) -> Result<(), Status> {
+        let headroom = HEADROOM_CHUNKS * u64::from(cx.state.ns.chunk_size().bytes());
+        let low = cx.cluster.candidates().iter().filter(|it| it.usable_bytes() < headroom);
+        let low: Vec<ServerNum> = low.map(|it| it.server).collect();
+        low.iter().for_each(|server| self.expedite(*server, cx.now.mono));
+        if takers >= goal
+            || !self
+                .awaits_space(cx, Need::Write, Purge::IfNeeded, |server| low.binary_search(&server).is_ok())
+        {
+            return Ok(());
+        }
+        let full: Vec<ServerNum> = low.into_iter().filter(|server| cx.cluster.is_full(*server)).collect();
+        let waits = takers < min_write_for(goal)
+            || full.into_iter().any(|server| self.may_wait_avoidably(server, cx.now.mono));
+        if waits { Err(Status::Recovering) } else { Ok(()) }
+    }
+
+    /// Frees space for re-replication while chunks are below their goal and too few servers can take a replica.
+    pub(super) fn reclaim_for_repair(&mut self, cx: &Context<'_>) {
+        let is_short = placement::takers(cx.cluster.candidates()).0 < cx.state.goal();
+        if is_short && cx.cluster.census().counts().below_goal > 0 && !cx.state.ns.trash().is_empty() {
+            self.awaits_space(cx, Need::Write, Purge::IfNeeded, |_| true);
+        }
+    }
+}
+
+impl Context<'_> {
     /// Returns the smallest deficit among the server's working disks that lack space, or `None` if none does.
     pub(in crate::core::replication) fn disk_deficit(&self, server: ServerNum) -> Option<u64> {
         let disks = self.cluster.servers().get(server)?.disks.iter().filter(|disk| disk.failed.is_none());
@@ -295,162 +359,38 @@ impl Core {
             .min()
     }
 
-    fn expedite(&mut self, server: ServerNum) {
-        self.replication.gc.reclaim.server(server).expedited_until = self.now.mono.plus_ms(EXPEDITE_MS);
+    fn spare_servers_except(&self, full: ServerNum) -> Vec<ServerNum> {
+        let mut spare = placement::with_spare_space(self.cluster.candidates());
+        spare.retain(|other| *other != full);
+        spare
     }
+}
 
-    /// Expedites the server's deletions, and may purge trash if they are too few. Returns whether they may free `deficit`
-    /// bytes and are making progress.
-    pub(super) fn try_to_free(
-        &mut self,
-        server: ServerNum,
-        deficit: u64,
-        purge: Purge,
-        orphans: &BTreeMap<ServerNum, u64>,
-    ) -> bool {
-        self.expedite(server);
-        let (now, chunk_size) = (self.now.mono, u64::from(self.state.ns.chunk_size().bytes()));
-        let stall_ms = STALL_MS + self.checkpoint_pause_ms();
-        let state = self.replication.gc.reclaim.server(server);
-        let size = state.backlog.pending().plus(state.backlog.unreported(now));
-        // Preallocation can double the disk usage of a recently written chunk.
-        let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
-        let is_enough = at_most >= deficit;
-        // The space that a deleted snapshot frees is known only after its sweep.
-        let may_free = is_enough
-            || self.state.ns.needs_sweep()
-            || (purge == Purge::IfNeeded && self.demand_trash(server, deficit + chunk_size));
-        if !may_free {
-            self.replication.gc.reclaim.server(server).waiting = None;
-            return false;
+impl ReplicaView<'_> {
+    fn purge_for_member(&self, chunk: ChunkId, meta: &ChunkMeta, full: ServerNum) -> Purge {
+        // One of the last replicas leaves only after a backfill, and none replaces a server that is expected back.
+        let may_be_stuck = meta.layout.replicas().len() <= REPLICAS_KEPT
+            && (self.replication.backfills.keeps_failing(chunk) || !self.state.no_server_in_maintenance());
+        let spare = self.spare_servers_except(full);
+        if may_be_stuck || !can_continue_without(meta, full, &spare) {
+            return Purge::IfNeeded;
         }
-        let state = self.replication.gc.reclaim.server(server);
-        extend(&mut state.waiting, now, STALL_MS) < stall_ms
+        Purge::for_goal(self.state.goal_of(meta), spare.len())
     }
+}
 
-    /// Bounds the wait of a writer that could continue without the full server. If another program keeps the disk full, a
-    /// steady stream of deletions never makes space.
-    pub(crate) fn may_wait_avoidably(&mut self, server: ServerNum) -> bool {
-        extend(&mut self.replication.gc.reclaim.server(server).avoidable, self.now.mono, STALL_MS)
-            < UNCERTAIN_WAIT_MS
-    }
-
+impl Replication {
     /// Expedites deletions on a full secondary. Returns whether the chunk should wait for it instead of excluding it.
     pub(in crate::core::replication) fn awaits_full_member(
         &mut self,
+        cx: &Context<'_>,
         chunk: ChunkId,
         meta: &ChunkMeta,
         server: ServerNum,
     ) -> bool {
-        self.awaits_space(Need::Write, self.purge_for_member(chunk, meta, server), |other| other == server)
-            && !self.should_exclude_full(meta, server)
-    }
-
-    fn purge_for_member(&self, chunk: ChunkId, meta: &ChunkMeta, full: ServerNum) -> Purge {
-        // One of the last replicas leaves only after a backfill, and none replaces a server that is expected back.
-        let may_be_stuck = meta.layout.replicas().len() <= REPLICAS_KEPT
-            && (self.replication.backfills.keeps_failing(chunk) || !self.no_server_in_maintenance());
-        if may_be_stuck || !self.can_continue_without(meta, full) {
-            return Purge::IfNeeded;
-        }
-        self.purge_for_goal(self.state.goal_of(meta), |server| server != full)
-    }
-
-    /// Returns whether a chunk can continue without its full member, and has waited long enough for it.
-    fn should_exclude_full(&mut self, meta: &ChunkMeta, server: ServerNum) -> bool {
-        self.can_continue_without(meta, server) && !self.may_wait_avoidably(server)
-    }
-
-    fn can_continue_without(&self, meta: &ChunkMeta, server: ServerNum) -> bool {
-        let mut with_spare_space = placement::with_spare_space(self.cluster.candidates());
-        with_spare_space.retain(|other| *other != server);
-        let is_replaceable = with_spare_space.iter().any(|other| !meta.layout.is_held_by(*other));
-        let others: Vec<ServerNum> = meta.layout.holders().filter(|member| *member != server).collect();
-        let is_dispensable = others.len() >= 2 && others.iter().all(|other| with_spare_space.contains(other));
-        is_replaceable || is_dispensable
-    }
-
-    /// Lets writers wait again for the servers that have got space.
-    pub(super) fn end_avoidable_waits(&mut self) {
-        let awaited =
-            self.replication.gc.reclaim.servers.iter().filter(|(_, state)| state.avoidable.is_some());
-        let freed: Vec<ServerNum> =
-            awaited.map(|(server, _)| *server).filter(|server| !self.is_full(*server)).collect();
-        freed.into_iter().for_each(|server| self.replication.gc.reclaim.server(server).avoidable = None);
-    }
-
-    /// Expedites deletions on the selected servers that lack space. Returns whether a writer should wait for any of them.
-    pub(in crate::core::replication) fn awaits_space(
-        &mut self,
-        need: Need,
-        purge: Purge,
-        selected: impl Fn(ServerNum) -> bool,
-    ) -> bool {
-        let servers = self.cluster.servers();
-        let up =
-            servers.iter().filter(|(server, _)| selected(*server) && servers.is_up(*server, self.now.mono));
-        let writable = up.filter(|(_, live)| !live.is_read_only());
-        let deficits = writable.map(|(server, live)| (server, need.deficit(live.space())));
-        let lacking: Vec<_> = deficits.filter(|(_, deficit)| *deficit > 0).collect();
-        if lacking.is_empty() {
-            return false;
-        }
-        let (orphans, mut waits) = (self.orphan_bytes(), false);
-        for (server, deficit) in lacking {
-            waits |= self.try_to_free(server, deficit, purge, &orphans);
-        }
-        waits
-    }
-
-    /// Expedites deletions on servers that could take over from a full primary. Returns whether the writer should wait.
-    pub(in crate::core::replication) fn awaits_space_for_takeover(&mut self, primary: ServerNum) -> bool {
-        self.awaits_space(Need::Takeover, Purge::IfNeeded, |other| other != primary)
-            && self.may_wait_uncertain(primary)
-    }
-
-    /// Bounds a wait that a steady stream of unrelated deletions would otherwise prolong forever.
-    pub(super) fn may_wait_uncertain(&mut self, server: ServerNum) -> bool {
-        extend(&mut self.replication.gc.reclaim.server(server).uncertain, self.now.mono, EXPEDITE_MS)
-            < UNCERTAIN_WAIT_MS
-    }
-
-    /// Prepares the allocation of a chunk with `goal` replicas.
-    ///
-    /// # Errors
-    /// `Recovering` if the chunk would lack replicas now, and deletions are about to change that.
-    pub(crate) fn reclaim_for_new_chunk(&mut self, goal: usize) -> Result<(), Status> {
-        let headroom = HEADROOM_CHUNKS * u64::from(self.state.ns.chunk_size().bytes());
-        let candidates = self.cluster.candidates().iter();
-        let find_low =
-            || candidates.clone().filter(|it| it.usable_bytes() < headroom).map(|it| it.server).collect();
-        // Servers stay expedited for longer than the count is cached.
-        let mut low: Vec<ServerNum> = Vec::new();
-        let count_takers = || {
-            low = find_low();
-            candidates.clone().filter(|candidate| candidate.has_space()).count()
-        };
-        let takers = self.memoized(|memos| &memos.takers, count_takers);
-        if takers < goal {
-            low = find_low();
-        }
-        low.iter().for_each(|server| self.expedite(*server));
-        if takers >= goal
-            || !self.awaits_space(Need::Write, Purge::IfNeeded, |server| low.binary_search(&server).is_ok())
-        {
-            return Ok(());
-        }
-        let full: Vec<ServerNum> = low.into_iter().filter(|server| self.is_full(*server)).collect();
-        let waits =
-            takers < min_write_for(goal) || full.into_iter().any(|server| self.may_wait_avoidably(server));
-        if waits { Err(Status::Recovering) } else { Ok(()) }
-    }
-
-    /// Frees space for re-replication while chunks are below their goal and too few servers can take a replica.
-    pub(super) fn reclaim_for_repair(&mut self) {
-        let is_short = placement::takers(self.cluster.candidates()).0 < self.state.goal();
-        if is_short && self.cluster.census().counts().below_goal > 0 && !self.state.ns.trash().is_empty() {
-            self.awaits_space(Need::Write, Purge::IfNeeded, |_| true);
-        }
+        let purge = self.view(cx).purge_for_member(chunk, meta, server);
+        self.gc.awaits_space(cx, Need::Write, purge, |other| other == server)
+            && !self.gc.should_exclude_full(cx, meta, server)
     }
 
     /// Handles a write that `server` refused for lack of space. Returns whether the writer should retry there.
@@ -459,24 +399,28 @@ impl Core {
     /// `Recovering` while the writer should wait.
     pub(in crate::core::replication) fn reclaim_for_write(
         &mut self,
+        cx: &Context<'_>,
         chunk: ChunkId,
         meta: &ChunkMeta,
         server: ServerNum,
     ) -> Result<bool, Status> {
-        let (now, deficit) = (self.now.mono, self.disk_deficit(server));
-        let purge = self.purge_for_member(chunk, meta, server);
-        let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), purge, &self.orphan_bytes());
+        let (now, deficit) = (cx.now.mono, cx.disk_deficit(server));
+        let purge = self.view(cx).purge_for_member(chunk, meta, server);
+        let is_freeing =
+            self.gc.try_to_free(cx, server, deficit.unwrap_or(1), purge, &self.gc.orphan_bytes(cx));
         // A server that reports space also gets backfills. They fail, and their deletions would renew the waits below forever.
-        let refused_ms = extend(&mut self.replication.gc.reclaim.server(server).refusals, now, EXPEDITE_MS);
-        if refused_ms >= REFUSALS_MAX_MS && self.can_continue_without(meta, server) {
+        let refused_ms = extend(&mut self.gc.reclaim.server(server).refusals, now, EXPEDITE_MS);
+        if refused_ms >= REFUSALS_MAX_MS
+            && can_continue_without(meta, server, &cx.spare_servers_except(server))
+        {
             return Ok(false);
         }
-        let heard = self.cluster.servers().get(server).map(|live| live.heard).unwrap_or_default();
-        let is_full = self.is_full(server);
+        let heard = cx.cluster.servers().get(server).map(|live| live.heard).unwrap_or_default();
+        let is_full = cx.cluster.is_full(server);
         let is_partly_full = !is_full && deficit.is_some();
-        let is_freeing = is_freeing && (!is_partly_full || self.may_wait_uncertain(server));
-        let is_freeing = is_freeing && !(is_full && self.should_exclude_full(meta, server));
-        let state = self.replication.gc.reclaim.server(server);
+        let is_freeing = is_freeing && (!is_partly_full || self.gc.may_wait_uncertain(server, cx.now.mono));
+        let is_freeing = is_freeing && !(is_full && self.gc.should_exclude_full(cx, meta, server));
+        let state = self.gc.reclaim.server(server);
         // The master does not know which disk holds the replica, so only a retry can tell whether it has space.
         if !is_full && state.backlog.deleted_before(heard, now) && is_freeing {
             return Ok(true);
@@ -492,5 +436,33 @@ impl Core {
             ..MISMATCH_WAIT_MS => Err(Status::Recovering),
             age_ms => Ok(age_ms < MISMATCH_RETRY_MS),
         }
+    }
+}
+
+impl Core {
+    /// Returns the bytes that are free, await deletion or are in the trash, on all servers that are up.
+    pub(crate) fn available_bytes(&self) -> u64 {
+        self.memoized(
+            |memos| &memos.available_bytes,
+            || self.replication.gc.sum_available_bytes(context!(self), self.space()),
+        )
+    }
+
+    /// Prepares the allocation of a chunk with `goal` replicas.
+    ///
+    /// # Errors
+    /// `Recovering` if the chunk would lack replicas now, and deletions are about to change that.
+    pub(crate) fn reclaim_for_new_chunk(&mut self, goal: usize) -> Result<(), Status> {
+        let mut is_recounted = false;
+        let count_takers = || {
+            is_recounted = true;
+            self.cluster.candidates().iter().filter(|candidate| candidate.has_space()).count()
+        };
+        let takers = self.memoized(|memos| &memos.takers, count_takers);
+        // Servers stay expedited for longer than the count is cached.
+        if takers >= goal && !is_recounted {
+            return Ok(());
+        }
+        self.replication.gc.make_headroom(context!(self), goal, takers)
     }
 }

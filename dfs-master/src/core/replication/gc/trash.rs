@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::ids::{ChunkId, Ino, ServerNum};
-use dfs_proto::units::{ChunkIndex, Micros};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::units::Micros;
 
-use super::{ChunkSizes, Gc};
-use crate::core::state::chunks::{ChunkMeta, Layout};
+use super::Gc;
+use crate::core::replication::Context;
+use crate::core::state::State;
 use crate::core::state::command::Command;
+use crate::core::state::sizes::ChunkSizes;
 use crate::core::{Core, placement};
 
 /// A search that found nothing for a server is repeated after this long, or when the trash has grown or may have
@@ -21,6 +23,14 @@ pub(crate) enum Purge {
     Never,
     /// If the pending deletions are too few.
     IfNeeded,
+}
+
+impl Purge {
+    /// Spares the trash if `goal` usable servers have spare space. One full disk would otherwise cost every deleted file
+    /// with a replica on it, in a cluster that may be nearly empty.
+    pub(super) fn for_goal(goal: usize, with_spare_space: usize) -> Purge {
+        if with_spare_space >= goal { Purge::Never } else { Purge::IfNeeded }
+    }
 }
 
 /// The space that writers need from the trash.
@@ -37,28 +47,14 @@ impl Gc {
     pub(crate) fn trash_demand(&self) -> BTreeMap<ServerNum, u64> {
         self.trash.bytes.clone()
     }
-}
-
-impl Core {
-    /// Spares the trash if `goal` usable servers have spare space. One full disk would otherwise cost every deleted file
-    /// with a replica on it, in a cluster that may be nearly empty.
-    pub(crate) fn purge_for_goal(&self, goal: usize, is_usable: impl Fn(ServerNum) -> bool) -> Purge {
-        let spare = placement::with_spare_space(self.cluster.candidates());
-        if spare.into_iter().filter(|server| is_usable(*server)).count() >= goal {
-            Purge::Never
-        } else {
-            Purge::IfNeeded
-        }
-    }
 
     /// Asks for `bytes` on a server. Returns whether the trash may have any there.
-    pub(super) fn demand_trash(&mut self, server: ServerNum, bytes: u64) -> bool {
+    pub(super) fn demand_trash(&mut self, cx: &Context<'_>, server: ServerNum, bytes: u64) -> bool {
         // A server that has yet to register may make the purge needless.
-        let is_early = self.is_space_unknown();
-        let (ns, demand) = (&self.state.ns, &mut self.replication.gc.trash);
-        let is_current = |(until, next_id): &(Micros, u64)| {
-            self.now.mono < *until && *next_id == ns.trash().clock().next_id
-        };
+        let is_early = cx.cluster.is_space_unknown(cx.state, cx.now.mono);
+        let (ns, demand) = (&cx.state.ns, &mut self.trash);
+        let is_current =
+            |(until, next_id): &(Micros, u64)| cx.now.mono < *until && *next_id == ns.trash().clock().next_id;
         let may_have =
             ns.trash_usage().trash_bytes > 0 && !demand.exhausted.get(&server).is_some_and(is_current);
         if may_have && !is_early {
@@ -68,9 +64,15 @@ impl Core {
     }
 
     /// Records the demand that is left after a purge. `is_exhausted`: the trash has nothing more for those servers.
-    pub(crate) fn update_trash_demand(&mut self, left: BTreeMap<ServerNum, u64>, is_exhausted: bool) {
-        let mark = (self.now.mono.plus_ms(EXHAUSTED_MS), self.state.ns.trash().clock().next_id);
-        let demand = &mut self.replication.gc.trash;
+    pub(crate) fn update_trash_demand(
+        &mut self,
+        state: &State,
+        left: BTreeMap<ServerNum, u64>,
+        is_exhausted: bool,
+        now: Micros,
+    ) {
+        let mark = (now.plus_ms(EXHAUSTED_MS), state.ns.trash().clock().next_id);
+        let demand = &mut self.trash;
         demand.bytes = left;
         if is_exhausted && !std::mem::take(&mut demand.is_outdated) {
             demand
@@ -79,35 +81,25 @@ impl Core {
         }
     }
 
-    /// Handles a record that has dropped references to `chunks`. Those that remain may now be only in the trash.
-    pub(crate) fn references_dropped(&mut self, command: &Command, chunks: &ChunkSizes) {
+    /// Repeats the searches of the trash if one of the chunks is now only there. Returns whether one is.
+    fn note_purgeable(&mut self, state: &State, chunks: &ChunkSizes) -> bool {
         let is_purgeable = |chunk: &ChunkId| {
-            self.state.chunks.get(*chunk).is_some_and(|meta| self.is_only_in_trash(*chunk, &meta))
+            state.chunks.get(*chunk).is_some_and(|meta| state.is_only_in_trash(*chunk, &meta))
         };
-        if !self.state.ns.trash().is_empty() && chunks.keys().any(is_purgeable) {
-            let demand = &mut self.replication.gc.trash;
-            demand.exhausted.clear();
-            demand.is_outdated = !demand.bytes.is_empty();
-            if matches!(command, Command::Protect(_)) {
-                // `df` takes the purgeable bytes from the scan.
-                self.cluster.request_scan();
-            }
+        let has_purgeable = !state.ns.trash().is_empty() && chunks.keys().any(is_purgeable);
+        if has_purgeable {
+            self.trash.exhausted.clear();
+            self.trash.is_outdated = !self.trash.bytes.is_empty();
         }
+        has_purgeable
     }
+}
 
-    /// Returns whether the chunk would be deleted if the trash were purged.
-    pub(crate) fn is_only_in_trash(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let ns = &self.state.ns;
-        let is_doomed = |ino| ns.is_trashed(ino) || ns.is_orphan(ino);
-        meta.slots().all(|slot| is_doomed(slot.ino) && !ns.is_saved_chunk(slot.ino, slot.index, chunk))
-    }
-
-    /// Returns the layout and the replica size of each chunk of a trashed file that nothing outside the trash uses.
-    pub(crate) fn chunks_freed_with(&self, ino: Ino) -> impl Iterator<Item = (Layout, u64)> {
-        self.replica_sizes(ino, ChunkIndex(0)).filter_map(|(chunk, bytes)| {
-            let meta = self.state.chunks.get(chunk).filter(|meta| self.is_only_in_trash(chunk, meta))?;
-            Some((meta.layout, u64::from(bytes)))
-        })
+impl Context<'_> {
+    /// Returns whether a chunk with this goal may purge the trash, if it can use only the servers that pass `is_usable`.
+    pub(crate) fn purge_for_goal(&self, goal: usize, is_usable: impl Fn(ServerNum) -> bool) -> Purge {
+        let spare = placement::with_spare_space(self.cluster.candidates());
+        Purge::for_goal(goal, spare.into_iter().filter(|server| is_usable(*server)).count())
     }
 
     /// Estimates the replica bytes that purging the trash would free. The last scan corrects for shared chunks and goals.
@@ -117,6 +109,16 @@ impl Core {
         match bytes.checked_sub(counts.trash_bytes) {
             Some(newer) => counts.trash_replica_bytes.saturating_add(newer.saturating_mul(goal)),
             None => counts.trash_replica_bytes.min(bytes.saturating_mul(goal)),
+        }
+    }
+}
+
+impl Core {
+    /// Handles a record that has dropped references to `chunks`. Those that remain may now be only in the trash.
+    pub(crate) fn references_dropped(&mut self, command: &Command, chunks: &ChunkSizes) {
+        if self.replication.gc.note_purgeable(&self.state, chunks) && matches!(command, Command::Protect(_)) {
+            // `df` takes the purgeable bytes from the scan.
+            self.cluster.request_scan();
         }
     }
 }

@@ -17,10 +17,11 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{CHUNK_SIZE_MAX, IO_MAX, Micros};
 
 use super::equality::{Candidates, Hashes, Vote};
-use super::{Fencing, Phase, Process, Recovery};
+use super::{Fencing, Process, Recovery};
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
+use crate::core::replication::ReplicaView;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::comparison::Dispute;
 
@@ -71,6 +72,16 @@ pub(super) enum Step {
     Repair(Repair),
 }
 
+/// What follows a reply.
+enum Next {
+    /// Log the conflict, if all voters have replied.
+    LogConflict,
+    /// Write the blocks that were read to these replicas.
+    Replace(Vec<Process>, BlocksAction),
+    /// Read the next winning blocks.
+    Read,
+}
+
 /// The continuation of a call, for the recovery of a chunk at a version.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlocksCall {
@@ -115,15 +126,70 @@ impl Contents {
 }
 
 impl Recovery {
-    fn fencing_at(&mut self, id: ConflictId) -> Option<&mut Fencing> {
-        self.jobs
-            .get_mut(&id.chunk)
-            .and_then(Phase::fencing_mut)
-            .filter(|fencing| fencing.version == id.version)
+    /// Counts a request for hashes. Returns false if it was made before, or the server is at its limit.
+    fn begin_hashing(&mut self, id: ConflictId, process: Process, bytes: u64) -> bool {
+        let in_flight = self.hashed_bytes.get(&process.server).copied().unwrap_or(0);
+        let fencing = self.fencing_at(id).filter(|it| it.contents.hashing(process).is_none());
+        let Some(fencing) = fencing.filter(|_| in_flight < HASHED_BYTES_MAX) else { return false };
+        fencing.contents.hashes.insert(process.server, (process, Hashing::Requested));
+        self.hashed_bytes.insert(process.server, in_flight + bytes);
+        true
+    }
+
+    /// Records a server's reply to one of these steps, or its failure.
+    fn record_blocks(
+        &mut self,
+        BlocksCall { recovery: id, kind }: BlocksCall,
+        result: Result<BlocksReply, Status>,
+    ) -> Option<Next> {
+        if let Err(status) = result {
+            log::warn!(chunk:% = id.chunk; "a step in the comparison of replicas failed: {kind:?}: {status}");
+        }
+        if let CallKind::Hash { process, bytes } = kind {
+            self.hashed_bytes.entry(process.server).and_modify(|sum| *sum = sum.saturating_sub(bytes));
+        }
+        let Fencing { contents, replies, .. } = self.fencing_at(id)?;
+        contents.waits = contents.waits.saturating_sub(usize::from(!matches!(kind, CallKind::Hash { .. })));
+        match (kind, result, &mut contents.repair) {
+            (CallKind::Hash { process, .. }, result, _) => {
+                if let Some((_, hashing)) =
+                    contents.hashes.get_mut(&process.server).filter(|(asked, _)| *asked == process)
+                {
+                    *hashing = match result {
+                        Ok(BlocksReply::Hashes(blocks)) => Hashing::Done(Hashes::new(blocks)),
+                        Ok(_) | Err(_) => Hashing::Failed,
+                    };
+                }
+            }
+            (CallKind::Save(server), result, _) => {
+                match (&mut contents.saving, result) {
+                    (Some(saving), Ok(_)) => saving.saved.push(server),
+                    // Otherwise its replica would be kept out of service.
+                    (Some(saving), Err(_)) => saving.vote.drop_if_redundant(server),
+                    (None, _) => {}
+                }
+                return Some(Next::LogConflict);
+            }
+            (CallKind::Read, Ok(BlocksReply::Blocks(blocks)), Some(repair)) => {
+                return Some(Next::Replace(repair.targets.clone(), BlocksAction::Replace(blocks)));
+            }
+            (CallKind::Read, _, Some(repair)) => repair.targets.clear(),
+            (CallKind::Replace(process), result, Some(repair)) => {
+                match (result, replies.get_mut(&process.server)) {
+                    (Ok(BlocksReply::Replaced { digest }), Some((_, FenceAnswer::Holds(state)))) => {
+                        state.digest = digest
+                    }
+                    _ => repair.targets.retain(|target| *target != process),
+                }
+                return (!contents.is_busy()).then_some(Next::Read);
+            }
+            (CallKind::Read | CallKind::Replace(_), _, None) => {}
+        }
+        None
     }
 }
 
-impl Core {
+impl ReplicaView<'_> {
     /// Returns the next step, or `None` once the recovery can choose its members.
     pub(super) fn content_step(
         &self,
@@ -164,9 +230,11 @@ impl Core {
         (!disputes.is_empty())
             .then(|| Step::Repair(Repair { disputes, reads, targets: candidates.to_repair() }))
     }
+}
 
+impl Core {
     pub(super) fn begin_content_step(&mut self, id: ConflictId, meta: &ChunkMeta, step: Step) {
-        let (now, bytes) = (self.now.mono, self.chunk_bytes(meta).max(IO_MAX.into()));
+        let (now, bytes) = (self.now.mono, self.state.chunk_bytes(meta).max(IO_MAX.into()));
         let Some(Fencing { contents, .. }) = self.replication.recovery.fencing_at(id) else { return };
         match step {
             Step::Hash(processes) => {
@@ -192,22 +260,14 @@ impl Core {
     }
 
     fn request_hashes(&mut self, id: ConflictId, process: Process, bytes: u64) {
-        let recovery = &mut self.replication.recovery;
-        let in_flight = recovery.hashed_bytes.get(&process.server).copied().unwrap_or(0);
-        let Some(fencing) = recovery
-            .fencing_at(id)
-            .filter(|it| in_flight < HASHED_BYTES_MAX && it.contents.hashing(process).is_none())
-        else {
-            return;
-        };
-        fencing.contents.hashes.insert(process.server, (process, Hashing::Requested));
-        recovery.hashed_bytes.insert(process.server, in_flight + bytes);
-        let request = self.blocks_request(id, BlocksAction::Hash);
-        self.call_for_blocks(
-            process.server,
-            &request,
-            BlocksCall { recovery: id, kind: CallKind::Hash { process, bytes } },
-        );
+        if self.replication.recovery.begin_hashing(id, process, bytes) {
+            let request = self.replicas().blocks_request(id, BlocksAction::Hash);
+            self.call_for_blocks(
+                process.server,
+                &request,
+                BlocksCall { recovery: id, kind: CallKind::Hash { process, bytes } },
+            );
+        }
     }
 
     fn call_each(
@@ -219,7 +279,7 @@ impl Core {
     ) {
         let Some(fencing) = self.replication.recovery.fencing_at(id) else { return };
         fencing.contents.waits = processes.len();
-        let request = self.blocks_request(id, action.clone());
+        let request = self.replicas().blocks_request(id, action.clone());
         for process in processes {
             self.call_for_blocks(process.server, &request, BlocksCall { recovery: id, kind: kind(*process) });
         }
@@ -227,7 +287,7 @@ impl Core {
 
     fn call_for_blocks(&mut self, server: ServerNum, request: &ReplicaBlocks, call: BlocksCall) {
         if !self.call(server, request, PendingCall::Blocks(call), COMMAND_DEADLINE_MS, self.state.applied) {
-            self.record_blocks(call, Err(Status::Disconnected));
+            self.continue_blocks(call, Err(Status::Disconnected));
         }
     }
 
@@ -242,68 +302,9 @@ impl Core {
 
     /// Handles a server's reply to one of these steps, or its failure.
     pub(crate) fn blocks_replied(&mut self, call: BlocksCall, result: Result<BlocksReply, Status>) {
-        self.record_blocks(call, result);
+        self.continue_blocks(call, result);
         if self.replication.recovery.jobs.len() <= PROMPT_JOBS_MAX {
             self.decide(call.recovery.chunk);
-        }
-    }
-
-    fn record_blocks(
-        &mut self,
-        BlocksCall { recovery: id, kind }: BlocksCall,
-        result: Result<BlocksReply, Status>,
-    ) {
-        if let Err(status) = result {
-            log::warn!(chunk:% = id.chunk; "a step in the comparison of replicas failed: {kind:?}: {status}");
-        }
-        if let CallKind::Hash { process, bytes } = kind {
-            self.replication
-                .recovery
-                .hashed_bytes
-                .entry(process.server)
-                .and_modify(|sum| *sum = sum.saturating_sub(bytes));
-        }
-        let Some(Fencing { contents, replies, .. }) = self.replication.recovery.fencing_at(id) else {
-            return;
-        };
-        contents.waits = contents.waits.saturating_sub(usize::from(!matches!(kind, CallKind::Hash { .. })));
-        match (kind, result, &mut contents.repair) {
-            (CallKind::Hash { process, .. }, result, _) => {
-                if let Some((_, hashing)) =
-                    contents.hashes.get_mut(&process.server).filter(|(asked, _)| *asked == process)
-                {
-                    *hashing = match result {
-                        Ok(BlocksReply::Hashes(blocks)) => Hashing::Done(Hashes::new(blocks)),
-                        Ok(_) | Err(_) => Hashing::Failed,
-                    };
-                }
-            }
-            (CallKind::Save(server), result, _) => {
-                match (&mut contents.saving, result) {
-                    (Some(saving), Ok(_)) => saving.saved.push(server),
-                    // Otherwise its replica would be kept out of service.
-                    (Some(saving), Err(_)) => saving.vote.drop_if_redundant(server),
-                    (None, _) => {}
-                }
-                self.log_saved(id);
-            }
-            (CallKind::Read, Ok(BlocksReply::Blocks(blocks)), Some(repair)) => {
-                let targets = repair.targets.clone();
-                self.call_each(id, &targets, &BlocksAction::Replace(blocks), CallKind::Replace);
-            }
-            (CallKind::Read, _, Some(repair)) => repair.targets.clear(),
-            (CallKind::Replace(process), result, Some(repair)) => {
-                match (result, replies.get_mut(&process.server)) {
-                    (Ok(BlocksReply::Replaced { digest }), Some((_, FenceAnswer::Holds(state)))) => {
-                        state.digest = digest
-                    }
-                    _ => repair.targets.retain(|target| *target != process),
-                }
-                if !contents.is_busy() {
-                    self.read_next_winner(id);
-                }
-            }
-            (CallKind::Read | CallKind::Replace(_), _, None) => {}
         }
     }
 
@@ -327,6 +328,17 @@ impl Core {
         if let Some(fencing) = self.replication.recovery.fencing_at(id) {
             fencing.contents.waits = 0;
             self.decide(id.chunk);
+        }
+    }
+
+    fn continue_blocks(&mut self, call: BlocksCall, result: Result<BlocksReply, Status>) {
+        match self.replication.recovery.record_blocks(call, result) {
+            Some(Next::LogConflict) => self.log_saved(call.recovery),
+            Some(Next::Replace(targets, action)) => {
+                self.call_each(call.recovery, &targets, &action, CallKind::Replace)
+            }
+            Some(Next::Read) => self.read_next_winner(call.recovery),
+            None => {}
         }
     }
 }

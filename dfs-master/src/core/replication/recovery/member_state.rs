@@ -3,8 +3,8 @@
 use dfs_proto::ids::{BootId, ChunkId, ServerNum};
 use dfs_proto::planted;
 
-use crate::core::Core;
 use crate::core::cluster::liveness::{Inventory, Liveness};
+use crate::core::replication::ReplicaView;
 use crate::core::state::chunks::ChunkMeta;
 
 /// A server that stops during its inventory, with its connection open, is awaited for this long.
@@ -23,7 +23,7 @@ pub(crate) enum MemberState {
     Gone,
 }
 
-impl Core {
+impl ReplicaView<'_> {
     /// Returns the state of the member at position `at`. If the chunk is finalized, a pending inventory may confirm the
     /// member even after a restart.
     pub(crate) fn member_state(
@@ -69,10 +69,11 @@ impl Core {
 
     /// Returns whether all members other than `except` serve.
     pub(crate) fn all_serve(&self, chunk: ChunkId, meta: &ChunkMeta, except: Option<ServerNum>) -> bool {
-        meta.layout.replicas().iter().enumerate().all(|(at, server)| {
-            except == Some(server)
-                || matches!(self.member_state(chunk, meta, at, server), MemberState::Serving(_))
-        })
+        meta.layout
+            .replicas()
+            .iter()
+            .enumerate()
+            .all(|(at, server)| except == Some(server) || self.serves(chunk, meta, at, server))
     }
 
     /// Returns whether the member is certain not to serve an older version of the chunk, even without its reply.
@@ -119,5 +120,16 @@ impl Core {
         !meta.is_coded()
             && meta.layout.is_readable_from(reachable)
             && members.all(|(at, server)| reachable(server) || self.is_fenced(chunk, at, server))
+    }
+
+    /// Returns whether the member at position `at` serves.
+    pub(in crate::core::replication) fn serves(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        at: usize,
+        server: ServerNum,
+    ) -> bool {
+        matches!(self.member_state(chunk, meta, at, server), MemberState::Serving(_))
     }
 }

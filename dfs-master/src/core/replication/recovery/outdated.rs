@@ -9,10 +9,11 @@ use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 
 use super::Phase;
 use crate::core::Core;
+use crate::core::replication::ReplicaView;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Command, CommandResult, MemberRemoval};
 
-impl Core {
+impl ReplicaView<'_> {
     /// Returns whether a replica may lack synced data. The evidence is its server's start counter or an old chunk
     /// version. It does not count if the replica is intact or has been confirmed since.
     pub(super) fn is_outdated(
@@ -29,7 +30,9 @@ impl Core {
         let keeps_versions = live.disks.iter().all(|disk| disk.failed.is_none());
         !is_known && (live.is_restored || (keeps_versions && state.version < meta.version))
     }
+}
 
+impl Core {
     /// Proposes to dismiss a member. It must have replied to the fence (I7), and must not be the only member.
     pub(super) fn dismiss(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
         let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else { return };

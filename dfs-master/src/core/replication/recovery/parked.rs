@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::admin::ReplicaFault;
 use dfs_proto::ids::ChunkId;
 
-use crate::core::Core;
+use crate::core::replication::{Context, ReplicaView, Replication};
 use crate::core::state::chunks::ChunkMeta;
 
 /// Most parked jobs that a tick examines.
@@ -16,7 +16,7 @@ const PER_TICK: usize = 2048;
 
 #[derive(Clone, Copy, Debug)]
 struct Shelved {
-    /// See [`Core::members_stamp`].
+    /// See [`Context::members_stamp`].
     stamp: u64,
     /// The members without a file, and those with a failed one, as bits by position.
     missing: u16,
@@ -53,27 +53,7 @@ impl Parked {
     }
 }
 
-impl Core {
-    /// Parks the job of a chunk for which no member has a usable file.
-    pub(super) fn park_recovery(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        let parked = &mut self.replication.recovery.parked;
-        if parked.has_job(chunk) || parked.job_count() < self.config.parked_max {
-            parked.jobs.insert(chunk);
-            return;
-        }
-        let with_fault = |fault: ReplicaFault| {
-            let members = meta.layout.replicas().iter().enumerate();
-            members
-                .filter(|(at, server)| self.fault(chunk, meta, *at, *server).as_ref() == Some(&fault))
-                .map(|(at, _)| 1 << at)
-                .sum()
-        };
-        let (missing, failed) = (with_fault(ReplicaFault::Missing), with_fault(ReplicaFault::Failed));
-        let shelved = Shelved { stamp: self.members_stamp(meta), missing, failed };
-        self.replication.recovery.remove_chunk(chunk);
-        self.replication.recovery.parked.shelved.insert(chunk, shelved);
-    }
-
+impl Context<'_> {
     /// Returns a number that changes when a member registers again, or its absence stops delaying a recovery.
     fn members_stamp(&self, meta: &ChunkMeta) -> u64 {
         let servers = self.cluster.servers();
@@ -83,7 +63,9 @@ impl Core {
             stamp.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (incarnation << 1 | u64::from(is_absent))
         })
     }
+}
 
+impl ReplicaView<'_> {
     fn shelved(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<Shelved> {
         let shelved = self.replication.recovery.parked.shelved.get(&chunk)?;
         (shelved.stamp == self.members_stamp(meta)).then_some(*shelved)
@@ -109,5 +91,29 @@ impl Core {
         let Shelved { missing, failed, .. } = self.shelved(chunk, meta)?;
         let faults = [(missing, ReplicaFault::Missing), (failed, ReplicaFault::Failed)];
         faults.into_iter().find(|(bits, _)| bits >> at & 1 == 1).map(|(_, fault)| fault)
+    }
+}
+
+impl Replication {
+    /// Parks the job of a chunk for which no member has a usable file.
+    pub(super) fn park_recovery(&mut self, cx: &Context<'_>, chunk: ChunkId, meta: &ChunkMeta) {
+        let parked = &mut self.recovery.parked;
+        if parked.has_job(chunk) || parked.job_count() < cx.config.parked_max {
+            parked.jobs.insert(chunk);
+            return;
+        }
+        let with_fault = |fault: ReplicaFault| {
+            let members = meta.layout.replicas().iter().enumerate();
+            members
+                .filter(|(at, server)| {
+                    self.view(cx).fault(chunk, meta, *at, *server).as_ref() == Some(&fault)
+                })
+                .map(|(at, _)| 1 << at)
+                .sum()
+        };
+        let (missing, failed) = (with_fault(ReplicaFault::Missing), with_fault(ReplicaFault::Failed));
+        let shelved = Shelved { stamp: cx.members_stamp(meta), missing, failed };
+        self.recovery.remove_chunk(chunk);
+        self.recovery.parked.shelved.insert(chunk, shelved);
     }
 }

@@ -5,22 +5,27 @@ use dfs_proto::control::{Delete, DeleteChunk, Deleted};
 use dfs_proto::ids::{ChunkId, ConfigNum, LogIndex, ServerNum};
 use dfs_proto::status::Status;
 
+use super::Backfills;
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
+use crate::core::replication::Context;
 use crate::core::state::chunks::ChunkMeta;
 
-impl Core {
-    pub(super) fn must_empty_learner(&self, chunk: ChunkId, source: ServerNum, target: ServerNum) -> bool {
-        let is_emptied = self
-            .replication
-            .backfills
-            .running
-            .get(&(chunk, target))
-            .is_some_and(|backfill| backfill.is_emptied);
-        !is_emptied && !self.compares_contents(source) && !self.compares_contents(target)
+impl Backfills {
+    pub(super) fn must_empty_learner(
+        &self,
+        cx: &Context<'_>,
+        chunk: ChunkId,
+        source: ServerNum,
+        target: ServerNum,
+    ) -> bool {
+        let is_emptied = self.running.get(&(chunk, target)).is_some_and(|backfill| backfill.is_emptied);
+        !is_emptied && !cx.cluster.compares_contents(source) && !cx.cluster.compares_contents(target)
     }
+}
 
+impl Core {
     /// Orders the deletion. It waits for no checkpoint, because the logged backfill would overwrite the replica anyway. The target
     /// refuses if an earlier leader's backfill is running, and that learner is then dropped.
     pub(super) fn empty_learner(

@@ -2,26 +2,29 @@
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
-use super::TRIES_IN_A_ROW;
-use crate::core::Core;
+use super::rereplicate::Repair;
 use crate::core::placement::{self, Candidate, Rng};
+use crate::core::replication::ReplicaView;
 use crate::core::state::chunks::ChunkMeta;
 
-impl Core {
-    /// Returns the target of a backfill, or `None` if the chunk should wait. `can_wait`: it has all its replicas.
-    pub(super) fn repair_target(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        can_wait: bool,
-        is_busy: impl Fn(ServerNum) -> bool,
-        rng: &mut Rng,
-    ) -> Option<ServerNum> {
+impl ReplicaView<'_> {
+    /// Returns the target of a backfill, or `None` if the chunk should wait.
+    pub(super) fn repair_target(&self, chunk: ChunkId, repair: &Repair, rng: &mut Rng) -> Option<ServerNum> {
+        let &Repair { ref meta, source, is_source_serving, is_drain_only, .. } = repair;
+        if !is_source_serving || self.replication.backfills.is_at_repair_limit(self, source, is_drain_only) {
+            return None;
+        }
+        // A DELETE of a stale replica that is in flight would hit the new one.
+        let is_busy = |server| {
+            self.replication.backfills.is_at_repair_limit(self, server, is_drain_only)
+                || self.replication.gc.is_deleting(server, chunk)
+        };
         let is_awaitable = |it: &Candidate| !meta.layout.is_held_by(it.server) && is_busy(it.server);
-        let failed = self.replication.backfills.failed.get(&chunk).copied();
+        let failed = self.replication.backfills.failed.get(&chunk).map(|(server, _)| *server);
+        let keeps_failing = self.replication.backfills.keeps_failing(chunk);
         // Wait for the server that has the blocks of an interrupted attempt.
-        let interrupted = failed.filter(|(_, times)| *times < TRIES_IN_A_ROW);
-        if interrupted.and_then(|(server, _)| self.cluster.candidate(server)).is_some_and(is_awaitable) {
+        let interrupted = failed.filter(|_| !keeps_failing);
+        if interrupted.and_then(|server| self.cluster.candidate(server)).is_some_and(is_awaitable) {
             return None;
         }
         let discarded = self.discarded_holders(chunk);
@@ -31,12 +34,12 @@ impl Core {
                 && self.conflicts_allow_replica(chunk, it.server)
         };
         // A server that keeps failing, for example because the disk of its stale replica hangs, comes last.
-        let avoided = failed.filter(|_| interrupted.is_none()).map(|(server, _)| server);
+        let avoided = failed.filter(|_| keeps_failing);
         let target = self
             .best_target(chunk, meta, |it| is_fit(it) && Some(it.server) != avoided, rng)
             .or_else(|| avoided.and_then(|_| self.best_target(chunk, meta, is_fit, rng)))?;
         // A busy server of the chunk's class is better than an idle one outside it.
-        let Some(class) = self.state.class_of(meta).filter(|_| can_wait) else { return Some(target) };
+        let Some(class) = self.state.class_of(meta).filter(|_| is_drain_only) else { return Some(target) };
         let in_class = || self.cluster.candidates().iter().filter(|it| it.class.as_deref() == Some(class));
         let is_free =
             |it: &Candidate| it.has_space() && !meta.layout.is_held_by(it.server) && !is_busy(it.server);

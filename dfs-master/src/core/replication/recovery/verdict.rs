@@ -1,0 +1,357 @@
+//! Computes a chunk's next configuration from its members' replies.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::checksum::is_of_nothing;
+use dfs_proto::control::{FenceAnswer, ReplicaClass, ReplicaState, Settle};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Generation, OpenNum, Seq, ServerNum};
+use dfs_proto::planted;
+use dfs_proto::status::Status;
+
+use super::contents::Step;
+use super::equality::{Candidate, Candidates};
+use super::{Base, Fencing, Plan, Process, choose, most_identical};
+use crate::core::replication::{Context, ReplicaView};
+use crate::core::state::chunks::ChunkMeta;
+
+/// How long a recovery waits for members that are already fenced but may still reply. Their replicas may be the better
+/// ones.
+const REPLY_WAIT_MS: u64 = 2_000;
+
+/// The wait if no reply is from an intact replica. A restarted server verifies all blocks before it replies, one
+/// replica at a time per disk. A member that is excluded now would need a backfill.
+const VERIFY_WAIT_MS: u64 = 10_000;
+
+/// The wait for a member whose lease has expired. It has been unresponsive for seconds, and may be paused with its
+/// connection open. One that has only lost its heartbeats replies at once.
+const EXPIRED_LEASE_WAIT_MS: u64 = 200;
+
+/// The wait for a live member with a stalled disk, unless it is to be excluded anyway. A disk may be busy this long
+/// after other servers crash, and an excluded member needs a backfill.
+const STALLED_WAIT_MS: u64 = 30_000;
+
+/// The members' replies, classified.
+#[derive(Debug, Default)]
+struct Tally<'a> {
+    holders: Vec<(Process, &'a ReplicaState)>,
+    /// Holders from an older disk image, beside a current one. They cannot be the base.
+    older: Vec<(Process, &'a ReplicaState)>,
+    /// All holders may lack synced data.
+    outdated: bool,
+    missing: Vec<Process>,
+    refused: Vec<Status>,
+    /// Members that have not replied.
+    absent: usize,
+    /// An absent member was seen recently and may return with data that no other has.
+    may_return: bool,
+    /// A member that has run throughout has no file, so no write was ever acknowledged.
+    untouched: bool,
+    /// An absent member may still reply, and its wait has not ended.
+    pending: bool,
+    /// An absent member is probably verifying its replica.
+    verifying: bool,
+    /// A member has neither replied nor been fenced.
+    blocked: bool,
+}
+
+/// The next step of a recovery.
+pub(super) enum Verdict {
+    Wait,
+    /// No member has a usable file. The wait lasts until a server returns or an operator decides.
+    Park,
+    /// Fence again with a higher version.
+    Restart,
+    Reconcile {
+        base: Process,
+        settle: Settle,
+    },
+    /// Continuing with this member would permanently lose data that an offline member may have.
+    Dismiss(ServerNum),
+    Contents(Step),
+    Activate(Plan),
+}
+
+/// Computes [`Plan::left`].
+fn left_behind(meta: &ChunkMeta, members: &[Process], tally: &Tally<'_>) -> Vec<ServerNum> {
+    let is_in = |of: &[Process], server| of.iter().any(|process| process.server == server);
+    meta.layout
+        .replicas()
+        .iter()
+        .filter(|server| !is_in(members, *server) && !is_in(&tally.missing, *server))
+        .collect()
+}
+
+impl Context<'_> {
+    /// Returns whether records that a restored log lacks may have finalized the chunk, and then moved or encoded it. A chunk
+    /// that this log knows to be empty is past its first write epoch, or has a recorded loss.
+    fn may_have_moved(&self, chunk: ChunkId, meta: &ChunkMeta, generation: Generation) -> bool {
+        chunk.generation() < generation
+            && (meta.open_num, meta.lossy) == (OpenNum(1), ChunkVersion(0))
+            && self.state.may_hold_bytes(chunk, meta)
+    }
+}
+
+impl ReplicaView<'_> {
+    fn tally<'a>(&self, chunk: ChunkId, meta: &ChunkMeta, fencing: &'a Fencing) -> Tally<'a> {
+        let mut tally = Tally::default();
+        for (at, server) in meta.layout.replicas().iter().enumerate() {
+            match fencing.replies.get(&server) {
+                Some((process, FenceAnswer::Holds(state))) => tally.holders.push((*process, state)),
+                Some((process, FenceAnswer::Missing)) => {
+                    tally.missing.push(*process);
+                    tally.untouched |= self.held_continuously(chunk, at, server);
+                }
+                // The server runs without one of its disks, which may hold the replica. That is ruled out if the server
+                // received the chunk since it started, and irrelevant if the chunk was discarded.
+                Some((process, FenceAnswer::Refused(Status::NoChunk)))
+                    if self.held_continuously(chunk, at, server)
+                        || self.state.accepted_losses.contains_key(&chunk) =>
+                {
+                    tally.missing.push(*process);
+                    tally.untouched |= self.held_continuously(chunk, at, server);
+                }
+                Some((_, FenceAnswer::Refused(status))) => tally.refused.push(*status),
+                None => {
+                    let reachable =
+                        self.cluster.servers().get(server).is_some_and(|live| live.is_reachable());
+                    let is_lease_over = self
+                        .cluster
+                        .servers()
+                        .get(server)
+                        .is_none_or(|live| live.lease.is_over(self.now.mono));
+                    let wait_ms = if is_lease_over { EXPIRED_LEASE_WAIT_MS } else { REPLY_WAIT_MS };
+                    let waited_ms = self.now.mono.ms_since(fencing.since);
+                    tally.pending |= reachable && waited_ms < wait_ms;
+                    tally.verifying |= reachable
+                        && !is_lease_over
+                        && waited_ms < VERIFY_WAIT_MS
+                        && !self.held_continuously(chunk, at, server);
+                    tally.absent += 1;
+                    tally.may_return |= !self.cluster.servers().is_absent_for(
+                        server,
+                        self.config.lossy_wait_ms,
+                        self.now.mono,
+                    );
+                    tally.blocked |= !self.is_fenced(chunk, at, server)
+                        && !self.can_do_without(chunk, at, server, fencing);
+                }
+            }
+        }
+        self.separate_outdated(chunk, meta, &mut tally);
+        tally
+    }
+
+    /// Sets the holders from an older disk image apart if a current replica exists, even a torn one.
+    fn separate_outdated(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &mut Tally<'_>) {
+        let (older, current): (Vec<_>, Vec<_>) = tally
+            .holders
+            .iter()
+            .partition(|(process, state)| self.is_outdated(chunk, meta, process.server, state));
+        tally.outdated = current.is_empty();
+        if !tally.outdated {
+            (tally.holders, tally.older) = (current, older);
+        }
+    }
+
+    /// Returns whether the recovery can continue without a live member that has confirmed the fence but not reported
+    /// its replica.
+    fn can_do_without(&self, chunk: ChunkId, at: usize, server: ServerNum, fencing: &Fencing) -> bool {
+        let is_stalled = fencing.stalled.get(&server).is_some_and(|then| self.process(server) == Some(*then));
+        // A restarted server may verify its replica for minutes. That is worth the wait only if no other is intact.
+        let is_intact = |reply: &FenceAnswer| matches!(reply, FenceAnswer::Holds(state) if state.class == ReplicaClass::Intact && state.bad_blocks == 0);
+        let is_dispensable = || {
+            self.held_continuously(chunk, at, server)
+                || fencing.replies.values().any(|(_, reply)| is_intact(reply))
+        };
+        let is_late = || self.now.mono.ms_since(fencing.since) >= STALLED_WAIT_MS && is_dispensable();
+        is_stalled && (self.replication.recovery.to_exclude(chunk).contains(&server) || is_late())
+    }
+
+    /// Returns the holders that may become members.
+    fn holders<'a>(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        tally: &Tally<'a>,
+    ) -> Vec<(Process, &'a ReplicaState)> {
+        let among = |to_exclude: &BTreeSet<ServerNum>| -> Vec<(Process, &'a ReplicaState)> {
+            let stays = |(process, _): &&(Process, &ReplicaState)| {
+                !to_exclude.contains(&process.server)
+                    && self.state.comparison.unsaved(chunk).all(|server| server != process.server)
+            };
+            tally.holders.iter().filter(stays).copied().collect()
+        };
+        let mut holders = among(&self.replication.recovery.to_exclude(chunk));
+        let states: Vec<&ReplicaState> = holders.iter().map(|(_, state)| *state).collect();
+        if most_identical(&states) < self.state.min_write(meta) {
+            // A full member lacks only writes that were never acknowledged.
+            holders = among(&self.replication.recovery.unfit(chunk));
+        }
+        // A suspect replica is better than none.
+        if holders.is_empty() { tally.holders.clone() } else { holders }
+    }
+
+    pub(super) fn verdict(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        fencing: &Fencing,
+        generation: Generation,
+    ) -> Verdict {
+        let tally = self.tally(chunk, meta, fencing);
+        let is_intact = |(_, state): &(Process, &ReplicaState)| state.class == ReplicaClass::Intact;
+        if fencing.contents.is_busy()
+            || tally.blocked
+            || tally.pending
+            || (tally.verifying && !tally.holders.iter().any(is_intact))
+        {
+            return Verdict::Wait;
+        }
+        let to_exclude = self.replication.recovery.to_exclude(chunk);
+        if tally.holders.is_empty() {
+            return self.verdict_without_file(chunk, meta, fencing, &tally, &to_exclude, generation);
+        }
+        if tally.outdated && meta.synced && (tally.absent > 0 || !tally.refused.is_empty()) {
+            return Verdict::Dismiss(tally.holders[0].0.server);
+        }
+        let holders = self.holders(chunk, meta, &tally);
+        let states: Vec<&ReplicaState> = holders.iter().map(|(_, state)| *state).collect();
+        let Some(Base { at, torn }) = choose(&states) else { return Verdict::Wait };
+        let (process, base) = holders[at];
+        if base.class == ReplicaClass::Rebooted && tally.may_return && !tally.untouched {
+            // The base lacks acknowledged but unsynced writes, which a member whose kernel kept running has.
+            return Verdict::Wait;
+        }
+        let zeroing = self.replication.recovery.zeroing.contains(&chunk);
+        if zeroing && fencing.synced != Some(process) {
+            return Verdict::Reconcile { base: process, settle: Settle::Zeros };
+        }
+        if torn && self.cluster.servers().get(process.server).is_none_or(|live| !live.follows_clean_stop) {
+            return Verdict::Reconcile { base: process, settle: Settle::AsTheyAre };
+        }
+        let candidate = |&(process, state), is_outdated| Candidate {
+            process,
+            state,
+            is_outdated,
+            hashes: fencing.contents.hashes(process),
+        };
+        let current =
+            holders.iter().filter(|(other, _)| *other != process).map(|it| candidate(it, tally.outdated));
+        let older = tally.older.iter().filter(|(other, _)| !to_exclude.contains(&other.server));
+        let candidates = Candidates {
+            base: candidate(&holders[at], tally.outdated),
+            others: current.chain(older.map(|it| candidate(it, true))).collect(),
+            disputed: self.state.comparison.disputed_blocks(chunk),
+        };
+        match self.content_step(chunk, fencing, &candidates) {
+            Some(step) => Verdict::Contents(step),
+            None => self.verdict_with_base(chunk, meta, fencing, &tally, &candidates),
+        }
+    }
+
+    /// Chooses the members of a recovery whose replicas are compared.
+    fn verdict_with_base(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        fencing: &Fencing,
+        tally: &Tally<'_>,
+        candidates: &Candidates<'_>,
+    ) -> Verdict {
+        let Candidate { process, state: base, .. } = candidates.base;
+        let to_exclude = self.replication.recovery.to_exclude(chunk);
+        let zeroing = self.replication.recovery.zeroing.contains(&chunk);
+        let mut members = candidates.members();
+        let repaired = fencing.contents.keep_repaired(&mut members);
+        if is_of_nothing(base.digest) && base.bad_blocks == 0 && !meta.synced {
+            // A member without a file equals an empty base. This does not apply to a synced chunk: without the base, a
+            // missing file would look like data loss, and a later recovery would wait forever.
+            members.extend(tally.missing.iter().filter(|process| !to_exclude.contains(&process.server)));
+        }
+        self.put_drained_last(chunk, meta, &mut members);
+        while let Some(surplus) = self.replication.intents.next_to_shed(
+            self,
+            chunk,
+            meta,
+            members.iter().map(|process| process.server),
+        ) {
+            members.retain(|process| process.server != surplus);
+        }
+        // Other holders of this data are being excluded. Sync first, so that one power cut cannot destroy the last
+        // copy.
+        if members.len() < self.state.min_write(meta) && fencing.synced != Some(process) {
+            return Verdict::Reconcile { base: process, settle: Settle::Keep };
+        }
+        Verdict::Activate(Plan {
+            version: fencing.version,
+            left: left_behind(meta, &members, tally),
+            has_file: true,
+            repaired,
+            is_compared: candidates.are_compared(&members),
+            is_contested: candidates.are_contested(),
+            members,
+            ops: base.ops.clone(),
+            seq: base.applied,
+            lossy: (base.class == ReplicaClass::Rebooted && !planted!(LossNotRecorded)) || zeroing,
+        })
+    }
+
+    /// Removes the members whose replicas should move, if the others meet the goal. Otherwise sorts them last, so that
+    /// they do not become the primary.
+    fn put_drained_last(&self, chunk: ChunkId, meta: &ChunkMeta, members: &mut Vec<Process>) {
+        let moved = self.replication.intents.moved_off(chunk, meta);
+        let drained =
+            |process: &Process| self.should_leave(chunk, process.server) || moved == Some(process.server);
+        if members.iter().filter(|process| !drained(process)).count() >= self.state.goal_of(meta)
+            && !self.state.is_uncompared(chunk, meta)
+        {
+            members.retain(|process| !drained(process));
+        } else {
+            members.sort_by_key(drained);
+        }
+        self.put_maintained_last(chunk, members, |process| process.server);
+    }
+
+    /// Decides a recovery in which no member that replied has a file.
+    fn verdict_without_file(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        fencing: &Fencing,
+        tally: &Tally<'_>,
+        to_exclude: &BTreeSet<ServerNum>,
+        generation: Generation,
+    ) -> Verdict {
+        let mut members: Vec<Process> =
+            tally.missing.iter().filter(|process| !to_exclude.contains(&process.server)).copied().collect();
+        let fenced_higher = tally.refused.contains(&Status::WrongChunkVersion);
+        if members.is_empty() && !fenced_higher {
+            // All of them were to be excluded for failed disks, but there are no others.
+            members.clone_from(&tally.missing);
+        }
+        if members.is_empty() {
+            return if fenced_higher { Verdict::Restart } else { Verdict::Park };
+        }
+        // Only a chunk that was never synced may restart empty. Its writes may have been lost with every member's page
+        // cache, but wait for an offline member that may still have them.
+        let is_written = meta.written || self.state.dir_grants.expects(meta.ino, chunk);
+        let may_be_elsewhere = (is_written && tally.absent > 0) || (tally.may_return && !tally.untouched);
+        if meta.synced || may_be_elsewhere || self.may_have_moved(chunk, meta, generation) {
+            log::debug!("chunk {chunk}: no reachable server has its replica; waiting for the other servers");
+            return Verdict::Park;
+        }
+        self.put_drained_last(chunk, meta, &mut members);
+        Verdict::Activate(Plan {
+            version: fencing.version,
+            left: left_behind(meta, &members, tally),
+            members,
+            has_file: false,
+            ops: Vec::new(),
+            seq: Seq(0),
+            lossy: true,
+            repaired: Vec::new(),
+            is_compared: false,
+            is_contested: false,
+        })
+    }
+}
