@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_proto::admin::{DaemonOps, Flight, Ops, OpsReport, Side};
+use dfs_proto::admin::{DaemonOps, Flight, Ops, OpsReport, Side, WaitingRequest};
 
 use crate::connect::Target;
 use crate::output::{Table, Tone, micros, print_json, say, span};
@@ -58,11 +58,27 @@ fn show(report: &OpsReport) {
     if shown > 0 {
         now.print();
     }
+    if !report.waiting.is_empty() {
+        println!();
+        show_waiting(&report.waiting);
+    }
     println!();
     say!("recent operations slower than 1 s: {slow}");
     if slow > 0 {
         late.print();
     }
+}
+
+fn show_waiting(requests: &[WaitingRequest]) {
+    let mut table = Table::new(&["AGE", "OPERATION", "OBJECT", "PEER", "REASON", "DEADLINE"]);
+    for WaitingRequest { op, ino, peer, reason, age_us, left_us } in requests {
+        let object = ino.map(|ino| format!("inode {ino}")).unwrap_or_default();
+        let deadline = left_us.map(|left_us| format!("in {}", micros(left_us))).unwrap_or_default();
+        let row = [micros(*age_us), op.clone(), object, peer.clone(), reason.clone(), deadline];
+        table.row(row.into_iter().map(plain).collect());
+    }
+    say!("waiting at the master:");
+    table.print();
 }
 
 fn plain(text: String) -> (String, Tone) {

@@ -24,7 +24,7 @@
 //! | `coherence` | Client sessions with their grants, locks and metadata leases |
 //! | `cluster` | Liveness of chunk servers, and calls to them |
 //! | `group` | Elections, the leader lease, catch-up and membership of masters |
-//! | `engine` | Proposals, checkpoints, replies, safe mode, events |
+//! | `engine` | Proposals, checkpoints, replies, waiting requests, safe mode, events |
 //! | [`offline`] | The state of a stopped master, and its separation from a group |
 //! | [`rebuild`] | Offline reconstruction of the state from replica headers |
 //! | [`raft`], [`io`], [`config`] | Consensus, and the interface to the driver |

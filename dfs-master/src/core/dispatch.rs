@@ -18,12 +18,10 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::engine::request::{Caller, Deferred};
+use crate::core::engine::waiting::{Reason, Wait, Waiter};
 use crate::core::io::{ConnId, Effect, Input, Now};
 use crate::core::replication::ReplicaEvent;
 
-/// Most requests deferred while the leader cannot serve. It exceeds the servers and clients of a cluster that reconnect
-/// together.
-const DEFERRED_MAX: usize = 4096;
 /// Ticks arrive many times a second. A gap this long means that the whole master was stalled.
 const STALL_MS: u64 = 1_000;
 const REVIEW_MS: u64 = 250;
@@ -35,8 +33,6 @@ pub(super) struct Dispatcher {
     elected_in: Option<Term>,
     /// Whether this node leads and has applied all records of earlier leaders.
     leading: bool,
-    /// Requests that arrived after the election, while the leader could not serve.
-    deferred: Vec<Deferred>,
     last_tick: Micros,
 }
 
@@ -94,16 +90,16 @@ impl Core {
         }
         if self.is_serving() {
             self.request(caller, request.rid, request.done, &request.body);
-        } else if self.dispatcher.deferred.len() < DEFERRED_MAX {
-            self.dispatcher.deferred.push(request);
         } else {
-            self.fail(caller, Status::Overloaded);
+            self.park(request, Wait::Leader);
         }
     }
 
     fn serve_deferred(&mut self) {
-        if !self.dispatcher.deferred.is_empty() && self.is_serving() {
-            std::mem::take(&mut self.dispatcher.deferred).into_iter().for_each(|request| self.admit(request));
+        if self.engine.waiting().has(Reason::Leader) && self.is_serving() {
+            for Waiter { request, .. } in self.engine.waiting().take(Reason::Leader, |_| true) {
+                self.admit(request);
+            }
         }
     }
 

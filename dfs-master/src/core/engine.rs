@@ -1,8 +1,8 @@
 //! The services that every handler needs: proposing a command, replying, calling a peer, and recording an
 //! event.
 //!
-//! Owns the Raft node, the log's progress, the connections, the outgoing effects, safe mode and the limits on growth. May use only
-//! `state`, `raft`, `io` and `config`.
+//! Owns the Raft node, the log's progress, the connections, the waiting requests, the outgoing effects, safe mode and the
+//! limits on growth. May use only `state`, `raft`, `io` and `config`.
 
 pub(crate) mod log;
 pub(crate) mod log_space;
@@ -18,6 +18,7 @@ mod checkpoints;
 mod chunk_ids;
 pub(crate) mod labels;
 mod held_replies;
+pub(crate) mod waiting;
 
 use std::collections::BTreeMap;
 
@@ -33,6 +34,7 @@ use self::links::Link;
 use self::log::{LogProgress, Pending};
 use self::log_space::LogSpace;
 use self::safe_mode::Hold;
+use self::waiting::Waiting;
 use crate::core::Core;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::{CallNum, ConnId, Effect};
@@ -49,6 +51,7 @@ pub(crate) struct Engine {
     /// The client mutations among them.
     inflight: BTreeMap<(SessionId, RequestId), LogIndex>,
     links: BTreeMap<ConnId, Link>,
+    waiting: Waiting,
     /// Calls that have no result yet.
     calls: BTreeMap<CallNum, PendingCall>,
     last_call: CallNum,
@@ -76,6 +79,7 @@ impl Engine {
             pending: BTreeMap::new(),
             inflight: BTreeMap::new(),
             links: BTreeMap::new(),
+            waiting: Waiting::default(),
             calls: BTreeMap::new(),
             last_call: CallNum(0),
             effects: Vec::new(),
@@ -107,12 +111,13 @@ impl Engine {
         self.replies = HeldReplies::default();
     }
 
-    /// Drops the proposals, calls and hold of a leader that has stepped down.
+    /// Drops the proposals, calls, waiting requests and hold of a leader that has stepped down.
     pub(super) fn end_term(&mut self) {
         self.quorum_reserve = None;
         self.pending.clear();
         self.inflight.clear();
         self.calls.clear();
+        self.waiting = Waiting::default();
         self.hold = Hold::default();
     }
 
@@ -140,6 +145,10 @@ impl Engine {
 
     pub(crate) fn raft_mut(&mut self) -> &mut RaftNode {
         &mut self.raft
+    }
+
+    pub(crate) fn waiting(&mut self) -> &mut Waiting {
+        &mut self.waiting
     }
 
     pub(crate) fn log(&self) -> &LogProgress {

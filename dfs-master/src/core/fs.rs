@@ -34,10 +34,8 @@ use dfs_proto::ids::{ChunkId, Ino};
 use self::allowances::Allowances;
 use self::dir_recalls::DirRecalls;
 use self::freeze::Freeze;
-use self::holes::HoleWaiters;
 use self::pending_sizes::Resolutions;
 use self::recount::Recounts;
-use self::size_query::SizeQueries;
 use self::truncate::Truncations;
 use self::unshare::Unsharing;
 use self::uploads::ShareWaits;
@@ -51,8 +49,8 @@ pub(crate) struct Fs {
     dropping: BTreeSet<ChunkId>,
     truncations: Truncations,
     unsharing: Unsharing,
-    hole_waiters: HoleWaiters,
-    size_queries: SizeQueries,
+    /// The number of the newest size query.
+    last_size_query: u64,
     recalls: DirRecalls,
     resolutions: Resolutions,
     allowances: Allowances,
@@ -64,6 +62,10 @@ pub(crate) struct Fs {
 }
 
 impl Fs {
+    pub(crate) fn truncations(&self) -> &Truncations {
+        &self.truncations
+    }
+
     /// Returns the caller of a truncation in progress, so that a retry can replace it.
     pub(crate) fn truncation_caller(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
         self.truncations.caller_of(origin)

@@ -1,5 +1,5 @@
 //! Collects the operations in flight across the cluster. Queries all connected processes concurrently, and lists those
-//! that do not respond. It bypasses the core, so it still works if the core hangs.
+//! that do not respond. It passes no input to the core, so it still works if the core cannot serve.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,12 @@ use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::status::Status;
 use tokio::task::JoinSet;
 
-use crate::driver::Driver;
+use crate::driver::{Driver, clock};
 
 /// A slower peer is reported as unresponsive. This is far below the tools' timeout for the master.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// The most parked requests in a report, regardless of the request.
+const WAITING_MAX: u32 = 1000;
 
 impl Driver {
     pub(super) fn ops_request(self: &Arc<Driver>, frame: &Frame, reply: Responder) {
@@ -22,12 +24,14 @@ impl Driver {
             Err(error) => return reply.fail(Status::Malformed, &error.to_string()),
         };
         let head = frame.header;
-        let peers: Vec<(String, Conn)> = {
-            let inner = self.lock();
-            inner.conns.values().filter_map(|conn| Some((name_of(conn)?, conn.clone()))).collect()
+        let (peers, waiting) = {
+            let (inner, most) = (self.lock(), request.most.min(WAITING_MAX) as usize);
+            let peers =
+                inner.conns.values().filter_map(|conn| Some((name_of(conn)?, conn.clone()))).collect();
+            (peers, inner.core.waiting_requests(clock::now().mono, request.min_us, most))
         };
         drop(tokio::spawn(async move {
-            let report = gather(request, peers).await;
+            let report = OpsReport { daemons: gather(request, peers).await, waiting };
             reply.send(Outgoing::reply(&head, &report));
         }));
     }
@@ -41,7 +45,7 @@ fn name_of(conn: &Conn) -> Option<String> {
         .then(|| format!("{} {}", hello.role.word(), hello.name))
 }
 
-async fn gather(request: Ops, peers: Vec<(String, Conn)>) -> OpsReport {
+async fn gather(request: Ops, peers: Vec<(String, Conn)>) -> Vec<DaemonOps> {
     let Ops { min_us, most } = request;
     let request = InFlight { min_us, most };
     let mut tasks = JoinSet::new();
@@ -63,5 +67,5 @@ async fn gather(request: Ops, peers: Vec<(String, Conn)>) -> OpsReport {
         daemons.extend(result.ok());
     }
     daemons[1..].sort_by(|one, other| one.name.cmp(&other.name));
-    OpsReport { daemons }
+    daemons
 }

@@ -71,6 +71,23 @@ request!(Ops => OpsReport);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OpsReport {
     pub daemons: Vec<DaemonOps>,
+    /// The requests that the master has parked, oldest first. They are also among its requests in flight.
+    #[serde(default)]
+    pub waiting: Vec<WaitingRequest>,
+}
+
+/// A request that the master serves once a condition holds.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WaitingRequest {
+    pub op: String,
+    pub ino: Option<Ino>,
+    /// The sender.
+    pub peer: String,
+    /// What it waits for, such as `truncation`.
+    pub reason: String,
+    pub age_us: u64,
+    /// The time until the master ends the wait, if there is a limit.
+    pub left_us: Option<u64>,
 }
 
 /// The requests in flight in one process.

@@ -16,7 +16,7 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::wal_index;
 
-use self::closing::{Closing, Query};
+use self::closing::Closing;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
@@ -344,7 +344,7 @@ impl Core {
         self.check_wal_lock(client.session, request)?;
         if let SetLock { ino, owner, pid, range, kind: Some(kind), wait: None } = *request {
             let wanted = Locked { owner: Owner { session: client.session, owner }, pid, range, kind };
-            if self.defer_for_close(client.caller, ino, wanted, Query::Set) {
+            if self.defer_for_close(client.caller, ino, wanted, None) {
                 return Ok(());
             }
         }
@@ -361,7 +361,8 @@ impl Core {
     pub(crate) fn cancel_lock(&mut self, client: &Client, request: &CancelLock) -> Result<(), Status> {
         self.may_lock(client, request.ino, request.range, false)?;
         if request.wait == CancelLock::CLOSING {
-            self.note_closing(request.ino, Owner { session: client.session, owner: request.owner });
+            let owner = Owner { session: client.session, owner: request.owner };
+            self.coherence.locks.note_closing(request.ino, owner, self.now.mono);
         }
         let set = self.coherence.locks.cancel(client.session, request);
         self.reply(client.caller, &set);
@@ -371,7 +372,7 @@ impl Core {
     pub(crate) fn test_lock(&mut self, client: &Client, request: &TestLock) -> Result<(), Status> {
         self.may_lock(client, request.ino, request.range, true)?;
         let wanted = tested_lock(client.session, request);
-        if self.defer_for_close(client.caller, request.ino, wanted, Query::Test(*request)) {
+        if self.defer_for_close(client.caller, request.ino, wanted, Some(*request)) {
             return Ok(());
         }
         let tested = self.coherence.locks.test(client.session, request);

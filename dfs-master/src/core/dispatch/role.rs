@@ -98,14 +98,13 @@ impl Core {
             callers.for_each(|caller| self.fail(caller, Status::NotLeader));
         }
         self.dispatcher.leading = false;
-        self.dispatcher.deferred.clear();
         let served: Vec<_> =
             self.engine.links().filter(|(_, link)| link.served).map(|(conn, _)| conn).collect();
+        self.engine.end_term();
         for conn in served {
             self.engine.remove_link(conn);
             self.engine.emit(Effect::CloseConn { conn });
         }
-        self.engine.end_term();
         self.reset_folders();
     }
 

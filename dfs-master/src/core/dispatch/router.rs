@@ -16,6 +16,7 @@ use super::continuations::Then;
 use crate::core::Core;
 use crate::core::engine::reply::SUPERSEDED;
 use crate::core::engine::request::{Caller, Client, Deferred, decode};
+use crate::core::engine::waiting::Wait;
 use crate::core::fs::open::OpenFlow;
 use crate::core::state::Outcome;
 use crate::core::state::command::{CommandResult, Origin};
@@ -91,7 +92,7 @@ impl Core {
             return Ok(());
         }
         if self.recall_for_client(session, caller.op, body) {
-            self.park(Deferred { caller, rid, done, body: Bytes::copy_from_slice(body) });
+            self.park(Deferred { caller, rid, done, body: Bytes::copy_from_slice(body) }, Wait::DirRecall);
             return Ok(());
         }
         if self.queue_behind_truncation(&client, body) {

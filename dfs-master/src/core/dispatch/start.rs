@@ -83,12 +83,7 @@ impl Core {
             LogProgress::recovered(last.index, base.index, last_command.term, checkpoint.index, hard_state);
         terms.into_iter().for_each(|id| log.note_term(id));
         Ok(Core {
-            dispatcher: Dispatcher {
-                elected_in: None,
-                leading: false,
-                deferred: Vec::new(),
-                last_tick: now.mono,
-            },
+            dispatcher: Dispatcher { elected_in: None, leading: false, last_tick: now.mono },
             admin: Admin::default(),
             protection: Protection::default(),
             guard: Guard::default(),

@@ -1,12 +1,12 @@
 //! Routes operator requests, and records them in the event log.
 
-use bytes::Bytes;
 use dfs_proto::admin::{FileInfo, ScrubNow, SetGoal};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::engine::request::{Caller, Deferred, decode};
+use crate::core::engine::waiting::Wait;
 use crate::core::state::security::Limits;
 
 impl Core {
@@ -17,12 +17,7 @@ impl Core {
             return Ok(());
         }
         if self.recall_for_tool(caller, limits, body) {
-            self.park(Deferred {
-                caller,
-                rid: caller.rid,
-                done: caller.rid,
-                body: Bytes::copy_from_slice(body),
-            });
+            self.park(Deferred::new(caller, caller.rid, body), Wait::DirRecall);
             return Ok(());
         }
         let result = self.serve_tool(caller, limits, body);

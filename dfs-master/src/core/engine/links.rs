@@ -80,6 +80,7 @@ impl Engine {
     }
 
     pub(crate) fn remove_link(&mut self, conn: ConnId) -> Option<Link> {
+        self.waiting.drop_link(conn);
         self.links.remove(&conn)
     }
 

@@ -52,6 +52,17 @@ pub(crate) struct Deferred {
     pub(crate) body: Bytes,
 }
 
+impl Deferred {
+    pub(crate) fn new(caller: Caller, done: RequestId, body: &[u8]) -> Deferred {
+        Deferred { caller, rid: caller.rid, done, body: Bytes::copy_from_slice(body) }
+    }
+
+    /// Returns a request that only needs its reply later.
+    pub(crate) fn reply_to(caller: Caller) -> Deferred {
+        Deferred::new(caller, RequestId(0), &[])
+    }
+}
+
 /// Identifies a client's mutation across retries.
 pub(crate) type RequestKey = (SessionId, RequestId);
 

@@ -50,10 +50,10 @@ impl Core {
         let commit = ops::Commit { ino, size_epoch, size_at_least, mtime, atime, clear_privileges, now: at };
         let checked = self.state.ns.check(&NsCommand::Commit(commit.clone()));
         if checked == Err(Status::OldEpoch) {
-            self.give_writer_turn(ino, client.session);
+            self.fs.truncations.give_turn(ino, client.session, self.now.mono);
         }
         checked?;
-        self.end_writer_turn(ino, client.session);
+        self.fs.truncations.end_turn(ino, client.session);
         let set = set.filter(|_| !self.state.ns.flags(ino).intersects(InodeFlags::PROTECTED)).map(|set| {
             let CommitSet { mode, uid, gid, atime, mtime, creds } = set;
             ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: By::from(&creds) }

@@ -8,11 +8,10 @@ use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{FileKind, Reach, RecallDirs, Subjects};
 use dfs_proto::planted;
 use dfs_proto::request::Op;
-use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::engine::request::Deferred;
+use crate::core::engine::waiting::{Reason, Waiter};
 
 /// A recalled directory is not granted again for this long.
 const WITHHELD_MS: u64 = 10_000;
@@ -20,11 +19,8 @@ const WITHHELD_MS: u64 = 10_000;
 const TREE_WITHHELD_MS: u64 = 1_000;
 /// The interval at which a recall is repeated.
 const RECALL_EVERY_MS: u64 = 1_000;
-/// A request that has waited this long is refused, before its sender gives up. The sender repeats it.
-const PARKED_MS: u64 = 1_000;
-const PARKED_MAX: usize = 4096;
 
-/// The recalls in progress, and the requests that wait for them.
+/// The recalls in progress.
 #[derive(Debug, Default)]
 pub(crate) struct DirRecalls {
     /// Grants whose records are not applied yet. They already exclude other clients.
@@ -32,7 +28,6 @@ pub(crate) struct DirRecalls {
     /// When each directory was last recalled.
     recalled: BTreeMap<Ino, Micros>,
     withheld_trees: BTreeMap<Ino, Micros>,
-    parked: Vec<(Micros, Deferred)>,
     /// A grant has ended since the parked requests were last tried.
     is_due: bool,
 }
@@ -165,15 +160,6 @@ impl Core {
         }
     }
 
-    /// Keeps a request until a grant ends.
-    pub(crate) fn park(&mut self, request: Deferred) {
-        if self.fs.recalls.parked.len() < PARKED_MAX {
-            self.fs.recalls.parked.push((self.now.mono, request));
-        } else {
-            self.fail(request.caller, Status::Overloaded);
-        }
-    }
-
     /// Notes a record that may have ended a grant or a pending size.
     pub(crate) fn note_dir_grants_changed(&mut self) {
         self.fs.recalls.is_due = true;
@@ -181,13 +167,13 @@ impl Core {
 
     /// Serves the parked requests again after a grant has ended. Returns whether there were any.
     pub(crate) fn serve_parked(&mut self) -> bool {
-        if !std::mem::take(&mut self.fs.recalls.is_due) || self.fs.recalls.parked.is_empty() {
+        if !std::mem::take(&mut self.fs.recalls.is_due) || !self.engine.waiting().has(Reason::DirRecall) {
             return false;
         }
-        for (since, request) in std::mem::take(&mut self.fs.recalls.parked) {
-            let still_parked = self.fs.recalls.parked.len();
+        for Waiter { request, since, .. } in self.engine.waiting().take(Reason::DirRecall, |_| true) {
+            let arrivals = self.engine.waiting().arrivals();
             self.request(request.caller, request.rid, request.done, &request.body);
-            self.fs.recalls.parked.iter_mut().skip(still_parked).for_each(|(parked, _)| *parked = since);
+            self.engine.waiting().backdate_recalls(arrivals, since);
         }
         true
     }
@@ -200,9 +186,6 @@ impl Core {
         let (now, recalls) = (self.now.mono, &mut self.fs.recalls);
         recalls.recalled.retain(|_, last| now.ms_since(*last) < WITHHELD_MS);
         recalls.withheld_trees.retain(|_, until| now < *until);
-        let overdue: Vec<_> =
-            recalls.parked.extract_if(.., |(since, _)| now.ms_since(*since) >= PARKED_MS).collect();
-        // Tools of earlier releases repeat a request only after this status.
-        overdue.into_iter().for_each(|(_, request)| self.fail(request.caller, Status::Recovering));
+        self.refuse_overdue(Reason::DirRecall);
     }
 }

@@ -137,7 +137,7 @@ impl Core {
                 && !attr.ino.is_in_snapshot()
                 && !self.is_unsettled(attr.ino, session)
                 && !self.is_in_grace(attr.ino)
-                && !self.is_being_truncated(attr.ino)
+                && !self.fs.truncations.is_running(&self.state, attr.ino)
                 && self.state.ns.intent(attr.ino).is_none()
         };
         let Some(attr) = entry.attr.filter(is_covered) else {

@@ -9,7 +9,7 @@
 //! removed only when no retry is possible: no other session has a grant or an open on the file, and the
 //! requesting session has all its replies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::meta::{DROP_MAX, DropHoles, GrantKind, HoleChunk};
@@ -17,23 +17,10 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::engine::request::{Caller, Client};
+use crate::core::engine::request::{Client, Deferred};
+use crate::core::engine::waiting::{Reason, Wait, Waiter};
 use crate::core::replication::finalize::FinalizeReason;
 use crate::core::state::command::FinalizedChunk;
-
-/// A `DropHoles` request that waits for the finalization of its chunks.
-#[derive(Clone, Debug)]
-struct Waiting {
-    caller: Caller,
-    ino: Ino,
-    pending: BTreeSet<ChunkId>,
-}
-
-/// The waiting requests. Their number is bounded by the requests in flight.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct HoleWaiters {
-    waiting: Vec<Waiting>,
-}
 
 impl Core {
     pub(crate) fn drop_holes(&mut self, client: &Client, request: &DropHoles) -> Result<(), Status> {
@@ -52,7 +39,7 @@ impl Core {
         }
         self.send_finalize(by_primary);
         let pending = chunks.iter().map(|hole| hole.chunk).collect();
-        self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, pending });
+        self.park(Deferred::reply_to(client.caller), Wait::Holes { ino: *ino, pending });
         Ok(())
     }
 
@@ -71,19 +58,17 @@ impl Core {
 
     /// Replies to the requests that have no chunk left in finalization.
     pub(crate) fn reply_to_hole_waiters(&mut self) {
-        if self.fs.hole_waiters.waiting.is_empty() {
-            return;
-        }
-        let closing = self.replication.finalizer();
-        let finished = |waiting: &mut Waiting| {
-            waiting.pending.retain(|chunk| closing.is_finalizing(*chunk));
-            waiting.pending.is_empty()
+        let finalizer = self.replication.finalizer();
+        let is_finished = |waiter: &mut Waiter| {
+            let Wait::Holes { pending, .. } = &mut waiter.wait else { return false };
+            pending.retain(|chunk| finalizer.is_finalizing(*chunk));
+            pending.is_empty()
         };
-        let finished: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., finished).collect();
-        for Waiting { caller, ino, .. } in finished {
+        for Waiter { request, wait, .. } in self.engine.waiting().take(Reason::Holes, is_finished) {
+            let Wait::Holes { ino, .. } = wait else { continue };
             match self.state.ns.getattr(ino) {
-                Ok(attr) => self.reply(caller, &attr),
-                Err(status) => self.fail(caller, status),
+                Ok(attr) => self.reply(request.caller, &attr),
+                Err(status) => self.fail(request.caller, status),
             }
         }
     }

@@ -123,7 +123,7 @@ impl Core {
             return Err(Status::Stale);
         }
         if failed.is_some_and(|failed| Some(failed.chunk) != current) {
-            self.give_writer_turn(ino, session);
+            self.fs.truncations.give_turn(ino, session, self.now.mono);
         }
         match current {
             Some(chunk) => {

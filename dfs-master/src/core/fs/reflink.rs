@@ -18,7 +18,7 @@ impl Core {
         }
         // No other client may cache the slot's old chunk.
         let alone = grants.held(ino, client.session).kind == GrantKind::Write;
-        if !alone || self.zeroing_obstacle(from).is_some() {
+        if !alone || self.fs.truncations.zeroing_obstacle(&self.state, from).is_some() {
             return Err(Status::Busy);
         }
         let chunk = self.state.ns.chunk_at(from, from_index)?.ok_or(Status::Busy)?;

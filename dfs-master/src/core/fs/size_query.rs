@@ -1,38 +1,17 @@
 //! Asks the holder of a Write grant for a file's size on each stat by another client. Only the holder knows
 //! the size and time of its buffered writes.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
-use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::ids::{Ino, RequestId};
 use dfs_proto::meta::{AskSize, Attr, Done, TellSize};
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::engine::lease;
-use crate::core::engine::request::Client;
+use crate::core::engine::request::{Client, Deferred};
+use crate::core::engine::waiting::{Reason, SizeQuery, Wait, Waiter};
 
 /// The interval at which a query is repeated.
 const RESEND_EVERY_MS: u64 = 1_000;
-
-/// A stat that waits for the writer to report the file's size.
-#[derive(Debug)]
-struct SizeQuery {
-    client: Client,
-    body: Bytes,
-    ino: Ino,
-    writer: SessionId,
-    since: Micros,
-    last_sent: Micros,
-}
-
-/// The size queries in flight, by number.
-#[derive(Debug, Default)]
-pub(crate) struct SizeQueries {
-    last: u64,
-    queries: BTreeMap<u64, SizeQuery>,
-}
 
 /// The result of a size query.
 #[derive(Clone, Copy, Debug)]
@@ -64,12 +43,11 @@ impl Core {
             }
             WriterSize::Unavailable(ino) if ino == attr.ino => Some(attr),
             WriterSize::NotQueried | WriterSize::Reported(..) | WriterSize::Unavailable(_) => {
-                let (ino, now) = (attr.ino, self.now.mono);
-                let body = Bytes::copy_from_slice(body);
-                self.fs.size_queries.last += 1;
-                let number = self.fs.size_queries.last;
-                let query = SizeQuery { client: *client, body, ino, writer, since: now, last_sent: now };
-                self.fs.size_queries.queries.insert(number, query);
+                self.fs.last_size_query += 1;
+                let (ino, number, now) = (attr.ino, self.fs.last_size_query, self.now.mono);
+                let until = lease::expiry_bound(now, self.config.metadata_lease_ms);
+                let query = SizeQuery { number, client: *client, ino, writer, last_sent: now, until };
+                self.park(Deferred::new(client.caller, RequestId(0), body), Wait::WriterSize(query));
                 self.notify_session(writer, &AskSize { ino, number });
                 None
             }
@@ -79,36 +57,42 @@ impl Core {
     pub(crate) fn size_reported(&mut self, client: &Client, report: TellSize) -> Result<(), Status> {
         let TellSize { ino, number, size } = report;
         self.reply(client.caller, &Done {});
-        let queries = &mut self.fs.size_queries.queries;
-        if queries.get(&number).is_some_and(|query| query.writer == client.session) {
-            self.finish_size_query(number, WriterSize::Reported(ino, size));
-        }
+        let is_of_writer =
+            |waiter: &mut Waiter| query_of(waiter).is_some_and(|it| it.writer == client.session);
+        self.finish_size_query(number, WriterSize::Reported(ino, size), is_of_writer);
         Ok(())
     }
 
-    fn finish_size_query(&mut self, number: u64, size: WriterSize) {
-        let Some(query) = self.fs.size_queries.queries.remove(&number) else { return };
-        if let Err(status) = self.name_read(&query.client, &query.body, size) {
-            self.fail(query.client.caller, status);
+    /// Serves the stat of a query again, if `is_finished` selects it.
+    fn finish_size_query(
+        &mut self,
+        number: u64,
+        size: WriterSize,
+        is_finished: impl FnMut(&mut Waiter) -> bool,
+    ) {
+        let waiter = self.engine.waiting().take_for(Reason::WriterSize, number, is_finished).next();
+        if let Some(Waiter { request, wait: Wait::WriterSize(query), .. }) = waiter
+            && let Err(status) = self.name_read(&query.client, &request.body, size)
+        {
+            self.fail(request.caller, status);
         }
     }
 
     /// Repeats size queries, which can be lost, and ends those whose writer is gone or unresponsive.
     pub(crate) fn size_queries_tick(&mut self) {
         let now = self.now.mono;
-        let numbers: Vec<u64> = self.fs.size_queries.queries.keys().copied().collect();
-        for number in numbers {
-            let Some(query) = self.fs.size_queries.queries.get_mut(&number) else { continue };
-            let (ino, writer) = (query.ino, query.writer);
-            let timed_out = now >= lease::expiry_bound(query.since, self.config.metadata_lease_ms);
-            if timed_out
-                || self.coherence.grants().buffering_writer(ino, query.client.session) != Some(writer)
-            {
-                self.finish_size_query(number, WriterSize::Unavailable(ino));
-            } else if now.ms_since(query.last_sent) >= RESEND_EVERY_MS {
-                query.last_sent = now;
+        let queries: Vec<_> = self.engine.waiting().of(Reason::WriterSize).filter_map(query_of).collect();
+        for SizeQuery { number, client, ino, writer, last_sent, until } in queries {
+            if now >= until || self.coherence.grants().buffering_writer(ino, client.session) != Some(writer) {
+                self.finish_size_query(number, WriterSize::Unavailable(ino), |_| true);
+            } else if now.ms_since(last_sent) >= RESEND_EVERY_MS {
+                self.engine.waiting().note_query_sent(number, now);
                 self.notify_session(writer, &AskSize { ino, number });
             }
         }
     }
+}
+
+fn query_of(waiter: &Waiter) -> Option<SizeQuery> {
+    if let Wait::WriterSize(query) = waiter.wait { Some(query) } else { None }
 }

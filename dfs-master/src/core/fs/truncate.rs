@@ -22,6 +22,7 @@ use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::{Caller, Client};
+use crate::core::engine::waiting::Reason;
 use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, CommandResult, Origin};
@@ -55,7 +56,7 @@ enum Phase {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Truncations {
     jobs: BTreeMap<Ino, (Truncation, Phase)>,
-    queues: queue::Queues,
+    turns: BTreeMap<Ino, queue::Turns>,
     delays: full_disk::Delays,
 }
 
@@ -142,7 +143,7 @@ impl Core {
         // If attributes follow, their record carries the request id and provides the reply.
         let origin = if alone { client.origin } else { None };
         let index = self.propose(origin, Command::Ns(command), Then::Truncation(Box::new(truncation)))?;
-        self.fs.truncations.queues.begin_truncation(ino, index);
+        self.fs.truncations.begin(ino, index);
         Ok(())
     }
 
@@ -331,7 +332,8 @@ impl Core {
     }
 
     pub(crate) fn truncate_tick(&mut self) {
-        self.queues_tick();
+        self.fs.truncations.expire_turns(self.now.mono);
+        self.refuse_overdue(Reason::Truncation);
         self.full_disks_tick();
         let now = self.now.mono;
         let jobs: Vec<_> = self.fs.truncations.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();

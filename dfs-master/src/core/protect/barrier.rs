@@ -182,7 +182,7 @@ impl Core {
         let mut awaits = false;
         for (ino, intent) in self.state.ns.intents().filter(|(ino, _)| self.state.ns.is_below(root, *ino)) {
             let chunk = intent.boundary.chunk;
-            if self.zeroing_obstacle(ino) == Some(Status::NoSpace) {
+            if self.fs.truncations().zeroing_obstacle(&self.state, ino) == Some(Status::NoSpace) {
                 let why =
                     format!("no snapshot was taken: the truncation of inode {ino} waits for disk space");
                 return Err(refusal(Status::NoSpace, why));

@@ -1,6 +1,6 @@
 //! Requests that reach a granted directory wait until the grant is returned (N2).
 
-use dfs_master::core::ConnId;
+use dfs_master::core::{ConnId, Input};
 use dfs_proto::admin::FileInfo;
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Change, FileKind, Getattr, GrantKind, OpenClaim, RecallDirs};
@@ -9,6 +9,7 @@ use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::cluster::now_at;
 use crate::dir_site::{Site, create, lookup};
 
 /// Asserts that the request recalls the directory, and waits until the holder has created `sub` and returned its grants.
@@ -114,4 +115,28 @@ fn waiting_request_is_refused_after_a_second_and_its_retry_recalls_again() {
         site.cluster.run(1_100);
         assert_eq!((site.status(site.other.conn, req), site.recalls().len()), (Some(Status::Recovering), 1));
     }
+}
+
+#[test]
+fn waiting_request_is_listed_until_it_is_served_or_its_connection_closes() {
+    let mut site = Site::granted();
+    let (dir, third) = (site.dir, site.cluster.client());
+    let list = |site: &Site, min_us, most| {
+        site.cluster.core.waiting_requests(now_at(site.cluster.now_ms).mono, min_us, most)
+    };
+    site.cluster.start(site.other.conn, &lookup(dir, "a"));
+    site.cluster.run(300);
+    let req = site.cluster.start(third.conn, &Getattr { ino: dir });
+    let listed = list(&site, 0, 10);
+    let rows: Vec<_> = listed.iter().map(|it| (&*it.op, &*it.reason, it.age_us, it.left_us)).collect();
+    let reason = "directory-recall";
+    assert_eq!(rows, [("Lookup", reason, 300_000, Some(700_000)), ("Getattr", reason, 0, Some(1_000_000))]);
+    assert_eq!(list(&site, 1, 10), listed[..1]);
+    assert_eq!(list(&site, 0, 1), listed[..1]);
+
+    site.cluster.input(Input::Disconnected { conn: site.other.conn });
+    assert_eq!(list(&site, 0, 10), listed[1..]);
+    assert_eq!(site.apply([Change::Return { dir }]), None);
+    assert_eq!(site.status(third.conn, req), Some(Status::Ok));
+    assert!(list(&site, 0, 10).is_empty());
 }

@@ -12,90 +12,75 @@ use dfs_proto::meta::{CancelLock, TestLock};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::Owner;
+use super::{FileLocks, Owner};
 use crate::core::Core;
-use crate::core::engine::request::Caller;
+use crate::core::engine::request::{Caller, Deferred};
+use crate::core::engine::waiting::{LockQuery, Reason, Wait, Waiter};
 
-/// Deferred requests. Further ones are answered immediately.
-const DEFERRED_MAX: usize = 1024;
+/// When each announcement expires. Only lock holders get an entry.
+pub(super) type Closing = BTreeMap<(Ino, Owner), Micros>;
 
-#[derive(Clone, Debug, Default)]
-pub(super) struct Closing {
-    /// When each announcement expires. Only lock holders get an entry.
-    announced: BTreeMap<(Ino, Owner), Micros>,
-    deferred: Vec<Deferred>,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Query {
-    Set,
-    Test(TestLock),
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Deferred {
-    caller: Caller,
-    ino: Ino,
-    wanted: Locked<Owner>,
-    query: Query,
-    deadline: Micros,
-}
-
-impl Core {
-    pub(super) fn note_closing(&mut self, ino: Ino, owner: Owner) {
-        let locks = &mut self.coherence.locks;
-        if locks.inodes.get(&ino).is_some_and(|inode| inode.held.has_any(owner, Range::ALL)) {
-            locks.closing.announced.insert((ino, owner), self.now.mono.plus_ms(CancelLock::CLOSING_MS));
+impl FileLocks {
+    pub(super) fn note_closing(&mut self, ino: Ino, owner: Owner, now: Micros) {
+        if self.inodes.get(&ino).is_some_and(|inode| inode.held.has_any(owner, Range::ALL)) {
+            self.closing.insert((ino, owner), now.plus_ms(CancelLock::CLOSING_MS));
         }
     }
 
-    /// Returns whether the request was deferred.
+    /// Returns when the announcements of all conflicting locks expire, or `None` if the request should not wait.
+    fn closed_by(&self, ino: Ino, wanted: Locked<Owner>, now: Micros) -> Option<Micros> {
+        let mut until = now;
+        for held in self.blockers(ino, wanted) {
+            // A client waits for its own closes before it asks.
+            let expiry =
+                self.closing.get(&(ino, held.owner)).filter(|_| held.owner.session != wanted.owner.session);
+            until = until.max(*expiry?);
+        }
+        (until > now).then_some(until)
+    }
+
+    fn blocks(&self, &LockQuery { ino, session, wanted, .. }: &LockQuery) -> bool {
+        let Locked { owner, pid, range, kind } = wanted;
+        self.blockers(ino, Locked { owner: Owner { session, owner }, pid, range, kind }).next().is_some()
+    }
+}
+
+impl Core {
+    /// Returns whether the request was deferred. Beyond the table's bound, it is answered immediately.
     pub(super) fn defer_for_close(
         &mut self,
         caller: Caller,
         ino: Ino,
         wanted: Locked<Owner>,
-        query: Query,
+        test: Option<TestLock>,
     ) -> bool {
-        let locks = &mut self.coherence.locks;
-        let mut deadline = self.now.mono;
-        for held in locks.blockers(ino, wanted) {
-            match locks.closing.announced.get(&(ino, held.owner)) {
-                // A client waits for its own closes before it asks.
-                Some(expiry) if held.owner.session != wanted.owner.session => {
-                    deadline = deadline.max(*expiry)
-                }
-                Some(_) | None => return false,
-            }
-        }
-        let defers = deadline > self.now.mono && locks.closing.deferred.len() < DEFERRED_MAX;
-        if defers {
-            locks.closing.deferred.push(Deferred { caller, ino, wanted, query, deadline });
-        }
-        defers
+        let Some(until) = self.coherence.locks.closed_by(ino, wanted, self.now.mono) else { return false };
+        let Locked { owner: Owner { session, owner }, pid, range, kind } = wanted;
+        let query = LockQuery { ino, session, wanted: Locked { owner, pid, range, kind }, test, until };
+        self.engine
+            .waiting()
+            .park(Deferred::reply_to(caller), Wait::ClosingLock(query), self.now.mono)
+            .is_ok()
     }
 
     pub(super) fn serve_deferred_locks(&mut self) {
-        for request in std::mem::take(&mut self.coherence.locks.closing.deferred) {
-            let Deferred { caller, ino, wanted, query, deadline } = request;
-            let blocked = self.coherence.locks.blockers(ino, wanted).next().is_some();
-            match query {
-                _ if blocked && self.now.mono < deadline => {
-                    self.coherence.locks.closing.deferred.push(request)
-                }
-                Query::Set if blocked => self.fail(caller, Status::Locked),
+        let (locks, now) = (&self.coherence.locks, self.now.mono);
+        let is_due = |waiter: &mut Waiter| {
+            waiter.is_overdue(now) || matches!(&waiter.wait, Wait::ClosingLock(query) if !locks.blocks(query))
+        };
+        for Waiter { request, wait, .. } in self.engine.waiting().take(Reason::ClosingLock, is_due) {
+            let Wait::ClosingLock(query) = wait else { continue };
+            match query.test {
+                Some(test) => self.reply(request.caller, &self.coherence.locks.test(query.session, &test)),
+                None if self.coherence.locks.blocks(&query) => self.fail(request.caller, Status::Locked),
                 // The client retries. Granting the lock here could overtake its later requests.
-                Query::Set => self.fail(caller, Status::Recalling),
-                Query::Test(lock_request) => {
-                    let tested = self.coherence.locks.test(wanted.owner.session, &lock_request);
-                    self.reply(caller, &tested);
-                }
+                None => self.fail(request.caller, Status::Recalling),
             }
         }
     }
 
     pub(crate) fn closing_locks_tick(&mut self) {
-        self.coherence.locks.closing.announced.retain(|_, expiry| self.now.mono < *expiry);
+        self.coherence.locks.closing.retain(|_, expiry| self.now.mono < *expiry);
         self.serve_deferred_locks();
     }
 }

@@ -14,6 +14,7 @@ use dfs_proto::units::Micros;
 use super::{Phase, Truncation, Truncations};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
+use crate::core::state::State;
 use crate::core::state::command::Command;
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand};
@@ -31,19 +32,18 @@ pub(super) enum Delay {
     Deferred(Status),
 }
 
-impl Core {
+impl Truncations {
     /// Returns why the file's truncation is deferred, if it is.
-    pub(crate) fn zeroing_obstacle(&self, ino: Ino) -> Option<Status> {
-        let Truncations { jobs, delays, .. } = &self.fs.truncations;
-        let is_ending = jobs.get(&ino).is_none_or(|(_, phase)| *phase == Phase::Ending);
-        let delay =
-            self.state.ns.intent(ino).and_then(|intent| delays.get(&(ino, intent.boundary.size_epoch)));
-        match delay {
+    pub(crate) fn zeroing_obstacle(&self, state: &State, ino: Ino) -> Option<Status> {
+        let is_ending = self.jobs.get(&ino).is_none_or(|(_, phase)| *phase == Phase::Ending);
+        match self.delays.get(&(ino, state.ns.intent(ino)?.boundary.size_epoch)) {
             Some(Delay::Deferred(status)) if !is_ending => Some(*status),
             _ => None,
         }
     }
+}
 
+impl Core {
     /// Replies to the truncation's caller, with the records that its end would have caused.
     pub(super) fn defer_zeroing(&mut self, ino: Ino, size_epoch: SizeEpoch, why: Status) {
         if self.fs.truncations.delays.insert((ino, size_epoch), Delay::Deferred(why))

@@ -25,7 +25,7 @@ impl Core {
                     self.propose(None, Command::Ns(command), Then::Truncation(Box::new(truncation)))
             {
                 log::info!(ino:%; "removing uncommitted data beyond the end of the file");
-                self.fs.truncations.queues.begin_truncation(ino, index);
+                self.fs.truncations.begin(ino, index);
             }
         }
     }
