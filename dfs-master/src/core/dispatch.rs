@@ -124,7 +124,7 @@ impl Core {
         self.metadata_leases_tick();
         self.claims_tick();
         self.dir_recalls_tick();
-        self.pending_sizes_tick();
+        self.fs_decide(|fs, cx| fs.pending_sizes_tick(cx));
         self.size_queries_tick();
         self.closing_locks_tick();
         self.review_servers(stall_ms);
@@ -145,7 +145,7 @@ impl Core {
         self.finalize_tick();
         self.truncate_tick();
         self.unshare_tick();
-        self.allowances_tick();
+        self.fs_decide(|fs, cx| fs.allowances().tick(cx));
         self.recounts_tick();
         self.scrub_tick();
         self.protect_tick();

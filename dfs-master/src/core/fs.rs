@@ -1,8 +1,9 @@
 //! Handlers for POSIX requests: names, attributes, opens, chunk locations, sizes and copies.
 //!
 //! Owns the file operations that span several log records or calls. May use `balancing`, `replication` and
-//! the folders below them.
+//! the folders below them. [`context`] explains how decisions are kept apart from `Core`.
 
+mod context;
 mod namei;
 mod dir_views;
 mod dir_grants;
@@ -11,9 +12,10 @@ mod pending_sizes;
 mod size_query;
 pub(crate) mod open;
 mod locate;
+mod capabilities;
 mod commit;
 mod publish;
-mod inspect;
+pub(crate) mod inspect;
 pub(crate) mod truncate;
 mod reflink;
 mod unshare;
@@ -62,6 +64,18 @@ pub(crate) struct Fs {
 }
 
 impl Fs {
+    pub(crate) fn recalls(&mut self) -> &mut DirRecalls {
+        &mut self.recalls
+    }
+
+    pub(crate) fn allowances(&mut self) -> &mut Allowances {
+        &mut self.allowances
+    }
+
+    pub(crate) fn recounts(&mut self) -> &mut Recounts {
+        &mut self.recounts
+    }
+
     pub(crate) fn truncations(&self) -> &Truncations {
         &self.truncations
     }

@@ -247,7 +247,7 @@ impl Core {
     /// Notifies this folder and the ones below of an applied record.
     pub(crate) fn protect_applied(&mut self, command: &ProtectCommand) {
         if matches!(command, ProtectCommand::SetQuota { .. }) {
-            self.announce_quotas();
+            self.fs_decide(|fs, cx| fs.allowances().announce_quotas(cx));
         }
     }
 

@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 use dfs_proto::admin::ClusterEvent;
 use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, PrincipalId, ServerNum, SessionId};
-use dfs_proto::units::{ChunkSize, Timespec};
+use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
 use self::chunks::{ChunkMeta, Chunks, MEMBERS_MAX};
@@ -181,6 +181,27 @@ impl State {
     #[must_use]
     pub fn min_write(&self, meta: &ChunkMeta) -> usize {
         min_write_for(self.goal_of(meta))
+    }
+
+    /// Returns the chunks of a file that are not finalized.
+    pub(crate) fn open_chunks_of(&self, ino: Ino) -> Vec<ChunkId> {
+        let chunks = self.ns.chunks_after(ino, ChunkIndex(0), usize::MAX).unwrap_or_default();
+        let is_open = |chunk: &ChunkId| self.chunks.get(*chunk).is_some_and(|meta| meta.open);
+        chunks.into_iter().map(|(_, chunk)| chunk).filter(is_open).collect()
+    }
+
+    /// Returns the bytes of the file that lie in the chunk, which a backfill has to transfer.
+    pub(crate) fn chunk_bytes(&self, meta: &ChunkMeta) -> u64 {
+        let size = u64::from(self.ns.chunk_size().bytes());
+        self.ns.largest_size(meta.ino).saturating_sub(meta.index.0.saturating_mul(size)).min(size)
+    }
+
+    /// Returns whether an open chunk may contain data of its file. Of the chunks written between two size commits, the
+    /// log marks only the last as written.
+    pub(crate) fn may_hold_bytes(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let is_expected =
+            || self.dir_grants.unconfirmed(meta.ino).is_some_and(|pending| pending.chunk == chunk);
+        meta.synced || meta.written || self.is_committed(chunk, meta) || is_expected()
     }
 
     /// Returns whether the id lies within the range reserved so far.

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{ChunkId, Ino, SessionId};
 use dfs_proto::planted;
-use dfs_proto::units::{ChunkIndex, Micros};
+use dfs_proto::units::Micros;
 
 use crate::core::Core;
 
@@ -79,16 +79,9 @@ pub(crate) enum WriteDoubt {
 impl Core {
     /// Records that an abandoned write may still reach the file's open chunks.
     pub(super) fn mark_writes_in_doubt(&mut self, ino: Ino) {
-        for chunk in self.open_chunks_of(ino) {
+        for chunk in self.state.open_chunks_of(ino) {
             self.coherence.abandoned.add(ino, chunk, false, self.now.mono);
         }
-    }
-
-    pub(crate) fn open_chunks_of(&self, ino: Ino) -> Vec<ChunkId> {
-        // A deleted file has nothing to cache.
-        let chunks = self.state.ns.chunks_after(ino, ChunkIndex(0), usize::MAX).unwrap_or_default();
-        let is_open = |chunk: &ChunkId| self.state.chunks.get(*chunk).is_some_and(|meta| meta.open);
-        chunks.into_iter().map(|(_, chunk)| chunk).filter(is_open).collect()
     }
 
     /// Marks the files that a session had open for writing, after it ended without reporting the outcome of its writes.
@@ -123,7 +116,8 @@ impl Core {
     pub(crate) fn may_have_abandoned_writes(&self, ino: Ino) -> bool {
         let is_inherited = |chunk: &ChunkId| !self.engine.ids().is_ours(chunk.counter());
         self.coherence.abandoned.inodes.contains_key(&ino)
-            || (self.cluster.census().passes() == 0 && self.open_chunks_of(ino).iter().any(is_inherited))
+            || (self.cluster.census().passes() == 0
+                && self.state.open_chunks_of(ino).iter().any(is_inherited))
     }
 
     /// Checks a file for an open that would receive a grant, and starts the timer of its wait.
@@ -132,7 +126,10 @@ impl Core {
             return WriteDoubt::None;
         }
         if self.cluster.census().passes() == 0 {
-            self.open_chunks_of(ino).into_iter().for_each(|chunk| self.presume_write_in_doubt(ino, chunk));
+            self.state
+                .open_chunks_of(ino)
+                .into_iter()
+                .for_each(|chunk| self.presume_write_in_doubt(ino, chunk));
         }
         if planted!(CacheUnsettled) || !self.coherence.abandoned.inodes.contains_key(&ino) {
             return WriteDoubt::None;

@@ -8,8 +8,10 @@ use dfs_proto::meta::{GrantKind, OpenClaim, ResumeSession};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use super::Coherence;
 use crate::core::Core;
 use crate::core::engine::lease::expiry_bound;
+use crate::core::state::State;
 use crate::core::state::group::Leases;
 
 #[derive(Clone, Copy, Debug)]
@@ -30,15 +32,22 @@ impl Grace {
     }
 }
 
-impl Core {
+impl Coherence {
     /// Returns whether no session that has yet to resume can still serve anything from its cache.
-    pub(super) fn have_unresumed_caches_expired(&self) -> bool {
-        let sessions = &self.coherence.sessions;
+    pub(super) fn have_unresumed_caches_expired(&self, state: &State, now: Micros) -> bool {
+        let sessions = &self.sessions;
         sessions.all_resumed()
-            || (self.now.mono >= self.coherence.grace.caches_end
-                && sessions.unresumed().all(|session| self.state.claims.tracks(session)))
+            || (now >= self.grace.caches_end
+                && sessions.unresumed().all(|session| state.claims.tracks(session)))
     }
 
+    /// Returns whether a session that has not resumed yet may hold a metadata lease. Changes wait until none does.
+    pub(crate) fn may_have_old_leases(&self, state: &State, now: Micros) -> bool {
+        now < self.grace.metadata_leases_end && !self.have_unresumed_caches_expired(state, now)
+    }
+}
+
+impl Core {
     pub(super) fn is_claimed_by_unresumed(&self, ino: Ino) -> bool {
         self.coherence.sessions.unresumed().any(|session| self.state.claims.has(session, ino))
     }
@@ -46,12 +55,8 @@ impl Core {
     /// Returns whether a session that has not resumed yet may hold a write open, a valid grant or a lock on the inode.
     pub(crate) fn is_in_grace(&self, ino: Ino) -> bool {
         ino < self.coherence.grace.floor
-            && (!self.have_unresumed_caches_expired() || self.is_claimed_by_unresumed(ino))
-    }
-
-    /// Returns whether a session that has not resumed yet may hold a metadata lease. Changes wait until none does.
-    pub(crate) fn may_have_old_leases(&self) -> bool {
-        self.now.mono < self.coherence.grace.metadata_leases_end && !self.have_unresumed_caches_expired()
+            && (!self.coherence.have_unresumed_caches_expired(&self.state, self.now.mono)
+                || self.is_claimed_by_unresumed(ino))
     }
 
     /// Restores a session's opens and grants from earlier leaders.

@@ -310,7 +310,8 @@ impl Core {
     /// Returns whether the session may get leases now.
     pub(crate) fn may_lease(&self, session: SessionId) -> bool {
         // A session that has not resumed may buffer writes to any file, unless its claims are known.
-        let known = !self.engine.hold().is_active() && self.have_unresumed_caches_expired();
+        let known = !self.engine.hold().is_active()
+            && self.coherence.have_unresumed_caches_expired(&self.state, self.now.mono);
         known && self.coherence.leases.is_listening(session)
     }
 

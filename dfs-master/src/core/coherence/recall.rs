@@ -5,6 +5,7 @@ use dfs_proto::meta::{self, Recall};
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 
+use super::Coherence;
 use super::grants::RecallOf;
 use crate::core::Core;
 
@@ -23,7 +24,7 @@ impl Core {
         if conflicts.is_empty() {
             return Ok(());
         }
-        if self.state.ns.getattr(ino).is_ok_and(|attr| !self.may_be_freed(&attr)) {
+        if self.state.ns.getattr(ino).is_ok_and(|attr| !self.coherence.may_be_freed(&attr)) {
             self.coherence.grants.add_waiter(ino, session, writes, self.now.mono);
         }
         Err(Status::Recalling)
@@ -48,9 +49,11 @@ impl Core {
             self.notify(conn, message);
         }
     }
+}
 
+impl Coherence {
     /// Returns whether the inode is unlinked and unused. A record that frees it may already be in flight.
     pub(crate) fn may_be_freed(&self, attr: &meta::Attr) -> bool {
-        attr.nlink == 0 && !self.coherence.grants.is_in_use(attr.ino)
+        attr.nlink == 0 && !self.grants.is_in_use(attr.ino)
     }
 }

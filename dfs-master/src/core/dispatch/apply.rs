@@ -179,7 +179,7 @@ impl Core {
     #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
         self.learn_name(&record.command, &outcome.result);
-        self.follow_quotas(&record.command, &outcome.result);
+        self.fs_decide(|fs, cx| fs.follow_quotas(cx, &record.command, &outcome.result));
         if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {
             self.claim_logged(origin.session, ino);
         }
@@ -187,13 +187,13 @@ impl Core {
             Command::EndSession { session } => {
                 let allocations = self.session_ended(index, *session);
                 self.drop_unused_allocations(*session, allocations);
-                self.note_dir_grants_changed();
+                self.fs.recalls().note_grants_changed();
             }
             Command::Dirs(command) => {
                 if let DirCommand::Batch { session, steps } = command {
                     self.batch_applied(*session, steps, &outcome.result);
                 }
-                self.note_dir_grants_changed();
+                self.fs.recalls().note_grants_changed();
                 self.wake_snapshot();
             }
             Command::CountBlocks { chunks } => {

@@ -17,6 +17,7 @@ use crate::core::Core;
 use crate::core::engine::reply::SUPERSEDED;
 use crate::core::engine::request::{Caller, Client, Deferred, decode};
 use crate::core::engine::waiting::Wait;
+use crate::core::fs::inspect::{list_keys, list_with_xattr};
 use crate::core::fs::open::OpenFlow;
 use crate::core::state::Outcome;
 use crate::core::state::command::{CommandResult, Origin};
@@ -83,7 +84,7 @@ impl Core {
         let body = rewritten.as_deref().unwrap_or(body);
         let origin = (rid.0 != 0).then_some(Origin { session, rid, done });
         let client = Client { caller, session, origin };
-        if origin.is_some() && self.may_have_old_leases() {
+        if origin.is_some() && self.coherence.may_have_old_leases(&self.state, self.now.mono) {
             return Err(Status::Recalling);
         }
         if let Some(origin) = origin
@@ -91,14 +92,14 @@ impl Core {
         {
             return Ok(());
         }
-        if self.recall_for_client(session, caller.op, body) {
+        if self.fs_decide(|fs, cx| fs.recalls().recall_for_client(cx, session, caller.op, body)) {
             self.park(Deferred { caller, rid, done, body: Bytes::copy_from_slice(body) }, Wait::DirRecall);
             return Ok(());
         }
         if self.queue_behind_truncation(&client, body) {
             return Ok(());
         }
-        self.check_freeze(session, caller.op, body)?;
+        self.fs.check_freeze(&self.state, session, caller.op, body)?;
         self.serve(&client, limits, body)
     }
 
@@ -131,7 +132,7 @@ impl Core {
             // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
             CacheLookup::Cached(CommandResult::Attr(attr))
                 if matches!(client.caller.op, Op::CreateUnnamed | Op::CreateStaged | Op::JoinUpload)
-                    && self.may_be_freed(attr) =>
+                    && self.coherence.may_be_freed(attr) =>
             {
                 return Err(Status::Stale);
             }
@@ -214,7 +215,7 @@ impl Core {
             Op::PathOf => self.path_of(client, decode(body)?),
             Op::ReaddirXattr => {
                 let request: meta::ReaddirXattr = decode(body)?;
-                let mut listing = self.list_with_xattr(client, &request)?;
+                let mut listing = list_with_xattr(&self.fs_context(), client, &request)?;
                 let values = listing.entries.iter_mut().map(|(entry, value)| (entry.ino, value));
                 self.confinement(limits, client.session).screen_values(&request.name, values);
                 self.reply(client.caller, &listing);
@@ -222,7 +223,7 @@ impl Core {
             }
             Op::ListKeys => {
                 let request: meta::ListKeys = decode(body)?;
-                let mut listing = self.list_keys(client, &request)?;
+                let mut listing = list_keys(&self.fs_context(), client, &request)?;
                 let values = listing.entries.iter_mut().map(|found| (found.entry.ino, &mut found.value));
                 self.confinement(limits, client.session)
                     .screen_values(request.xattr.as_deref().unwrap_or_default(), values);

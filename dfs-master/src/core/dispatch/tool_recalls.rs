@@ -51,10 +51,14 @@ impl Core {
     pub(super) fn recall_for_tool(&mut self, caller: Caller, limits: Limits, body: &[u8]) -> bool {
         let Ok((tree, mut inos)) = reached_by(caller.op, body) else { return false };
         inos.retain(|ino| self.tool_confinement(caller, limits).visible(*ino).is_ok());
-        let mut waits = tree.is_some_and(|root| inos.contains(&root) && !self.recall_tree(root).is_empty());
-        for ino in inos {
-            waits |= self.recall_around(ino, None);
-        }
-        waits
+        self.fs_decide(|fs, cx| {
+            let recalls = fs.recalls();
+            let mut waits =
+                tree.is_some_and(|root| inos.contains(&root) && !recalls.recall_tree(cx, root).is_empty());
+            for ino in inos {
+                waits |= recalls.recall_around(cx, ino, None);
+            }
+            waits
+        })
     }
 }

@@ -205,8 +205,7 @@ impl Engine {
 impl Core {
     /// Returns whether every master can apply records of this version.
     pub(crate) fn supports_version(&self, version: u8) -> bool {
-        let group = &self.state.group;
-        version <= if group.is_formed() { group.record_version } else { self.config.record_version }
+        version <= self.state.group.usable_version(self.config.record_version)
     }
 
     /// Proposes a command. Its record has this index if it is ever applied.

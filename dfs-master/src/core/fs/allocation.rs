@@ -4,22 +4,23 @@ use dfs_proto::ids::{ChunkId, Ino, ServerNum, SessionId};
 use dfs_proto::meta::GrantKind;
 use dfs_proto::status::Status;
 
+use super::context::Context;
 use crate::core::Core;
 use crate::core::state::command::{Command, NewChunk, Unused};
 use crate::core::state::min_write_for;
 
-impl Core {
-    /// Returns whether an allocation holds no acknowledged data, and no other session can write to it later.
-    pub(super) fn is_unused(&self, unused: &Unused, session: SessionId) -> bool {
-        !self.replication.has_file(unused.chunk)
-            && !self.coherence.grants().is_open_by_other_writer(unused.ino, session)
+/// Returns whether an allocation holds no acknowledged data, and no other session can write to it later.
+pub(super) fn is_unused(cx: &Context<'_>, unused: &Unused, session: SessionId) -> bool {
+    !cx.replication.has_file(unused.chunk)
+            && !cx.coherence.grants().is_open_by_other_writer(unused.ino, session)
             // A Write grant outlives the last close, and its holder caches chunk locations.
-            && !self.coherence.grants().kinds(unused.ino).iter().any(|(holder, kind)| {
+            && !cx.coherence.grants().kinds(unused.ino).iter().any(|(holder, kind)| {
                 *holder != session && *kind == GrantKind::Write
             })
-            && self.state.ns.intent(unused.ino).is_none()
-    }
+            && cx.state.ns.intent(unused.ino).is_none()
+}
 
+impl Core {
     /// Chooses the id and the servers of a new chunk, by the goal and class of the inode `like`. There are at least enough for writing.
     ///
     /// # Errors
@@ -34,7 +35,7 @@ impl Core {
 
     /// Drops those of an ended session's allocations that hold no data.
     pub(crate) fn drop_unused_allocations(&mut self, session: SessionId, mut chunks: Vec<Unused>) {
-        chunks.retain(|unused| self.is_unused(unused, session));
+        chunks.retain(|unused| is_unused(&self.fs_context(), unused, session));
         let dropping: Vec<ChunkId> = chunks.iter().map(|unused| unused.chunk).collect();
         if !chunks.is_empty() && self.propose_own(Command::DropUnused { chunks }) {
             self.fs.dropping.extend(dropping);

@@ -1,13 +1,17 @@
 //! Serves commits from writers: size, timestamps, synced chunks and unused allocations.
 
 use dfs_proto::ids::{ChunkId, Ino, SessionId};
-use dfs_proto::meta::{Commit, CommitSet, InodeFlags, SetTime};
+use dfs_proto::meta::{Attr, Commit, CommitSet, InodeFlags, SetTime};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use super::Fs;
+use super::allocation::is_unused;
+use super::context::Context;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
+use crate::core::state::State;
 use crate::core::state::command::{Command, CommandResult, CommitFile, Origin, Unused};
 use crate::core::state::durability::DurabilityCommand;
 use crate::core::state::namespace::{Caller as By, to_ns};
@@ -18,8 +22,40 @@ const CLOCK_BACK_MS: u64 = 10_000;
 /// A change within the same clock reading puts mtime slightly ahead.
 const AHEAD_MIN_MS: u64 = 1_000;
 
-impl Core {
-    pub(crate) fn commit(&mut self, client: &Client, request: Commit) -> Result<(), Status> {
+/// How a commit is served.
+enum Plan {
+    /// It changes nothing. `durable`: the reply waits for the log.
+    Reply {
+        attr: Attr,
+        durable: bool,
+    },
+    Size(ops::Commit),
+    /// With the record that follows if the sync covers less than the file.
+    Data(CommitFile, Option<DurabilityCommand>),
+}
+
+/// Returns the command that sets the file's mtime to the present, if it lies in the future.
+fn mtime_rewind(cx: &Context<'_>, ino: Ino) -> Result<Option<NsCommand>, Status> {
+    let (ns, now) = (&cx.state.ns, cx.now.wall);
+    let led_ms = cx.now.mono.ms_since(cx.engine.elected());
+    let ahead_ms = CLOCK_BACK_MS.saturating_sub(led_ms).max(AHEAD_MIN_MS);
+    if to_ns(ns.inode(ino)?.mtime) <= to_ns(now) + i128::from(ahead_ms) * 1_000_000 {
+        return Ok(None);
+    }
+    let (mtime, by) = (Some(SetTime::At(now)), By::default());
+    let set = ops::Setattr { ino, mode: None, uid: None, gid: None, atime: None, mtime, now, by };
+    let command = NsCommand::Setattr(set);
+    // The append-only flag forbids it.
+    Ok(ns.check(&command).is_ok().then_some(command))
+}
+
+fn is_synced(state: &State, chunk: ChunkId) -> bool {
+    state.chunks.get(chunk).is_none_or(|meta| meta.synced && meta.written)
+        && !state.durability.is_unsynced(chunk)
+}
+
+impl Fs {
+    fn plan_commit(&mut self, cx: &Context<'_>, session: SessionId, request: Commit) -> Result<Plan, Status> {
         let Commit {
             ino,
             size_epoch,
@@ -35,63 +71,76 @@ impl Core {
         } = request;
         if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
             // A reader's atime or fsync.
-            let attr = self.state.ns.getattr(ino)?;
-            self.reply_with_result(client.caller, &CommandResult::Attr(attr), self.state.applied, false);
-            return Ok(());
+            return Ok(Plan::Reply { attr: cx.state.ns.getattr(ino)?, durable: false });
         }
-        if self.state.ns.intent(ino).is_some() {
+        if cx.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
         // The kernel clears setuid and setgid itself before it writes.
-        let (clear_privileges, now) = (false, self.now.wall);
+        let (clear_privileges, now) = (false, cx.now.wall);
         // A commit of only a size covers writes whose time was committed earlier. Keep ctime, because the writer has
         // already seen it.
-        let at = if mtime.is_none() && atime.is_none() { self.state.ns.getattr(ino)?.ctime } else { now };
+        let at = if mtime.is_none() && atime.is_none() { cx.state.ns.getattr(ino)?.ctime } else { now };
         let commit = ops::Commit { ino, size_epoch, size_at_least, mtime, atime, clear_privileges, now: at };
-        let checked = self.state.ns.check(&NsCommand::Commit(commit.clone()));
+        let checked = cx.state.ns.check(&NsCommand::Commit(commit.clone()));
         if checked == Err(Status::OldEpoch) {
-            self.fs.truncations.give_turn(ino, client.session, self.now.mono);
+            self.truncations.give_turn(ino, session, cx.now.mono);
         }
         checked?;
-        self.fs.truncations.end_turn(ino, client.session);
-        let set = set.filter(|_| !self.state.ns.flags(ino).intersects(InodeFlags::PROTECTED)).map(|set| {
+        self.truncations.end_turn(ino, session);
+        let set = set.filter(|_| !cx.state.ns.flags(ino).intersects(InodeFlags::PROTECTED)).map(|set| {
             let CommitSet { mode, uid, gid, atime, mtime, creds } = set;
             ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: By::from(&creds) }
         });
         if let Some(set) = &set {
-            self.state.ns.check_without_quotas(&NsCommand::Setattr(set.clone()))?;
+            cx.state.ns.check_without_quotas(&NsCommand::Setattr(set.clone()))?;
         }
         // While the session has the file open for writing, a reply in flight may give it the chunk again.
-        let writes = self.coherence.grants().is_open(ino, client.session, true);
+        let writes = cx.coherence.grants().is_open(ino, session, true);
         let droppable = |(index, chunk): &(ChunkIndex, ChunkId)| {
-            !writes && self.is_unused(&Unused { ino, index: *index, chunk: *chunk }, client.session)
+            !writes && is_unused(cx, &Unused { ino, index: *index, chunk: *chunk }, session)
         };
         let unused: Vec<_> = unused.into_iter().filter(droppable).collect();
         let nothing = size_at_least.is_none() && mtime.is_none() && atime.is_none() && set.is_none();
-        if nothing && unused.is_empty() && synced.iter().all(|chunk| self.is_synced(*chunk)) {
+        if nothing && unused.is_empty() && synced.iter().all(|chunk| is_synced(cx.state, *chunk)) {
             // Nothing is left to commit, so an fsync waits only for the log to be durable.
-            let attr = self.state.ns.getattr(ino)?;
-            self.reply_with_result(client.caller, &CommandResult::Attr(attr), self.state.applied, durable);
-            return Ok(());
-        }
-        let then = if durable { Then::ReplyDurable(client.caller) } else { Then::Reply(client.caller) };
-        if hole && !(synced.is_empty() && unused.is_empty() && set.is_none()) {
-            return Err(Status::Invalid);
-        }
-        if mtime == Some(SetTime::Now) {
-            self.rewind_future_mtime(ino)?;
+            return Ok(Plan::Reply { attr: cx.state.ns.getattr(ino)?, durable });
         }
         if hole {
             // Commit only the size. A data commit would mark the chunk that holds the last byte as written.
-            self.propose(client.origin, Command::Ns(NsCommand::Commit(commit)), then)?;
-            return Ok(());
+            let is_alone = synced.is_empty() && unused.is_empty() && set.is_none();
+            return if is_alone { Ok(Plan::Size(commit)) } else { Err(Status::Invalid) };
         }
-        let dropping: Vec<ChunkId> = unused.iter().map(|(_, chunk)| *chunk).collect();
-        let covered = synced_size.filter(|_| !synced.is_empty()).map(|size| (synced.clone(), size));
-        self.propose(client.origin, Command::Commit(CommitFile { commit, synced, unused, set }), then)?;
-        let size_now = self.state.ns.inode(ino).map_or(0, |inode| inode.size).max(size_at_least.unwrap_or(0));
-        if let Some((chunks, size)) = covered.filter(|(_, size)| *size < size_now) {
-            self.propose_durability(DurabilityCommand::SyncedUpTo { chunks, size });
+        let size_now = cx.state.ns.inode(ino).map_or(0, |inode| inode.size).max(size_at_least.unwrap_or(0));
+        let covered = synced_size.filter(|size| !synced.is_empty() && *size < size_now);
+        let covered = covered.map(|size| DurabilityCommand::SyncedUpTo { chunks: synced.clone(), size });
+        Ok(Plan::Data(CommitFile { commit, synced, unused, set }, covered))
+    }
+}
+
+impl Core {
+    pub(crate) fn commit(&mut self, client: &Client, request: Commit) -> Result<(), Status> {
+        let (caller, Commit { ino, mtime, durable, .. }) = (client.caller, &request);
+        let (ino, sets_mtime) = (*ino, *mtime == Some(SetTime::Now));
+        let then = if *durable { Then::ReplyDurable(caller) } else { Then::Reply(caller) };
+        let (command, dropping, covered) =
+            match self.fs_decide(|fs, cx| fs.plan_commit(cx, client.session, request))? {
+                Plan::Reply { attr, durable } => {
+                    self.reply_with_result(caller, &CommandResult::Attr(attr), self.state.applied, durable);
+                    return Ok(());
+                }
+                Plan::Size(commit) => (Command::Ns(NsCommand::Commit(commit)), Vec::new(), None),
+                Plan::Data(file, covered) => {
+                    let dropping = file.unused.iter().map(|(_, chunk)| *chunk).collect();
+                    (Command::Commit(file), dropping, covered)
+                }
+            };
+        if sets_mtime {
+            self.rewind_future_mtime(ino)?;
+        }
+        self.propose(client.origin, command, then)?;
+        if let Some(covered) = covered {
+            self.propose_durability(covered);
         }
         self.fs.dropping.extend(dropping);
         Ok(())
@@ -102,25 +151,10 @@ impl Core {
     /// Those changes never move mtime back, because a new leader's clock may be behind. A record of its own does that here,
     /// so that masters of all versions apply it alike.
     pub(super) fn rewind_future_mtime(&mut self, ino: Ino) -> Result<(), Status> {
-        let (ns, now) = (&self.state.ns, self.now.wall);
-        let led_ms = self.now.mono.ms_since(self.engine.elected());
-        let ahead_ms = CLOCK_BACK_MS.saturating_sub(led_ms).max(AHEAD_MIN_MS);
-        if to_ns(ns.inode(ino)?.mtime) <= to_ns(now) + i128::from(ahead_ms) * 1_000_000 {
-            return Ok(());
-        }
-        let (mtime, by) = (Some(SetTime::At(now)), By::default());
-        let set = ops::Setattr { ino, mode: None, uid: None, gid: None, atime: None, mtime, now, by };
-        let command = NsCommand::Setattr(set);
-        // The append-only flag forbids it.
-        if ns.check(&command).is_ok() {
+        if let Some(command) = mtime_rewind(&self.fs_context(), ino)? {
             self.propose(None, Command::Ns(command), Then::Nothing)?;
         }
         Ok(())
-    }
-
-    fn is_synced(&self, chunk: ChunkId) -> bool {
-        self.state.chunks.get(chunk).is_none_or(|meta| meta.synced && meta.written)
-            && !self.state.durability.is_unsynced(chunk)
     }
 
     /// Handles an applied commit: removes its written chunks from the session's allocations, and its unused ones from

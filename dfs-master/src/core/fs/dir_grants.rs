@@ -5,10 +5,14 @@ use dfs_proto::meta::{
     ApplyChanges, CHANGES_MAX, Change, ChangesApplied, DIR_GRANTS_MAX, DirGranted, FileKind, GrantDir,
     GrantTerms, Name, QueuedChange, READDIR_MAX, SetTime,
 };
+use dfs_proto::note::FileNote;
 use dfs_proto::protect::{MemoryPressure, SNAPSHOTS_DIR};
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
+use super::Fs;
+use super::context::Context;
+use super::namei::remover_in;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
@@ -26,36 +30,127 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 const BEHIND_MAX_S: i64 = 3600;
 const AHEAD_MAX_S: i64 = 60;
 
-impl Core {
-    pub(crate) fn grant_dir(&mut self, client: &Client, GrantDir { dir }: GrantDir) -> Result<(), Status> {
-        if !self.may_grant_dir(dir, client.session) {
-            self.reply(client.caller, &None::<DirGranted>);
-            return Ok(());
+/// How a batch of queued changes is served.
+enum Batch {
+    Steps(Vec<Step>),
+    /// It gets this result without a record.
+    Unlogged(CommandResult),
+}
+
+fn grants_dirs(cx: &Context<'_>) -> bool {
+    cx.config.directory_grants && cx.supports_version(DIRECTORY_VERSION)
+}
+
+fn terms_of(cx: &Context<'_>, dir: Ino, (total, free): (u64, u64), note: Option<FileNote>) -> GrantTerms {
+    let ns = &cx.state.ns;
+    let has_quota = ns.quotas_above(dir).chain(ns.owner_quotas()).next().is_some();
+    let has_memory = cx.engine.growth().pressure() == MemoryPressure::None;
+    GrantTerms {
+        class: (ns.subtrees().of(dir).0, u8::try_from(cx.state.goal_at(dir)).unwrap_or(u8::MAX)),
+        may_grow: !has_quota && has_memory && free > (total / FREE_PARTS_MIN).min(FREE_BYTES_MIN),
+        depth_left: u32::try_from(DEPTH_MAX.saturating_sub(ns.depth(dir))).unwrap_or(0),
+        is_removable: ns.snapshots().listed(dir).next().is_none(),
+        note,
+    }
+}
+
+fn batch_of(cx: &Context<'_>, session: SessionId, request: ApplyChanges) -> Result<Batch, Status> {
+    let makes_dirs =
+        request.changes.iter().any(|it| matches!(it.change, Change::Create { kind: FileKind::Dir, .. }));
+    if request.changes.len() > CHANGES_MAX
+        || (makes_dirs && cx.state.dir_grants.count(session) > DIR_GRANTS_MAX)
+    {
+        return Err(Status::TooBig);
+    }
+    if !grants_dirs(cx) && !cx.state.dir_grants.is_used() {
+        // A client returns a grant after any error of its request. A record for that would raise the log's format.
+        let mut changes = (0..).zip(&request.changes);
+        let refused = changes.find(|(_, it)| !matches!(it.change, Change::Return { .. }));
+        let refused = refused.map(|(nth, _)| (nth, Status::NotPermitted));
+        return Ok(Batch::Unlogged(CommandResult::Applied { refused }));
+    }
+    let steps = request.changes.into_iter().map(|change| step_of(cx, session, change));
+    steps.collect::<Result<_, _>>().map(Batch::Steps)
+}
+
+/// Converts a queued change. Checks only the session's open files; the rest is checked when the step is applied.
+fn step_of(
+    cx: &Context<'_>,
+    session: SessionId,
+    QueuedChange { change, at, creds }: QueuedChange,
+) -> Result<Step, Status> {
+    let (wall, by, grants) = (cx.now.wall, By::from(&creds), cx.coherence.grants());
+    let now = Timespec { sec: at.sec.clamp(wall.sec - BEHIND_MAX_S, wall.sec + AHEAD_MAX_S), ..at };
+    let check_writer = |ino| {
+        let writes = grants.is_open(ino, session, true) || grants.has_write_grant(ino, session);
+        if writes { Ok(()) } else { Err(Status::BadHandle) }
+    };
+    Ok(match change {
+        Change::Create { ino, parent, name, kind, mode, target } => {
+            check_writer(ino)?;
+            if grants.sessions_of(ino).len() > 1 {
+                return Err(Status::Busy);
+            }
+            Step::Bind(ops::Bind { ino, parent, name, kind, mode, target, now, by })
         }
-        let command = Command::Dirs(DirCommand::Grant { session: client.session, dir });
-        self.propose(None, command, Then::DirGranted(*client, dir))?;
-        self.fs.recalls.note_proposed(dir, client.session);
-        Ok(())
-    }
+        Change::Remove { parent, name, is_dir, remover, has_listed, open } => {
+            let remover = remover_in(cx, parent, remover, has_listed, &open);
+            if is_dir {
+                Step::Rmdir(ops::Rmdir { parent, name, now, by }, remover)
+            } else {
+                Step::Unlink(ops::Unlink { parent, name, now, by }, remover)
+            }
+        }
+        Change::Rename { parent, name, new_parent, new_name, mode } => {
+            Step::Rename(ops::Rename { parent, name, new_parent, new_name, mode, now, by })
+        }
+        Change::Setattr { ino, mode, uid, gid, atime, mtime } => {
+            let (atime, mtime) = (atime.map(SetTime::At), mtime.map(SetTime::At));
+            Step::Setattr(ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by })
+        }
+        Change::Commit { ino, size_epoch, size_at_least, sets_mtime } => {
+            check_writer(ino)?;
+            let mtime = sets_mtime.then_some(SetTime::Now);
+            Step::Commit(ops::Commit { mtime, ..ops::Commit::of_size(ino, size_epoch, size_at_least, now) })
+        }
+        Change::Expect { ino, chunk, size, digest } => {
+            check_writer(ino)?;
+            Step::Expect { ino, chunk, size, digest: u128::from(digest[0]) << 64 | u128::from(digest[1]) }
+        }
+        Change::Return { dir } => Step::Return(dir),
+    })
+}
 
-    fn grants_dirs(&self) -> bool {
-        self.config.directory_grants && self.supports_version(DIRECTORY_VERSION)
-    }
-
+impl Fs {
     /// Returns whether the directory is uncontended and its holder's failure would block little.
-    fn may_grant_dir(&self, dir: Ino, session: SessionId) -> bool {
-        let ns = &self.state.ns;
+    fn may_grant_dir(&self, cx: &Context<'_>, dir: Ino, session: SessionId) -> bool {
+        let ns = &cx.state.ns;
         // Every path leads through a root.
         let is_root = dir == Ino::ROOT || ns.subtrees().at(dir).is_some();
-        self.grants_dirs()
+        grants_dirs(cx)
             && !is_root
             && ns.live_dir(dir).is_ok()
             && ns.entry_count(dir).is_ok_and(|entries| entries <= ENTRIES_MAX)
             && ns.subtrees().marking().is_none()
-            && self.state.dir_grants.count(session) < DIR_GRANTS_MAX
-            && self.may_lease(session)
-            && !self.is_grant_withheld(dir)
-            && !self.is_cached_by_others(dir, session)
+            && cx.state.dir_grants.count(session) < DIR_GRANTS_MAX
+            && !self.recalls.is_withheld(&cx.state.ns, dir)
+    }
+}
+
+impl Core {
+    pub(crate) fn grant_dir(&mut self, client: &Client, GrantDir { dir }: GrantDir) -> Result<(), Status> {
+        let session = client.session;
+        if !self.fs.may_grant_dir(&self.fs_context(), dir, session)
+            || !self.may_lease(session)
+            || self.is_cached_by_others(dir, session)
+        {
+            self.reply(client.caller, &None::<DirGranted>);
+            return Ok(());
+        }
+        let command = Command::Dirs(DirCommand::Grant { session, dir });
+        self.propose(None, command, Then::DirGranted(*client, dir))?;
+        self.fs.recalls.note_proposed(dir, session);
+        Ok(())
     }
 
     fn is_cached_by_others(&self, dir: Ino, session: SessionId) -> bool {
@@ -78,49 +173,24 @@ impl Core {
         self.call_back_name(dir, Name::from(SNAPSHOTS_DIR), client);
         match self.view_of(client, dir, (0, READDIR_MAX), true, false) {
             Ok(view) => {
-                let granted = DirGranted { terms: self.terms_of(dir), view };
+                let note = self.backref_of(dir);
+                let granted =
+                    DirGranted { terms: terms_of(&self.fs_context(), dir, self.space(), note), view };
                 self.reply(client.caller, &Some(granted));
             }
             Err(status) => self.fail(client.caller, status),
         }
     }
 
-    fn terms_of(&mut self, dir: Ino) -> GrantTerms {
-        let note = self.backref_of(dir);
-        let (ns, (total, free)) = (&self.state.ns, self.space());
-        let has_quota = ns.quotas_above(dir).chain(ns.owner_quotas()).next().is_some();
-        let has_memory = self.engine.growth().pressure() == MemoryPressure::None;
-        GrantTerms {
-            class: (ns.subtrees().of(dir).0, u8::try_from(self.state.goal_at(dir)).unwrap_or(u8::MAX)),
-            may_grow: !has_quota && has_memory && free > (total / FREE_PARTS_MIN).min(FREE_BYTES_MIN),
-            depth_left: u32::try_from(DEPTH_MAX.saturating_sub(ns.depth(dir))).unwrap_or(0),
-            is_removable: ns.snapshots().listed(dir).next().is_none(),
-            note,
-        }
-    }
-
     pub(crate) fn apply_changes(&mut self, client: &Client, request: ApplyChanges) -> Result<(), Status> {
         let session = client.session;
-        let makes_dirs =
-            request.changes.iter().any(|it| matches!(it.change, Change::Create { kind: FileKind::Dir, .. }));
-        if request.changes.len() > CHANGES_MAX
-            || (makes_dirs && self.state.dir_grants.count(session) > DIR_GRANTS_MAX)
-        {
-            return Err(Status::TooBig);
-        }
-        if !self.grants_dirs() && !self.state.dir_grants.is_used() {
-            // A client returns a grant after any error of its request. A record for that would raise the log's format.
-            let mut changes = (0..).zip(&request.changes);
-            let refused = changes.find(|(_, it)| !matches!(it.change, Change::Return { .. }));
-            let refused = refused.map(|(nth, _)| (nth, Status::NotPermitted));
-            self.changes_applied(client.caller, &CommandResult::Applied { refused });
-            return Ok(());
-        }
-        let steps = request
-            .changes
-            .into_iter()
-            .map(|change| self.step_of(session, change))
-            .collect::<Result<Vec<_>, _>>()?;
+        let steps = match batch_of(&self.fs_context(), session, request)? {
+            Batch::Steps(steps) => steps,
+            Batch::Unlogged(result) => {
+                self.changes_applied(client.caller, &result);
+                return Ok(());
+            }
+        };
         for step in &steps {
             if let Step::Rmdir(op, _) = step
                 && let Some((dir, _)) = self.state.ns.child(op.parent, &op.name)
@@ -134,57 +204,6 @@ impl Core {
             Then::Changes(client.caller),
         )?;
         Ok(())
-    }
-
-    /// Converts a queued change. Checks only the session's open files; the rest is checked when the step is applied.
-    fn step_of(
-        &self,
-        session: SessionId,
-        QueuedChange { change, at, creds }: QueuedChange,
-    ) -> Result<Step, Status> {
-        let (wall, by, grants) = (self.now.wall, By::from(&creds), self.coherence.grants());
-        let now = Timespec { sec: at.sec.clamp(wall.sec - BEHIND_MAX_S, wall.sec + AHEAD_MAX_S), ..at };
-        let check_writer = |ino| {
-            let writes = grants.is_open(ino, session, true) || grants.has_write_grant(ino, session);
-            if writes { Ok(()) } else { Err(Status::BadHandle) }
-        };
-        Ok(match change {
-            Change::Create { ino, parent, name, kind, mode, target } => {
-                check_writer(ino)?;
-                if grants.sessions_of(ino).len() > 1 {
-                    return Err(Status::Busy);
-                }
-                Step::Bind(ops::Bind { ino, parent, name, kind, mode, target, now, by })
-            }
-            Change::Remove { parent, name, is_dir, remover, has_listed, open } => {
-                let remover = self.remover_in(parent, remover, has_listed, &open);
-                if is_dir {
-                    Step::Rmdir(ops::Rmdir { parent, name, now, by }, remover)
-                } else {
-                    Step::Unlink(ops::Unlink { parent, name, now, by }, remover)
-                }
-            }
-            Change::Rename { parent, name, new_parent, new_name, mode } => {
-                Step::Rename(ops::Rename { parent, name, new_parent, new_name, mode, now, by })
-            }
-            Change::Setattr { ino, mode, uid, gid, atime, mtime } => {
-                let (atime, mtime) = (atime.map(SetTime::At), mtime.map(SetTime::At));
-                Step::Setattr(ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by })
-            }
-            Change::Commit { ino, size_epoch, size_at_least, sets_mtime } => {
-                check_writer(ino)?;
-                let mtime = sets_mtime.then_some(SetTime::Now);
-                Step::Commit(ops::Commit {
-                    mtime,
-                    ..ops::Commit::of_size(ino, size_epoch, size_at_least, now)
-                })
-            }
-            Change::Expect { ino, chunk, size, digest } => {
-                check_writer(ino)?;
-                Step::Expect { ino, chunk, size, digest: u128::from(digest[0]) << 64 | u128::from(digest[1]) }
-            }
-            Change::Return { dir } => Step::Return(dir),
-        })
     }
 
     /// Updates the leader's state for the steps of a batch that were applied.

@@ -9,11 +9,45 @@ use dfs_proto::security::Squash;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use super::context::Context;
 use super::size_query::WriterSize;
 use crate::core::Core;
 use crate::core::engine::request::{Client, decode};
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::namespace::{Caller as By, READ, SEARCH};
+
+/// Returns whether the client's export gives it these rights on an inode that it can reach.
+fn may(cx: &Context<'_>, client: &Client, ino: Ino, rights: u16) -> bool {
+    let squash = cx.engine.link(client.caller.conn).map_or(Squash::None, |link| link.squash);
+    squash == Squash::None || cx.state.ns.allows_squashed(squash, ino, rights)
+}
+
+/// Lists a directory. Omits the attributes that a client may have changed unseen, which the caller then requests singly.
+pub(super) fn listing_for(
+    cx: &Context<'_>,
+    client: &Client,
+    dir: Ino,
+    cookie: u64,
+    max: u32,
+    plus: bool,
+) -> Result<Listing, Status> {
+    let mut listing = cx.state.ns.readdir(dir, cookie, max.min(READDIR_MAX), plus)?;
+    if cx.engine.link(client.caller.conn).is_some_and(|link| link.root == dir) {
+        listing.parent = dir;
+    }
+    for entry in &mut listing.entries {
+        entry.attr.take_if(|attr| is_unsettled(cx, attr.ino, client.session));
+    }
+    Ok(listing)
+}
+
+/// Returns whether the logged attributes may lack buffered or queued changes, apart from the session's own writes.
+pub(super) fn is_unsettled(cx: &Context<'_>, ino: Ino, session: SessionId) -> bool {
+    let dirs = &cx.state.dir_grants;
+    cx.coherence.grants().is_open_by_other_writer(ino, session)
+        || dirs.holder(ino).is_some()
+        || dirs.unconfirmed(ino).is_some()
+}
 
 impl Core {
     /// Serves a [`LeaseDir`]. `size` is the result of a size query to the writer of the file that it looks up.
@@ -49,12 +83,6 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether the client's export gives it these rights on an inode that it can reach.
-    fn may(&self, client: &Client, ino: Ino, rights: u16) -> bool {
-        let squash = self.engine.link(client.caller.conn).map_or(Squash::None, |link| link.squash);
-        squash == Squash::None || self.state.ns.allows_squashed(squash, ino, rights)
-    }
-
     fn may_lease_dir(&self, dir: Ino, session: SessionId) -> bool {
         let is_open = match self.state.dir_grants.holder(dir) {
             Some(holder) => holder == session,
@@ -73,9 +101,15 @@ impl Core {
         with_locations: bool,
     ) -> Result<DirView, Status> {
         let session = client.session;
-        let max = if self.may(client, dir, READ) { max } else { 0 };
-        let Listing { parent, entries, end } =
-            self.listing_for(client, dir, if max == 0 { u64::MAX } else { cookie }, max, true)?;
+        let max = if may(&self.fs_context(), client, dir, READ) { max } else { 0 };
+        let Listing { parent, entries, end } = listing_for(
+            &self.fs_context(),
+            client,
+            dir,
+            if max == 0 { u64::MAX } else { cookie },
+            max,
+            true,
+        )?;
         let children = entries
             .into_iter()
             .map(|entry| self.child_of(client, dir, entry, is_leased, with_locations))
@@ -94,33 +128,6 @@ impl Core {
         })
     }
 
-    /// Lists a directory. Omits the attributes that a client may have changed unseen, which the caller then requests singly.
-    pub(super) fn listing_for(
-        &self,
-        client: &Client,
-        dir: Ino,
-        cookie: u64,
-        max: u32,
-        plus: bool,
-    ) -> Result<Listing, Status> {
-        let mut listing = self.state.ns.readdir(dir, cookie, max.min(READDIR_MAX), plus)?;
-        if self.engine.link(client.caller.conn).is_some_and(|link| link.root == dir) {
-            listing.parent = dir;
-        }
-        for entry in &mut listing.entries {
-            entry.attr.take_if(|attr| self.is_unsettled(attr.ino, client.session));
-        }
-        Ok(listing)
-    }
-
-    /// Returns whether the logged attributes may lack buffered or queued changes, apart from the session's own writes.
-    pub(super) fn is_unsettled(&self, ino: Ino, session: SessionId) -> bool {
-        let dirs = &self.state.dir_grants;
-        self.coherence.grants().is_open_by_other_writer(ino, session)
-            || dirs.holder(ino).is_some()
-            || dirs.unconfirmed(ino).is_some()
-    }
-
     fn child_of(
         &self,
         client: &Client,
@@ -135,7 +142,7 @@ impl Core {
             is_leased
                 && (attr.nlink == 1 || attr.kind == FileKind::Dir)
                 && !attr.ino.is_in_snapshot()
-                && !self.is_unsettled(attr.ino, session)
+                && !is_unsettled(&self.fs_context(), attr.ino, session)
                 && !self.is_in_grace(attr.ino)
                 && !self.fs.truncations.is_running(&self.state, attr.ino)
                 && self.state.ns.intent(attr.ino).is_none()
@@ -145,8 +152,9 @@ impl Core {
         };
         let is_exclusive = self.state.dir_grants.holder(dir) == Some(session)
             && !self.coherence.leases().is_held_by_other(attr.ino, session);
-        let is_stable =
-            self.has_stable_data(&attr) && self.may(client, dir, SEARCH) && self.may(client, attr.ino, READ);
+        let is_stable = self.has_stable_data(&attr)
+            && may(&self.fs_context(), client, dir, SEARCH)
+            && may(&self.fs_context(), client, attr.ino, READ);
         let cover = Cover::ATTRIBUTES.with(Cover::EXCLUSIVE, is_exclusive).with(Cover::DATA, is_stable);
         // The client's own writes may move the chunk without a callback.
         let is_placed = is_stable && with_location && !self.coherence.grants().is_written(attr.ino);

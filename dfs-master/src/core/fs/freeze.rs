@@ -10,6 +10,8 @@ use dfs_proto::status::Status;
 use super::Fs;
 use crate::core::Core;
 use crate::core::engine::request::decode;
+use crate::core::state::State;
+use crate::core::state::namespace::Namespace;
 
 /// The tree of which a snapshot is being taken.
 #[derive(Clone, Copy, Debug)]
@@ -24,34 +26,25 @@ impl Fs {
     pub(crate) fn stuck_files(&self) -> &BTreeSet<Ino> {
         &self.stuck_files
     }
-}
 
-impl Core {
     pub(crate) fn set_freeze(&mut self, freeze: Option<Freeze>) {
-        self.fs.freeze = freeze;
+        self.freeze = freeze;
         if freeze.is_none() {
-            self.fs.stuck_files.clear();
-        }
-    }
-
-    /// Notes a refused request for a write location, if it keeps a flush from ending.
-    pub(super) fn note_refused_write(&mut self, &MapWrite { ino, index, .. }: &MapWrite, status: Status) {
-        if self.fs.freeze.is_none_or(|freeze| freeze.blocks_writes) || !status.passes() {
-            return;
-        }
-        let chunk = self.state.ns.chunk_at(ino, index).ok().flatten();
-        let is_unavailable =
-            |chunk| self.state.chunks.get(chunk).is_some_and(|meta| self.is_unavailable(chunk, &meta));
-        if status == Status::NoServers || chunk.is_some_and(is_unavailable) {
-            self.fs.stuck_files.insert(ino);
+            self.stuck_files.clear();
         }
     }
 
     /// Fails with `Recovering` if the request would add a writer to the frozen tree.
-    pub(crate) fn check_freeze(&self, session: SessionId, op: Op, body: &[u8]) -> Result<(), Status> {
-        let Some(Freeze { root, blocks_writes }) = self.fs.freeze else { return Ok(()) };
+    pub(crate) fn check_freeze(
+        &self,
+        state: &State,
+        session: SessionId,
+        op: Op,
+        body: &[u8],
+    ) -> Result<(), Status> {
+        let Some(Freeze { root, blocks_writes }) = self.freeze else { return Ok(()) };
         let Some(op) = DelayedOp::of(op) else { return Ok(()) };
-        let inside = |ino| self.state.ns.is_below(root, ino);
+        let inside = |ino| state.ns.is_below(root, ino);
         let is_delayed = match op {
             DelayedOp::Open => {
                 let Open { ino, access, truncate, handle, .. } = decode(body)?;
@@ -60,8 +53,7 @@ impl Core {
             }
             // The snapshot has stopped waiting for this session.
             DelayedOp::ApplyChanges => {
-                blocks_writes
-                    && self.state.dir_grants.iter().any(|(dir, holder)| holder == session && inside(dir))
+                blocks_writes && state.dir_grants.iter().any(|(dir, holder)| holder == session && inside(dir))
             }
             DelayedOp::Create => inside(decode::<Create>(body)?.parent),
             DelayedOp::Publish => inside(decode::<Publish>(body)?.parent),
@@ -78,8 +70,23 @@ impl Core {
     }
 
     /// Fails with `Recovering` if the file must not get a write capability now (P2).
-    pub(super) fn check_unfrozen(&self, ino: Ino) -> Result<(), Status> {
-        let blocks = |freeze: Freeze| freeze.blocks_writes && self.state.ns.is_below(freeze.root, ino);
-        if self.fs.freeze.is_some_and(blocks) { Err(Status::Recovering) } else { Ok(()) }
+    pub(super) fn check_unfrozen(&self, ns: &Namespace, ino: Ino) -> Result<(), Status> {
+        let blocks = |freeze: Freeze| freeze.blocks_writes && ns.is_below(freeze.root, ino);
+        if self.freeze.is_some_and(blocks) { Err(Status::Recovering) } else { Ok(()) }
+    }
+}
+
+impl Core {
+    /// Notes a refused request for a write location, if it keeps a flush from ending.
+    pub(super) fn note_refused_write(&mut self, &MapWrite { ino, index, .. }: &MapWrite, status: Status) {
+        if self.fs.freeze.is_none_or(|freeze| freeze.blocks_writes) || !status.passes() {
+            return;
+        }
+        let chunk = self.state.ns.chunk_at(ino, index).ok().flatten();
+        let is_unavailable =
+            |chunk| self.state.chunks.get(chunk).is_some_and(|meta| self.is_unavailable(chunk, &meta));
+        if status == Status::NoServers || chunk.is_some_and(is_unavailable) {
+            self.fs.stuck_files.insert(ino);
+        }
     }
 }

@@ -16,11 +16,27 @@ use dfs_proto::meta::{DROP_MAX, DropHoles, GrantKind, HoleChunk};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
+use super::context::Context;
 use crate::core::Core;
 use crate::core::engine::request::{Client, Deferred};
 use crate::core::engine::waiting::{Reason, Wait, Waiter};
 use crate::core::replication::finalize::FinalizeReason;
+use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::FinalizedChunk;
+
+/// Returns the chunk's metadata if its finalization may begin now.
+fn droppable(cx: &Context<'_>, ino: Ino, hole: &HoleChunk) -> Option<ChunkMeta> {
+    let HoleChunk { index, chunk, version } = *hole;
+    let is_in_slot = cx.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
+    let meta = cx.state.chunks.get(chunk).filter(|meta| is_in_slot && meta.version == version)?;
+    let may = meta.can_finalize_at(version, meta.open_num)
+        && !cx.replication.finalizer().is_finalizing(chunk)
+        && !cx.replication.recovery().is_running(chunk)
+        && cx.coherence.sessions().all_resumed()
+        && !cx.engine.hold().is_active()
+        && cx.state.ns.intent(ino).is_none();
+    may.then_some(meta)
+}
 
 impl Core {
     pub(crate) fn drop_holes(&mut self, client: &Client, request: &DropHoles) -> Result<(), Status> {
@@ -33,7 +49,9 @@ impl Core {
             || planted!(DropBesideOthers);
         let mut by_primary: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for hole in chunks.iter().filter(|_| alone) {
-            if let Some(primary) = self.begin_drop(*ino, hole) {
+            if let Some(meta) = droppable(&self.fs_context(), *ino, hole)
+                && let Some(primary) = self.begin_finalize(hole.chunk, &meta, FinalizeReason::Hole)
+            {
                 by_primary.entry(primary).or_default().push(hole.chunk);
             }
         }
@@ -41,19 +59,6 @@ impl Core {
         let pending = chunks.iter().map(|hole| hole.chunk).collect();
         self.park(Deferred::reply_to(client.caller), Wait::Holes { ino: *ino, pending });
         Ok(())
-    }
-
-    fn begin_drop(&mut self, ino: Ino, hole: &HoleChunk) -> Option<ServerNum> {
-        let HoleChunk { index, chunk, version } = *hole;
-        let is_in_slot = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
-        let meta = self.state.chunks.get(chunk).filter(|meta| is_in_slot && meta.version == version)?;
-        let may = meta.can_finalize_at(version, meta.open_num)
-            && !self.replication.finalizer().is_finalizing(chunk)
-            && !self.replication.recovery().is_running(chunk)
-            && self.coherence.sessions().all_resumed()
-            && !self.engine.hold().is_active()
-            && self.state.ns.intent(ino).is_none();
-        if may { self.begin_finalize(chunk, &meta, FinalizeReason::Hole) } else { None }
     }
 
     /// Replies to the requests that have no chunk left in finalization.

@@ -1,35 +1,67 @@
-//! Serves chunk locations and issues capabilities.
+//! Serves chunk locations, and decides who gets a capability.
 //!
 //! Invariant (I11): a write capability is issued only for a chunk that is Active, is open in the log, and has
 //! only confirmed members.
 
-use dfs_proto::chunk::{Capability, LanePlace, Member, Rights};
-use dfs_proto::coding::{FragmentPlace, StripePlace};
-use dfs_proto::control::FRAGMENT_VERSION;
-use dfs_proto::ids::{
-    ChunkId, ChunkVersion, Ino, KeyId, LogIndex, OpenNum, PrincipalId, ServerNum, SessionId,
-};
-use dfs_proto::key::Seal;
+use dfs_proto::chunk::{Member, Rights};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, OpenNum, ServerNum, SessionId};
 use dfs_proto::meta::{
     ChunkPlace, GrantKind, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap,
 };
-use dfs_proto::security::Mode;
 use dfs_proto::status::Status;
-use dfs_proto::units::{ChunkIndex, MasterMs};
+use dfs_proto::units::ChunkIndex;
 
+use super::allocation::is_unused;
+use super::capabilities::{build_location, lane_locations, stripe_location};
+use super::context::Context;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::fragments::PieceState;
 use crate::core::replication::recovery::MemberState;
-use crate::core::state::chunks::{ChunkMeta, ChunkSlot, Fragment, Stripe};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, Unused};
-use crate::core::state::min_write_for;
+use crate::core::state::{State, min_write_for};
 
 /// The most chunks that one `OpenChunks` request examines: 256 GiB of a file.
 const OPEN_CHUNKS_SCAN_MAX: usize = 4096;
 /// Preceding chunks whose servers a new chunk avoids. Clients prefetch from about as many.
 const SPREAD_CHUNKS: u64 = 11;
+
+/// Checks that the session may write to the file now, and returns the chunk in the slot.
+fn chunk_to_write(
+    cx: &Context<'_>,
+    session: SessionId,
+    request: &MapWrite,
+) -> Result<Option<ChunkId>, Status> {
+    let MapWrite { ino, index, only, .. } = *request;
+    let grant = cx.coherence.grants().held(ino, session);
+    if !cx.coherence.grants().is_open(ino, session, true) && grant.kind != GrantKind::Write {
+        cx.state.ns.getattr(ino)?;
+        return Err(Status::BadHandle);
+    }
+    if cx.state.ns.intent(ino).is_some() {
+        return Err(Status::Recovering);
+    }
+    let current = cx.state.ns.chunk_at(ino, index)?;
+    if only.is_some() && current != only {
+        return Err(Status::Stale);
+    }
+    Ok(current)
+}
+
+/// Returns the servers of the chunks that precede `index`, nearest first.
+fn servers_before(state: &State, ino: Ino, index: ChunkIndex) -> Result<Vec<ServerNum>, Status> {
+    let count = index.0.min(SPREAD_CHUNKS);
+    let chunks = state.ns.chunks(ino, ChunkIndex(index.0 - count), count)?;
+    let metas = chunks.into_iter().rev().filter_map(|(_, chunk)| state.chunks.get(chunk));
+    Ok(metas.flat_map(|meta| meta.layout.replicas().as_slice().to_vec()).collect())
+}
+
+/// Returns whether no write to the chunk has been committed.
+fn is_unwritten(state: &State, ino: Ino, index: ChunkIndex, chunk: ChunkId) -> Result<bool, Status> {
+    let beyond = index.0 >= state.ns.chunk_size().chunks_for(state.ns.getattr(ino)?.size);
+    Ok(beyond && state.chunks.get(chunk).is_some_and(|meta| !meta.written && !meta.synced))
+}
 
 impl Core {
     pub(crate) fn map_read(&mut self, client: &Client, request: &MapRead) -> Result<(), Status> {
@@ -110,18 +142,7 @@ impl Core {
         if let Some((chunk, since)) = only.zip(since) {
             self.check_needs_sync(ChunkSlot { ino, index }, chunk, since)?;
         }
-        let grant = self.coherence.grants().held(ino, session);
-        if !self.coherence.grants().is_open(ino, session, true) && grant.kind != GrantKind::Write {
-            self.state.ns.getattr(ino)?;
-            return Err(Status::BadHandle);
-        }
-        if self.state.ns.intent(ino).is_some() {
-            return Err(Status::Recovering);
-        }
-        let current = self.state.ns.chunk_at(ino, index)?;
-        if only.is_some() && current != only {
-            return Err(Status::Stale);
-        }
+        let current = chunk_to_write(&self.fs_context(), session, request)?;
         if failed.is_some_and(|failed| Some(failed.chunk) != current) {
             self.fs.truncations.give_turn(ino, session, self.now.mono);
         }
@@ -141,7 +162,7 @@ impl Core {
                     self.reply_write_location(client.caller, session, ino, (index, only), self.state.applied);
                 if place == Err(Status::DiskFailed)
                     && acked.is_none()
-                    && self.is_unwritten(ino, index, chunk)?
+                    && is_unwritten(&self.state, ino, index, chunk)?
                     && self.has_servers_for(ino)
                 {
                     // The retry reports the client's acknowledged writes, and may then get another chunk.
@@ -150,9 +171,9 @@ impl Core {
                 place
             }
             None => {
-                self.check_unfrozen(ino)?;
-                self.check_quota_for_chunk(ino, session)?;
-                let before = self.servers_before(ino, index)?;
+                self.fs.check_unfrozen(&self.state.ns, ino)?;
+                self.fs_decide(|fs, cx| fs.check_quota_for_chunk(cx, ino, session))?;
+                let before = servers_before(&self.state, ino, index)?;
                 let chunk = self.new_chunk(ino, &before)?;
                 let then = Then::WriteLocation { caller: client.caller, session, ino, index, only };
                 self.propose(client.origin, Command::Allocate { ino, index, chunk }, then)?;
@@ -186,24 +207,10 @@ impl Core {
         if is_immutable && is_of_slot { Err(Status::Exists) } else { Ok(()) }
     }
 
-    /// Returns the servers of the chunks that precede `index`, nearest first.
-    fn servers_before(&self, ino: Ino, index: ChunkIndex) -> Result<Vec<ServerNum>, Status> {
-        let count = index.0.min(SPREAD_CHUNKS);
-        let chunks = self.state.ns.chunks(ino, ChunkIndex(index.0 - count), count)?;
-        let metas = chunks.into_iter().rev().filter_map(|(_, chunk)| self.state.chunks.get(chunk));
-        Ok(metas.flat_map(|meta| meta.layout.replicas().as_slice().to_vec()).collect())
-    }
-
     /// Returns whether enough servers could take a new chunk of the file.
     fn has_servers_for(&mut self, ino: Ino) -> bool {
         let goal = self.state.goal_at(ino);
         self.cluster.choose(&[], goal, min_write_for(goal)).is_ok()
-    }
-
-    /// Returns whether no write to the chunk has been committed.
-    fn is_unwritten(&self, ino: Ino, index: ChunkIndex, chunk: ChunkId) -> Result<bool, Status> {
-        let beyond = index.0 >= self.state.ns.chunk_size().chunks_for(self.state.ns.getattr(ino)?.size);
-        Ok(beyond && self.state.chunks.get(chunk).is_some_and(|meta| !meta.written && !meta.synced))
     }
 
     /// Drops a new chunk whose servers are all unavailable, and returns whether it did. Its only writer has no data
@@ -217,8 +224,9 @@ impl Core {
         let gone = !meta.layout.holders().any(can_take);
         // A client that has not resumed with this leader may have written to the chunk.
         let is_past_grace = !self.is_in_grace(ino);
-        let is_new =
-            self.is_unwritten(ino, index, chunk)? && is_past_grace && self.is_unused(&unused, session);
+        let is_new = is_unwritten(&self.state, ino, index, chunk)?
+            && is_past_grace
+            && is_unused(&self.fs_context(), &unused, session);
         let droppable = gone && is_new && !self.fs.dropping.contains(&chunk);
         if !droppable || !self.has_servers_for(ino) {
             return Ok(false);
@@ -251,7 +259,7 @@ impl Core {
         }
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         self.check_disks(chunk, &meta)?;
-        self.check_unfrozen(ino)?;
+        self.fs.check_unfrozen(&self.state.ns, ino)?;
         if self.state.is_immutable(chunk, &meta) {
             return Err(self.unshare(ChunkSlot { ino, index: at }, chunk, &meta));
         }
@@ -259,7 +267,7 @@ impl Core {
             return Err(Status::Recovering);
         }
         if self.must_reopen(chunk, &meta) {
-            self.check_not_recounted(chunk)?;
+            self.fs.recounts.check_not_recounted(chunk)?;
             if !meta.open {
                 self.replication.note_synced(chunk);
             }
@@ -300,60 +308,28 @@ impl Core {
     ) -> ChunkPlace {
         let mut members = if meta.is_active() { self.serving(chunk, meta) } else { Vec::new() };
         members.retain(|member| meta.leaving != Some(member.server));
-        let mut place =
-            self.build_location(session, at, chunk, meta, members, Rights { read: true, write: false });
-        place.stripe =
-            meta.layout.stripe().map(|stripe| Box::new(self.stripe_location(&place, meta, stripe)));
+        let mut place = build_location(
+            &self.fs_context(),
+            session,
+            at,
+            chunk,
+            meta,
+            members,
+            Rights { read: true, write: false },
+        );
+        place.new = self.is_new(chunk, meta);
+        if let Some(stripe) = meta.layout.stripe() {
+            let health = self.health(chunk, meta, stripe);
+            place.stripe = Some(Box::new(stripe_location(&self.fs_context(), &place, stripe, &health)));
+        }
         if !meta.learners.is_empty()
             && !meta.open
             && meta.is_active()
             && !self.state.comparison.is_disputed(chunk)
         {
-            place.lanes = self.lane_locations(&place.capability, meta);
+            place.lanes = lane_locations(&self.fs_context(), &place.capability, meta);
         }
         place
-    }
-
-    /// Returns the lanes of a finalized chunk, if the reader's grant excludes all writers (R6).
-    fn lane_locations(&self, capability: &Capability, meta: &ChunkMeta) -> Vec<LanePlace> {
-        let grant = self.coherence.grants().held(capability.ino, capability.session);
-        let holder = self.capability_holder(capability.session);
-        let locate = |(server, lane)| {
-            let servers = self.cluster.servers();
-            let learner = Member { server, boot: servers.get(server)?.boot? };
-            let capability = capability.sealed(self.mac_for(capability, learner, holder)?);
-            let serves = meta.learners.contains(&server) && servers.is_up(server, self.now.mono);
-            (serves && grant.kind == GrantKind::Read).then_some(LanePlace {
-                lane,
-                learner,
-                capability,
-                grant: grant.id,
-            })
-        };
-        self.replication.backfills().lanes(capability.chunk).filter_map(locate).collect()
-    }
-
-    /// Returns the fragments that serve now, each with a capability like that of its chunk's location.
-    fn stripe_location(&self, place: &ChunkPlace, meta: &ChunkMeta, stripe: &Stripe) -> StripePlace {
-        let health = self.health(place.chunk(), meta, stripe);
-        let holder = self.capability_holder(place.capability.session);
-        let fragment = |(fragment, state): (&Option<Fragment>, &PieceState)| {
-            let (chunk, member) = (fragment.as_ref()?.id, state.member()?);
-            let capability = Capability { chunk, version: FRAGMENT_VERSION, ..place.capability };
-            Some(FragmentPlace {
-                member,
-                capability: capability.sealed(self.mac_for(&capability, member, holder)?),
-            })
-        };
-        let fragments = stripe.fragments.iter().zip(&health.fragments).map(fragment).collect();
-        StripePlace { shape: stripe.shape, fragments, is_lost: health.is_lost() }
-    }
-
-    /// Returns a capability's MAC for a member. One that serves has registered, so it has a key.
-    fn mac_for(&self, capability: &Capability, member: Member, holder: Option<PrincipalId>) -> Option<Seal> {
-        let key = self.cluster.servers().get(member.server)?.key?;
-        let sealed = capability.sealed(key.seal(capability));
-        Some(Seal { key: key.id, mac: holder.map_or(sealed, |holder| key.bind(&sealed, holder)).mac })
     }
 
     /// Returns a write location. [`Core::after_write_epoch`] gives the record that must be durable before it is sent.
@@ -372,7 +348,7 @@ impl Core {
         {
             return Err(Status::Recovering);
         }
-        self.check_unfrozen(meta.ino)?;
+        self.fs.check_unfrozen(&self.state.ns, meta.ino)?;
         self.replication.note_writer(chunk, session);
         let mut members = self.serving(chunk, &meta);
         if !meta.is_active() || members.len() < meta.layout.replicas().len() {
@@ -389,7 +365,8 @@ impl Core {
         members.retain(|member| meta.leaving != Some(member.server));
         let rights = Rights { read: true, write: true };
         let at = ChunkSlot { ino: meta.ino, index: meta.index };
-        let mut place = self.build_location(session, at, chunk, &meta, members, rights);
+        let mut place = build_location(&self.fs_context(), session, at, chunk, &meta, members, rights);
+        place.new = self.is_new(chunk, &meta);
         place.under_quota = self.state.ns.byte_quotas(meta.ino).next().is_some();
         if place.new {
             place.note = self.backref_of(meta.ino);
@@ -409,59 +386,5 @@ impl Core {
             MemberState::Waiting | MemberState::Unconfirmed | MemberState::Gone => None,
         });
         serving.collect()
-    }
-
-    /// Returns the principal to which a session's capabilities are bound (S3). In the mixed mode there is none, because a
-    /// client reaches some servers in plaintext.
-    fn capability_holder(&self, session: SessionId) -> Option<PrincipalId> {
-        if self.state.security.settings.mode != Mode::Secure {
-            return None;
-        }
-        // A session that reads on hold is not logged.
-        let of_link =
-            || self.engine.link(self.coherence.sessions().get(session)?.conn?)?.peer.authn.principal();
-        self.state.session_owners.get(&session).copied().or_else(of_link)
-    }
-
-    fn build_location(
-        &self,
-        session: SessionId,
-        at: ChunkSlot,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        members: Vec<Member>,
-        rights: Rights,
-    ) -> ChunkPlace {
-        let size_epoch = self.state.ns.getattr(at.ino).map(|attr| attr.size_epoch).unwrap_or_default();
-        let heard = self.coherence.sessions().get(session).map_or(self.now.mono, |live| live.heard);
-        let capability = Capability {
-            chunk,
-            session,
-            ino: at.ino,
-            index: at.index,
-            // The client counts its lease from when it sent that message, so its lease ends first.
-            expires: MasterMs(heard.ms_since(self.started) + self.config.session_lease_ms),
-            version: meta.version,
-            config: meta.config,
-            open_num: meta.open_num,
-            size_epoch,
-            rights,
-            key: KeyId(0),
-            mac: [0; 16],
-        };
-        let holder = self.capability_holder(session);
-        let seals = members.iter().filter_map(|member| self.mac_for(&capability, *member, holder)).collect();
-        let new = self.is_new(chunk, meta);
-        ChunkPlace {
-            index: at.index,
-            members,
-            capability,
-            seals,
-            new,
-            note: None,
-            under_quota: false,
-            stripe: None,
-            lanes: Vec::new(),
-        }
     }
 }

@@ -8,7 +8,10 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
+use super::context::Context;
+use super::dir_views::listing_for;
 use super::size_query::WriterSize;
+use super::space::limit_stats;
 use crate::core::Core;
 use crate::core::cluster::liveness::Liveness;
 use crate::core::dispatch::continuations::Then;
@@ -62,6 +65,24 @@ fn command_of(ns: &Namespace, op: Op, body: &[u8], now: Timespec) -> Result<Opti
     }))
 }
 
+/// Returns the remover to record in the trash. `open` are the files that its process has open for writing.
+pub(super) fn remover_in(
+    cx: &Context<'_>,
+    parent: Ino,
+    remover: Option<Remover>,
+    has_listed: bool,
+    open: &[Ino],
+) -> Option<Remover> {
+    let ns = &cx.state.ns;
+    let remover = remover.filter(|_| ns.retention(parent) > 0 && cx.supports_version(SAFETY_VERSION))?;
+    let is_in_parent = |ino: &Ino| ns.inodes.get(*ino).is_some_and(|it| it.nlink > 0 && it.parent == parent);
+    Some(if open.iter().take(OPEN_FILES_MAX).any(is_in_parent) {
+        remover.with_open_file(has_listed)
+    } else {
+        remover
+    })
+}
+
 impl Core {
     pub(crate) fn name_request(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
         if matches!(client.caller.op, Op::Unlink | Op::Rmdir) {
@@ -82,33 +103,13 @@ impl Core {
     fn remove_name(&mut self, client: &Client, request: RemoveName<false>) -> Result<(), Status> {
         let RemoveName { parent, name, creds, remover, has_listed, open } = request;
         let (now, by) = (self.now.wall, By::from(&creds));
-        let remover = self.remover_in(parent, remover, has_listed, &open);
+        let remover = remover_in(&self.fs_context(), parent, remover, has_listed, &open);
         let command = if client.caller.op == Op::Rmdir {
             NsCommand::Rmdir(ops::Rmdir { parent, name, now, by })
         } else {
             NsCommand::Unlink(ops::Unlink { parent, name, now, by })
         };
         self.change_by(client, command, remover)
-    }
-
-    /// Returns the remover to record in the trash. `open` are the files that its process has open for writing.
-    pub(super) fn remover_in(
-        &self,
-        parent: Ino,
-        remover: Option<Remover>,
-        has_listed: bool,
-        open: &[Ino],
-    ) -> Option<Remover> {
-        let ns = &self.state.ns;
-        let remover =
-            remover.filter(|_| ns.retention(parent) > 0 && self.supports_version(SAFETY_VERSION))?;
-        let is_in_parent =
-            |ino: &Ino| ns.inodes.get(*ino).is_some_and(|it| it.nlink > 0 && it.parent == parent);
-        Some(if open.iter().take(OPEN_FILES_MAX).any(is_in_parent) {
-            remover.with_open_file(has_listed)
-        } else {
-            remover
-        })
     }
 
     /// Checks a change of the namespace and proposes it.
@@ -122,7 +123,7 @@ impl Core {
         command: NsCommand,
         remover: Option<Remover>,
     ) -> Result<(), Status> {
-        self.check_change(client, &command)?;
+        self.fs_decide(|fs, cx| fs.check_change(cx, client, &command))?;
         let caller = Caller { dirs: command.parents(), ..client.caller };
         let command = match remover {
             Some(remover) => Command::Remove { command, remover },
@@ -159,7 +160,7 @@ impl Core {
             }
             Op::Readdir => {
                 let meta::Readdir { dir, cookie, max, plus } = decode(body)?;
-                let listing = self.listing_for(client, dir, cookie, max, plus)?;
+                let listing = listing_for(&self.fs_context(), client, dir, cookie, max, plus)?;
                 let with_attrs =
                     listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
                 self.reply_with_lease(caller, &listing, [dir].into_iter().chain(with_attrs));
@@ -182,7 +183,7 @@ impl Core {
                     Op::StatfsAt => decode::<StatfsAt>(body)?.ino,
                     _ => self.engine.link(caller.conn).map_or(Ino::ROOT, |link| link.root),
                 };
-                let stats = self.limit_stats(self.statfs(), ino);
+                let stats = limit_stats(&self.state.ns, self.statfs(), ino);
                 self.reply(caller, &stats);
             }
             _ => return Err(Status::UnknownOp),

@@ -9,12 +9,14 @@ use dfs_proto::meta::{self, Access, Created, FileKind, Grant, GrantKind, InodeFl
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use super::allowances::quota_hints;
+use super::context::Context;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::finalize::abandoned::GrantReadiness;
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::{Command, CommandResult, Origin};
-use crate::core::state::namespace::{self, Caller as By};
+use crate::core::state::namespace::{self, Caller as By, Namespace};
 use crate::core::state::ops::{self, NsCommand, TruncateBy};
 use crate::core::{After, Core, Effect};
 
@@ -35,6 +37,13 @@ pub(crate) struct OpenFlow {
     /// The request, if it may create the file.
     create: Option<meta::Create>,
     created: bool,
+}
+
+/// The step that follows a record of an open.
+enum Next {
+    /// Another request has created the file, so it needs the checks of an existing one.
+    Check(Ino),
+    Continue(Ino),
 }
 
 impl OpenFlow {
@@ -104,6 +113,77 @@ impl OpenFlow {
         let write = if self.access.write || self.truncate { namespace::WRITE } else { 0 };
         read | write
     }
+
+    /// Checks the type and the permissions of an existing file.
+    fn check_existing(&self, cx: &Context<'_>, ino: Ino) -> Result<(), Status> {
+        let attr = cx.state.ns.getattr(ino)?;
+        if cx.coherence.may_be_freed(&attr) {
+            // The kernel looks the name up again.
+            return Err(Status::Stale);
+        }
+        match attr.kind {
+            FileKind::File => {}
+            FileKind::Dir if self.access.write || self.create.is_some() => return Err(Status::IsDir),
+            FileKind::Symlink => return Err(Status::Loop),
+            // The kernel opens these types itself.
+            FileKind::Dir | FileKind::Fifo | FileKind::Socket | FileKind::BlockDev | FileKind::CharDev => {
+                return Err(Status::Invalid);
+            }
+        }
+        if self.writes() && ino.is_in_snapshot() {
+            return Err(Status::ReadOnly);
+        }
+        // A descriptor that was open before the flag was set stays open.
+        if self.writes() && !self.handle.is_reopen() {
+            cx.state.ns.forbid(ino, InodeFlags::IMMUTABLE)?;
+        }
+        if self.create.is_some() && self.by.is_kernel_checked() {
+            // The kernel expected a new file and checked only the directory. `Stale` makes it look this one up.
+            cx.state.ns.access(ino, self.rights(), &self.by.unchecked()).map_err(|_| Status::Stale)?;
+        }
+        // The owner's descriptor survives a mode that forbids its access, as root's does.
+        if !(self.handle.is_reopen() && self.by.uid == attr.uid) {
+            cx.state.ns.access(ino, self.rights(), &self.by)?;
+        }
+        Ok(())
+    }
+
+    /// Takes the result of an applied record, and returns the next step.
+    fn advance(&mut self, ns: &Namespace, answer: &CommandResult) -> Result<Next, Status> {
+        let found = match (answer, &self.create) {
+            // Another request created the file between the check and the record.
+            (CommandResult::Failed(Status::Exists), Some(create)) if !create.exclusive && !self.created => {
+                ns.child(create.parent, &create.name).map(|(ino, _)| ino)
+            }
+            _ => None,
+        };
+        match (answer, found) {
+            (_, Some(ino)) => Ok(Next::Check(ino)),
+            (CommandResult::Failed(status), None) => Err(*status),
+            (CommandResult::Created(attr), None) => {
+                (self.created, self.truncate, self.allocated) = (true, false, true);
+                self.ino = Some(attr.ino);
+                Ok(Next::Continue(attr.ino))
+            }
+            // The file was truncated or created without a name, now or by an earlier attempt.
+            (CommandResult::Attr(attr), None) => {
+                self.truncate = false;
+                self.ino = Some(attr.ino);
+                Ok(Next::Continue(attr.ino))
+            }
+            (
+                CommandResult::Done
+                | CommandResult::Placed(_)
+                | CommandResult::Removed(_)
+                | CommandResult::Renamed(_)
+                | CommandResult::Session(_)
+                | CommandResult::Server(_)
+                | CommandResult::Applied { .. }
+                | CommandResult::Intended,
+                None,
+            ) => self.ino.map(Next::Continue).ok_or(Status::Stale),
+        }
+    }
 }
 
 impl Core {
@@ -154,35 +234,7 @@ impl Core {
     }
 
     fn open_existing(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
-        let attr = self.state.ns.getattr(ino)?;
-        if self.may_be_freed(&attr) {
-            // The kernel looks the name up again.
-            return Err(Status::Stale);
-        }
-        match attr.kind {
-            FileKind::File => {}
-            FileKind::Dir if flow.access.write || flow.create.is_some() => return Err(Status::IsDir),
-            FileKind::Symlink => return Err(Status::Loop),
-            // The kernel opens these types itself.
-            FileKind::Dir | FileKind::Fifo | FileKind::Socket | FileKind::BlockDev | FileKind::CharDev => {
-                return Err(Status::Invalid);
-            }
-        }
-        if flow.writes() && ino.is_in_snapshot() {
-            return Err(Status::ReadOnly);
-        }
-        // A descriptor that was open before the flag was set stays open.
-        if flow.writes() && !flow.handle.is_reopen() {
-            self.state.ns.forbid(ino, InodeFlags::IMMUTABLE)?;
-        }
-        if flow.create.is_some() && flow.by.is_kernel_checked() {
-            // The kernel expected a new file and checked only the directory. `Stale` makes it look this one up.
-            self.state.ns.access(ino, flow.rights(), &flow.by.unchecked()).map_err(|_| Status::Stale)?;
-        }
-        // The owner's descriptor survives a mode that forbids its access, as root's does.
-        if !(flow.handle.is_reopen() && flow.by.uid == attr.uid) {
-            self.state.ns.access(ino, flow.rights(), &flow.by)?;
-        }
+        flow.check_existing(&self.fs_context(), ino)?;
         if flow.access.write && !flow.handle.is_reopen() && !flow.handle.may_share_database() {
             self.check_lmdb_open(flow.session, ino)?;
         }
@@ -193,41 +245,10 @@ impl Core {
     /// Continues an open after one of its records was applied.
     pub(crate) fn continue_open(&mut self, mut flow: OpenFlow, answer: &CommandResult) {
         let caller = flow.caller;
-        let found = match (answer, &flow.create) {
-            // Another request created the file between the check and the record.
-            (CommandResult::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.created => {
-                self.state.ns.child(create.parent, &create.name).map(|(ino, _)| ino)
-            }
-            _ => None,
-        };
-        let result = match (answer, found) {
-            (_, Some(ino)) => self.open_existing(flow, ino),
-            (CommandResult::Failed(status), None) => Err(*status),
-            (CommandResult::Created(attr), None) => {
-                (flow.created, flow.truncate, flow.allocated) = (true, false, true);
-                flow.ino = Some(attr.ino);
-                self.open_next(flow, attr.ino)
-            }
-            // The file was truncated or created without a name, now or by an earlier attempt.
-            (CommandResult::Attr(attr), None) => {
-                flow.truncate = false;
-                flow.ino = Some(attr.ino);
-                self.open_next(flow, attr.ino)
-            }
-            (
-                CommandResult::Done
-                | CommandResult::Placed(_)
-                | CommandResult::Removed(_)
-                | CommandResult::Renamed(_)
-                | CommandResult::Session(_)
-                | CommandResult::Server(_)
-                | CommandResult::Applied { .. }
-                | CommandResult::Intended,
-                None,
-            ) => match flow.ino {
-                Some(ino) => self.open_next(flow, ino),
-                None => Err(Status::Stale),
-            },
+        let result = match flow.advance(&self.state.ns, answer) {
+            Ok(Next::Check(ino)) => self.open_existing(flow, ino),
+            Ok(Next::Continue(ino)) => self.open_next(flow, ino),
+            Err(status) => Err(status),
         };
         if let Err(status) = result {
             self.fail(caller, status);
@@ -344,8 +365,12 @@ impl Core {
             }
             None => None,
         };
-        let allowance = if write { self.first_allowance(ino, flow.session) } else { None };
-        let quotas = if write { self.quota_hints(ino) } else { None };
+        let allowance = if write {
+            self.fs_decide(|fs, cx| fs.allowances.first_allowance(cx, ino, flow.session))
+        } else {
+            None
+        };
+        let quotas = if write { quota_hints(&self.state, ino) } else { None };
         let opened = Opened { attr, grant, first, allowance, quotas };
         if flow.create.is_some() {
             self.reply_with_lease(flow.caller, &Created { opened, new: flow.created }, [ino]);

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use dfs_proto::ids::Ino;
 use dfs_proto::units::Micros;
 
-use crate::core::Core;
+use super::Fs;
+use super::context::{Action, Context};
 use crate::core::state::command::Command;
 use crate::core::state::dir_grants::DirCommand;
 
@@ -18,25 +19,25 @@ const FORCE_AFTER_MS: u64 = 60_000;
 #[derive(Debug, Default)]
 pub(super) struct Resolutions(BTreeMap<Ino, (Micros, Micros)>);
 
-impl Core {
-    pub(crate) fn pending_sizes_tick(&mut self) {
-        let (now, grants) = (self.now.mono, &self.state.dir_grants);
-        self.fs.resolutions.0.retain(|ino, _| grants.unconfirmed(*ino).is_some());
+impl Fs {
+    pub(crate) fn pending_sizes_tick(&mut self, cx: &mut Context<'_>) {
+        let (now, grants) = (cx.now.mono, &cx.state.dir_grants);
+        self.resolutions.0.retain(|ino, _| grants.unconfirmed(*ino).is_some());
         let files: Vec<_> = grants.all_unconfirmed().map(|(ino, pending)| (ino, pending.chunk)).collect();
         let mut open = Vec::new();
         for (ino, chunk) in files {
-            let (first, last) = self.fs.resolutions.0.entry(ino).or_insert((now, Micros(0)));
+            let (first, last) = self.resolutions.0.entry(ino).or_insert((now, Micros(0)));
             if now.ms_since(*last) < RETRY_MS {
                 continue;
             }
             *last = now;
             let is_forced = now.ms_since(*first) >= FORCE_AFTER_MS;
-            if !is_forced && self.state.chunks.get(chunk).is_some_and(|meta| meta.open) {
+            if !is_forced && cx.state.chunks.get(chunk).is_some_and(|meta| meta.open) {
                 open.push(chunk);
             } else {
-                self.propose_own(Command::Dirs(DirCommand::Resolve { ino, is_forced }));
+                cx.push(Action::Propose(Box::new(Command::Dirs(DirCommand::Resolve { ino, is_forced }))));
             }
         }
-        self.finalize_now(open);
+        cx.push(Action::Finalize(open));
     }
 }

@@ -5,6 +5,8 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{self, Precondition, StagedData};
 use dfs_proto::status::Status;
 
+use super::Fs;
+use super::context::Context;
 use super::open::OpenFlow;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
@@ -13,31 +15,27 @@ use crate::core::state::command::{Command, CommitFile, GATEWAY_VERSION};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand};
 
-impl Core {
-    pub(crate) fn create_staged(
-        &mut self,
-        client: &Client,
-        request: &meta::CreateStaged,
-    ) -> Result<(), Status> {
-        let flow = OpenFlow::of_staged(client, request);
-        let meta::CreateStaged { parent, name, mode, .. } = request.clone();
-        let stage = ops::Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
-        self.state.ns.check(&NsCommand::Stage(stage.clone()))?;
-        let like = stage.replaces(&self.state.ns).unwrap_or(parent);
-        // Without servers the file is still created, and its first write requests a chunk.
-        let first = self.new_chunk(like, &[]).ok();
-        self.propose(client.origin, Command::Stage { stage, first }, Then::Open(Box::new(flow)))?;
-        Ok(())
-    }
+/// How a publish is served.
+struct Plan {
+    /// The file whose buffered writes must be committed before the result counts.
+    replaced: Option<Ino>,
+    command: Result<Command, Status>,
+}
 
-    pub(crate) fn publish(&mut self, client: &Client, request: meta::Publish) -> Result<(), Status> {
+impl Fs {
+    fn plan_publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &Client,
+        request: meta::Publish,
+    ) -> Result<Plan, Status> {
         let meta::Publish { ino, parent, name, condition, data_version, written, mtime, xattr, creds } =
             request;
         let StagedData { size, size_epoch, size_at_least, synced } = written;
-        if !self.coherence.grants().is_open(ino, client.session, true) {
+        if !cx.coherence.grants().is_open(ino, client.session, true) {
             return Err(Status::BadHandle);
         }
-        let (ns, now, by) = (&self.state.ns, self.now.wall, By::from(&creds));
+        let (ns, now, by) = (&cx.state.ns, cx.now.wall, By::from(&creds));
         let commit = ops::Commit::of_size(ino, size_epoch, size_at_least, now);
         ns.check(&NsCommand::Commit(commit.clone()))?;
         let logged = ops::Condition::new(condition, data_version.filter(|_| ns.keeps_data_versions));
@@ -58,22 +56,46 @@ impl Core {
         let complete = NsCommand::Publish(Box::new(ops::Publish { size, ..publish.clone() }));
         let valid = ns.check_without_quotas(&command);
         if valid.is_ok() {
-            self.prepare_publish(client, &complete, ino, size)?;
+            self.prepare_publish(cx, client, &complete, ino, size)?;
         }
-        let ns = &self.state.ns;
         let checked = valid.and_then(|()| ns.check_quotas(&complete));
         // The committed size and mtime can differ from those that the caller saw, in either direction.
-        if let (Precondition::Unchanged { ino: old, .. }, Ok(()) | Err(Status::Busy)) = (condition, checked)
-            && ns.child(parent, &publish.name).is_some_and(|(found, _)| found == old)
-        {
-            self.recall_buffered_writes(old, client)?;
-        }
-        checked?;
+        let replaced = match (condition, checked) {
+            (Precondition::Unchanged { ino: old, .. }, Ok(()) | Err(Status::Busy)) => {
+                ns.child(parent, &publish.name).map(|(found, _)| found).filter(|found| *found == old)
+            }
+            _ => None,
+        };
         let commit = CommitFile { commit, synced, unused: Vec::new(), set: None };
         let command = Command::Publish { commit, publish: Box::new(ops::Publish { size, ..publish }) };
-        let caller = Caller { dirs: [parent, Ino(0)], ..client.caller };
-        self.propose(client.origin, command, Then::ReplyDurable(caller))?;
+        Ok(Plan { replaced, command: checked.map(|()| command) })
+    }
+}
+
+impl Core {
+    pub(crate) fn create_staged(
+        &mut self,
+        client: &Client,
+        request: &meta::CreateStaged,
+    ) -> Result<(), Status> {
+        let flow = OpenFlow::of_staged(client, request);
+        let meta::CreateStaged { parent, name, mode, .. } = request.clone();
+        let stage = ops::Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
+        self.state.ns.check(&NsCommand::Stage(stage.clone()))?;
+        let like = stage.replaces(&self.state.ns).unwrap_or(parent);
+        // Without servers the file is still created, and its first write requests a chunk.
+        let first = self.new_chunk(like, &[]).ok();
+        self.propose(client.origin, Command::Stage { stage, first }, Then::Open(Box::new(flow)))?;
         Ok(())
+    }
+
+    pub(crate) fn publish(&mut self, client: &Client, request: meta::Publish) -> Result<(), Status> {
+        let caller = Caller { dirs: [request.parent, Ino(0)], ..client.caller };
+        let Plan { replaced, command } = self.fs_decide(|fs, cx| fs.plan_publish(cx, client, request))?;
+        if let Some(old) = replaced {
+            self.recall_buffered_writes(old, client)?;
+        }
+        self.propose(client.origin, command?, Then::ReplyDurable(caller)).map(drop)
     }
 
     pub(crate) fn unlink_if(&mut self, client: &Client, request: meta::UnlinkIf) -> Result<(), Status> {

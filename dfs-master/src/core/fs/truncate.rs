@@ -24,6 +24,7 @@ use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::{Caller, Client};
 use crate::core::engine::waiting::Reason;
 use crate::core::replication::recovery::MemberState;
+use crate::core::state::State;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, CommandResult, Origin};
 use crate::core::state::namespace::Caller as By;
@@ -41,6 +42,12 @@ pub(crate) struct Truncation {
     rest: Option<ops::Setattr>,
     /// The request whose result is that of the last record.
     origin: Option<Origin>,
+}
+
+impl Truncation {
+    fn without_caller(ino: Ino) -> Truncation {
+        Truncation { caller: None, ino, rest: None, origin: None }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,6 +84,61 @@ impl Truncations {
     fn end(&mut self, ino: Ino, origin: Option<Origin>) -> Option<Truncation> {
         let mine = self.jobs.get(&ino).is_some_and(|(truncation, _)| truncation.origin == origin);
         if mine { self.jobs.remove(&ino).map(|(truncation, _)| truncation) } else { None }
+    }
+
+    /// Adds a job whose intent is applied.
+    fn add(&mut self, truncation: Truncation, now: Micros) {
+        self.jobs.insert(truncation.ino, (truncation, Phase::Waiting(now)));
+    }
+
+    /// Handles a failed record. If the session's end was logged before the truncation's last record, the truncation must
+    /// still finish, without a caller.
+    fn record_failed(&mut self, state: &State, &Truncation { ino, origin, .. }: &Truncation, now: Micros) {
+        if self.end(ino, origin).is_some() && state.ns.intent(ino).is_some() {
+            self.add(Truncation::without_caller(ino), now);
+        }
+    }
+
+    /// Removes the inode's job, and returns its caller.
+    fn abort(&mut self, ino: Ino) -> Option<Caller> {
+        self.jobs.remove(&ino)?.0.caller
+    }
+
+    fn phase(&self, ino: Ino) -> Option<Phase> {
+        self.jobs.get(&ino).map(|(_, phase)| *phase)
+    }
+
+    fn phases(&self) -> Vec<(Ino, Phase)> {
+        self.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect()
+    }
+
+    fn set_phase(&mut self, ino: Ino, phase: Phase) {
+        self.jobs.entry(ino).and_modify(|job| job.1 = phase);
+    }
+
+    /// Schedules the next attempt after a ZERO has ended. Returns false if the job does not wait for that ZERO.
+    fn zero_ended(
+        &mut self,
+        ino: Ino,
+        version: ChunkVersion,
+        result: &Result<Done, Status>,
+        now: Micros,
+    ) -> bool {
+        let is_awaited = self.phase(ino) == Some(Phase::Zeroing(version));
+        if is_awaited {
+            let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { ZERO_RETRY_MS };
+            self.set_phase(ino, Phase::Waiting(now.plus_ms(wait_ms)));
+        }
+        is_awaited
+    }
+
+    /// Returns the inode's truncation, and the request id for its last record. That has one only if no attributes follow
+    /// and the session still exists. The truncation must finish either way.
+    fn ending(&self, state: &State, ino: Ino) -> Option<(Truncation, Option<Origin>)> {
+        let (truncation, _) = self.jobs.get(&ino)?;
+        let is_kept =
+            |origin: &Origin| truncation.rest.is_none() && state.sessions.get(origin.session).is_some();
+        Some((truncation.clone(), truncation.origin.filter(is_kept)))
     }
 }
 
@@ -190,18 +252,12 @@ impl Core {
                     let chunk = intent.boundary.chunk;
                     self.replication.note_reopened(chunk, index);
                 }
-                self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(self.now.mono)));
+                self.fs.truncations.add(truncation, self.now.mono);
                 self.zero(ino);
                 return;
             }
             CommandResult::Failed(status) => {
-                let mine = self.fs.truncations.end(ino, truncation.origin).is_some();
-                if mine && self.state.ns.intent(ino).is_some() {
-                    // The session's end was logged before the truncation's last record. The truncation must still
-                    // finish, without a caller.
-                    let truncation = Truncation { caller: None, ino, rest: None, origin: None };
-                    self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(self.now.mono)));
-                }
+                self.fs.truncations.record_failed(&self.state, &truncation, self.now.mono);
                 if let Some(caller) = truncation.caller {
                     self.fail(caller, *status);
                 }
@@ -234,8 +290,7 @@ impl Core {
 
     /// Sends the ZERO, if the boundary chunk's primary serves.
     fn zero(&mut self, ino: Ino) {
-        let Some((_, phase)) = self.fs.truncations.jobs.get(&ino) else { return };
-        if !matches!(phase, Phase::Waiting(_)) {
+        if !matches!(self.fs.truncations.phase(ino), Some(Phase::Waiting(_))) {
             return;
         }
         let Some(boundary) = self.state.ns.intent(ino).map(|intent| intent.boundary) else {
@@ -256,9 +311,8 @@ impl Core {
             let pending_call = PendingCall::Zero { ino, size_epoch, version };
             self.call(primary, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied)
         });
-        if let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
-            *phase = if sent { Phase::Zeroing(meta.version) } else { Phase::Waiting(self.now.mono) };
-        }
+        let phase = if sent { Phase::Zeroing(meta.version) } else { Phase::Waiting(self.now.mono) };
+        self.fs.truncations.set_phase(ino, phase);
         if !sent {
             self.recover_on_demand(chunk, &meta);
         }
@@ -266,7 +320,7 @@ impl Core {
 
     /// Ends a truncation whose inode or boundary chunk was deleted meanwhile.
     fn abort_truncation(&mut self, ino: Ino) {
-        if let Some((Truncation { caller: Some(caller), .. }, _)) = self.fs.truncations.jobs.remove(&ino) {
+        if let Some(caller) = self.fs.truncations.abort(ino) {
             self.fail(caller, Status::Stale);
         }
     }
@@ -279,20 +333,13 @@ impl Core {
     ) {
         let intent = self.state.ns.intent(ino).map(|intent| intent.boundary);
         let Some(boundary) = intent.filter(|boundary| boundary.size_epoch == size_epoch) else { return };
-        let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) else { return };
-        if *phase != Phase::Zeroing(version) {
+        if !self.fs.truncations.zero_ended(ino, version, &result, self.now.mono) {
             return;
         }
-        let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { ZERO_RETRY_MS };
-        *phase = Phase::Waiting(self.now.mono.plus_ms(wait_ms));
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.abort_truncation(ino) };
+        let delay = meta.layout.replicas().primary().zip(self.fs.truncations.delayed_since(ino, size_epoch));
         let is_stuck =
-            match (meta.layout.replicas().primary(), self.fs.truncations.delays.get(&(ino, size_epoch))) {
-                (Some(primary), Some(full_disk::Delay::Since(since))) => {
-                    self.is_stuck(boundary.chunk, &meta, primary, *since)
-                }
-                _ => false,
-            };
+            delay.is_some_and(|(primary, since)| self.is_stuck(boundary.chunk, &meta, primary, since));
         match result {
             Ok(Done {}) => self.finish_truncation(ino, size_epoch),
             // The chunk was never written. A recovery revokes the old capabilities, so that no late write of an older
@@ -317,17 +364,10 @@ impl Core {
     }
 
     fn finish_truncation(&mut self, ino: Ino, size_epoch: SizeEpoch) {
-        let Some((truncation, _)) = self.fs.truncations.jobs.get(&ino) else { return };
-        let truncation = truncation.clone();
-        let origin = if truncation.rest.is_none() { truncation.origin } else { None };
+        let Some((truncation, origin)) = self.fs.truncations.ending(&self.state, ino) else { return };
         let ends = NsCommand::TruncateFinal(ops::TruncateFinal { ino, size_epoch, now: self.now.wall });
-        // The record carries the client's request id only if its session still exists. The truncation must finish
-        // either way.
-        let origin = origin.filter(|origin| self.state.sessions.get(origin.session).is_some());
-        let proposed =
-            self.propose(origin, Command::Ns(ends), Then::Truncation(Box::new(truncation))).is_ok();
-        if proposed && let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
-            *phase = Phase::Ending;
+        if self.propose(origin, Command::Ns(ends), Then::Truncation(Box::new(truncation))).is_ok() {
+            self.fs.truncations.set_phase(ino, Phase::Ending);
         }
     }
 
@@ -336,8 +376,7 @@ impl Core {
         self.refuse_overdue(Reason::Truncation);
         self.full_disks_tick();
         let now = self.now.mono;
-        let jobs: Vec<_> = self.fs.truncations.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();
-        for (ino, phase) in jobs {
+        for (ino, phase) in self.fs.truncations.phases() {
             match phase {
                 Phase::Waiting(until) if until <= now => self.zero(ino),
                 Phase::Zeroing(version) => self.check_zeroing(ino, version),
@@ -353,20 +392,17 @@ impl Core {
             && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.version == version)
         {
             self.recover_on_demand(chunk, &meta);
-        } else if let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
-            *phase = Phase::Waiting(self.now.mono);
+        } else {
+            self.fs.truncations.set_phase(ino, Phase::Waiting(self.now.mono));
             self.zero(ino);
         }
     }
 
     /// Resumes the truncations that an earlier leader left unfinished.
     pub(crate) fn resume_truncations(&mut self) {
-        let now = self.now.mono;
-        let inos: Vec<Ino> = self.state.ns.intents().map(|(ino, _)| ino).collect();
-        for ino in inos {
+        for (ino, _) in self.state.ns.intents() {
             let origin = self.state.truncations.get(&ino).copied();
-            let truncation = Truncation { caller: None, ino, rest: None, origin };
-            self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(now)));
+            self.fs.truncations.add(Truncation { origin, ..Truncation::without_caller(ino) }, self.now.mono);
         }
     }
 }

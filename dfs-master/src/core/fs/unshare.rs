@@ -20,9 +20,11 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use self::plan::{Fault, Plan};
+use super::context::Context;
 use crate::core::Core;
 use crate::core::coding::jobs::BUILD_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
+use crate::core::state::State;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, CommandResult, LearnerChange, NewChunk, Unshare, Unused};
 
@@ -137,6 +139,100 @@ impl Job {
             }
         }
     }
+
+    /// Returns the source, while a client still waits for its copy in this slot.
+    fn wanted_source(&self, state: &State, slot: ChunkSlot, now: Micros) -> Option<ChunkMeta> {
+        let is_wanted = now.ms_since(self.last_request) < ABANDONED_MS
+            && state.ns.chunk_at(slot.ino, slot.index) == Ok(Some(self.source));
+        state.chunks.get(self.source).filter(|meta| is_wanted && state.is_immutable(self.source, meta))
+    }
+
+    /// Begins an attempt, if the allocated chunk is this job's clone.
+    fn begin_cloning(&mut self, state: &State, allocated: ChunkId, since: Micros) {
+        let Phase::Allocating { own, digest } = self.phase else { return };
+        if own != allocated {
+            return;
+        }
+        // The members of an empty chunk may have no file to copy, and the slot becomes a hole anyway.
+        let members =
+            state.chunks.get(own).filter(|_| !is_of_nothing(digest)).map(|meta| *meta.layout.replicas());
+        let wait = Wait { due: Some(since), first_refusal: None };
+        let waits = members.unwrap_or_default().iter().map(|server| (server, wait)).collect();
+        let version = state.chunks.get(self.source).map(|source| source.version).unwrap_or_default();
+        self.phase = Phase::Cloning(Attempt { own, digest, since, version, waits, slow_at: None });
+    }
+
+    /// Returns the attempt in progress, if it creates this clone.
+    fn attempt(&mut self, own: ChunkId) -> Option<&mut Attempt> {
+        match &mut self.phase {
+            Phase::Cloning(attempt) if attempt.own == own => Some(attempt),
+            _ => None,
+        }
+    }
+
+    /// Takes a member's reply to a clone request. Returns its error, unless the request will be repeated.
+    fn note_reply(
+        &mut self,
+        own: ChunkId,
+        server: ServerNum,
+        result: Result<Done, Status>,
+        now: Micros,
+    ) -> Option<Status> {
+        let Err(status) = result else {
+            let attempt = self.attempt(own)?;
+            attempt.waits.remove(&server);
+            attempt.slow_at.get_or_insert(now.plus_ms(2 * now.ms_since(attempt.since) + LAG_MS));
+            return None;
+        };
+        if is_not_ready(status) {
+            let wait = self.attempt(own)?.waits.get_mut(&server)?;
+            if now.ms_since(*wait.first_refusal.get_or_insert(now)) < NOT_READY_MAX_MS {
+                wait.due = Some(now.plus_ms(RESEND_MS));
+                return None;
+            }
+        }
+        Some(status)
+    }
+}
+
+/// The condition of an attempt.
+enum Review {
+    Failed,
+    /// It fails because these members are slow.
+    Slow(Vec<ServerNum>),
+    /// A change of its members has reopened the source. The clones that exist stay valid.
+    Reopened,
+    Complete,
+    /// Members have yet to create this clone.
+    Continue(ChunkMeta),
+}
+
+impl Attempt {
+    fn review(&self, cx: &Context<'_>, from: ChunkId, source: &ChunkMeta) -> Review {
+        let (now, comparison) = (cx.now.mono, &cx.state.comparison);
+        let is_lost = |(server, wait): (&ServerNum, &Wait)| {
+            !cx.cluster.servers().is_up(*server, now)
+                || (wait.due.is_some() && !source.is_coded() && !source.layout.replicas().contains(*server))
+        };
+        let Some(meta) = cx.state.chunks.get(self.own).filter(|_| !self.waits.iter().any(is_lost)) else {
+            return Review::Failed;
+        };
+        let in_flight = self.waits.iter().filter(|(_, wait)| wait.due.is_none()).map(|(server, _)| *server);
+        let slow: Vec<ServerNum> = in_flight.filter(|_| self.slow_at.is_some_and(|at| now >= at)).collect();
+        if !slow.is_empty() {
+            return Review::Slow(slow);
+        }
+        if source.open {
+            return Review::Reopened;
+        }
+        // The repair of a conflict can change the source and leave its digest.
+        let may_be_repaired =
+            source.version != self.version && comparison.conflicts_of(from).next().is_some();
+        if source.digest != self.digest || may_be_repaired || comparison.is_disputed(from) {
+            return Review::Failed;
+        }
+        if self.waits.is_empty() { Review::Complete } else { Review::Continue(meta) }
+    }
 }
 
 /// The copies in progress: at most one per slot that a client waits for.
@@ -147,15 +243,60 @@ pub(crate) struct Unsharing {
     slow: BTreeMap<ServerNum, Micros>,
 }
 
+impl Unsharing {
+    /// Removes the slot's job. Returns it unless it is idle and either has another source or was refused a while ago.
+    fn take_current(&mut self, slot: ChunkSlot, source: ChunkId, now: Micros) -> Option<Job> {
+        self.jobs.remove(&slot).filter(|job| {
+            let is_over = job.refused.is_some_and(|at| now.ms_since(at) >= REFUSED_MS);
+            job.own().is_some() || (job.source == source && !is_over)
+        })
+    }
+
+    fn is_making(&self, slot: ChunkSlot, own: ChunkId) -> bool {
+        self.jobs.get(&slot).is_some_and(|job| job.own() == Some(own))
+    }
+
+    fn avoid(&mut self, server: ServerNum, now: Micros) {
+        self.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));
+    }
+
+    /// Stops avoiding the servers whose time is over. Returns the slots that have a job.
+    fn expire(&mut self, now: Micros) -> Vec<ChunkSlot> {
+        self.slow.retain(|_, until| now < *until);
+        self.jobs.keys().copied().collect()
+    }
+
+    fn note_fault(&mut self, job: &mut Job, server: ServerNum, status: Status, now: Micros) {
+        match status {
+            // The fragments of a coded source did not reply, although their servers are up. The next attempt avoids this
+            // server, which may be the one that is cut off.
+            Status::NoSource => {
+                if now >= job.not_before && job.no_source_retries < NO_SOURCE_RETRIES {
+                    (job.attempts, job.no_source_retries) =
+                        (job.attempts.saturating_sub(1), job.no_source_retries + 1);
+                }
+                job.not_before = now.plus_ms(NO_SOURCE_PAUSE_MS);
+                self.avoid(server, now);
+            }
+            Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),
+            Status::Deadline | Status::Disconnected | Status::Overloaded => {
+                self.avoid(server, now);
+            }
+            _ => {
+                job.faults.insert(server, Fault::Broken);
+                if job.source_state == SourceState::Trusted {
+                    job.source_state = SourceState::Suspect;
+                }
+            }
+        }
+    }
+}
+
 impl Core {
     /// Starts or continues the copy of the chunk in a slot. Returns the status for the client that waits for it.
     pub(super) fn unshare(&mut self, slot: ChunkSlot, source: ChunkId, meta: &ChunkMeta) -> Status {
         let now = self.now.mono;
-        let is_current = |job: &Job| {
-            let is_over = job.refused.is_some_and(|at| now.ms_since(at) >= REFUSED_MS);
-            job.own().is_some() || (job.source == source && !is_over)
-        };
-        let job = self.fs.unsharing.jobs.remove(&slot).filter(is_current);
+        let job = self.fs.unsharing.take_current(slot, source, now);
         let mut job = job.unwrap_or_else(|| Job::new(source, self.replica_size(slot), now));
         job.last_request = now;
         let status = match job.phase {
@@ -221,9 +362,7 @@ impl Core {
     }
 
     pub(crate) fn unshare_tick(&mut self) {
-        let now = self.now.mono;
-        self.fs.unsharing.slow.retain(|_, until| now < *until);
-        for slot in self.fs.unsharing.jobs.keys().copied().collect::<Vec<_>>() {
+        for slot in self.fs.unsharing.expire(self.now.mono) {
             self.update_unshare(slot, |_, _| {});
         }
     }
@@ -233,13 +372,7 @@ impl Core {
         if matches!(job.phase, Phase::Allocating { .. } | Phase::Placing(_)) {
             return true;
         }
-        let is_wanted = self.now.mono.ms_since(job.last_request) < ABANDONED_MS
-            && self.state.ns.chunk_at(slot.ino, slot.index) == Ok(Some(job.source));
-        let source = self.state.chunks.get(job.source);
-        let Some(source) = source.filter(|meta| is_wanted && self.state.is_immutable(job.source, meta))
-        else {
-            return false;
-        };
+        let Some(source) = job.wanted_source(&self.state, slot, self.now.mono) else { return false };
         match &mut job.phase {
             &mut Phase::Moving(to) if self.replication.backfills().is_running_to(job.source, to) => {}
             &mut Phase::Moving(to) => {
@@ -264,42 +397,24 @@ impl Core {
         (from, source): (ChunkId, &ChunkMeta),
     ) -> Progress {
         let (now, own, digest) = (self.now.mono, attempt.own, attempt.digest);
-        let is_lost = |(server, wait): (&ServerNum, &Wait)| {
-            !self.cluster.servers().is_up(*server, now)
-                || (wait.due.is_some() && !source.is_coded() && !source.layout.replicas().contains(*server))
+        let meta = match attempt.review(&self.fs_context(), from, source) {
+            Review::Failed => return Progress::Failed,
+            Review::Slow(servers) => {
+                log::warn!(chunk:% = from, servers:?; "copy-on-write continues without slow servers");
+                servers.into_iter().for_each(|server| self.fs.unsharing.avoid(server, now));
+                return Progress::Failed;
+            }
+            Review::Reopened if self.finalize_source(from).is_ok() => return Progress::Waiting,
+            Review::Reopened => return Progress::Failed,
+            Review::Complete => {
+                let unshare = Unshare { ino: slot.ino, index: slot.index, own, digest };
+                let is_quiet =
+                    self.state.ns.intent(slot.ino).is_none() && !self.replication.recovery().is_running(from);
+                let is_proposed = is_quiet && self.propose_own(Command::Unshare(unshare));
+                return if is_proposed { Progress::Proposed } else { Progress::Waiting };
+            }
+            Review::Continue(meta) => meta,
         };
-        let Some(meta) = self.state.chunks.get(own).filter(|_| !attempt.waits.iter().any(is_lost)) else {
-            return Progress::Failed;
-        };
-        let in_flight =
-            attempt.waits.iter().filter(|(_, wait)| wait.due.is_none()).map(|(server, _)| *server);
-        let slow: Vec<ServerNum> =
-            in_flight.filter(|_| attempt.slow_at.is_some_and(|at| now >= at)).collect();
-        if !slow.is_empty() {
-            log::warn!(chunk:% = from, servers:? = slow; "copy-on-write continues without slow servers");
-            self.fs
-                .unsharing
-                .slow
-                .extend(slow.into_iter().map(|server| (server, now.plus_ms(AVOID_SLOW_MS))));
-            return Progress::Failed;
-        }
-        if source.open {
-            // A change of its members has reopened it. The clones that exist stay valid.
-            return if self.finalize_source(from).is_ok() { Progress::Waiting } else { Progress::Failed };
-        }
-        // The repair of a conflict can change the source and leave its digest.
-        let may_be_repaired =
-            source.version != attempt.version && self.state.comparison.conflicts_of(from).next().is_some();
-        if source.digest != digest || may_be_repaired || self.state.comparison.is_disputed(from) {
-            return Progress::Failed;
-        }
-        if attempt.waits.is_empty() {
-            let unshare = Unshare { ino: slot.ino, index: slot.index, own, digest };
-            let is_quiet =
-                self.state.ns.intent(slot.ino).is_none() && !self.replication.recovery().is_running(from);
-            let is_proposed = is_quiet && self.propose_own(Command::Unshare(unshare));
-            return if is_proposed { Progress::Proposed } else { Progress::Waiting };
-        }
         for (&server, wait) in
             attempt.waits.iter_mut().filter(|(_, wait)| wait.due.is_some_and(|at| at <= now))
         {
@@ -332,24 +447,7 @@ impl Core {
 
     /// Handles an applied allocation. If it is a slot's clone, its members create it.
     pub(crate) fn spare_allocated(&mut self, slot: ChunkSlot, allocated: ChunkId) {
-        self.update_unshare(slot, |core, job| {
-            let Phase::Allocating { own, digest } = job.phase else { return };
-            if own != allocated {
-                return;
-            }
-            let since = core.now.mono;
-            // The members of an empty chunk may have no file to copy, and the slot becomes a hole anyway.
-            let members = core
-                .state
-                .chunks
-                .get(own)
-                .filter(|_| !is_of_nothing(digest))
-                .map(|meta| *meta.layout.replicas());
-            let wait = Wait { due: Some(since), first_refusal: None };
-            let waits = members.unwrap_or_default().iter().map(|server| (server, wait)).collect();
-            let version = core.state.chunks.get(job.source).map(|source| source.version).unwrap_or_default();
-            job.phase = Phase::Cloning(Attempt { own, digest, since, version, waits, slow_at: None });
-        });
+        self.update_unshare(slot, |core, job| job.begin_cloning(&core.state, allocated, core.now.mono));
     }
 
     /// Handles a member's reply to a clone request.
@@ -362,57 +460,13 @@ impl Core {
     ) {
         self.update_unshare(slot, |core, job| {
             let now = core.now.mono;
-            let mut current = match &mut job.phase {
-                Phase::Cloning(attempt) if attempt.own == own => Some(attempt),
-                _ => None,
-            };
-            let Err(status) = result else {
-                if let Some(attempt) = current {
-                    attempt.waits.remove(&server);
-                    attempt.slow_at.get_or_insert(now.plus_ms(2 * now.ms_since(attempt.since) + LAG_MS));
-                }
-                return;
-            };
-            if is_not_ready(status) {
-                let Some(wait) = current.as_mut().and_then(|attempt| attempt.waits.get_mut(&server)) else { return };
-                if now.ms_since(*wait.first_refusal.get_or_insert(now)) < NOT_READY_MAX_MS {
-                    wait.due = Some(now.plus_ms(RESEND_MS));
-                    return;
-                }
-            }
-            let is_current = current.is_some();
+            let Some(status) = job.note_reply(own, server, result, now) else { return };
             log::warn!(chunk:% = job.source, server:%, ino:% = slot.ino; "copy-on-write failed on a member: {status}");
-            core.note_fault(job, server, status);
-            if is_current {
+            core.fs.unsharing.note_fault(job, server, status, now);
+            if job.attempt(own).is_some() {
                 core.discard_attempt(slot, job);
             }
         });
-    }
-
-    fn note_fault(&mut self, job: &mut Job, server: ServerNum, status: Status) {
-        let now = self.now.mono;
-        match status {
-            // The fragments of a coded source did not reply, although their servers are up. The next attempt avoids this
-            // server, which may be the one that is cut off.
-            Status::NoSource => {
-                if now >= job.not_before && job.no_source_retries < NO_SOURCE_RETRIES {
-                    (job.attempts, job.no_source_retries) =
-                        (job.attempts.saturating_sub(1), job.no_source_retries + 1);
-                }
-                job.not_before = now.plus_ms(NO_SOURCE_PAUSE_MS);
-                self.fs.unsharing.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));
-            }
-            Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),
-            Status::Deadline | Status::Disconnected | Status::Overloaded => {
-                self.fs.unsharing.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));
-            }
-            _ => {
-                job.faults.insert(server, Fault::Broken);
-                if job.source_state == SourceState::Trusted {
-                    job.source_state = SourceState::Suspect;
-                }
-            }
-        }
     }
 
     /// Handles an applied `Unshare` record.
@@ -456,7 +510,7 @@ impl Core {
 
     /// Drops an allocation at a spare index, unless a job is making it.
     pub(crate) fn drop_spare(&mut self, slot: ChunkSlot, own: ChunkId) {
-        let is_in_use = self.fs.unsharing.jobs.get(&slot).is_some_and(|job| job.own() == Some(own));
+        let is_in_use = self.fs.unsharing.is_making(slot, own);
         let unused = Unused { ino: slot.ino, index: slot.index.spare(), chunk: own };
         if !is_in_use
             && !self.fs.dropping.contains(&own)

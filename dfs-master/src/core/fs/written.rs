@@ -5,10 +5,35 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, Ino};
 use dfs_proto::meta::{FINALIZE_WRITTEN_MAX, FinalizeWritten, WrittenChunk, WrittenState, WrittenStates};
 use dfs_proto::status::Status;
 
+use super::context::Context;
 use crate::core::Core;
 use crate::core::engine::request::Client;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::durability::DurabilityCommand;
+
+fn written_state(
+    cx: &Context<'_>,
+    &WrittenChunk { ino, chunk, since }: &WrittenChunk,
+    is_idle: impl Fn(&ChunkMeta) -> bool,
+) -> WrittenState {
+    // The inode is 0 if the file has left the client's export.
+    let is_in_file = |meta: &ChunkMeta| ino == Ino(0) || meta.slots().any(|slot| slot.ino == ino);
+    let meta = cx.state.chunks.get(chunk);
+    let meta = meta.filter(|meta| is_in_file(meta) || (meta.header_slot().ino == ino && meta.lossy > since));
+    let Some(meta) = meta else { return WrittenState::Durable(ChunkVersion(0)) };
+    if meta.lossy > since {
+        WrittenState::Lost(meta.version)
+    } else if !meta.open {
+        WrittenState::Durable(meta.version)
+    } else if cx.replication.finalizer().is_finalizing(chunk)
+        || cx.replication.recovery().is_running(chunk)
+        || is_idle(&meta)
+    {
+        WrittenState::Pending
+    } else {
+        WrittenState::NeedsSync
+    }
+}
 
 impl Core {
     pub(crate) fn finalize_written(
@@ -19,7 +44,11 @@ impl Core {
         if request.chunks.len() > FINALIZE_WRITTEN_MAX {
             return Err(Status::TooBig);
         }
-        let states: Vec<WrittenState> = request.chunks.iter().map(|it| self.written_state(it)).collect();
+        let states: Vec<WrittenState> = request
+            .chunks
+            .iter()
+            .map(|it| written_state(&self.fs_context(), it, |meta| self.is_idle(it.chunk, meta)))
+            .collect();
         let mut pending: Vec<ChunkId> = Vec::new();
         for (WrittenChunk { chunk, .. }, state) in request.chunks.iter().zip(&states) {
             match state {
@@ -38,26 +67,5 @@ impl Core {
         let after = self.after_durable(index);
         self.reply_at(client.caller, &reply, index, after);
         Ok(())
-    }
-
-    fn written_state(&self, &WrittenChunk { ino, chunk, since }: &WrittenChunk) -> WrittenState {
-        // The inode is 0 if the file has left the client's export.
-        let is_in_file = |meta: &ChunkMeta| ino == Ino(0) || meta.slots().any(|slot| slot.ino == ino);
-        let meta = self.state.chunks.get(chunk);
-        let meta =
-            meta.filter(|meta| is_in_file(meta) || (meta.header_slot().ino == ino && meta.lossy > since));
-        let Some(meta) = meta else { return WrittenState::Durable(ChunkVersion(0)) };
-        if meta.lossy > since {
-            WrittenState::Lost(meta.version)
-        } else if !meta.open {
-            WrittenState::Durable(meta.version)
-        } else if self.replication.finalizer().is_finalizing(chunk)
-            || self.replication.recovery().is_running(chunk)
-            || self.is_idle(chunk, &meta)
-        {
-            WrittenState::Pending
-        } else {
-            WrittenState::NeedsSync
-        }
     }
 }

@@ -150,7 +150,7 @@ impl Core {
                 }
                 barrier.phase = Phase::Quiescing { after: self.engine.last_proposal() };
                 barrier.wake();
-                self.set_freeze(Some(Freeze { root, blocks_writes: false }));
+                self.fs.set_freeze(Some(Freeze { root, blocks_writes: false }));
                 Ok(())
             }
             Phase::Quiescing { .. } => self.quiesce(root),
@@ -221,7 +221,7 @@ impl Core {
         let awaits_truncation = self.awaits_truncation(root)?;
         self.pause_writers(root);
         let is_flushed = self.drive_pauses() & self.recall_dir_grants(root);
-        self.set_freeze(Some(Freeze { root, blocks_writes: is_flushed }));
+        self.fs.set_freeze(Some(Freeze { root, blocks_writes: is_flushed }));
         if !is_flushed {
             // A suspended chunk may be recovered and get a write capability now.
             self.protection.barrier.chunks = Finalizing::default();
@@ -277,7 +277,7 @@ impl Core {
     }
 
     fn end_snapshot(&mut self, result: Result<(), Refusal>) {
-        self.set_freeze(None);
+        self.fs.set_freeze(None);
         self.end_pauses();
         let barrier = &mut self.protection.barrier;
         barrier.phase = Phase::Idle;

@@ -147,7 +147,7 @@ impl Core {
 
     /// Recalls the directory grants below `root`. Returns whether every responsive client has returned them.
     pub(super) fn recall_dir_grants(&mut self, root: Ino) -> bool {
-        let (holders, now) = (self.recall_tree(root), self.now.mono);
+        let (holders, now) = (self.fs_decide(|fs, cx| fs.recalls().recall_tree(cx, root)), self.now.mono);
         // The close of such a file has returned, and the master itself decides its size.
         let is_resolving =
             self.state.dir_grants.all_unconfirmed().any(|(ino, _)| self.state.ns.is_below(root, ino));

@@ -169,7 +169,8 @@ impl Core {
             Op::RestoreTrash => self.undelete_bound(request, &decode(body)?),
             _ => return Ok(()),
         };
-        self.prepare_room(&Demand { requester: Requester::Tool(request.caller.conn, op), bytes, sources })
+        let demand = Demand { requester: Requester::Tool(request.caller.conn, op), bytes, sources };
+        self.fs_decide(|fs, cx| fs.prepare_room(cx, &demand))
     }
 
     fn may_add_to(&self, request: &Request, dir: Ino) -> bool {
@@ -236,7 +237,7 @@ impl Core {
         let new = full.into_iter().filter(|subject| !self.protection.full_quotas.contains(subject));
         for subject in new.take(FULL_PER_ROUND).collect::<Vec<_>>() {
             // An estimate may be all that fills it.
-            if self.recount_once(subject) {
+            if self.fs_decide(|fs, cx| fs.recounts().recount_once(cx, subject)) {
                 self.protection.full_quotas.insert(subject);
                 let label = self.subject_label(subject);
                 self.event(

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::ids::{Ino, SizeEpoch};
+use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::meta::SetTime;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -41,21 +41,45 @@ impl Truncations {
             _ => None,
         }
     }
+
+    /// Returns since when the truncation has awaited its zeroing, unless it is deferred.
+    pub(super) fn delayed_since(&self, ino: Ino, size_epoch: SizeEpoch) -> Option<Micros> {
+        match self.delays.get(&(ino, size_epoch))? {
+            Delay::Since(since) => Some(*since),
+            Delay::Deferred(_) => None,
+        }
+    }
+
+    /// Defers a zeroing. Returns the truncation if a caller waits for it; its job continues without one.
+    fn defer(&mut self, ino: Ino, size_epoch: SizeEpoch, why: Status) -> Option<Truncation> {
+        if self.delays.insert((ino, size_epoch), Delay::Deferred(why)) != Some(Delay::Deferred(why)) {
+            log::warn!(ino:%; "cannot zero the end of a truncated file, which is read-only until then: {why}");
+        }
+        let (truncation, phase) = self.jobs.get_mut(&ino)?;
+        let has_caller = *phase != Phase::Ending && truncation.caller.is_some();
+        has_caller.then(|| std::mem::replace(truncation, Truncation::without_caller(ino)))
+    }
+
+    /// Tracks the delays of the logged intents. Returns the overdue zeroings, each with its boundary chunk.
+    fn overdue(&mut self, state: &State, now: Micros) -> Vec<(Ino, SizeEpoch, ChunkId)> {
+        let (before, mut overdue) = (std::mem::take(&mut self.delays), Vec::new());
+        for (ino, intent) in state.ns.intents() {
+            let key = (ino, intent.boundary.size_epoch);
+            let delay = before.get(&key).copied().unwrap_or(Delay::Since(now));
+            self.delays.insert(key, delay);
+            if matches!(delay, Delay::Since(began) if now.ms_since(began) >= WAIT_MAX_MS) {
+                overdue.push((ino, intent.boundary.size_epoch, intent.boundary.chunk));
+            }
+        }
+        overdue
+    }
 }
 
 impl Core {
     /// Replies to the truncation's caller, with the records that its end would have caused.
     pub(super) fn defer_zeroing(&mut self, ino: Ino, size_epoch: SizeEpoch, why: Status) {
-        if self.fs.truncations.delays.insert((ino, size_epoch), Delay::Deferred(why))
-            != Some(Delay::Deferred(why))
-        {
-            log::warn!(ino:%; "cannot zero the end of a truncated file, which is read-only until then: {why}");
-        }
-        let job = self.fs.truncations.jobs.get_mut(&ino).filter(|(_, phase)| *phase != Phase::Ending);
-        let Some((truncation, _)) = job else { return };
-        let Some(caller) = truncation.caller else { return };
-        let Truncation { rest, origin, .. } =
-            std::mem::replace(truncation, Truncation { caller: None, ino, rest: None, origin: None });
+        let deferred = self.fs.truncations.defer(ino, size_epoch, why);
+        let Some(Truncation { caller: Some(caller), rest, origin, .. }) = deferred else { return };
         let (now, mtime) = (self.now.wall, Some(SetTime::Now));
         let by = By { uid: 0, gid: 0, groups: None };
         let touch = ops::Setattr { ino, mode: None, uid: None, gid: None, atime: None, mtime, now, by };
@@ -75,23 +99,12 @@ impl Core {
     /// Defers the zeroings that have waited too long for full servers.
     pub(super) fn full_disks_tick(&mut self) {
         let now = self.now.mono;
-        let before = std::mem::take(&mut self.fs.truncations.delays);
-        let boundaries: Vec<_> =
-            self.state.ns.intents().map(|(ino, intent)| (ino, intent.boundary)).collect();
-        for (ino, boundary) in boundaries {
-            let key = (ino, boundary.size_epoch);
-            let delay = before.get(&key).copied().unwrap_or(Delay::Since(now));
-            self.fs.truncations.delays.insert(key, delay);
-            let is_full = || {
-                let meta = self.state.chunks.get(boundary.chunk);
-                let is_unusable = |server| self.is_full(server) || !self.cluster.servers().is_up(server, now);
-                meta.is_some_and(|meta| {
-                    meta.layout.replicas().iter().all(is_unusable)
-                        && meta.layout.replicas().iter().any(|server| self.is_full(server))
-                })
-            };
-            if matches!(delay, Delay::Since(began) if now.ms_since(began) >= WAIT_MAX_MS && is_full()) {
-                self.defer_zeroing(ino, boundary.size_epoch, Status::NoSpace);
+        for (ino, size_epoch, chunk) in self.fs.truncations.overdue(&self.state, now) {
+            let Some(meta) = self.state.chunks.get(chunk) else { continue };
+            let members = meta.layout.replicas();
+            let is_unusable = |server| self.is_full(server) || !self.cluster.servers().is_up(server, now);
+            if members.iter().all(is_unusable) && members.iter().any(|server| self.is_full(server)) {
+                self.defer_zeroing(ino, size_epoch, Status::NoSpace);
             }
         }
     }

@@ -41,6 +41,32 @@ pub(super) enum Plan {
     Move { from: ServerNum, to: ServerNum },
 }
 
+impl Job {
+    /// Gives full holders another try if no other is left and their heartbeats show space. Returns whether one is due soon.
+    fn retry_full_holders(
+        &mut self,
+        holders: &[ServerNum],
+        fits: impl Fn(ServerNum, u64) -> bool,
+        now: Micros,
+    ) -> bool {
+        if self.space_retries >= SPACE_RETRIES
+            || holders.iter().any(|server| !self.faults.contains_key(server))
+        {
+            return false;
+        }
+        let refusal = |server: &ServerNum| match self.faults.get(server) {
+            Some(Fault::Full(at)) if fits(*server, self.bytes) => Some((*server, *at)),
+            _ => None,
+        };
+        let refusals: Vec<_> = holders.iter().filter_map(refusal).collect();
+        if !refusals.is_empty() && refusals.iter().all(|(_, at)| now.ms_since(*at) >= SPACE_RETRY_MS) {
+            self.faults.retain(|server, _| refusals.iter().all(|(full, _)| full != server));
+            self.space_retries += 1;
+        }
+        !refusals.is_empty()
+    }
+}
+
 impl Core {
     /// Finalizes a source, so that its replicas are known to be equal.
     ///
@@ -83,7 +109,8 @@ impl Core {
         // A server that has lost its broken replica can take a new one.
         job.faults
             .retain(|server, fault| *fault != Fault::Broken || meta.layout.replicas().contains(*server));
-        let retries_soon = self.retry_full_holders(job, &holders);
+        let retries_soon =
+            job.retry_full_holders(&holders, |server, bytes| self.fits(server, bytes), self.now.mono);
         let untried = select(&holders, |server| !job.faults.contains_key(&server));
         let roomy = select(&untried, |server| self.fits(server, job.bytes));
         let full = select(&holders, |server| {
@@ -188,26 +215,6 @@ impl Core {
             }
         }
         (!holders.is_empty() && !self.replication.recovery().is_running(source)).then_some(holders)
-    }
-
-    /// Gives full holders another try if no other is left and their heartbeats show space. Returns whether one is due soon.
-    fn retry_full_holders(&self, job: &mut Job, holders: &[ServerNum]) -> bool {
-        if job.space_retries >= SPACE_RETRIES || holders.iter().any(|server| !job.faults.contains_key(server))
-        {
-            return false;
-        }
-        let refusal = |server: &ServerNum| match job.faults.get(server) {
-            Some(Fault::Full(at)) if self.fits(*server, job.bytes) => Some((*server, *at)),
-            _ => None,
-        };
-        let refusals: Vec<_> = holders.iter().filter_map(refusal).collect();
-        if !refusals.is_empty()
-            && refusals.iter().all(|(_, at)| self.now.mono.ms_since(*at) >= SPACE_RETRY_MS)
-        {
-            job.faults.retain(|server, _| refusals.iter().all(|(full, _)| full != server));
-            job.space_retries += 1;
-        }
-        !refusals.is_empty()
     }
 
     /// Returns how many replicas a clone on `members` can have after re-replication, if that is below the highest goal.

@@ -1,0 +1,106 @@
+//! Separates the decisions of this folder from their effects.
+//!
+//! A decision is a method of [`Fs`] or of one of its parts, or a plain function if it keeps no state. It reads the folders
+//! below through a [`Context`], and cannot change them, propose or send. [`Core::fs_decide`] performs the actions that it
+//! returns.
+
+use dfs_proto::ids::{ChunkId, SessionId};
+use dfs_proto::meta::RecallDirs;
+use dfs_proto::protect::QuotaNotice;
+use dfs_proto::units::Micros;
+
+use super::Fs;
+use crate::core::Core;
+use crate::core::cluster::Cluster;
+use crate::core::coherence::Coherence;
+use crate::core::config::CoreConfig;
+use crate::core::engine::Engine;
+use crate::core::io::Now;
+use crate::core::replication::Replication;
+use crate::core::state::State;
+use crate::core::state::command::Command;
+
+/// The inputs of a decision, and the actions that it has chosen.
+pub(crate) struct Context<'a> {
+    pub(super) state: &'a State,
+    pub(super) replication: &'a Replication,
+    pub(super) coherence: &'a Coherence,
+    pub(super) cluster: &'a Cluster,
+    pub(super) engine: &'a Engine,
+    pub(super) config: &'a CoreConfig,
+    pub(super) started: Micros,
+    pub(super) now: Now,
+    actions: Vec<Action>,
+}
+
+pub(super) enum Action {
+    RecallDirs(SessionId, RecallDirs),
+    Notify(SessionId, QuotaNotice),
+    Finalize(Vec<ChunkId>),
+    /// A record for which no request waits. A refusal is ignored.
+    Propose(Box<Command>),
+}
+
+impl Context<'_> {
+    pub(super) fn push(&mut self, action: Action) {
+        self.actions.push(action);
+    }
+
+    pub(super) fn supports_version(&self, version: u8) -> bool {
+        version <= self.state.group.usable_version(self.config.record_version)
+    }
+}
+
+impl Core {
+    /// Returns the context for a decision that changes nothing.
+    pub(crate) fn fs_context(&self) -> Context<'_> {
+        let Core {
+            ref state,
+            ref replication,
+            ref coherence,
+            ref cluster,
+            ref engine,
+            ref config,
+            started,
+            now,
+            ..
+        } = *self;
+        Context { state, replication, coherence, cluster, engine, config, started, now, actions: Vec::new() }
+    }
+
+    /// Runs a decision, and performs its actions in order, even if it returns an error.
+    pub(crate) fn fs_decide<T>(&mut self, decision: impl FnOnce(&mut Fs, &mut Context<'_>) -> T) -> T {
+        let Core {
+            ref state,
+            ref replication,
+            ref coherence,
+            ref cluster,
+            ref engine,
+            ref config,
+            started,
+            now,
+            ..
+        } = *self;
+        let mut cx = Context {
+            state,
+            replication,
+            coherence,
+            cluster,
+            engine,
+            config,
+            started,
+            now,
+            actions: Vec::new(),
+        };
+        let result = decision(&mut self.fs, &mut cx);
+        for action in cx.actions {
+            match action {
+                Action::RecallDirs(session, recall) => self.notify_session(session, &recall),
+                Action::Notify(session, notice) => self.notify_session(session, &notice),
+                Action::Finalize(chunks) => self.finalize_now(chunks),
+                Action::Propose(command) => _ = self.propose_own(*command),
+            }
+        }
+        result
+    }
+}
