@@ -18,12 +18,10 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::engine::request::{Caller, Deferred};
+use crate::core::engine::waiting::{Reason, Wait, Waiter};
 use crate::core::io::{ConnId, Effect, Input, Now};
 use crate::core::replication::ReplicaEvent;
 
-/// Most requests deferred while the leader cannot serve. It exceeds the servers and clients of a cluster that reconnect
-/// together.
-const DEFERRED_MAX: usize = 4096;
 /// Ticks arrive many times a second. A gap this long means that the whole master was stalled.
 const STALL_MS: u64 = 1_000;
 const REVIEW_MS: u64 = 250;
@@ -35,8 +33,6 @@ pub(super) struct Dispatcher {
     elected_in: Option<Term>,
     /// Whether this node leads and has applied all records of earlier leaders.
     leading: bool,
-    /// Requests that arrived after the election, while the leader could not serve.
-    deferred: Vec<Deferred>,
     last_tick: Micros,
 }
 
@@ -94,16 +90,16 @@ impl Core {
         }
         if self.is_serving() {
             self.request(caller, request.rid, request.done, &request.body);
-        } else if self.dispatcher.deferred.len() < DEFERRED_MAX {
-            self.dispatcher.deferred.push(request);
         } else {
-            self.fail(caller, Status::Overloaded);
+            self.park(request, Wait::Leader);
         }
     }
 
     fn serve_deferred(&mut self) {
-        if !self.dispatcher.deferred.is_empty() && self.is_serving() {
-            std::mem::take(&mut self.dispatcher.deferred).into_iter().for_each(|request| self.admit(request));
+        if self.engine.waiting().has(Reason::Leader) && self.is_serving() {
+            for Waiter { request, .. } in self.engine.waiting().take(Reason::Leader, |_| true) {
+                self.admit(request);
+            }
         }
     }
 
@@ -128,7 +124,7 @@ impl Core {
         self.metadata_leases_tick();
         self.claims_tick();
         self.dir_recalls_tick();
-        self.pending_sizes_tick();
+        self.fs_decide(|fs, cx| fs.pending_sizes_tick(cx));
         self.size_queries_tick();
         self.closing_locks_tick();
         self.review_servers(stall_ms);
@@ -149,7 +145,7 @@ impl Core {
         self.finalize_tick();
         self.truncate_tick();
         self.unshare_tick();
-        self.allowances_tick();
+        self.fs_decide(|fs, cx| fs.allowances().tick(cx));
         self.recounts_tick();
         self.scrub_tick();
         self.protect_tick();

@@ -1,8 +1,9 @@
 //! Handlers for POSIX requests: names, attributes, opens, chunk locations, sizes and copies.
 //!
 //! Owns the file operations that span several log records or calls. May use `balancing`, `replication` and
-//! the folders below them.
+//! the folders below them. [`context`] explains how decisions are kept apart from `Core`.
 
+mod context;
 mod namei;
 mod dir_views;
 mod dir_grants;
@@ -11,9 +12,10 @@ mod pending_sizes;
 mod size_query;
 pub(crate) mod open;
 mod locate;
+mod capabilities;
 mod commit;
 mod publish;
-mod inspect;
+pub(crate) mod inspect;
 pub(crate) mod truncate;
 mod reflink;
 mod unshare;
@@ -34,10 +36,8 @@ use dfs_proto::ids::{ChunkId, Ino};
 use self::allowances::Allowances;
 use self::dir_recalls::DirRecalls;
 use self::freeze::Freeze;
-use self::holes::HoleWaiters;
 use self::pending_sizes::Resolutions;
 use self::recount::Recounts;
-use self::size_query::SizeQueries;
 use self::truncate::Truncations;
 use self::unshare::Unsharing;
 use self::uploads::ShareWaits;
@@ -51,8 +51,8 @@ pub(crate) struct Fs {
     dropping: BTreeSet<ChunkId>,
     truncations: Truncations,
     unsharing: Unsharing,
-    hole_waiters: HoleWaiters,
-    size_queries: SizeQueries,
+    /// The number of the newest size query.
+    last_size_query: u64,
     recalls: DirRecalls,
     resolutions: Resolutions,
     allowances: Allowances,
@@ -64,6 +64,22 @@ pub(crate) struct Fs {
 }
 
 impl Fs {
+    pub(crate) fn recalls(&mut self) -> &mut DirRecalls {
+        &mut self.recalls
+    }
+
+    pub(crate) fn allowances(&mut self) -> &mut Allowances {
+        &mut self.allowances
+    }
+
+    pub(crate) fn recounts(&mut self) -> &mut Recounts {
+        &mut self.recounts
+    }
+
+    pub(crate) fn truncations(&self) -> &Truncations {
+        &self.truncations
+    }
+
     /// Returns the caller of a truncation in progress, so that a retry can replace it.
     pub(crate) fn truncation_caller(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
         self.truncations.caller_of(origin)

@@ -9,31 +9,34 @@
 //! removed only when no retry is possible: no other session has a grant or an open on the file, and the
 //! requesting session has all its replies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::meta::{DROP_MAX, DropHoles, GrantKind, HoleChunk};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
+use super::context::Context;
 use crate::core::Core;
-use crate::core::engine::request::{Caller, Client};
+use crate::core::engine::request::{Client, Deferred};
+use crate::core::engine::waiting::{Reason, Wait, Waiter};
 use crate::core::replication::context;
 use crate::core::replication::finalize::FinalizeReason;
+use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::FinalizedChunk;
 
-/// A `DropHoles` request that waits for the finalization of its chunks.
-#[derive(Clone, Debug)]
-struct Waiting {
-    caller: Caller,
-    ino: Ino,
-    pending: BTreeSet<ChunkId>,
-}
-
-/// The waiting requests. Their number is bounded by the requests in flight.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct HoleWaiters {
-    waiting: Vec<Waiting>,
+/// Returns the chunk's metadata if its finalization may begin now.
+fn droppable(cx: &Context<'_>, ino: Ino, hole: &HoleChunk) -> Option<ChunkMeta> {
+    let HoleChunk { index, chunk, version } = *hole;
+    let is_in_slot = cx.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
+    let meta = cx.state.chunks.get(chunk).filter(|meta| is_in_slot && meta.version == version)?;
+    let may = meta.can_finalize_at(version, meta.open_num)
+        && !cx.replication.finalizer().is_finalizing(chunk)
+        && !cx.replication.recovery().is_running(chunk)
+        && cx.coherence.sessions().all_resumed()
+        && !cx.engine.hold().is_active()
+        && cx.state.ns.intent(ino).is_none();
+    may.then_some(meta)
 }
 
 impl Core {
@@ -47,48 +50,31 @@ impl Core {
             || planted!(DropBesideOthers);
         let mut by_primary: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for hole in chunks.iter().filter(|_| alone) {
-            if let Some(primary) = self.begin_drop(*ino, hole) {
+            if let Some(meta) = droppable(&self.fs_context(), *ino, hole)
+                && let Some(primary) = self.replication.begin_finalize(context!(self), hole.chunk, &meta, FinalizeReason::Hole)
+            {
                 by_primary.entry(primary).or_default().push(hole.chunk);
             }
         }
         self.send_finalize(by_primary);
         let pending = chunks.iter().map(|hole| hole.chunk).collect();
-        self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, pending });
+        self.park(Deferred::reply_to(client.caller), Wait::Holes { ino: *ino, pending });
         Ok(())
-    }
-
-    fn begin_drop(&mut self, ino: Ino, hole: &HoleChunk) -> Option<ServerNum> {
-        let HoleChunk { index, chunk, version } = *hole;
-        let is_in_slot = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
-        let meta = self.state.chunks.get(chunk).filter(|meta| is_in_slot && meta.version == version)?;
-        let may = meta.can_finalize_at(version, meta.open_num)
-            && !self.replication.finalizer().is_finalizing(chunk)
-            && !self.replication.recovery().is_running(chunk)
-            && self.coherence.sessions().all_resumed()
-            && !self.engine.hold().is_active()
-            && self.state.ns.intent(ino).is_none();
-        if may {
-            self.replication.begin_finalize(context!(self), chunk, &meta, FinalizeReason::Hole)
-        } else {
-            None
-        }
     }
 
     /// Replies to the requests that have no chunk left in finalization.
     pub(crate) fn reply_to_hole_waiters(&mut self) {
-        if self.fs.hole_waiters.waiting.is_empty() {
-            return;
-        }
-        let closing = self.replication.finalizer();
-        let finished = |waiting: &mut Waiting| {
-            waiting.pending.retain(|chunk| closing.is_finalizing(*chunk));
-            waiting.pending.is_empty()
+        let finalizer = self.replication.finalizer();
+        let is_finished = |waiter: &mut Waiter| {
+            let Wait::Holes { pending, .. } = &mut waiter.wait else { return false };
+            pending.retain(|chunk| finalizer.is_finalizing(*chunk));
+            pending.is_empty()
         };
-        let finished: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., finished).collect();
-        for Waiting { caller, ino, .. } in finished {
+        for Waiter { request, wait, .. } in self.engine.waiting().take(Reason::Holes, is_finished) {
+            let Wait::Holes { ino, .. } = wait else { continue };
             match self.state.ns.getattr(ino) {
-                Ok(attr) => self.reply(caller, &attr),
-                Err(status) => self.fail(caller, status),
+                Ok(attr) => self.reply(request.caller, &attr),
+                Err(status) => self.fail(request.caller, status),
             }
         }
     }

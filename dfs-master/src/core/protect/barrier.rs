@@ -150,7 +150,7 @@ impl Core {
                 }
                 barrier.phase = Phase::Quiescing { after: self.engine.last_proposal() };
                 barrier.wake();
-                self.set_freeze(Some(Freeze { root, blocks_writes: false }));
+                self.fs.set_freeze(Some(Freeze { root, blocks_writes: false }));
                 Ok(())
             }
             Phase::Quiescing { .. } => self.quiesce(root),
@@ -182,7 +182,7 @@ impl Core {
         let mut awaits = false;
         for (ino, intent) in self.state.ns.intents().filter(|(ino, _)| self.state.ns.is_below(root, *ino)) {
             let chunk = intent.boundary.chunk;
-            if self.zeroing_obstacle(ino) == Some(Status::NoSpace) {
+            if self.fs.truncations().zeroing_obstacle(&self.state, ino) == Some(Status::NoSpace) {
                 let why =
                     format!("no snapshot was taken: the truncation of inode {ino} waits for disk space");
                 return Err(refusal(Status::NoSpace, why));
@@ -222,7 +222,7 @@ impl Core {
         let awaits_truncation = self.awaits_truncation(root)?;
         self.pause_writers(root);
         let is_flushed = self.drive_pauses() & self.recall_dir_grants(root);
-        self.set_freeze(Some(Freeze { root, blocks_writes: is_flushed }));
+        self.fs.set_freeze(Some(Freeze { root, blocks_writes: is_flushed }));
         if !is_flushed {
             // A suspended chunk may be recovered and get a write capability now.
             self.protection.barrier.chunks = Finalizing::default();
@@ -278,7 +278,7 @@ impl Core {
     }
 
     fn end_snapshot(&mut self, result: Result<(), Refusal>) {
-        self.set_freeze(None);
+        self.fs.set_freeze(None);
         self.end_pauses();
         let barrier = &mut self.protection.barrier;
         barrier.phase = Phase::Idle;
