@@ -11,6 +11,7 @@ pub(crate) mod reads;
 pub(crate) mod headers;
 pub(crate) mod disks;
 pub(crate) mod maintenance;
+pub(crate) mod mirror_host;
 pub(crate) mod heap;
 pub(crate) mod peers;
 pub(crate) mod heartbeat;

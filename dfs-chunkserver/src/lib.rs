@@ -9,7 +9,7 @@
 //! | `admin` | Admin port and metrics |
 //! | `driver` | Sockets, threads and load measurement |
 //! | [`headers`] | Offline dump of replica headers |
-//! | `log_mirror` | Mirror of the master's log and checkpoints |
+//! | [`log_mirror`] | Mirror of the master's log and checkpoints |
 //! | [`exec`] | Runs the core's disk operations on a store |
 //! | [`core`] | All decisions, without I/O |
 //! | [`store`] | The replicas on one disk |
@@ -21,9 +21,9 @@ pub mod exec;
 pub mod config;
 pub mod run;
 pub mod headers;
+pub mod log_mirror;
 
 mod admin;
 mod driver;
-mod log_mirror;
 mod clock;
 pub use clock::WORKER_NAME;

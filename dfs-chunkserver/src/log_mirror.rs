@@ -1,8 +1,9 @@
 //! Mirrors the master's last two verified checkpoints and the log since the older one, for recovery if the master's
 //! directory is lost.
 //!
-//! Owns `master-copy/` and `log-mirrors.txt` on the disks. Uses only `clock` and the store's space reserve. Serving does not depend on it: a
-//! full or failed disk stops only the mirroring. On disk and in the protocol, a checkpoint is called a snapshot.
+//! Owns `master-copy/` and `log-mirrors.txt` on the disks. Uses only the store's space reserve and high-water mark, and a
+//! [`MirrorHost`], which the simulator replaces. Serving does not depend on it: a full or failed disk stops only the
+//! mirroring. On disk and in the protocol, a checkpoint is called a snapshot.
 //!
 //! Invariants:
 //! - Data from different logs is never mixed, so a master that returns with the wrong log destroys no mirror.
@@ -20,32 +21,90 @@ mod verify;
 #[cfg(test)]
 mod tests;
 
+use std::fmt::Debug;
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use dfs_disk::Disk;
+use dfs_proto::conn::{CallError, Reply};
 use dfs_proto::control::{
     CopyReport, HeartbeatReply, LogListing, MirrorGap, MirrorOrder, mirror_list_digest,
 };
+use dfs_proto::group::MasterAddr;
 use dfs_proto::ids::{Generation, LogIndex, NodeId, Term};
+use dfs_proto::request::Request;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub(crate) use mirror_set::{MirrorSet, files, is_file, name, survey};
-pub(crate) use source::Sources;
-pub(crate) use task::run_mirroring;
+pub use mirror_set::{files, survey};
+pub(crate) use mirror_set::{is_file, name};
+pub use task::mirroring;
 
-/// The mirroring task's interface to its server. Disks are numbered as in the [`MirrorSet`].
-pub(crate) trait MirrorHost: Send + Sync + 'static {
+use crate::store::{Mhwm, Store, StoreError};
+
+/// The mirroring task's interface to its server: the clock, the masters and the disks' threads.
+pub trait MirrorHost: Send + Sync + 'static {
+    /// A connection to a master.
+    type Conn: Clone + Debug + Send + Sync;
+
+    fn now(&self) -> Micros;
+
+    fn sleep(&self, pause: Duration) -> impl Future<Output = ()> + Send;
+
+    /// Returns the members of the group, as a leader last listed them.
+    fn masters(&self) -> Vec<MasterAddr>;
+
+    /// Returns a number that differs between servers, which spreads their mirrors over the followers.
+    fn spread(&self) -> usize;
+
+    /// Connects to a follower.
+    fn dial(&self, address: &str, limit: Duration)
+    -> impl Future<Output = Result<Self::Conn, String>> + Send;
+
+    fn close(&self, conn: &Self::Conn);
+
+    fn call<R: Request>(
+        &self,
+        conn: &Self::Conn,
+        request: &R,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Reply<R::Reply>, CallError>> + Send;
+
+    /// Runs `work` on a thread that may block on a disk.
+    fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = io::Result<T>> + Send;
+
     /// Returns the scrub period.
     fn scrub_period_ms(&self) -> u64;
 
     /// Returns whether the disk is idle.
     fn is_idle(&self, disk_index: usize) -> bool;
 
-    /// Records that the mirror on this disk holds the log up to the durable `index`. A master that returns with less
-    /// has lost records. No record has a term above `term`, which is 0 for a single master. Called on a thread that may
-    /// block on the disk.
-    fn record_durable(&self, disk_index: usize, generation: Generation, term: Term, index: LogIndex);
+    /// Passes the progress of the mirror on this disk to [`raise_mark`]. Called within [`MirrorHost::blocking`].
+    fn record_durable(&self, disk_index: usize, mirrored: Mhwm);
+}
+
+/// Records that a disk's mirror holds the log up to a durable index. A master that returns with less has lost records.
+/// No record has a term above `mirrored.max_term`, which is 0 for a single master. `seen` is the core's high-water mark.
+///
+/// # Errors
+/// If the mark cannot be written.
+pub fn raise_mark<D: Disk>(
+    store: &Store<D>,
+    seen: (Generation, Term, LogIndex),
+    mirrored: Mhwm,
+) -> Result<(), StoreError> {
+    let (generation, max_term, _) = seen;
+    // A follower can be in a later term than the one this server registered in. Recording its index with the earlier
+    // term would look like a rolled-back log to the next leader.
+    if store.suspect() || generation != mirrored.generation || mirrored.max_term > max_term {
+        return Ok(());
+    }
+    store.set_mhwm(Mhwm { max_term, ..mirrored })
 }
 
 /// The directory on a disk.
@@ -61,7 +120,7 @@ fn source_of(listing: &LogListing) -> NodeId {
 
 /// The mirror's status, which heartbeats report, and the leader's orders from their replies.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MirrorStatus {
+pub struct MirrorStatus {
     fields: Arc<Mutex<StatusFields>>,
     /// The order, and the generation of the leader that gave it. `None` before the first heartbeat of a registration.
     order: watch::Sender<Option<(MirrorOrder, Generation)>>,
@@ -85,7 +144,8 @@ impl Default for StatusFields {
 }
 
 impl MirrorStatus {
-    pub(crate) fn report(&self, now: Micros) -> CopyReport {
+    #[must_use]
+    pub fn report(&self, now: Micros) -> CopyReport {
         let StatusFields { generation, index, caught_up_at, trouble, gap } =
             self.with(|fields| fields.clone());
         let whole_ms = caught_up_at.map(|at| now.0.saturating_sub(at.0) / 1000);
@@ -94,7 +154,7 @@ impl MirrorStatus {
     }
 
     /// Takes the orders out of a heartbeat's reply.
-    pub(crate) fn obey(&self, reply: &mut HeartbeatReply, generation: Generation) {
+    pub fn obey(&self, reply: &mut HeartbeatReply, generation: Generation) {
         let order = reply.granted.then_some((reply.mirror, generation));
         self.order.send_if_modified(|known| std::mem::replace(known, order) != order);
         if let Some(list) = reply.mirror_list.take().filter(|_| reply.granted) {
@@ -103,7 +163,7 @@ impl MirrorStatus {
     }
 
     /// Drops the order of the previous registration.
-    pub(crate) fn await_order(&self) {
+    pub fn await_order(&self) {
         self.order.send_replace(None);
     }
 

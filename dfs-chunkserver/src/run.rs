@@ -11,7 +11,7 @@ use dfs_proto::conn::{
     Acceptor, DURABLE_WRITES, FEATURES, Hello, Listener, Masters, PeerAddr, Role, RoleSet, Welcome,
 };
 use dfs_proto::control::DiskReport;
-use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
+use dfs_proto::ids::ClusterId;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -26,6 +26,7 @@ use crate::driver::heap;
 use crate::driver::heartbeat::{Link, say_goodbye, since};
 use crate::driver::load::{At, LoadMeter, probe};
 use crate::driver::maintenance;
+use crate::driver::mirror_host::RealHost;
 use crate::driver::peers::Peers;
 use crate::driver::requests::Public;
 use crate::driver::saved_masters;
@@ -34,7 +35,7 @@ use crate::driver::startup::{
     Ids, OpenedStore, Ready, StartError, disk_ix, open_disks, open_keyring, public_addr,
 };
 use crate::exec;
-use crate::log_mirror::{MirrorHost, MirrorSet, MirrorStatus, Sources, list, run_mirroring};
+use crate::log_mirror::{MirrorStatus, list, mirroring};
 use crate::store::{Mhwm, SHORT_RESERVES};
 
 /// The time limit of a graceful stop. Init systems kill after 10 s at the earliest.
@@ -74,7 +75,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     if let Some(port) = admin_port {
         admin::serve(port, &server, &keyring)?;
     }
-    let sources = Sources::new(masters.learned(), hello.clone(), usize::from(ids.server.0.to_le_bytes()[0]));
+    let host = Arc::new(RealHost::new(&server, &config, ids, &masters, hello.clone()));
     server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
     let copy = MirrorStatus::default();
     start_background_tasks(&server, cluster, &masters, &copy);
@@ -95,9 +96,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         copy,
         missing: missing.clone(),
     };
-    let host = Arc::new(MirrorEnv { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
-    let mirrors = mirrors(&server, cluster)?;
-    tokio::spawn(run_mirroring(mirrors, master.clone(), sources, link.copy.clone(), host));
+    let disks = server.disks.iter().map(|disk| RealDisk::new(&disk.path)).collect::<Result<_, _>>()?;
+    tokio::spawn(mirroring(disks, cluster, master.clone(), link.copy.clone(), host));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let welcome = Welcome::new(config.name.clone(), cluster, ids.boot);
     let acceptor = Acceptor {
@@ -157,41 +157,6 @@ fn start_background_tasks(
     tokio::spawn(Arc::clone(server).run_timers());
     tokio::spawn(housekeeping(Arc::clone(server)));
     tokio::spawn(watch(Arc::clone(server)));
-}
-
-/// The log mirror's view of the server.
-struct MirrorEnv {
-    server: Arc<Server>,
-    scrub_period_ms: u64,
-}
-
-impl MirrorHost for MirrorEnv {
-    fn scrub_period_ms(&self) -> u64 {
-        self.scrub_period_ms
-    }
-
-    fn is_idle(&self, on: usize) -> bool {
-        self.server.disks.get(on).is_some_and(|disk| disk.is_idle())
-    }
-
-    fn record_durable(&self, on: usize, generation: Generation, term: Term, index: LogIndex) {
-        let Some(disk) = self.server.disks.get(on).filter(|disk| !disk.store.suspect()) else { return };
-        let (joined, max_term, _) = self.server.with_core(|core| core.high_water());
-        // A follower can be in a later term than the one this server registered in. Recording its index with the earlier
-        // term would look like a rolled-back log to the next leader.
-        if joined != generation || term > max_term {
-            return;
-        }
-        if let Err(error) = disk.store.set_mhwm(Mhwm { generation, max_term, max_meta_index: index }) {
-            log::warn!(disk:% = disk.path.display(); "{error}");
-        }
-    }
-}
-
-/// Opens the log mirrors on the server's disks, whose locks it holds.
-fn mirrors(server: &Server, cluster: ClusterId) -> anyhow::Result<MirrorSet<RealDisk>> {
-    let disks = server.disks.iter().map(|disk| RealDisk::new(&disk.path)).collect::<Result<_, _>>()?;
-    Ok(MirrorSet::open(disks, cluster))
 }
 
 /// Starts the disks' threads, and builds the core from the replicas found on the disks.

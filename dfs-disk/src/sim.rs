@@ -208,6 +208,13 @@ impl SimDisk {
         self.state().capacity = capacity;
     }
 
+    /// Returns the file's contents on the device, without its unsynced changes. Does not check that its name is durable.
+    #[must_use]
+    pub fn read_synced(&self, path: &str) -> Option<Vec<u8>> {
+        let node = self.state().file(&Path::new(path)).ok()?;
+        Some(locked(&node).read_synced())
+    }
+
     /// Flips one bit of the file. Returns false if the file has no data at `offset`.
     pub fn flip_bit(&self, path: &str, offset: u64, bit: u32) -> bool {
         match self.state().names.get(&Path::new(path)) {

@@ -120,6 +120,12 @@ impl Core {
         self.engine.hold().why()
     }
 
+    /// Returns, for each path that only large clusters take, whether this leader has taken it.
+    #[must_use]
+    pub fn large_paths(&self) -> [bool; 5] {
+        self.cluster.large_paths()
+    }
+
     /// Returns Raft's members as of the last applied entry, and that entry's index. For oracles.
     #[must_use]
     pub fn members(&self) -> (LogIndex, &ConfState) {

@@ -127,6 +127,10 @@ mod active {
         ReplyBeforeDurable,
         /// A log sync reports success without syncing (I25).
         LogNotSynced,
+        /// A log mirror reports records that it has not synced.
+        MirrorNotSynced,
+        /// A server deletes its log mirror before the chosen ones are complete.
+        MirrorDeletedEarly,
         /// A session expires after half of its lease (L7).
         SessionCutShort,
         /// A client renews its directory leases before it has processed the callbacks that ended some (N1).

@@ -10,10 +10,11 @@
 //!
 //! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes),
 //! `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`coding`], [`leases`], [`work`] (the programs),
-//! [`watch`] and `equal` (checks after every event), [`verify`] (checks after healing), [`trace`], [`geometry`] (sizes and
-//! timeouts).
+//! [`watch`] and `equal` (checks after every event), [`verify`] (checks after healing), [`mirrors`], [`trace`],
+//! [`geometry`] and [`scale`] (sizes, timeouts and thresholds).
 
 pub mod trace;
+mod chunk_map;
 mod conflicts;
 pub mod copies;
 pub mod crowd;
@@ -24,8 +25,10 @@ pub mod leases;
 mod ledger;
 pub mod master;
 pub mod masters;
+pub mod mirrors;
 mod restore;
 mod rot;
+pub mod scale;
 pub mod server;
 pub mod client;
 mod kernel;
@@ -97,6 +100,9 @@ pub struct Outcome {
     pub judged: protection::Judged,
     pub conversions: coding::Conversions,
     pub reached: leases::Reached,
+    pub mirroring: mirrors::Mirroring,
+    /// For each path that only large clusters take, whether a leader took it.
+    pub large_paths: [bool; 5],
     /// The adoptions after a restore of the metadata: of a chunk's stripe, its successor's stripe, its replicas and its successor's.
     pub adoptions: [u64; 4],
     pub simulated_us: u64,

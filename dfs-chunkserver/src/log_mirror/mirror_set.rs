@@ -72,7 +72,7 @@ fn dir_of(slot_name: &str) -> String {
 ///
 /// # Errors
 /// The first failed read. A corrupt `copy.json` counts as one.
-pub(crate) fn survey<D: Disk>(disk: &D) -> io::Result<Vec<(String, CopyAbout)>> {
+pub fn survey<D: Disk>(disk: &D) -> io::Result<Vec<(String, CopyAbout)>> {
     let mut found = Vec::new();
     for dir in SLOT_NAMES.map(dir_of) {
         if let Some(about) = read_about(disk, &dir)? {
@@ -86,7 +86,7 @@ pub(crate) fn survey<D: Disk>(disk: &D) -> io::Result<Vec<(String, CopyAbout)>> 
 ///
 /// # Errors
 /// If a directory cannot be listed, or a name is invalid.
-pub(crate) fn files<D: Disk>(disk: &D, dir: &str) -> io::Result<Vec<CopyFile>> {
+pub fn files<D: Disk>(disk: &D, dir: &str) -> io::Result<Vec<CopyFile>> {
     let mut files = Vec::new();
     for sub in READ_BY_MASTERS {
         let dir = format!("{dir}/{sub}");

@@ -13,6 +13,7 @@ use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::control::{LOG_TAIL, LogFile, LogListing};
 use dfs_proto::ids::{LogIndex, NodeId};
 use dfs_proto::listing::CopyAbout;
+use dfs_proto::planted;
 use serde::{Deserialize, Serialize};
 
 use super::FIRST_MASTER;
@@ -264,7 +265,9 @@ impl<D: Disk> Slot<D> {
         } else {
             return Err(SlotError::Differs(format!("the end of {path} differs from the master's file")));
         }
-        file.sync_data()?;
+        if !planted!(MirrorNotSynced) {
+            file.sync_data()?;
+        }
         if local_len.is_none() {
             self.disk.sync_dir(&self.path("log"))?;
         }

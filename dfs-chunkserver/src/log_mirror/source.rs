@@ -7,18 +7,17 @@
 //! The leader's listing is still requested in every round. A leader on hold refuses it, which suspends mirroring, and it
 //! is the reference for a follower's generation and progress.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::conn::{CallError, Conn, Endpoint, GROUPS, Hello, port};
+use dfs_proto::conn::CallError;
 use dfs_proto::control::{ListLog, LogListing};
 use dfs_proto::group::MasterAddr;
 use dfs_proto::ids::{LogIndex, NodeId};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
-use tokio::sync::watch;
 
-use super::source_of;
-use crate::clock;
+use super::{MirrorHost, source_of};
 
 /// How long a source may be unavailable. This outlasts the restart of a master.
 const OUTAGE_MAX_MS: u64 = 30_000;
@@ -26,13 +25,9 @@ const OUTAGE_MAX_MS: u64 = 30_000;
 const FOLLOWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// The masters that a server can copy from.
-#[derive(Debug)]
-pub(crate) struct Sources {
-    members: watch::Receiver<Vec<MasterAddr>>,
-    hello: Hello,
-    /// Differs between servers, which spreads their mirrors over the followers.
-    spread: usize,
-    follower: Option<(NodeId, Conn)>,
+pub(super) struct Sources<H: MirrorHost> {
+    host: Arc<H>,
+    follower: Option<(NodeId, H::Conn)>,
     health: Health,
 }
 
@@ -65,21 +60,20 @@ impl Health {
     }
 }
 
-impl Sources {
-    pub(crate) fn new(members: watch::Receiver<Vec<MasterAddr>>, mut hello: Hello, spread: usize) -> Sources {
-        hello.features |= GROUPS;
-        Sources { members, hello, spread, follower: None, health: Health::default() }
+impl<H: MirrorHost> Sources<H> {
+    pub(super) fn new(host: Arc<H>) -> Sources<H> {
+        Sources { host, follower: None, health: Health::default() }
     }
 
     /// Returns the connection and the listing of the master to copy from. `pinned` is the current mirror's source.
     pub(super) async fn select(
         &mut self,
-        leader: (&Conn, &LogListing),
+        leader: (&H::Conn, &LogListing),
         pinned: Option<NodeId>,
-    ) -> Result<(Conn, LogListing), CallError> {
+    ) -> Result<(H::Conn, LogListing), CallError> {
         let leader_id = source_of(leader.1);
         // A single master lists no source, and has no followers even if an earlier leader named some.
-        let members = if leader.1.source.is_some() { self.members.borrow().clone() } else { Vec::new() };
+        let members = if leader.1.source.is_some() { self.host.masters() } else { Vec::new() };
         let is_member = |id: &NodeId| *id == leader_id || members.iter().any(|member| member.id == *id);
         let pinned = pinned.filter(is_member);
         if let Some(id) = pinned {
@@ -88,7 +82,7 @@ impl Sources {
                 return self.list(id, &members, leader).await;
             }
         }
-        for id in candidates(&members, leader_id, pinned, self.spread) {
+        for id in candidates(&members, leader_id, pinned, self.host.spread()) {
             match self.list(id, &members, leader).await {
                 Ok(listed) => {
                     self.health.watch(id);
@@ -103,12 +97,12 @@ impl Sources {
 
     /// Records that the source completed a round, with the durable indexes that it and the leader listed.
     pub(super) fn served(&mut self, listed: LogIndex, leader: LogIndex) {
-        self.health.served(listed, leader, clock::now());
+        self.health.served(listed, leader, self.host.now());
     }
 
     /// Records that the source failed a request.
     pub(super) fn failed(&mut self) {
-        self.health.failed(clock::now());
+        self.health.failed(self.host.now());
         self.disconnect();
     }
 
@@ -119,7 +113,7 @@ impl Sources {
 
     pub(super) fn disconnect(&mut self) {
         if let Some((_, conn)) = self.follower.take() {
-            conn.close();
+            self.host.close(&conn);
         }
     }
 
@@ -127,8 +121,8 @@ impl Sources {
         &mut self,
         id: NodeId,
         members: &[MasterAddr],
-        (leader, led): (&Conn, &LogListing),
-    ) -> Result<(Conn, LogListing), CallError> {
+        (leader, led): (&H::Conn, &LogListing),
+    ) -> Result<(H::Conn, LogListing), CallError> {
         if self.follower.as_ref().is_some_and(|(connected, _)| *connected != id) {
             self.disconnect();
         }
@@ -138,10 +132,14 @@ impl Sources {
         }
         let conn = match &self.follower {
             Some((_, conn)) => conn.clone(),
-            None => self.dial(id, members).await?,
+            None => {
+                let address =
+                    members.iter().find(|member| member.id == id).map_or("", |member| &member.address);
+                self.host.dial(address, FOLLOWER_LIMIT).await.map_err(unavailable)?
+            }
         };
         self.follower = Some((id, conn.clone()));
-        let listing = conn.call(&ListLog {}, FOLLOWER_LIMIT).await?.body;
+        let listing = self.host.call(&conn, &ListLog {}, FOLLOWER_LIMIT).await?.body;
         // The address may be in use by a former member, or the follower may not have the new generation yet.
         if listing.source.map(|source| source.id) != Some(id)
             || (listing.generation, listing.about) != (led.generation, led.about)
@@ -149,16 +147,6 @@ impl Sources {
             return Err(unavailable(format!("master {id} does not have the leader's log")));
         }
         Ok((conn, listing))
-    }
-
-    async fn dial(&self, id: NodeId, members: &[MasterAddr]) -> Result<Conn, CallError> {
-        let address = members.iter().find(|member| member.id == id).map_or("", |member| &member.address);
-        let endpoint =
-            Endpoint::parse(address, port::MASTER).map_err(|error| unavailable(error.to_string()))?;
-        match Conn::dial(&endpoint, &self.hello, FOLLOWER_LIMIT).await {
-            Ok((conn, _)) => Ok(conn),
-            Err(error) => Err(unavailable(error.to_string())),
-        }
     }
 }
 

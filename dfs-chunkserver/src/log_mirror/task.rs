@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use dfs_disk::Disk;
 use dfs_proto::checksum::crc32c;
-use dfs_proto::conn::{CallError, Conn};
+use dfs_proto::conn::CallError;
 use dfs_proto::control::{ListLog, LogListing, MirrorOrder};
-use dfs_proto::ids::{Generation, Term};
+use dfs_proto::ids::{ClusterId, Generation, Term};
 use dfs_proto::status::Status;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,7 +19,7 @@ use super::mirror_set::{MirrorError, MirrorSet, Next};
 use super::source::Sources;
 use super::verify::Pass;
 use super::{MirrorHost, MirrorStatus, StatusFields};
-use crate::clock;
+use crate::store::Mhwm;
 
 /// The pause between two listings while nothing is missing. This is the lag of a healthy mirror.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,8 +31,6 @@ const CALL_LIMIT: Duration = Duration::from_secs(10);
 /// The most pieces fetched for one listing. The log grows meanwhile, and takes priority over checkpoints.
 const PIECES: usize = 16;
 
-type Shared<D> = Arc<Mutex<MirrorSet<D>>>;
-
 /// Why a round ended early.
 #[derive(Debug, thiserror::Error)]
 enum Stopped {
@@ -42,229 +40,216 @@ enum Stopped {
     Mirror(#[from] MirrorError),
 }
 
-/// Follows the leader's orders for the mirror, using each registered connection to the master in turn.
-pub(crate) async fn run_mirroring<D: Disk, A: MirrorHost>(
-    mirrors: MirrorSet<D>,
-    mut master: watch::Receiver<Option<Conn>>,
-    mut sources: Sources,
-    mirror_status: MirrorStatus,
-    host: Arc<A>,
-) {
-    let mirrors = Arc::new(Mutex::new(mirrors));
-    let mut pass = Pass::new(host.scrub_period_ms(), clock::now());
-    let mut orders = mirror_status.order.subscribe();
-    loop {
-        let order = *orders.borrow_and_update();
-        if !matches!(order, Some((MirrorOrder::Update, _))) {
-            sources.leader_lost();
-            if let Some((order, generation)) = order {
-                sources.disconnect();
-                mirror_status.with(|fields| *fields = StatusFields::default());
-                if let Err(error) = retire(&mirrors, order, generation).await {
-                    log::warn!("cannot remove the metadata log mirror: {error}");
-                    _ = tokio::time::timeout(DELETE_PAUSE, orders.changed()).await;
-                    continue;
-                }
-            }
-            _ = orders.changed().await;
-            continue;
-        }
-        if master.borrow().is_none() {
-            sources.leader_lost();
-        }
-        // The task ends when the server shuts down.
-        let Ok(conn) = master.wait_for(Option::is_some).await.map(|conn| conn.clone()) else { return };
-        let Some(conn) = conn else { continue };
-        let done = match conn.call(&ListLog {}, CALL_LIMIT).await {
-            Ok(led) => {
-                let done =
-                    update(&mirrors, (&conn, led.body), &mut sources, &mirror_status, &host, &mut pass).await;
-                if matches!(&done, Err(Stopped::Call(error)) if !is_routine(error)) {
-                    sources.failed();
-                }
-                done
-            }
-            Err(error) => {
-                if !is_routine(&error) {
-                    sources.leader_lost();
-                }
-                Err(error.into())
-            }
-        };
-        let pause = match done {
-            Ok(pause) => pause,
-            Err(stopped) => handle_error(&mirrors, &mirror_status, &stopped).await,
-        };
-        tokio::time::sleep(pause).await;
-    }
-}
-
-/// Carries out the order for a server that is not chosen, from a leader of `generation`.
-async fn retire<D: Disk>(
-    mirrors: &Shared<D>,
-    order: MirrorOrder,
-    generation: Generation,
-) -> std::io::Result<()> {
-    let generations = match order {
-        MirrorOrder::Update | MirrorOrder::Keep => return Ok(()),
-        MirrorOrder::Delete => generation..=generation,
-        MirrorOrder::DeleteAll => Generation(0)..=generation,
-    };
-    let mirrors = Arc::clone(mirrors);
-    let delete = move || mirrors.lock().delete(&generations);
-    tokio::task::spawn_blocking(delete).await?
-}
-
-/// Runs one round with the mirror's source, given the leader's listing. Returns the pause before the next round.
-async fn update<D: Disk, A: MirrorHost>(
-    mirrors: &Shared<D>,
-    (leader, led): (&Conn, LogListing),
-    sources: &mut Sources,
-    mirror_status: &MirrorStatus,
-    host: &Arc<A>,
-    pass: &mut Pass,
-) -> Result<Duration, Stopped> {
-    let pinned = mirrors.lock().source(&led);
-    let (conn, listing) = sources.select((leader, &led), pinned).await?;
-    let listing = Arc::new(listing);
-    let pause = match round(mirrors, &conn, &listing, mirror_status, host).await? {
-        Round::Done => {
-            verify(mirrors, &conn, mirror_status, host, pass, &listing).await.map(|()| POLL_INTERVAL)?
-        }
-        Round::MoreToCome => Duration::ZERO,
-    };
-    sources.served(listing.durable, led.durable);
-    Ok(pause)
-}
-
 enum Round {
     Done,
     MoreToCome,
 }
 
-async fn round<D: Disk, A: MirrorHost>(
-    mirrors: &Shared<D>,
-    conn: &Conn,
-    listing: &Arc<LogListing>,
-    mirror_status: &MirrorStatus,
-    host: &Arc<A>,
-) -> Result<Round, Stopped> {
-    let started = clock::now();
-    for _ in 0..PIECES {
-        let host = Arc::clone(host);
-        let plan_next = move |mirrors: &mut MirrorSet<D>, listing: &LogListing| {
-            let (has_log, next) = mirrors.next(listing)?;
-            if let (true, Some(disk_index)) = (has_log, mirrors.current_disk()) {
-                let term = listing.source.map_or(Term(0), |source| source.term);
-                host.record_durable(disk_index, listing.generation, term, listing.durable);
-            }
-            Ok((has_log, next, mirrors.gap()))
-        };
-        let (has_log, next, gap) = on_disk(mirrors, listing, plan_next).await?;
-        mirror_status.with(|fields| fields.gap = gap);
-        if has_log {
-            mirror_status.caught_up(listing.generation, listing.durable, started);
-        }
-        let Next::Read(read) = next else { return Ok(Round::Done) };
-        let reply = conn.call(&read, CALL_LIMIT).await?;
-        on_disk(mirrors, listing, move |mirrors, listing| mirrors.take(listing, reply.body, &reply.payload))
-            .await?;
-        // A first copy can take minutes, and must not count as failing while it makes progress.
-        mirror_status.with(|fields| fields.trouble.take_if(|_| fields.caught_up_at.is_none()));
-    }
-    Ok(Round::MoreToCome)
+struct Task<D: Disk, H: MirrorHost> {
+    mirrors: Arc<Mutex<MirrorSet<D>>>,
+    sources: Sources<H>,
+    status: MirrorStatus,
+    host: Arc<H>,
+    pass: Pass,
 }
 
-/// Verifies one piece of the mirror, if one is due and the disk is idle.
-async fn verify<D: Disk, A: MirrorHost>(
-    mirrors: &Shared<D>,
-    conn: &Conn,
-    mirror_status: &MirrorStatus,
-    host: &Arc<A>,
-    pass: &mut Pass,
-    listing: &Arc<LogListing>,
-) -> Result<(), Stopped> {
-    let now = clock::now();
-    let (disk_index, (piece, pieces)) = {
-        let mirrors = mirrors.lock();
-        (mirrors.current_disk(), mirrors.next_to_verify(pass, listing))
-    };
-    if !pass.is_due(now) || !disk_index.is_some_and(|disk_index| host.is_idle(disk_index)) {
-        return Ok(());
-    }
-    let Some(piece) = piece else {
-        log::debug!("verified the metadata log mirror ({pieces} ranges)");
-        pass.restart(now);
-        return Ok(());
-    };
-    let reply = conn.call(&piece, CALL_LIMIT).await?;
-    let is_intact = reply.payload.len() == piece.len as usize && crc32c(&reply.payload) == reply.body.crc;
-    if !reply.body.same || !is_intact {
-        return Err(MirrorError::Transit.into());
-    }
-    let replaced =
-        on_disk(mirrors, listing, move |mirrors, listing| mirrors.verify(&piece, &reply.payload, listing))
-            .await?;
-    if replaced {
-        mirror_status.trouble("the mirror was corrupt on disk and is being rebuilt");
-        pass.restart(now);
-    } else {
-        pass.mark_verified(&piece, pieces, now);
-    }
-    Ok(())
+/// Opens the mirrors on a server's disks. Returns the task that follows the leader's orders for them, using each
+/// registered connection to the master in turn.
+pub fn mirroring<D: Disk, H: MirrorHost>(
+    disks: Vec<D>,
+    cluster: ClusterId,
+    master: watch::Receiver<Option<H::Conn>>,
+    status: MirrorStatus,
+    host: Arc<H>,
+) -> impl Future<Output = ()> + Send {
+    let mirrors = Arc::new(Mutex::new(MirrorSet::open(disks, cluster)));
+    let pass = Pass::new(host.scrub_period_ms(), host.now());
+    Task { mirrors, sources: Sources::new(Arc::clone(&host)), status, host, pass }.run(master)
 }
 
-async fn on_disk<D: Disk, T: Send + 'static>(
-    mirrors: &Shared<D>,
-    listing: &Arc<LogListing>,
-    work: impl FnOnce(&mut MirrorSet<D>, &LogListing) -> Result<T, MirrorError> + Send + 'static,
-) -> Result<T, MirrorError> {
-    let (mirrors, listing) = (Arc::clone(mirrors), Arc::clone(listing));
-    let done = tokio::task::spawn_blocking(move || work(&mut mirrors.lock(), &listing));
-    done.await.unwrap_or(Err(MirrorError::NoDisk))
-}
-
-/// Handles the error that ended a round. Returns the pause before the next round.
-async fn handle_error<D: Disk>(
-    mirrors: &Shared<D>,
-    mirror_status: &MirrorStatus,
-    stopped: &Stopped,
-) -> Duration {
-    match stopped {
-        Stopped::Call(CallError::Status(Status::Hold, why)) => {
-            mirror_status.trouble(&format!("the master is on hold: {why}"));
-            POLL_INTERVAL
-        }
-        Stopped::Call(error @ CallError::Status(status, why))
-            if !is_routine(error) && *status != Status::NotLeader =>
-        {
-            mirror_status.trouble(&format!("{status}: {why}"));
-            POLL_INTERVAL
-        }
-        Stopped::Call(error) => {
-            log::debug!("metadata log mirroring is paused: {error}");
-            POLL_INTERVAL
-        }
-        Stopped::Mirror(error) => {
-            mirror_status.trouble(&error.to_string());
-            let failed = match error {
-                MirrorError::Io { disk_index, source, .. } if !is_transient(source) => Some(*disk_index),
-                MirrorError::Io { .. }
-                | MirrorError::Full(_)
-                | MirrorError::NoDisk
-                | MirrorError::ReadBack { .. }
-                | MirrorError::Transit => None,
-            };
-            let mirrors = Arc::clone(mirrors);
-            let reopened = tokio::task::spawn_blocking(move || {
-                let mut mirrors = mirrors.lock();
-                match failed {
-                    Some(disk_index) => mirrors.abandon_disk(disk_index),
-                    None => mirrors.reopen(),
+impl<D: Disk, H: MirrorHost> Task<D, H> {
+    async fn run(mut self, mut master: watch::Receiver<Option<H::Conn>>) {
+        let mut orders = self.status.order.subscribe();
+        loop {
+            let order = *orders.borrow_and_update();
+            if !matches!(order, Some((MirrorOrder::Update, _))) {
+                self.sources.leader_lost();
+                if let Some((order, generation)) = order
+                    && let Err(error) = self.retire(order, generation).await
+                {
+                    log::warn!("cannot remove the metadata log mirror: {error}");
+                    tokio::select! {
+                        biased;
+                        _ = orders.changed() => {}
+                        () = self.host.sleep(DELETE_PAUSE) => {}
+                    }
+                    continue;
                 }
-            });
-            drop(reopened.await);
-            RETRY_PAUSE
+                _ = orders.changed().await;
+                continue;
+            }
+            if master.borrow().is_none() {
+                self.sources.leader_lost();
+            }
+            // The task ends when the server shuts down.
+            let Ok(conn) = master.wait_for(Option::is_some).await.map(|conn| conn.clone()) else { return };
+            let Some(conn) = conn else { continue };
+            let done = match self.host.call(&conn, &ListLog {}, CALL_LIMIT).await {
+                Ok(led) => {
+                    let done = self.update(&conn, led.body).await;
+                    if matches!(&done, Err(Stopped::Call(error)) if !is_routine(error)) {
+                        self.sources.failed();
+                    }
+                    done
+                }
+                Err(error) => {
+                    if !is_routine(&error) {
+                        self.sources.leader_lost();
+                    }
+                    Err(error.into())
+                }
+            };
+            let pause = match done {
+                Ok(pause) => pause,
+                Err(stopped) => self.handle_error(&stopped).await,
+            };
+            self.host.sleep(pause).await;
+        }
+    }
+
+    /// Carries out the order for a server that is not chosen, from a leader of `generation`.
+    async fn retire(&mut self, order: MirrorOrder, generation: Generation) -> std::io::Result<()> {
+        self.sources.disconnect();
+        self.status.with(|fields| *fields = StatusFields::default());
+        let generations = match order {
+            MirrorOrder::Update | MirrorOrder::Keep => return Ok(()),
+            MirrorOrder::Delete => generation..=generation,
+            MirrorOrder::DeleteAll => Generation(0)..=generation,
+        };
+        let mirrors = Arc::clone(&self.mirrors);
+        self.host.blocking(move || mirrors.lock().delete(&generations)).await?
+    }
+
+    /// Runs one round with the mirror's source, given the leader's listing. Returns the pause before the next round.
+    async fn update(&mut self, leader: &H::Conn, led: LogListing) -> Result<Duration, Stopped> {
+        let pinned = self.mirrors.lock().source(&led);
+        let (conn, listing) = self.sources.select((leader, &led), pinned).await?;
+        let listing = Arc::new(listing);
+        let pause = match self.round(&conn, &listing).await? {
+            Round::Done => self.verify(&conn, &listing).await.map(|()| POLL_INTERVAL)?,
+            Round::MoreToCome => Duration::ZERO,
+        };
+        self.sources.served(listing.durable, led.durable);
+        Ok(pause)
+    }
+
+    async fn round(&self, conn: &H::Conn, listing: &Arc<LogListing>) -> Result<Round, Stopped> {
+        let started = self.host.now();
+        for _ in 0..PIECES {
+            let host = Arc::clone(&self.host);
+            let plan_next = move |mirrors: &mut MirrorSet<D>, listing: &LogListing| {
+                let (has_log, next) = mirrors.next(listing)?;
+                if let (true, Some(disk_index)) = (has_log, mirrors.current_disk()) {
+                    let LogListing { generation, durable: max_meta_index, source, .. } = *listing;
+                    let max_term = source.map_or(Term(0), |source| source.term);
+                    host.record_durable(disk_index, Mhwm { generation, max_term, max_meta_index });
+                }
+                Ok((has_log, next, mirrors.gap()))
+            };
+            let (has_log, next, gap) = self.on_disk(listing, plan_next).await?;
+            self.status.with(|fields| fields.gap = gap);
+            if has_log {
+                self.status.caught_up(listing.generation, listing.durable, started);
+            }
+            let Next::Read(read) = next else { return Ok(Round::Done) };
+            let reply = self.host.call(conn, &read, CALL_LIMIT).await?;
+            self.on_disk(listing, move |mirrors, listing| mirrors.take(listing, reply.body, &reply.payload))
+                .await?;
+            // A first copy can take minutes, and must not count as failing while it makes progress.
+            self.status.with(|fields| fields.trouble.take_if(|_| fields.caught_up_at.is_none()));
+        }
+        Ok(Round::MoreToCome)
+    }
+
+    /// Verifies one piece of the mirror, if one is due and the disk is idle.
+    async fn verify(&mut self, conn: &H::Conn, listing: &Arc<LogListing>) -> Result<(), Stopped> {
+        let now = self.host.now();
+        let (disk_index, (piece, pieces)) = {
+            let mirrors = self.mirrors.lock();
+            (mirrors.current_disk(), mirrors.next_to_verify(&self.pass, listing))
+        };
+        if !self.pass.is_due(now) || !disk_index.is_some_and(|disk_index| self.host.is_idle(disk_index)) {
+            return Ok(());
+        }
+        let Some(piece) = piece else {
+            log::debug!("verified the metadata log mirror ({pieces} ranges)");
+            self.pass.restart(now);
+            return Ok(());
+        };
+        let reply = self.host.call(conn, &piece, CALL_LIMIT).await?;
+        let is_intact = reply.payload.len() == piece.len as usize && crc32c(&reply.payload) == reply.body.crc;
+        if !reply.body.same || !is_intact {
+            return Err(MirrorError::Transit.into());
+        }
+        if self
+            .on_disk(listing, move |mirrors, listing| mirrors.verify(&piece, &reply.payload, listing))
+            .await?
+        {
+            self.status.trouble("the mirror was corrupt on disk and is being rebuilt");
+            self.pass.restart(now);
+        } else {
+            self.pass.mark_verified(&piece, pieces, now);
+        }
+        Ok(())
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        listing: &Arc<LogListing>,
+        work: impl FnOnce(&mut MirrorSet<D>, &LogListing) -> Result<T, MirrorError> + Send + 'static,
+    ) -> Result<T, MirrorError> {
+        let (mirrors, listing) = (Arc::clone(&self.mirrors), Arc::clone(listing));
+        self.host
+            .blocking(move || work(&mut mirrors.lock(), &listing))
+            .await
+            .unwrap_or(Err(MirrorError::NoDisk))
+    }
+
+    /// Handles the error that ended a round. Returns the pause before the next round.
+    async fn handle_error(&self, stopped: &Stopped) -> Duration {
+        match stopped {
+            Stopped::Call(CallError::Status(Status::Hold, why)) => {
+                self.status.trouble(&format!("the master is on hold: {why}"));
+                POLL_INTERVAL
+            }
+            Stopped::Call(error @ CallError::Status(status, why))
+                if !is_routine(error) && *status != Status::NotLeader =>
+            {
+                self.status.trouble(&format!("{status}: {why}"));
+                POLL_INTERVAL
+            }
+            Stopped::Call(error) => {
+                log::debug!("metadata log mirroring is paused: {error}");
+                POLL_INTERVAL
+            }
+            Stopped::Mirror(error) => {
+                self.status.trouble(&error.to_string());
+                let failed = match error {
+                    MirrorError::Io { disk_index, source, .. } if !is_transient(source) => Some(*disk_index),
+                    MirrorError::Io { .. }
+                    | MirrorError::Full(_)
+                    | MirrorError::NoDisk
+                    | MirrorError::ReadBack { .. }
+                    | MirrorError::Transit => None,
+                };
+                let mirrors = Arc::clone(&self.mirrors);
+                let reopened = self.host.blocking(move || match failed {
+                    Some(disk_index) => mirrors.lock().abandon_disk(disk_index),
+                    None => mirrors.lock().reopen(),
+                });
+                drop(reopened.await);
+                RETRY_PAUSE
+            }
         }
     }
 }

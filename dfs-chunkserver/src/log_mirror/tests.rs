@@ -11,9 +11,9 @@ use dfs_proto::control::{
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, NodeId, Term};
 use dfs_proto::units::{ChunkSize, Micros};
 
-use super::mirror_set::{MirrorError, Next};
+use super::mirror_set::{MirrorError, MirrorSet, Next};
 use super::verify::Pass;
-use super::{MirrorSet, is_file, name, survey};
+use super::{is_file, name, survey};
 
 mod group;
 

@@ -106,6 +106,20 @@ impl Image {
         n
     }
 
+    pub(super) fn read_synced(&self) -> Vec<u8> {
+        let len = usize::try_from(self.durable_len).expect("simulated files fit in memory");
+        let mut bytes = Vec::with_capacity(len.next_multiple_of(PAGE));
+        for page in 0..len.div_ceil(PAGE) {
+            let data = match (self.undo.get(&page).or(self.lost.get(&page)), self.slots.get(page)) {
+                (Some(Some(data)), _) | (None, Some(Slot::Data(data))) => data,
+                (Some(None), _) | (None, Some(Slot::Hole | Slot::Reserved) | None) => &[0; PAGE],
+            };
+            bytes.extend_from_slice(data);
+        }
+        bytes.truncate(len);
+        bytes
+    }
+
     pub(super) fn write(&mut self, bufs: &[IoSlice<'_>], offset: u64, rng: &mut Rng) {
         let mut at = offset;
         for buf in bufs {

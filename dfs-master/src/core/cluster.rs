@@ -35,13 +35,23 @@ use crate::core::placement::{Candidate, Rng, Topology};
 use crate::core::policy::Baseline;
 use crate::core::state::State;
 
-/// With more servers than this, requests no longer visit all of them.
-const LARGE_ABOVE: usize = 64;
+/// The code that only a large cluster runs. The simulator checks that it reaches each path.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LargePath {
+    SkippedReview,
+    BatchedSessionEnd,
+    FirstArrival,
+    CachedSum,
+    Sample,
+}
 
 /// The leader's view of the chunk servers.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     servers: LiveServers,
+    large_above: usize,
+    sample_draws_max: usize,
+    large_paths: [Cell<bool>; 5],
     /// Servers that accept new replicas, in ascending order.
     candidates: Vec<Candidate>,
     topology: Topology,
@@ -68,6 +78,9 @@ impl Cluster {
         }
         Cluster {
             servers,
+            large_above: config.large_above,
+            sample_draws_max: config.sample_draws_max,
+            large_paths: Default::default(),
             candidates: Vec::new(),
             topology: Topology::default(),
             labels_epoch: None,
@@ -92,7 +105,15 @@ impl Cluster {
     }
 
     pub(crate) fn is_large(&self) -> bool {
-        self.servers.registered() > LARGE_ABOVE
+        self.servers.registered() > self.large_above
+    }
+
+    pub(crate) fn note_path(&self, path: LargePath) {
+        self.large_paths[path as usize].set(true);
+    }
+
+    pub(crate) fn large_paths(&self) -> [bool; 5] {
+        self.large_paths.each_ref().map(Cell::get)
     }
 
     /// Returns whether many events wait for a server that is up, or that passes `matters`.

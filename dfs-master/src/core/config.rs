@@ -64,6 +64,10 @@ pub struct CoreConfig {
     pub repair_delay_ms: u64,
     /// The number of chunk servers that keep a log mirror.
     pub log_mirrors: usize,
+    /// With more servers than this, requests no longer visit all of them.
+    pub large_above: usize,
+    /// The most uniform draws in a sample for placement. Without a limit, a sample of a few servers contains them all.
+    pub sample_draws_max: usize,
     /// How long a chunk must be idle before it is finalized.
     pub close_after_ms: u64,
     /// The least data in a chunk that is erasure-coded, unless half a chunk is less.
@@ -130,6 +134,8 @@ impl CoreConfig {
             directory_grants: true,
             repair_delay_ms: 25_000,
             log_mirrors: 5,
+            large_above: 64,
+            sample_draws_max: usize::MAX,
             close_after_ms: 30_000,
             cold_min_bytes: 4 << 20,
             // About two milliseconds.

@@ -164,6 +164,8 @@ impl Core {
             self.observe_outages();
             self.update_removals(None);
             self.update_searches();
+        } else {
+            self.cluster.note_path(super::cluster::LargePath::SkippedReview);
         }
     }
 

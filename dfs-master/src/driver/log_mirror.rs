@@ -6,21 +6,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use dfs_master::core::{ConnId, Copyable};
-use dfs_master::wal::SegmentOffset;
-use dfs_master::wal::files::{self, Part, ReadError};
-use dfs_proto::checksum::crc32c;
+use dfs_master::core::ConnId;
+use dfs_master::log_transfer::LogView;
 use dfs_proto::conn::{Conn, PeerSaid, Responder, Role};
-use dfs_proto::control::{ClusterFacts, LOG_READ_MAX, ListLog, LogBytes, LogFile, LogListing, ReadLog};
+use dfs_proto::control::{LOG_READ_MAX, ListLog, LogFile, ReadLog};
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::header::Header;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 
 use super::clock;
-use crate::driver::{Driver, Inner};
+use crate::driver::Driver;
 
 /// The limit on concurrent reads. More would only wait for each other, while holding a megabyte each.
 const READS_MAX: usize = 4;
@@ -80,7 +77,8 @@ impl Driver {
         let header = frame.header;
         if header.op == Op::ListLog {
             match frame.decode::<ListLog>() {
-                Ok(ListLog {}) => self.on_thread(reply, move |driver, reply| driver.list_log(&header, reply)),
+                Ok(ListLog {}) => self
+                    .on_thread(reply, move |driver, log| log.list(&driver.disk, &driver.identity, &header)),
                 Err(error) => reply.fail(Status::Malformed, &error.to_string()),
             }
             return;
@@ -89,15 +87,14 @@ impl Driver {
             Ok(read) if read.len > LOG_READ_MAX => reply.fail(Status::TooLarge, "log read exceeds 1 MiB"),
             // A lagging member may be needed for a quorum, so neither the budget nor a hold applies. It verifies the file.
             Ok(read @ ReadLog { file: LogFile::Snapshot(_), .. }) if hello.role == Role::Master => {
-                let end = self.lock().log.durable_files().1;
-                self.on_thread(reply, move |driver, reply| driver.send_part(&header, &read, end, reply));
+                self.on_thread(reply, move |driver, log| log.read_for_member(&driver.disk, &header, &read));
             }
             Ok(read) => {
                 let mut budget = self.read_limiter.budget.lock();
                 let granted = budget.take(clock::now().mono, u64::from(read.len));
                 drop(budget);
                 if granted {
-                    self.on_thread(reply, move |driver, reply| driver.read_log(&header, &read, reply));
+                    self.on_thread(reply, move |driver, log| log.read(&driver.disk, &header, &read));
                 } else {
                     reply.fail(Status::Overloaded, "log transfer limit reached");
                 }
@@ -109,7 +106,7 @@ impl Driver {
     fn on_thread(
         self: &Arc<Driver>,
         reply: Responder,
-        work: impl FnOnce(&Driver, Responder) + Send + 'static,
+        work: impl FnOnce(&Driver, LogView) -> Outgoing + Send + 'static,
     ) {
         let before = self.read_limiter.running.fetch_add(1, Ordering::Relaxed);
         let running = Running(Arc::clone(self));
@@ -117,70 +114,15 @@ impl Driver {
             reply.fail(Status::Overloaded, "log transfer limit reached");
             return;
         }
-        self.runtime.spawn_blocking(move || work(&running.0, reply));
+        self.runtime.spawn_blocking(move || reply.send(work(&running.0, running.0.log_view())));
     }
 
-    fn list_log(&self, header: &Header, reply: Responder) {
+    fn log_view(&self) -> LogView {
         let inner = self.lock();
-        let (copyable, (segments, end)) = (copyable(&inner), inner.log.durable_files());
-        drop(inner);
-        let Copyable { generation, checkpoint, durable, source } = match copyable {
-            Ok(copyable) => copyable,
-            Err(status) => return refuse(reply, status),
-        };
-        let about = ClusterFacts {
-            made_in: self.identity.generation,
-            chunk_size: self.identity.chunk_size,
-            goal: self.identity.goal,
-            created: self.identity.created,
-        };
-        match files::list(&self.disk, &segments, end, checkpoint) {
-            Ok(files::Files { checkpoints, segments }) => {
-                let listing =
-                    LogListing { generation, about, snapshots: checkpoints, segments, durable, source };
-                reply.send(Outgoing::reply(header, &listing));
-            }
-            Err(error) => reply.fail(Status::Io, &error.to_string()),
-        }
+        // After a write failure, only the next recovery can tell where the log ends.
+        let copyable = if inner.failed.is_some() { Err(Status::Hold) } else { inner.core.copyable() };
+        LogView::new(copyable, &inner.log)
     }
-
-    fn read_log(&self, header: &Header, read: &ReadLog, reply: Responder) {
-        let inner = self.lock();
-        let (copyable, end) = (copyable(&inner), inner.log.durable_files().1);
-        drop(inner);
-        match copyable {
-            Ok(now) if now.generation == read.generation => self.send_part(header, read, end, reply),
-            Ok(_) => reply.fail(Status::Invalid, "cluster generation mismatch"),
-            Err(status) => refuse(reply, status),
-        }
-    }
-
-    fn send_part(&self, header: &Header, read: &ReadLog, end: SegmentOffset, reply: Responder) {
-        match files::read(&self.disk, read.file, end, (read.offset, read.len), read.before) {
-            Ok(Part::Bytes(bytes)) => {
-                let body = LogBytes { same: true, crc: crc32c(&bytes) };
-                reply.send(Outgoing::reply(header, &body).with_payload(bytes));
-            }
-            Ok(Part::Differs) => {
-                reply.send(Outgoing::reply(header, &LogBytes { same: false, crc: crc32c(&[]) }));
-            }
-            Err(error @ ReadError::Gone(_)) => reply.fail(Status::NotFound, &error.to_string()),
-            Err(ReadError::Io(error)) => reply.fail(Status::Io, &error.to_string()),
-        }
-    }
-}
-
-/// After a write failure, only the next recovery can tell where the log ends.
-fn copyable(inner: &Inner) -> Result<Copyable, Status> {
-    if inner.failed.is_some() { Err(Status::Hold) } else { inner.core.copyable() }
-}
-
-fn refuse(reply: Responder, status: Status) {
-    let detail = match status {
-        Status::Hold => "log transfers are suspended; run `dfs recover`",
-        _ => "this master's log is not current",
-    };
-    reply.fail(status, detail);
 }
 
 #[cfg(test)]

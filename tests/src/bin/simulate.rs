@@ -10,6 +10,7 @@ use dfs_tests::record;
 use dfs_tests::sim::coding::Conversions;
 use dfs_tests::sim::crowd::Crowd;
 use dfs_tests::sim::leases::Reached;
+use dfs_tests::sim::mirrors::Mirroring;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options, Outcome};
 use serde_json::json;
@@ -57,6 +58,12 @@ struct Cli {
     /// Whether programs write only blocks with equal checksums; three seeds in eight do when it is not given
     #[arg(long, value_name = "true|false")]
     twins: Option<bool>,
+    /// Whether the master takes the paths for large clusters; half of the seeds do when it is not given
+    #[arg(long, value_name = "true|false")]
+    large: Option<bool>,
+    /// Whether chunk servers mirror the log
+    #[arg(long, value_name = "true|false", default_value_t = true, action = clap::ArgAction::Set)]
+    log_mirrors: bool,
     /// Restore a disk from an older image instead of injecting the usual faults; few seeds do when it is not given
     #[arg(long, conflicts_with_all = ["trees", "coding"])]
     restore: bool,
@@ -110,6 +117,9 @@ struct Sums {
     judged: Judged,
     conversions: Conversions,
     reached: Reached,
+    mirroring: Mirroring,
+    /// The seeds that took each path for large clusters.
+    large_paths: [u64; 5],
     /// Combines the traces of all seeds. A change that keeps behaviour keeps it.
     hash: u64,
     failed: Vec<u64>,
@@ -128,6 +138,11 @@ impl Sums {
         self.conversions += outcome.conversions;
         self.judged += outcome.judged;
         self.reached += outcome.reached;
+        self.mirroring += outcome.mirroring;
+        self.large_paths
+            .iter_mut()
+            .zip(outcome.large_paths)
+            .for_each(|(sum, taken)| *sum += u64::from(taken));
         self.copies += outcome.copies;
         self.copies_met += outcome.copies_met;
         self.hash = self.hash.rotate_left(1) ^ outcome.hash;
@@ -154,6 +169,8 @@ impl Sums {
             "resolved_sizes": self.reached.resolved_sizes,
             "trees": self.reached.trees,
             "lost_suffixes": self.reached.lost_suffixes,
+            "log_mirrors": self.mirroring,
+            "large_paths": self.large_paths,
             "power_cuts": self.power_cuts,
             "operations": self.operations,
             "simulated_s": self.simulated_us / 1_000_000,
@@ -180,6 +197,8 @@ fn main() -> ExitCode {
         coding: cli.coding,
         degraded: cli.degraded,
         twins: cli.twins,
+        large: cli.large,
+        log_mirrors: cli.log_mirrors,
         restore: cli.restore,
         restore_metadata: cli.restore_metadata,
         crowd: cli.crowd,
@@ -293,7 +312,11 @@ fn flags(cli: &Cli) -> String {
     let degraded = cli.degraded.map(|wanted| format!(" --degraded {wanted}")).unwrap_or_default();
     let coding = cli.coding.map(|wanted| format!(" --coding {wanted}")).unwrap_or_default();
     let twins = cli.twins.map(|wanted| format!(" --twins {wanted}")).unwrap_or_default();
+    let large = cli.large.map(|wanted| format!(" --large {wanted}")).unwrap_or_default();
+    let mirrors = if cli.log_mirrors { "" } else { " --log-mirrors false" };
     let restore = if cli.restore { " --restore" } else { "" };
     let restore = if cli.restore_metadata { " --restore-metadata" } else { restore };
-    format!("{calm}{chaos}{masters}{secure}{snapshots}{trees}{coding}{degraded}{twins}{restore}")
+    format!(
+        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{coding}{degraded}{twins}{large}{mirrors}{restore}"
+    )
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use dfs_client::net::NetError;
 use dfs_disk::sim::Rng;
-use dfs_master::core::state::chunks::Layout;
 use dfs_proto::admin::{CLASS_LABEL, Cold, SetStorage, Setting};
 use dfs_proto::coding::Code;
 use dfs_proto::conn::Role;
@@ -89,7 +88,6 @@ impl std::ops::AddAssign for Conversions {
 #[derive(Debug, Default)]
 pub(super) struct Coding {
     checked: LogIndex,
-    layouts: BTreeMap<ChunkId, Layout>,
     reserved: BTreeSet<ChunkId>,
     /// When each stopped server was stopped.
     pub(super) down_since: BTreeMap<Node, u64>,

@@ -83,6 +83,7 @@ impl Crowd {
             secure: false,
             wrong_clocks: false,
             coding: None,
+            scale: super::scale::Scale::default(),
             ..drawn
         }
     }

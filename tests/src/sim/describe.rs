@@ -4,7 +4,7 @@ use dfs_master::core::raft::{Envelope, RaftMessage};
 use dfs_proto::chunk::{Capability, CopyRange, ForwardMeta, ForwardSync, Sync, WriteMeta, is_durable};
 use dfs_proto::control::{
     AddLearner, Applied, Apply, BuildChunk, CloneChunk, Delete, Fence, Fenced, HeartbeatReply, LearnerReady,
-    Reconcile, Register, Registered, ReportTrouble, Zero,
+    LogListing, ReadLog, Reconcile, Register, Registered, ReportTrouble, Zero,
 };
 use dfs_proto::frame::Frame;
 use dfs_proto::meta::{
@@ -112,6 +112,7 @@ fn request(frame: &Frame) -> String {
             format!("{:?}", batch.changes.iter().map(|queued| &queued.change).collect::<Vec<_>>())
         }),
         Op::Pause => of::<Pause>(frame),
+        Op::ReadLog => of::<ReadLog>(frame),
         Op::Paused => of::<Paused>(frame),
         Op::Reserve => of::<Reserve>(frame),
         Op::CopyTree => of::<CopyTree>(frame),
@@ -190,6 +191,7 @@ fn reply(frame: &Frame) -> String {
         Op::ResumeSession => as_is::<SessionResumed>(frame),
         Op::ApplyChanges => as_is::<ChangesApplied>(frame),
         Op::Register => as_is::<Registered>(frame),
+        Op::ListLog => as_is::<LogListing>(frame),
         Op::Heartbeat => as_is::<HeartbeatReply>(frame),
         Op::Apply => as_is::<Applied>(frame),
         Op::Fence => as_is::<Fenced>(frame),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_chunkserver::store::StoreError;
 use dfs_master::core::state::chunks::ChunkMeta;
-use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, LogIndex, OpenNum, ServerNum};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpenNum, ServerNum};
 
 use super::fabric::Node;
 use super::server::Server;
@@ -18,7 +18,6 @@ use crate::replica::Replica;
 /// The oracle's state.
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
-    checked: LogIndex,
     is_stopped: bool,
     chunks: BTreeMap<ChunkId, Comparison>,
     /// The members that are read as soon as they serve their chunk.
@@ -98,11 +97,10 @@ pub(super) fn read(server: &Server, chunk: ChunkId) -> Option<Replica> {
 }
 
 impl World {
-    /// Follows the log after a master's step, and compares the members that already serve.
+    /// Follows the log after it has advanced, and compares the members that already serve.
     pub(super) fn watch_members(&mut self) -> Option<(&'static str, String)> {
-        let state = self.masters.state().filter(|state| state.applied != self.comparisons.checked)?;
-        self.comparisons.checked = state.applied;
-        state.chunks.iter_from(ChunkId(0)).for_each(|(chunk, meta)| self.comparisons.observe(chunk, &meta));
+        let state = self.masters.state()?;
+        self.chunk_map.changed().for_each(|(chunk, meta)| self.comparisons.observe(*chunk, meta));
         self.comparisons.due.retain(|(_, chunk)| state.chunks.contains(*chunk));
         (0..self.servers.len()).find_map(|at| self.unequal_member(at))
     }

@@ -25,6 +25,7 @@ use dfs_proto::ids::ServerNum;
 use dfs_proto::security::Authn;
 use dfs_proto::units::Micros;
 
+use super::mirrors::Mirrors;
 use super::trace::Trace;
 use conns::Conns;
 use queue::{Due, Queue};
@@ -120,9 +121,8 @@ impl Clock {
     /// Returns its reading at the simulated time `now_us`.
     #[must_use]
     pub fn read(&self, now_us: u64) -> Micros {
-        let now = i128::from(now_us.saturating_sub(self.stalled_total_us));
-        let shown = i128::from(self.zero_us) + now + now * i128::from(self.drift_ppm) / 1_000_000;
-        Micros(u64::try_from(shown).unwrap_or(0))
+        let now = now_us.saturating_sub(self.stalled_total_us);
+        Micros((self.zero_us + now).saturating_add_signed(now.cast_signed() * self.drift_ppm / 1_000_000))
     }
 
     /// Returns the simulated time until it reads `at`, rounded up.
@@ -170,6 +170,8 @@ pub struct Fabric {
     pub rates: Option<Rates>,
     /// Reads that the learner of a lane has served.
     pub lane_reads: u64,
+    /// The oracles for log mirrors, which masters and servers both feed.
+    pub mirrors: Mirrors,
     /// An invariant that a node has violated, with a description. The world then ends the run.
     pub broken: Option<(&'static str, String)>,
 }
@@ -198,6 +200,7 @@ impl Fabric {
             beats_during_inventory: 0,
             rates: None,
             lane_reads: 0,
+            mirrors: Mirrors::default(),
             broken: None,
         }
     }

@@ -1,8 +1,9 @@
 //! A master's process: the production core and log on a simulated disk. This module replaces the binary's driver, and
 //! draws every delay at random.
 
-mod checkpoint;
+pub(super) mod checkpoint;
 mod peers;
+mod transfers;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,7 +23,7 @@ use dfs_proto::header::{CallId, Flags};
 use dfs_proto::ids::{LogIndex, RequestId, Term};
 use dfs_proto::meta::PROMISED;
 use dfs_proto::request::Op;
-use dfs_proto::security::Bootstrap;
+use dfs_proto::security::{Authn, Bootstrap};
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
@@ -45,6 +46,7 @@ const TIMER_CHECKPOINT: u64 = 2;
 const TIMER_FETCH: u64 = 3;
 const TIMER_RESIGN: u64 = 4;
 const TIMER_UNCORK: u64 = 5;
+const TIMER_TRANSFER: u64 = 6;
 
 /// Returns the log's settings, which are the same in every run.
 #[must_use]
@@ -88,6 +90,7 @@ struct Running {
     installed: LogIndex,
     peers: Links,
     fetching: Option<(Node, EntryId)>,
+    transfers: VecDeque<transfers::Transfer>,
     hangs_until: u64,
     is_stopping: bool,
     retired: Option<bool>,
@@ -227,29 +230,15 @@ impl Master {
         fabric.start(self.node, clock);
         let disk = self.disk.reopen();
         let log_error = |error: &dyn std::fmt::Display| MasterError::Log(error.to_string());
-        let mut recovered = wal::recover(&disk, Options::default()).map_err(|error| log_error(&error))?;
-        let checkpoint = loop {
-            match load(&recovered) {
-                Ok(checkpoint) => break checkpoint,
-                Err(error @ (ReadError::File(wal::CheckpointError::Io { .. }) | ReadError::Decode(_))) => {
-                    return Err(log_error(&error));
-                }
-                Err(ReadError::File(error)) => {
-                    recovered = recovered.fall_back(error).map_err(|error| log_error(&error))?
-                }
-            }
-        };
-        let identity = *recovered.identity();
-        let entries = recovered.replay(recovered.base().index).collect::<Result<Vec<_>, _>>();
-        let entries = entries.map_err(|error| log_error(&error))?;
-        let hard_state = recovered.hard_state();
-        let log = recovered.into_writer(log_config()).map_err(|error| log_error(&error))?;
+        let found = wal::recover(&disk, Options::default()).map_err(|error| log_error(&error))?;
+        let (found, recovered) = read_log(found).map_err(|error| log_error(&error))?;
+        let identity = *found.identity();
+        let log = found.into_writer(log_config()).map_err(|error| log_error(&error))?;
         let seed = fabric.rng.bits();
         let mut secret = self.config.secret;
         secret[..8].copy_from_slice(&seed.to_le_bytes());
         let config = CoreConfig { seed, secret, ..self.config.clone() };
-        let unapplied = entries.iter().map(|entry| (entry.index, entry.clone())).collect();
-        let recovered = Recovered { checkpoint, entries, hard_state };
+        let unapplied = recovered.entries.iter().map(|entry| (entry.index, entry.clone())).collect();
         let now = self.now(fabric);
         let core = Core::new(config, recovered, now).map_err(|error| MasterError::Core(error.to_string()))?;
         self.running = Some(Running {
@@ -270,6 +259,7 @@ impl Master {
             installed: LogIndex(0),
             peers: Links::default(),
             fetching: None,
+            transfers: VecDeque::new(),
             hangs_until: 0,
             is_stopping: false,
             retired: None,
@@ -326,21 +316,12 @@ impl Master {
         let Some(running) = &mut self.running else { return };
         match what {
             NodeEvent::Opened { conn, origin } => {
-                let Origin { role, name, server, boot, .. } = origin;
-                let authn = fabric.peer_authn(self.node, conn).unwrap_or_default();
-                let peer = Peer {
-                    relayed: None,
-                    version: None,
-                    role,
-                    name,
-                    server,
-                    boot,
-                    authn,
-                    user: None,
-                    supports_coding: true,
-                };
+                let peer = peer_of(origin, fabric.peer_authn(self.node, conn).unwrap_or_default());
                 fabric.welcome(self.node, conn);
                 running.inputs.push_back(Input::Connected { conn: ConnId(conn.0), peer });
+            }
+            NodeEvent::Frame { conn, frame } if matches!(frame.header.op, Op::ListLog | Op::ReadLog) => {
+                running.start_transfer(fabric, (self.config.node, &self.disk), conn, frame);
             }
             NodeEvent::Frame { conn, frame } => {
                 // The driver corks for one turn of its runtime. A longer time lets more events fall into a batch.
@@ -372,6 +353,9 @@ impl Master {
                 let mut effects = Vec::new();
                 running.core.uncork(&mut effects);
                 running.perform_all(fabric, tick, &self.disk, &mut effects);
+            }
+            NodeEvent::Timer(TIMER_TRANSFER) => {
+                running.resume_transfer(fabric, (self.config.node, &self.disk))
             }
             NodeEvent::Timer(_) => {}
             NodeEvent::Dialled { dial, conn, refused } => {
@@ -624,6 +608,10 @@ impl Running {
     }
 }
 
+fn peer_of(Origin { role, name, server, boot, .. }: Origin, authn: Authn) -> Peer {
+    Peer { relayed: None, version: None, role, name, server, boot, authn, user: None, supports_coding: true }
+}
+
 fn result_of(end: CallEnd) -> Result<bytes::Bytes, Status> {
     match end {
         CallEnd::Reply(frame) if frame.header.status == Status::Ok => Ok(frame.meta),
@@ -631,6 +619,24 @@ fn result_of(end: CallEnd) -> Result<bytes::Bytes, Status> {
         CallEnd::Deadline => Err(Status::Deadline),
         CallEnd::Closed | CallEnd::Unreachable { .. } => Err(Status::Disconnected),
     }
+}
+
+/// Reads the newest intact checkpoint of a recovered log, and the entries after it.
+pub(super) fn read_log(
+    mut log: wal::Recovered<SimDisk>,
+) -> anyhow::Result<(wal::Recovered<SimDisk>, Recovered)> {
+    let checkpoint = loop {
+        match load(&log) {
+            Ok(checkpoint) => break checkpoint,
+            Err(error @ (ReadError::File(wal::CheckpointError::Io { .. }) | ReadError::Decode(_))) => {
+                return Err(error.into());
+            }
+            Err(ReadError::File(error)) => log = log.fall_back(error)?,
+        }
+    };
+    let entries = log.replay(log.base().index).collect::<Result<Vec<_>, _>>()?;
+    let hard_state = log.hard_state();
+    Ok((log, Recovered { checkpoint, entries, hard_state }))
 }
 
 fn load(recovered: &wal::Recovered<SimDisk>) -> Result<Option<RecoveredCheckpoint>, ReadError> {

@@ -23,6 +23,7 @@ pub struct Masters {
     /// The newest term in which a master has served, and that master.
     served: (Term, Node),
     pub failovers: u64,
+    pub(super) large_paths: [bool; 5],
 }
 
 impl Masters {
@@ -33,6 +34,7 @@ impl Masters {
             ledger: Ledger::default(),
             served: (Term(0), node),
             failovers: 0,
+            large_paths: [false; 5],
         }
     }
 
@@ -81,6 +83,8 @@ impl Masters {
         let source = source.and_then(|source| self.get(source)).map(|master| master.disk().clone());
         if let Some(master) = self.all.get_mut(&node) {
             master.handle_event(fabric, &mut self.ledger, (tick, what), source.as_ref());
+            let taken = master.core().map(Core::large_paths).unwrap_or_default();
+            self.large_paths = std::array::from_fn(|path| self.large_paths[path] || taken[path]);
         }
     }
 }

@@ -25,6 +25,10 @@ pub struct Options {
     pub degraded: Option<bool>,
     /// Whether programs write only blocks with equal checksums; `None` leaves it to the seed.
     pub twins: Option<bool>,
+    /// Whether the master takes the paths for large clusters; `None` leaves it to the seed.
+    pub large: Option<bool>,
+    /// Whether chunk servers mirror the log.
+    pub log_mirrors: bool,
     /// Restore a disk from an older image instead of injecting the usual faults, whatever the seed.
     pub restore: bool,
     /// Restore a backup of the metadata instead of running the usual programs and faults.
@@ -47,6 +51,8 @@ impl Default for Options {
             coding: None,
             degraded: None,
             twins: None,
+            large: None,
+            log_mirrors: true,
             restore: false,
             restore_metadata: false,
             crowd: None,

@@ -50,6 +50,7 @@ pub(super) fn shape(drawn: Shape) -> Shape {
         secure: false,
         wrong_clocks: false,
         coding: None,
+        scale: super::scale::Scale::default(),
         ..drawn
     }
 }

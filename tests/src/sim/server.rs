@@ -2,6 +2,7 @@
 //! driver. Disk operations take effect at random times and in any order, as they do on a disk's threads.
 
 mod master_link;
+mod mirror;
 mod oracle;
 mod requests;
 
@@ -22,6 +23,7 @@ use dfs_proto::chunk::{
     flag_durable, is_durable,
 };
 use dfs_proto::conn::Role;
+use dfs_proto::control::CopyReport;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::{Header, Words};
 use dfs_proto::ids::{
@@ -36,6 +38,7 @@ use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Links, Node, NodeEvent, O
 use super::geometry::Geometry;
 use super::world::DISK_BYTES;
 use master_link::MasterLink;
+use mirror::{Answer, Awaited, Mirror};
 use oracle::Oracle;
 
 /// The deadline of one call to another server.
@@ -51,6 +54,8 @@ pub struct Setup {
     pub num: u16,
     pub cluster: ClusterId,
     pub geometry: Geometry,
+    /// It mirrors the log when the master orders that.
+    pub mirrors: bool,
 }
 
 /// A chunk server's machine, which outlives its processes.
@@ -81,6 +86,7 @@ struct Running {
     cluster: ClusterId,
     boot: BootId,
     master: MasterLink,
+    mirror: Option<Mirror>,
     /// The security settings that the leader last sent to this process.
     trust: Trust,
     peers: Links,
@@ -110,6 +116,7 @@ enum Todo {
     Maintain,
     /// The next part for this registration.
     Inventory(u64),
+    Mirror(Awaited),
 }
 
 #[derive(Debug)]
@@ -172,13 +179,15 @@ impl Server {
         self.running.is_some()
     }
 
-    /// Returns the version at which the server serves a chunk under a valid lease. Returns `None` if the machine has
-    /// been stalled since it requested the lease, because only R4 covers that case.
+    /// Returns whether the process has handled an event since the last call.
+    pub fn take_has_run(&mut self) -> bool {
+        self.running.as_mut().is_some_and(|running| std::mem::take(&mut running.oracle.has_run))
+    }
+
+    /// Returns what the running process reports of its log mirror.
     #[must_use]
-    pub fn serves(&self, fabric: &Fabric, chunk: ChunkId) -> Option<ChunkVersion> {
-        let running = self.running.as_ref()?;
-        let requested = running.oracle.lease_sent_at(running.now(fabric))?;
-        running.core.serves(chunk).filter(|_| !fabric.stalled_since(self.node, requested))
+    pub fn mirror_report(&self, fabric: &Fabric) -> Option<CopyReport> {
+        self.running.as_ref()?.mirror_report(fabric)
     }
 
     /// Returns the version at which the server is an active member of a chunk, with or without a lease.
@@ -299,6 +308,7 @@ impl Server {
             cluster: self.setup.cluster,
             boot,
             master: MasterLink::new(self.setup.geometry.inventory_part),
+            mirror: self.setup.mirrors.then(|| Mirror::open(self.setup, &self.disk, fabric)),
             trust: Trust::default(),
             peers: Links::default(),
             peer_calls: BTreeMap::new(),
@@ -325,6 +335,7 @@ impl Server {
 
     /// Kills the process, or cuts its power.
     pub fn stop(&mut self, fabric: &mut Fabric, power: bool) {
+        let report = self.mirror_report(fabric);
         fabric.stop(self.node, !power);
         self.running = None;
         if power {
@@ -332,6 +343,12 @@ impl Server {
             self.os_boot = OsBootId(u128::from(fabric.rng.bits()));
         } else {
             self.disk.crash_process();
+        }
+        if let Some(report) = report {
+            fabric.mirrors.judged.checked_stopped += 1;
+            if let Err(why) = fabric.mirrors.check(&self.disk, &report) {
+                fabric.broken = Some(("mirror", format!("{:?} has stopped: {why:#}", self.node)));
+            }
         }
     }
 
@@ -344,8 +361,16 @@ impl Server {
     /// Handles an event.
     pub fn handle_event(&mut self, fabric: &mut Fabric, what: NodeEvent) {
         let Some(running) = &mut self.running else { return };
+        running.oracle.has_run = true;
+        let mirror_awaits = |event| running.mirror.as_ref().is_some_and(|mirror| mirror.awaits(event));
         match what {
             NodeEvent::Opened { conn, .. } => fabric.welcome(self.node, conn),
+            NodeEvent::Dialled { dial, conn, .. } if mirror_awaits(Awaited::Dial(dial)) => {
+                running.answer_mirror(fabric, Awaited::Dial(dial), Answer::Dialled(conn));
+            }
+            NodeEvent::CallEnded { call, end } if mirror_awaits(Awaited::Call(call)) => {
+                running.answer_mirror(fabric, Awaited::Call(call), Answer::Call(end));
+            }
             NodeEvent::Dialled { dial, conn, refused } => {
                 if !running.master_dialled(fabric, dial, conn) {
                     running.peers.dialled(fabric, self.node, dial, conn, refused);
@@ -425,7 +450,7 @@ impl Running {
     }
 
     fn due(&mut self, fabric: &mut Fabric, todo: Todo) {
-        if matches!(todo, Todo::Disk(_) | Todo::Read(..) | Todo::Maintain)
+        if matches!(todo, Todo::Disk(_) | Todo::Read(..) | Todo::Maintain | Todo::Mirror(Awaited::Disk))
             && fabric.now_us() < self.hangs_until
         {
             // Poll in short steps, because healing may end the hang early.
@@ -457,6 +482,7 @@ impl Running {
             Todo::Heartbeat => self.heartbeat(fabric),
             Todo::Inventory(registration) => self.send_inventory_part(fabric, registration),
             Todo::Maintain => self.maintain(fabric),
+            Todo::Mirror(event) => self.answer_mirror(fabric, event, Answer::Due),
             Todo::Redial => self.dial_master(fabric),
         }
     }

@@ -1,7 +1,8 @@
 //! Checks invariants across the whole cluster after every event: I7, I8, I17, E1 to E3, the equality of members, and those
 //! that the nodes' own oracles report.
 
-use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
+use dfs_master::core::state::chunks::ChunkMeta;
+use dfs_proto::ids::{ChunkId, ServerNum};
 
 use super::fabric::Node;
 use super::server::Server;
@@ -14,20 +15,22 @@ impl World {
             _ if self.is_rolled_back => None,
             Node::Master(_) => {
                 self.track_backfills();
-                self.record_sole_members();
+                let has_advanced = self.follow_log();
                 self.watch_grants();
-                let broken = self
-                    .watch_group(node)
-                    .or_else(|| self.unfenced_server())
-                    .or_else(|| self.watch_members())
-                    .or_else(|| self.watch_layouts());
+                let mut broken = self.watch_group(node);
+                if has_advanced {
+                    broken = broken.or_else(|| self.unfenced_server()).or_else(|| self.watch_members());
+                }
+                let broken = broken.or_else(|| self.watch_layouts());
                 broken.or_else(|| self.lease_wrongly_expired(node)).or_else(|| self.check_state())
             }
             Node::Server(num) => {
                 if self.servers[usize::from(num)].lost_replicas() {
                     self.history.server_lost_power(num);
                 }
-                self.wrongly_deleted(num.into()).or_else(|| self.unequal_member(num.into()))
+                self.wrongly_deleted(num.into())
+                    .or_else(|| self.unequal_member(num.into()))
+                    .or_else(|| self.mirror_deleted_early())
             }
             Node::Client(_) => None,
         };
@@ -36,13 +39,24 @@ impl World {
         }
     }
 
-    /// Records the servers that are the only member of a config, if the log has advanced. No other server has their
-    /// record of completed writes.
+    /// Returns whether the log has advanced, and if so updates the oracles' view of it.
+    fn follow_log(&mut self) -> bool {
+        let Some(state) = self.masters.state().filter(|state| state.applied != self.watched) else {
+            return false;
+        };
+        self.watched = state.applied;
+        self.chunk_map.update(&state.chunks);
+        self.record_sole_members();
+        self.track_mirrors();
+        true
+    }
+
+    /// Records the servers that are the only member of a config. No other server has their record of completed writes.
     fn record_sole_members(&mut self) {
-        let Some(state) = self.masters.state().filter(|state| state.applied != self.watched) else { return };
-        for (_, meta) in state
-            .chunks
-            .iter_from(ChunkId(0))
+        for (_, meta) in self
+            .chunk_map
+            .all
+            .iter()
             .filter(|(_, meta)| meta.layout.replicas().len() == 1 && !meta.is_coded())
         {
             let only =
@@ -54,32 +68,27 @@ impl World {
     }
 
     /// Finds a server that may serve a chunk at a version older than the log's active one, or without being a member.
-    /// Such a server was excluded or superseded before it was fenced.
+    /// Such a server was excluded or superseded before it was fenced. A machine that has been stalled since it requested
+    /// its lease is exempt, because only R4 covers that case.
     fn unfenced_server(&mut self) -> Option<(&'static str, String)> {
-        let state = self.masters.state()?;
-        if state.applied == self.watched {
-            return None;
-        }
-        self.watched = state.applied;
-        // A coded chunk is immutable, so its former members may serve it.
-        for (chunk, meta) in
-            state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.is_active() && !meta.is_coded())
-        {
-            for server in &self.servers {
-                let serves = server.serves(&self.fabric, chunk);
-                let member = server.server_num().is_some_and(|num| meta.layout.replicas().contains(num));
-                let wrong =
-                    |version: &ChunkVersion| *version < meta.version || (*version == meta.version && !member);
-                if let Some(version) = serves.filter(wrong) {
-                    let node = server.node();
-                    return Some((
+        let (map, fabric) = (&self.chunk_map, &self.fabric);
+        self.servers.iter_mut().filter(|server| server.has_lease(fabric)).find_map(|server| {
+            let (has_run, num) = (server.take_has_run(), server.server_num());
+            let check = |(chunk, meta): &(ChunkId, ChunkMeta)| {
+                // A coded chunk is immutable, so its former members may serve it.
+                let version =
+                    server.active_version(*chunk).filter(|_| meta.is_active() && !meta.is_coded())?;
+                let is_member = num.is_some_and(|num| meta.layout.replicas().contains(num));
+                (version < meta.version || (version == meta.version && !is_member)).then(|| {
+                    (
                         "I7",
-                        format!("{node:?} may serve {chunk} at {version:?}, the log has {meta:?}"),
-                    ));
-                }
-            }
-        }
-        None
+                        format!("{:?} may serve {chunk} at {version:?}, the log has {meta:?}", server.node()),
+                    )
+                })
+            };
+            // A server that has not run since the last check serves what it served then.
+            if has_run { map.all.iter().find_map(check) } else { map.changed().find_map(check) }
+        })
     }
 
     /// Finds a server that has a valid lease which the master considers expired.

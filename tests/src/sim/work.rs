@@ -282,6 +282,9 @@ async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
     } else if shared.act(|world| world.fabric.one_in(3)) {
         super::conflicts::run(shared).await;
     }
+    if shared.act(|world| world.shape.scale.log_mirrors.is_some()) {
+        super::mirrors::verify(shared).await;
+    }
     shared.act(super::world::World::end);
 }
 

@@ -11,6 +11,7 @@ use dfs_proto::ids::{ClusterId, Ino, LogIndex, NodeId, OsBootId, ServerNum};
 use dfs_proto::security::PrincipalRole;
 use tokio::sync::oneshot;
 
+use super::chunk_map::ChunkMap;
 use super::client::ClientNode;
 use super::coding::{self, Coding};
 use super::copies::Backfills;
@@ -24,6 +25,7 @@ use super::leases::Leases;
 use super::master::Master;
 use super::masters::Masters;
 use super::protection::{Protection, Settings};
+use super::scale::Scale;
 use super::security::{self, Revocations};
 use super::server::{Server, Setup};
 use super::trace::Trace;
@@ -93,6 +95,7 @@ pub struct Shape {
     pub restores_metadata: bool,
     pub protection: Settings,
     pub coding: Option<coding::Settings>,
+    pub scale: Scale,
 }
 
 impl Shape {
@@ -190,6 +193,8 @@ pub struct World {
     pub(super) crowd_us: u64,
     /// The last log record that the oracles have checked.
     pub(super) watched: LogIndex,
+    /// The chunk map at that record.
+    pub(super) chunk_map: ChunkMap,
     /// The master has been restored from a backup.
     pub(super) is_rolled_back: bool,
     pub(super) adoptions: [u64; 4],
@@ -256,6 +261,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         restores_metadata: false,
         protection,
         coding,
+        scale: Scale::draw(seed, options),
     };
     let restores = options.restore || (seed % 41 == 40 && coding.is_none() && !options.trees);
     if restores { shape.with_restore() } else { shape }
@@ -289,6 +295,21 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
     }
 }
 
+fn init_servers(fabric: &mut Fabric, shape: Shape, cluster: ClusterId) -> (Vec<Server>, Vec<Violation>) {
+    let (mut servers, mut violations) = (Vec::new(), Vec::new());
+    for num in 0..shape.servers {
+        let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
+        fabric.labels.extend(shape.coding.map(|it| (Node::Server(num), it.labels(num, shape.servers))));
+        let setup =
+            Setup { num, cluster, geometry: shape.geometry, mirrors: shape.scale.log_mirrors.is_some() };
+        match Server::init(setup, disk, fabric) {
+            Ok(server) => servers.push(server),
+            Err(why) => violations.push(Violation::new("start", None, why)),
+        }
+    }
+    (servers, violations)
+}
+
 impl World {
     #[must_use]
     pub fn new(seed: u64, options: &Options) -> World {
@@ -296,20 +317,11 @@ impl World {
         let shape = shape_of(seed, &mut fabric, options).for_scenario(&mut fabric, options);
         fabric.heat = shape.heat;
         fabric.disks_of = shape.small_disks.then_some(16 * u64::from(shape.geometry.chunk_size.bytes()));
-        let config = core_config(&mut fabric, shape);
-        let (cluster, mut servers, mut violations) = (config.cluster, Vec::new(), Vec::new());
+        let config = shape.scale.apply(core_config(&mut fabric, shape));
         let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
         let first =
             Master::init(Node::Master(0), disk, config.clone()).expect("an empty disk takes a cluster");
-        for num in 0..shape.servers {
-            let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
-            fabric.labels.extend(shape.coding.map(|it| (Node::Server(num), it.labels(num, shape.servers))));
-            let setup = Setup { num, cluster, geometry: shape.geometry };
-            match Server::init(setup, disk, &mut fabric) {
-                Ok(server) => servers.push(server),
-                Err(why) => violations.push(Violation::new("start", None, why)),
-            }
-        }
+        let (servers, violations) = init_servers(&mut fabric, shape, config.cluster);
         // A cluster that is mostly up lets the builder reach far more of its own faults.
         let is_spared = !options.faults || (shape.trees && (seed % 31).is_multiple_of(3));
         let mut world = World {
@@ -354,6 +366,7 @@ impl World {
             crowd_us: 0,
             over: false,
             watched: LogIndex(0),
+            chunk_map: ChunkMap::default(),
             is_rolled_back: false,
             adoptions: [0; 4],
         };
@@ -768,6 +781,8 @@ impl World {
             judged: self.protection.judged,
             conversions: self.coding.conversions,
             reached: self.leases.reached,
+            mirroring: self.fabric.mirrors.judged,
+            large_paths: self.masters.large_paths,
             adoptions: self.adoptions,
             simulated_us: self.fabric.now_us(),
             tail: self.fabric.trace.tail(usize::MAX),

@@ -3,6 +3,7 @@
 use dfs_tests::sim::coding::Conversions;
 use dfs_tests::sim::crowd::Crowd;
 use dfs_tests::sim::leases::Reached;
+use dfs_tests::sim::mirrors::Mirroring;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options};
 
@@ -22,7 +23,8 @@ fn same_seed_gives_the_same_run() {
 fn seeds_violate_no_guarantee() {
     let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
     let (mut judged, mut reached) = (Judged::default(), Reached::default());
-    let mut conversions = Conversions::default();
+    let (mut conversions, mut mirroring, mut large_paths) =
+        (Conversions::default(), Mirroring::default(), [false; 5]);
     let (mut unpackings, mut beats_during_inventory, mut handovers, mut takeovers) = (0, 0, 0, 0);
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
@@ -32,6 +34,8 @@ fn seeds_violate_no_guarantee() {
         judged += outcome.judged;
         conversions += outcome.conversions;
         reached += outcome.reached;
+        mirroring += outcome.mirroring;
+        large_paths = std::array::from_fn(|path| large_paths[path] || outcome.large_paths[path]);
         handovers += outcome.successors.handovers;
         takeovers += outcome.successors.takeovers;
         unpackings += outcome.unpackings;
@@ -62,6 +66,13 @@ fn seeds_violate_no_guarantee() {
         ![encoded, decoded, replaced, raised, power_cuts].contains(&0),
         "a conversion was not reached: {conversions:?}"
     );
+    let Mirroring { checked_running, checked_stopped, replaced, deleted, changed_sources, recovered } =
+        mirroring;
+    assert!(
+        ![checked_running, checked_stopped, replaced, deleted, changed_sources, recovered].contains(&0),
+        "a state of log mirrors was not reached: {mirroring:?}"
+    );
+    assert_eq!(large_paths, [true; 5], "a path for large clusters was not taken");
     assert!(handovers > 0, "no seed restarted a client");
     assert!(takeovers > 0, "no seed replaced a crashed client");
     assert!(unpackings > 0, "no seed changed a packed replica");

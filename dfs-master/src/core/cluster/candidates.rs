@@ -7,9 +7,9 @@ use dfs_proto::ids::ServerNum;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::Cluster;
 use super::liveness::{Incarnation, Inventory, LiveServer, Liveness};
 use super::memo::Memos;
+use super::{Cluster, LargePath};
 use crate::core::Core;
 use crate::core::placement::{self, Candidate, FragmentRule, NoTarget, Topology};
 use crate::core::state::State;
@@ -70,8 +70,10 @@ impl Cluster {
                 self.visits.update(|visits| visits + 1);
                 self.candidate(server).filter(is_good)
             };
-            let mut sample = self.topology.sample(class, holders.len() + want, fit, rng);
+            let mut sample =
+                self.topology.sample(class, holders.len() + want, self.sample_draws_max, fit, rng);
             if sample.len() >= want {
+                self.note_path(LargePath::Sample);
                 sample.extend(holders.iter().filter_map(|holder| self.candidate(*holder)));
                 return sample;
             }

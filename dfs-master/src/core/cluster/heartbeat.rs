@@ -135,6 +135,7 @@ impl Core {
         let key = self.key_of(server);
         if self.cluster.is_large() && self.cluster.servers.expect(server).incarnation.0 == 0 {
             self.cluster.servers.last_arrival = self.now.mono;
+            self.cluster.note_path(super::LargePath::FirstArrival);
         }
         let live = self.cluster.servers.expect(server);
         live.continued = self.state.group.is_replicated() && !boot_is_new;

@@ -11,6 +11,7 @@ use dfs_proto::admin::{LogCopy, Severity};
 use dfs_proto::checksum::Crc;
 use dfs_proto::control::{MirrorGap, MirrorOrder, mirror_list_digest};
 use dfs_proto::ids::{LogIndex, ServerNum};
+use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
 use super::liveness::Liveness;
@@ -173,7 +174,8 @@ impl Core {
 
     fn deletion_order(&self) -> Option<MirrorOrder> {
         let is_safe = self.chosen_mirrors().count() == self.config.log_mirrors
-            && self.chosen_mirrors().all(|server| self.has_complete_mirror(server));
+            && (planted!(MirrorDeletedEarly)
+                || self.chosen_mirrors().all(|server| self.has_complete_mirror(server)));
         // Servers up to release 0.3.0 report neither a gap nor a list.
         let mut chosen = self.chosen_mirrors().filter_map(|server| self.cluster.servers.get(server.num));
         let is_young = chosen.any(|live| live.copy.gap.is_some() || live.copy.listed.is_none());

@@ -4,6 +4,7 @@ use std::cell::Cell;
 
 use dfs_proto::units::Micros;
 
+use super::LargePath;
 use crate::core::Core;
 
 /// A quarter of the age that the servers' own reports can have.
@@ -30,8 +31,12 @@ impl Core {
     ) -> T {
         let (memo, now) = (select(&self.cluster.memos), self.now.mono);
         let valid = memo.get().filter(|(at, _)| self.cluster.is_large() && now.ms_since(*at) < VALID_MS);
-        let (at, value) = valid.unwrap_or_else(|| (now, compute()));
-        memo.set(Some((at, value)));
+        if let Some((_, value)) = valid {
+            self.cluster.note_path(LargePath::CachedSum);
+            return value;
+        }
+        let value = compute();
+        memo.set(Some((now, value)));
         value
     }
 }

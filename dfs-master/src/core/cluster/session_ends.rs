@@ -10,7 +10,7 @@ use dfs_proto::control::{ServerEvent, ServerFeatures};
 use dfs_proto::ids::{LogIndex, SessionId};
 use dfs_proto::units::Micros;
 
-use super::Cluster;
+use super::{Cluster, LargePath};
 
 /// The shortest interval between two batches.
 const BATCH_MS: u64 = 500;
@@ -29,7 +29,7 @@ impl Cluster {
         if self.is_large() {
             self.session_ends.sessions.push(session);
             self.session_ends.index = index;
-            return;
+            return self.note_path(LargePath::BatchedSessionEnd);
         }
         for server in self.servers.iter().map(|(server, _)| server).collect::<Vec<_>>() {
             self.queue_event(server, index, ServerEvent::SessionEnded { session });

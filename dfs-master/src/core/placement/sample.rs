@@ -48,12 +48,13 @@ impl Topology {
         &self,
         class: Option<&str>,
         replicas: usize,
+        draws_max: usize,
         fit: impl Fn(ServerNum) -> Option<&'a Candidate>,
         rng: &mut Rng,
     ) -> Vec<&'a Candidate> {
-        let mut sample = Vec::new();
+        let (mut sample, draws) = (Vec::new(), draws_max.min(DRAWS + 2 * replicas));
         for pool in class.and_then(|class| self.classes.get(class)).into_iter().chain([&self.all]) {
-            pool.extend(&mut sample, replicas, &fit, rng);
+            pool.extend(&mut sample, replicas, draws, &fit, rng);
         }
         sample.sort_unstable_by_key(|candidate| candidate.server);
         sample.dedup_by_key(|candidate| candidate.server);
@@ -77,10 +78,11 @@ impl Pool {
         &self,
         sample: &mut Vec<&'a Candidate>,
         replicas: usize,
+        draws: usize,
         fit: &impl Fn(ServerNum) -> Option<&'a Candidate>,
         rng: &mut Rng,
     ) {
-        let draws = (0..DRAWS + 2 * replicas).filter_map(|_| self.servers.get(rng.below(self.servers.len())));
+        let draws = (0..draws).filter_map(|_| self.servers.get(rng.below(self.servers.len())));
         sample.extend(draws.filter_map(|server| fit(*server)));
         for (domain_of, domains) in LEVELS.iter().zip(&self.domains) {
             let mut spanned: Vec<&str> = Vec::with_capacity(replicas);
@@ -140,7 +142,7 @@ mod tests {
             visits.set(visits.get() + 1);
             all.get(usize::from(server.0)).filter(|_| server.0 >= first)
         };
-        let sample = topology.sample(class, 3, fit, &mut rng);
+        let sample = topology.sample(class, 3, usize::MAX, fit, &mut rng);
         let chosen = choose_after(sample.iter().copied(), &[], &[], class, 3, 3, &mut rng).unwrap();
         (chosen.iter().map(|server| server.0).collect(), visits.get())
     }

@@ -1,6 +1,6 @@
 //! Checks E1 to E3 against the log and the servers' disks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use dfs_chunkserver::store::ReadMode;
@@ -33,18 +33,21 @@ impl World {
         let state = self.masters.state().filter(|state| state.applied != self.coding.checked)?;
         // After a lost tail, the state is no successor of the last one.
         let is_next = state.applied > std::mem::replace(&mut self.coding.checked, state.applied);
-        let metas: BTreeMap<ChunkId, ChunkMeta> = state.chunks.iter_from(ChunkId(0)).collect();
         let begun = state.storage.reserved.iter().filter(|(id, _)| !self.coding.reserved.contains(id));
         let mut busy: Vec<ServerNum> = begun.map(|(_, server)| *server).collect();
         self.coding.reserved = state.storage.reserved.keys().copied().collect();
-        let layouts = metas.iter().map(|(chunk, meta)| (*chunk, meta.layout.clone())).collect();
-        for (chunk, old) in
-            std::mem::replace(&mut self.coding.layouts, layouts).into_iter().filter(|_| is_next)
-        {
-            let is_changed =
-                |meta: &&ChunkMeta| meta.layout != old && (meta.is_coded() || old.stripe().is_some());
-            let Some(meta) = metas.get(&chunk).filter(is_changed) else { continue };
-            if let Some((invariant, why)) = self.check_change(&old, (chunk, meta)) {
+        let map = &self.chunk_map;
+        let changes = map
+            .changes
+            .iter()
+            .filter_map(|(at, old)| Some((old.as_ref()?.layout.clone(), map.all[*at].clone())));
+        let changes: Vec<_> = changes
+            .filter(|(old, (_, meta))| {
+                is_next && meta.layout != *old && (meta.is_coded() || old.stripe().is_some())
+            })
+            .collect();
+        for (old, (chunk, meta)) in changes {
+            if let Some((invariant, why)) = self.check_change(&old, (chunk, &meta)) {
                 return Some((
                     invariant,
                     format!("chunk {chunk} changed from {old:?} to {:?}: {why}", meta.layout),

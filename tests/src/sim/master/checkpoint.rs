@@ -2,7 +2,7 @@
 
 use dfs_master::core::state::checkpoint::{CheckpointDecodeError, CheckpointDecoder, StateCheckpoint};
 
-fn blocks(image: &StateCheckpoint) -> Vec<(u16, Vec<u8>)> {
+pub(in crate::sim) fn blocks(image: &StateCheckpoint) -> Vec<(u16, Vec<u8>)> {
     let mut blocks = Vec::new();
     let Ok(()) = image.write::<std::convert::Infallible>(&mut |section, block| {
         blocks.push((section, block.to_vec()));

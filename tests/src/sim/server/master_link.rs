@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use dfs_chunkserver::core::io::Input;
 use dfs_proto::control::{
-    ChunkHeat, CopyReport, DiskReport, Heartbeat, HeartbeatReply, HeatDetail, Inventory, LearnerReady,
-    Register, Registered, ServerLoad,
+    ChunkHeat, DiskReport, Heartbeat, HeartbeatReply, HeatDetail, Inventory, LearnerReady, Register,
+    Registered, ServerLoad,
 };
 use dfs_proto::frame::Outgoing;
 use dfs_proto::group::FindLeader;
@@ -15,6 +15,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Node};
+use super::mirror::Mirror;
 use super::{Running, Todo, encoded};
 
 const DEADLINE_US: u64 = 2_000_000;
@@ -54,6 +55,7 @@ impl MasterLink {
 enum MasterCall {
     /// A part of this registration's inventory.
     Inventory(u64),
+    FindLeader,
     WatchTrust,
     Register,
     Heartbeat,
@@ -83,7 +85,7 @@ impl Running {
         self.master.conn = conn;
         match conn {
             Some(_) => {
-                self.report_to_master(fabric, encoded(&FindLeader {}));
+                self.call_master(fabric, encoded(&FindLeader {}), MasterCall::FindLeader);
                 match fabric.identities.contains_key(&self.node) {
                     true => self.call_master(fabric, encoded(&WatchTrust {}), MasterCall::WatchTrust),
                     false => self.register(fabric),
@@ -105,6 +107,7 @@ impl Running {
         }
         self.master.conn = None;
         self.master.registered = None;
+        self.mirror.iter().for_each(|mirror| mirror.use_master(None));
         self.step(fabric, Input::MasterLost);
         self.redial(fabric);
     }
@@ -134,6 +137,8 @@ impl Running {
 
     pub(super) fn register(&mut self, fabric: &mut Fabric) {
         self.master.registered = None;
+        self.mirror.iter().for_each(Mirror::await_order);
+        self.run_mirror(fabric);
         let (generation, max_term, max_meta_index) = self.core.high_water();
         let register = Register {
             cluster: Some(self.cluster),
@@ -185,7 +190,7 @@ impl Running {
         let reply = match end {
             CallEnd::Reply(frame) => frame,
             CallEnd::Deadline | CallEnd::Unreachable { .. } | CallEnd::Closed => {
-                if !matches!(what, MasterCall::Learner(_) | MasterCall::Report) {
+                if !matches!(what, MasterCall::FindLeader | MasterCall::Learner(_) | MasterCall::Report) {
                     self.hang_up(fabric);
                 }
                 return;
@@ -200,7 +205,13 @@ impl Running {
                 }
             }
             MasterCall::Heartbeat if status == Status::Ok => {
-                if let Ok(body) = reply.decode::<HeartbeatReply>() {
+                if let Ok(mut body) = reply.decode::<HeartbeatReply>() {
+                    if let Some((mirror, registered)) =
+                        self.mirror.as_ref().zip(self.master.registered.as_ref())
+                    {
+                        mirror.obey(&mut body, registered.generation);
+                        self.run_mirror(fabric);
+                    }
                     let lease_ms =
                         self.master.registered.as_ref().map_or(0, |registered| registered.lease_ms);
                     self.oracle.heartbeat(&body, lease_ms);
@@ -222,6 +233,11 @@ impl Running {
                 self.hang_up(fabric);
             }
             MasterCall::Learner(report) => self.step(fabric, Input::LearnerReportReply { report, status }),
+            MasterCall::FindLeader => {
+                if let Some(mirror) = self.mirror.as_ref().filter(|_| status == Status::Ok) {
+                    mirror.learn(reply.decode().expect("a master's message decodes"));
+                }
+            }
             MasterCall::Report => {}
         }
     }
@@ -231,6 +247,7 @@ impl Running {
         self.origin.server = Some(body.num);
         self.master.registered = Some(body.clone());
         self.oracle.registered(body.term);
+        self.mirror.iter().for_each(|mirror| mirror.use_master(self.master.conn));
         self.master.registration += 1;
         self.master.unlisted = Some(ChunkId(u64::MAX));
         let (continued, registration) = (body.continued, self.master.registration);
@@ -330,8 +347,7 @@ impl Running {
             lost: self.core.lost(t_send),
             key: self.core.newest_key(),
             scrub: self.core.scrub_report(t_send),
-            // The log mirror belongs to the driver, and the simulated driver has none.
-            copy: CopyReport::default(),
+            copy: self.mirror_report(fabric).unwrap_or_default(),
         };
         self.call_master(fabric, encoded(&heartbeat), MasterCall::Heartbeat);
         self.later(fabric, interval_us, Todo::Heartbeat);

@@ -31,6 +31,8 @@ pub(super) struct Oracle {
     /// A sync has failed since the last check. After a disk's first failed sync, the store refuses syncs without
     /// failing the replica; the core fails it.
     pub(super) sync_failed: bool,
+    /// The process has handled an event since the last check.
+    pub(super) has_run: bool,
 }
 
 impl Oracle {

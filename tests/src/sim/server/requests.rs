@@ -11,6 +11,7 @@ use dfs_proto::chunk::{
 };
 use dfs_proto::control::{Applied, Deleted};
 use dfs_proto::frame::{Frame, Outgoing};
+use dfs_proto::group::GroupChanged;
 use dfs_proto::header::{Load, Words};
 use dfs_proto::ids::{ChunkId, PrincipalId};
 use dfs_proto::meta::Done;
@@ -34,6 +35,9 @@ impl Running {
         }
         let header = frame.header;
         if header.op == Op::GroupChanged {
+            if let Some(mirror) = &self.mirror {
+                mirror.learn(frame.decode::<GroupChanged>().expect("a master's message decodes").view);
+            }
             return;
         }
         if header.op == Op::TrustChanged {
