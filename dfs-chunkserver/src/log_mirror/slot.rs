@@ -256,19 +256,21 @@ impl<D: Disk> Slot<D> {
         if bytes.len() < ours.len() {
             return Err(SlotError::Differs(format!("{path} is longer than the master's file")));
         }
-        let (known, new) = bytes.split_at(ours.len());
-        if ours == known {
-            file.write_at(&[IoSlice::new(new)], offset + overlap)?;
-        } else if ours.iter().zip(known).all(|(ours, theirs)| ours == theirs || *ours == 0) {
-            // A power cut lost some pages after the file's length had reached the disk.
-            file.write_at(&[IoSlice::new(bytes)], offset)?;
-        } else {
+        // A power cut can lose pages after the file's length has reached the disk.
+        if ours.iter().zip(bytes).any(|(ours, theirs)| ours != theirs && *ours != 0) {
             return Err(SlotError::Differs(format!("the end of {path} differs from the master's file")));
         }
+        // Equal bytes are written too: after a failed sync, they may be in the page cache alone.
+        file.write_at(&[IoSlice::new(bytes)], offset)?;
         if !planted!(MirrorNotSynced) {
             file.sync_data()?;
         }
-        if local_len.is_none() {
+        if !self.contents.compared {
+            // The previous process may have died before it synced a new name.
+            for dir in [self.path("log"), self.path("snapshot"), self.dir.clone()] {
+                self.disk.sync_dir(&dir)?;
+            }
+        } else if local_len.is_none() {
             self.disk.sync_dir(&self.path("log"))?;
         }
         self.contents.segments.insert(first, offset + bytes.len() as u64);
