@@ -212,7 +212,7 @@ impl SimDisk {
     #[must_use]
     pub fn read_synced(&self, path: &str) -> Option<Vec<u8>> {
         let node = self.state().file(&Path::new(path)).ok()?;
-        Some(locked(&node).read_synced())
+        Some(node.lock().read_synced())
     }
 
     /// Flips one bit of the file. Returns false if the file has no data at `offset`.

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use dfs_admin::AdminArgs;
 use dfs_daemon::settings::FileArgs;
+use dfs_master::wal::LogConfig;
 use dfs_proto::conn::{Endpoint, MasterList, port};
 use dfs_proto::units::ChunkSize;
 
@@ -350,4 +351,12 @@ pub(crate) enum Sync {
     Auto,
     Always,
     Interval,
+}
+
+/// Returns the log's settings. The test suite starts hundreds of masters, and spares each the zeroing of two full segments.
+pub(crate) fn log_config() -> LogConfig {
+    match std::env::var_os("DFS_TEST_SMALL_SEGMENTS") {
+        Some(_) => LogConfig::with_segments_of(4 << 20),
+        None => LogConfig::default(),
+    }
 }

@@ -20,7 +20,6 @@ use dfs_daemon::settings::Settings;
 use dfs_daemon::{logging, pages, reload};
 use dfs_disk::real::replace_file_at;
 use dfs_master::core::Input;
-use dfs_master::wal::LogConfig;
 use dfs_proto::conn::{
     Acceptor, BindError, Endpoint, GROUPS, Listener, PeerAddr, RELAY, RoleSet, Welcome, port,
 };
@@ -43,14 +42,6 @@ const IDLE: Duration = Duration::from_secs(1);
 /// How long a stop waits for the hand-over of leadership, and how often it checks.
 const HAND_OVER: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(10);
-
-/// Returns the log's settings. The test suite starts hundreds of masters, and spares each the zeroing of two full segments.
-fn log_config() -> LogConfig {
-    match std::env::var_os("DFS_TEST_SMALL_SEGMENTS") {
-        Some(_) => LogConfig::with_segments_of(4 << 20),
-        None => LogConfig::default(),
-    }
-}
 
 fn main() -> ExitCode {
     match pages::generate_if_requested(|| vec![Cli::command()]) {

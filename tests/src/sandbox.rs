@@ -4,7 +4,7 @@
 //! and its children, and have only a loopback interface. Every method panics on failure.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 

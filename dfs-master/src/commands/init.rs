@@ -34,7 +34,8 @@ pub(crate) fn run(args: &Init) -> anyhow::Result<()> {
             MasterFiles::DIR
         );
         let created = args.secure.then(|| provision(args, identity.cluster)).transpose().and_then(|done| {
-            wal::complete(&disk, &identity, crate::log_config(), EntryId::default()).context(at.clone())?;
+            wal::complete(&disk, &identity, crate::config::log_config(), EntryId::default())
+                .context(at.clone())?;
             Ok(done)
         });
         if created.is_err() && !args.data.join(wal::IDENTITY).exists() {

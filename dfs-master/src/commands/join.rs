@@ -37,7 +37,7 @@ pub(crate) fn run(args: &Join) -> anyhow::Result<()> {
 fn join(args: &Join, disk: &RealDisk) -> anyhow::Result<()> {
     let at = shell_word(&args.data);
     // A member whose directory cannot be created would have to be removed again.
-    let needed = 2 * crate::log_config().segment_bytes;
+    let needed = 2 * crate::config::log_config().segment_bytes;
     if disk.space().is_ok_and(|space| space.free < needed) {
         bail!("{at} has less than {} MiB free, which the log needs", needed >> 20);
     }
@@ -53,7 +53,7 @@ fn join(args: &Join, disk: &RealDisk) -> anyhow::Result<()> {
     let JoinMaster { name, address, .. } = request;
     let create = || {
         Member::joined(id, group, name, address.clone(), masters).store(disk)?;
-        anyhow::Ok(wal::complete(disk, &identity, crate::log_config(), EntryId::default())?)
+        anyhow::Ok(wal::complete(disk, &identity, crate::config::log_config(), EntryId::default())?)
     };
     create().with_context(|| format!("cannot create {at}; undo the join with `dfs master remove {id}`"))?;
     let listen = match Endpoint::parse(&address, port::MASTER)?.port() {

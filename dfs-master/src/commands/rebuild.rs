@@ -156,7 +156,7 @@ fn write(dir: &Path, rebuilt: &Rebuilt, is_secure: bool) -> anyhow::Result<Optio
     writer.finish()?;
     let provision = || secure::provision(dir, &Authority::create(*cluster)?, secure::options());
     let provisioned = is_secure.then(provision).transpose()?;
-    wal::complete(&disk, &identity, crate::log_config(), *at)?;
+    wal::complete(&disk, &identity, crate::config::log_config(), *at)?;
     // Verify the directory by reading it as a start and `dfs fsck --master-dir` do.
     let findings = fsck::findings(dir, &disk);
     if !matches!(&findings, Ok(0)) {

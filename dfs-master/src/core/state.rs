@@ -192,20 +192,6 @@ impl State {
         chunks.into_iter().map(|(_, chunk)| chunk).filter(is_open).collect()
     }
 
-    /// Returns the bytes of the file that lie in the chunk, which a backfill has to transfer.
-    pub(crate) fn chunk_bytes(&self, meta: &ChunkMeta) -> u64 {
-        let size = u64::from(self.ns.chunk_size().bytes());
-        self.ns.largest_size(meta.ino).saturating_sub(meta.index.0.saturating_mul(size)).min(size)
-    }
-
-    /// Returns whether an open chunk may contain data of its file. Of the chunks written between two size commits, the
-    /// log marks only the last as written.
-    pub(crate) fn may_hold_bytes(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let is_expected =
-            || self.dir_grants.unconfirmed(meta.ino).is_some_and(|pending| pending.chunk == chunk);
-        meta.synced || meta.written || self.is_committed(chunk, meta) || is_expected()
-    }
-
     /// Returns whether the id lies within the range reserved so far.
     #[must_use]
     pub fn knows_id(&self, chunk: ChunkId) -> bool {

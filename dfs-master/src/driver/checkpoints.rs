@@ -79,7 +79,7 @@ impl Driver {
     fn write_checkpoint(&self, id: EntryId, image: &StateCheckpoint) -> Result<(), CheckpointError> {
         let store = CheckpointStore::new(self.disk.clone(), &self.identity);
         // Leave space for one log segment, because the log keeps growing meanwhile.
-        store.check_free_space(crate::log_config().segment_bytes)?;
+        store.check_free_space(crate::config::log_config().segment_bytes)?;
         let mut writer = store.begin(id, image.conf(), image.sections())?;
         image.write(&mut |section, block| writer.block(section, block))?;
         writer.finish()?;

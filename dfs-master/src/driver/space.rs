@@ -10,7 +10,7 @@ use super::{Driver, clock};
 impl Driver {
     pub(crate) fn measure_disk(self: &Arc<Driver>) {
         let Ok(space) = self.disk.space() else { return };
-        let segment = crate::log_config().segment_bytes;
+        let segment = crate::config::log_config().segment_bytes;
         let mut inner = self.lock();
         // The filesystem's own metadata takes some of the free space.
         inner.sync.note_space(space.free >= segment + segment / 8);

@@ -167,7 +167,7 @@ pub(crate) fn recover(
         log::warn!("--metadata-sync interval has no effect: a group of masters always syncs its log");
     }
     let identity = *log.identity();
-    let log = log.into_writer(crate::log_config())?;
+    let log = log.into_writer(crate::config::log_config())?;
     startup.stage(&format!("replaying {} log records", state.entries.len()));
     let config =
         CoreConfig { beyond_loopback, ..config(run, &identity, member.unwrap_or_else(Member::first), port)? };

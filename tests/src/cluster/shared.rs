@@ -3,6 +3,7 @@
 //! A test holds a shared lock on the cluster's directory. The first test starts the cluster, and the last one removes it.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -53,7 +54,8 @@ impl Cluster {
         fs::create_dir(dir.join("mnt").join(&name)).expect("a directory for the test");
         let client = cluster.mount_process("mnt", &cluster.master_addrs());
         // The watchdog kills this process, and so ends a test that hangs.
-        fs::write(cluster.local("mount.pid"), client.pid().to_string()).expect("a PID file");
+        let mut pid_file = File::create(cluster.local("mount.pid")).expect("a PID file");
+        write!(pid_file, "{}", client.pid()).expect("room for a PID");
         cluster.share.as_mut().expect("a share").client = Some(client);
         cluster
     }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dfs_auth::CredentialFile;
-use dfs_manage::retry;
-use dfs_proto::conn::{Conn, DialError, Hello, Keyring, MasterList, Masters, Role};
+use dfs_manage::leader::Dialer;
+use dfs_proto::conn::{Conn, CredentialStore, DialError, Hello, Keyring, MasterList, Role};
 use dfs_proto::request::Request;
 use tokio::runtime::{Builder, Runtime};
 
@@ -44,11 +44,11 @@ impl Watch<'_> {
             return None;
         }
         let mut hello = Hello::new(Role::Tool, "test", None);
-        if let Some(credential) = CredentialFile::new(self.cluster.admin_credential()).load().ok()? {
+        if let Some(credential) = CredentialFile::new(&self.cluster.admin_credential()).load().ok()? {
             hello = hello.with_keyring(&Keyring::fixed(credential).ok()?);
         }
-        let masters = Masters::new(MasterList::parse(&self.cluster.master_addrs()).ok()?);
-        let dialled = self.runtime.block_on(masters.connect(&retry::dial(hello)));
+        let dialer = Dialer::new(MasterList::parse(&self.cluster.master_addrs()).ok()?);
+        let dialled = self.runtime.block_on(dialer.connect(hello));
         self.is_refused = matches!(dialled, Err(DialError::Connect(_) | DialError::Lookup(_)));
         dialled.ok().map(|(conn, _)| conn)
     }

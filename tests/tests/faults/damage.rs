@@ -3,7 +3,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
-use std::fmt::Debug;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dfs_tests::admin::{Family, documented, get, keys_of, parse, send};
 use dfs_tests::cluster::{Cluster, sh};

@@ -83,8 +83,9 @@ impl Core {
             return;
         }
         let chunk = self.state.ns.chunk_at(ino, index).ok().flatten();
-        let is_unavailable =
-            |chunk| self.state.chunks.get(chunk).is_some_and(|meta| self.replicas().is_unavailable(chunk, &meta));
+        let is_unavailable = |chunk| {
+            self.state.chunks.get(chunk).is_some_and(|meta| self.replicas().is_unavailable(chunk, &meta))
+        };
         if status == Status::NoServers || chunk.is_some_and(is_unavailable) {
             self.fs.stuck_files.insert(ino);
         }

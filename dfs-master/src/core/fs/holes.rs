@@ -51,7 +51,8 @@ impl Core {
         let mut by_primary: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for hole in chunks.iter().filter(|_| alone) {
             if let Some(meta) = droppable(&self.fs_context(), *ino, hole)
-                && let Some(primary) = self.replication.begin_finalize(context!(self), hole.chunk, &meta, FinalizeReason::Hole)
+                && let Some(primary) =
+                    self.replication.begin_finalize(context!(self), hole.chunk, &meta, FinalizeReason::Hole)
             {
                 by_primary.entry(primary).or_default().push(hole.chunk);
             }

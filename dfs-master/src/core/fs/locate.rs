@@ -350,7 +350,7 @@ impl Core {
             return Err(Status::Recovering);
         }
         self.fs.check_unfrozen(&self.state.ns, meta.ino)?;
-        self.replication.note_writer(chunk, session);
+        self.replication.finalizer_mut().note_writer(chunk, session);
         let mut members = self.serving(chunk, &meta);
         if !meta.is_active() || members.len() < meta.layout.replicas().len() {
             self.recover_on_demand(chunk, &meta);

@@ -339,8 +339,8 @@ impl Core {
         }
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.abort_truncation(ino) };
         let delay = meta.layout.replicas().primary().zip(self.fs.truncations.delayed_since(ino, size_epoch));
-        let is_stuck =
-            delay.is_some_and(|(primary, since)| self.replicas().is_stuck(boundary.chunk, &meta, primary, since));
+        let is_stuck = delay
+            .is_some_and(|(primary, since)| self.replicas().is_stuck(boundary.chunk, &meta, primary, since));
         match result {
             Ok(Done {}) => self.finish_truncation(ino, size_epoch),
             // The chunk was never written. A recovery revokes the old capabilities, so that no late write of an older

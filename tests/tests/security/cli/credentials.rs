@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use dfs_proto::security::{Fingerprint, Token, TokenSecret};
 use dfs_tests::cluster::{Cluster, refusal, sh};

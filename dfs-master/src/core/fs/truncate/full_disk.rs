@@ -102,7 +102,8 @@ impl Core {
         for (ino, size_epoch, chunk) in self.fs.truncations.overdue(&self.state, now) {
             let Some(meta) = self.state.chunks.get(chunk) else { continue };
             let members = meta.layout.replicas();
-            let is_unusable = |server| self.cluster.is_full(server) || !self.cluster.servers().is_up(server, now);
+            let is_unusable =
+                |server| self.cluster.is_full(server) || !self.cluster.servers().is_up(server, now);
             if members.iter().all(is_unusable) && members.iter().any(|server| self.cluster.is_full(server)) {
                 self.defer_zeroing(ino, size_epoch, Status::NoSpace);
             }

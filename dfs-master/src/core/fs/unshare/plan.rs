@@ -100,11 +100,9 @@ impl Core {
         if meta.is_coded() {
             return self.plan_rebuild(slot, job, meta);
         }
-        if self.replicas().is_lost(job.source, meta) {
-            return Err(Status::Io);
-        }
-        if meta.is_active() && self.state.comparison.is_disputed(job.source) {
-            // The clone would serve the disputed blocks.
+        // The clone would serve the disputed blocks.
+        let is_disputed = meta.is_active() && self.state.comparison.is_disputed(job.source);
+        if is_disputed || self.replicas().is_lost(job.source, meta) {
             return Err(Status::Io);
         }
         if meta.open {
@@ -115,10 +113,10 @@ impl Core {
             return Ok(Plan::Wait);
         };
         // A server that has lost its broken replica can take a new one.
-        job.faults
-            .retain(|server, fault| *fault != Fault::Broken || meta.layout.replicas().contains(*server));
-        let retries_soon =
-            job.retry_full_holders(&holders, |server, bytes| self.replicas().fits(server, bytes), self.now.mono);
+        let replicas = meta.layout.replicas();
+        job.faults.retain(|server, fault| *fault != Fault::Broken || replicas.contains(*server));
+        let fits = |server, bytes| self.replicas().fits(server, bytes);
+        let retries_soon = job.retry_full_holders(&holders, fits, self.now.mono);
         let untried = select(&holders, |server| !job.faults.contains_key(&server));
         let roomy = select(&untried, |server| self.replicas().fits(server, job.bytes));
         let full = select(&holders, |server| {
