@@ -6,7 +6,7 @@
 # shellcheck disable=SC1091,SC2154
 . "$(dirname "$0")/lib.sh"
 need_packages git curl
-unset DFS_BIN
+unset DFS_BIN DFS_TEST_SMALL_SEGMENTS
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-install.XXXXXX")
 state=$work/quickstart
 PATH=$work/installed/bin:$work/clone/target/quick:$PATH
@@ -38,7 +38,7 @@ grep -qi '<html' page.html || die "the status page URL does not open the page"
 dfs dev down --dir "$state/cluster"
 [ ! -e clone/target/quick/dfs-gateway ] || die "the quickstart built the gateway"
 if PATH=$work/clone/target/quick dfs dev up --dir "$state/cluster" --gateway 2>output; then die "a gateway started without its program"; fi
-grep -q 'cargo build --profile quick .*-p dfs-gateway' output || die "no advice on building the gateway: $(cat output)"
+grep -q 'scripts/quickstart.sh --gateway' output || die "no advice on building the gateway: $(cat output)"
 [ "${1:-}" != quickstart ] || exit 0
 
 say "cargo install"

@@ -122,25 +122,43 @@ short_build() {
   test_cargo test --profile dev --no-run --locked --workspace --exclude dfs-thumbnail --lib "${targets[@]}" \
     --message-format json-render-diagnostics >"$said/built.json"
 }
+# Tests have their own timeouts. --foreground lets an interrupt reach them.
+backstop=(timeout --foreground --verbose --kill-after 10 960)
 unit_tests() {
-  local dir program code=0
+  local list dir program code=0
+  list=$(programs '(.manifest_path | endswith("/tests/Cargo.toml") | not) or .target.kind[0] == "lib"')
+  [[ $list == */core_flows-* && $list == */dfs_client-* ]] || die "the build lacks the core crates' tests"
   while IFS=$'\t' read -r dir program; do
     echo "${program##*/}"
     # One needs promtool, and the other takes minutes.
-    env -C "$dir" "$program" --quiet --skip admin::exposition:: --skip synced_state_survives_a_crash_at_every_operation </dev/null || code=1
-  done < <(programs '(.manifest_path | endswith("/tests/Cargo.toml") | not) or .target.kind[0] == "lib"')
+    env -C "$dir" "${backstop[@]}" "$program" --quiet --skip admin::exposition:: --skip synced_state_survives_a_crash_at_every_operation </dev/null || code=1
+  done <<<"$list"
   return $code
 }
-cluster_tests() {
-  local name names dir program code=0
-  for name in $(short_list | cut -d ' ' -f 1 | uniq); do
-    mapfile -t names < <(short_list | sed -n "s/^$name //p")
-    IFS=$'\t' read -r dir program < <(programs ".target.name == \"$name\"")
-    [ "$("$program" --list --exact "${names[@]}" | grep -c ': test$')" = ${#names[@]} ] || die "tests/short.txt names a test that $name lacks"
-    env -C "$dir" "$program" --test-threads 4 --exact "${names[@]}" || code=1
-  done
-  return $code
+# cluster_test PROGRAM NAME: in a process of its own, because starting a program flushes the files that other threads have open on mounts.
+cluster_test() {
+  local log=$said/$1.$2 began=$SECONDS dir program
+  IFS=$'\t' read -r dir program < <(programs ".target.name == \"$1\"")
+  # A name that matches no test passes none.
+  if env -C "$dir" "${backstop[@]}" "$program" --exact "$2" </dev/null >"$log" 2>&1 && grep -q '^test result: ok. 1 passed' "$log"; then
+    touch "$log.passed"
+    echo "ok $2 ($((SECONDS - began)) s)"
+  else
+    cat "$log"
+    echo "FAILED $2"
+  fi
 }
+cluster_tests() (
+  local program name
+  # Tests with the same ID share clusters.
+  export NEXTEST_RUN_ID=$$
+  while read -r program name; do
+    while [ "$(jobs -rp | wc -l)" -ge 4 ]; do wait -n; done
+    cluster_test "$program" "$name" &
+  done < <(short_list)
+  wait
+  [ "$(find "$said" -name '*.passed' | wc -l)" = "$(short_list | wc -l)" ]
+)
 
 short_tests() {
   beside unit-tests unit_tests
@@ -159,6 +177,7 @@ rest_tests() {
   short=$(short_list | awk '{ printf " | binary(=%s) & test(=%s)", $1, $2 }')
   short="not package(/$outer_crates/) | package(dfs-tests) & kind(lib) & not test(/^admin::exposition::/)$short"
   stage timed-tests rust_tests timed
+  stage fault-matrix rust_tests matrix
   beside examples-in-docs examples
   beside posix-and-databases mounted
   stage tests rust_tests default --filterset "not ($short)"
@@ -189,7 +208,7 @@ system_tests() {
 }
 
 if [ $# = 0 ]; then
-  need_packages fuse3 acl attr git jq procps util-linux e2fsprogs iproute2 python3
+  need_packages fuse3 acl attr git jq procps util-linux e2fsprogs iproute2 python3 sqlite3
   say "building dfs and its tests"
   short_build
   build_for_tests "${daemons[@]}" --bin simulate

@@ -45,7 +45,11 @@ fn build_command(own: &Path) -> Option<String> {
     let checkout = target.parent().filter(|dir| dir.join(GATEWAY).is_dir())?;
     let profile = match profile {
         "debug" => "dev",
-        "quick" | "release" => profile,
+        "release" => profile,
+        // Only the script reuses what it has compiled.
+        "quick" => {
+            return Some(format!("build it with `{}/scripts/quickstart.sh --gateway`", shell_word(checkout)));
+        }
         _ => return None,
     };
     Some(format!(
