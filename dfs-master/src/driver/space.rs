@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dfs_disk::Disk;
 use dfs_master::core::io::{DiskSpace, Input};
+use dfs_master::wal::LogConfig;
 
 use super::{Driver, clock};
 
@@ -17,7 +18,9 @@ impl Driver {
         self.start_spare(&mut inner, clock::mono());
         // A spare that is being written arrives long before the segment is used up.
         let coming = if inner.sync.is_writing_spare() { segment } else { 0 };
-        let disk = DiskSpace { free: space.free, total: space.total, reserve: inner.log.reserve() + coming };
+        // The core's thresholds are fractions of a default segment.
+        let reserve = (inner.log.reserve() + coming) * (LogConfig::default().segment_bytes / segment);
+        let disk = DiskSpace { free: space.free, total: space.total, reserve };
         inner.inputs.push_back(Input::Disk(disk));
         self.drive(&mut inner);
     }
