@@ -208,7 +208,7 @@ system_tests() {
 }
 
 if [ $# = 0 ]; then
-  need_packages fuse3 acl attr git jq procps util-linux e2fsprogs iproute2 python3 sqlite3
+  need_packages fuse3 acl attr git jq procps util-linux e2fsprogs iproute2 python3
   say "building dfs and its tests"
   short_build
   build_for_tests "${daemons[@]}" --bin simulate
