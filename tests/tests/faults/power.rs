@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
-
 use dfs_tests::cluster::binaries;
 use dfs_tests::real::power::{Options, Report, Spread, run};
 use dfs_tests::real::volume::FsKind;
