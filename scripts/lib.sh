@@ -110,12 +110,13 @@ build_programs() {
   find "$root/target/debug" -maxdepth 1 -type f -executable -exec ln -f -t "$bin" {} +
 }
 
-# build_for_tests [CARGO ARGUMENT...]: the programs that tests run, by default all. Sets $bin.
-build_for_tests() {
+# build_test_programs CARGO ARGUMENT...: builds programs, and tells the tests to use them. Sets $bin.
+build_test_programs() {
   say "building dfs for the tests"
-  build_programs --quiet "${@:---bins}"
+  build_programs --quiet "$@"
   export DFS_BIN=$bin DFS_TEST_SMALL_SEGMENTS=1
 }
+build_for_tests() { build_test_programs --bins; }
 
 # start_cluster [dfs dev up arguments...]: sets $work, $mnt and $master; goes down with the script.
 # The state is on a disk (TMPDIR, else /var/tmp): the chunk store wants real fdatasync and fallocate.

@@ -211,7 +211,7 @@ if [ $# = 0 ]; then
   need_packages fuse3 acl attr git jq procps util-linux e2fsprogs iproute2 python3
   say "building dfs and its tests"
   short_build
-  build_for_tests "${daemons[@]}" --bin simulate
+  build_test_programs "${daemons[@]}" --bin simulate
   took build
 else
   # Installations mostly wait for the network, so they and the checks that need no build run beside it.
