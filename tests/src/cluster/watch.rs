@@ -6,7 +6,7 @@ use dfs_auth::CredentialFile;
 use dfs_manage::leader::Dialer;
 use dfs_proto::conn::{Conn, CredentialStore, DialError, Hello, Keyring, MasterList, Role};
 use dfs_proto::request::Request;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::Cluster;
 
@@ -16,7 +16,8 @@ const REPLY_LIMIT: Duration = Duration::from_secs(2);
 /// The connection of one wait.
 pub(super) struct Watch<'a> {
     cluster: &'a Cluster,
-    runtime: Runtime,
+    /// `None` in an async test, whose thread cannot run a second runtime.
+    runtime: Option<Runtime>,
     conn: Option<Conn>,
     /// Set if the masters are down, or need a credential that only `dfs` finds.
     is_refused: bool,
@@ -24,14 +25,15 @@ pub(super) struct Watch<'a> {
 
 impl Watch<'_> {
     pub(super) fn new(cluster: &Cluster) -> Watch<'_> {
-        let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let build = || Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = Handle::try_current().is_err().then(build);
         Watch { cluster, runtime, conn: None, is_refused: false }
     }
 
     /// Returns `None` after any failure. The caller then runs `dfs`, which waits for a leader and explains its errors.
     pub(super) fn call<R: Request>(&mut self, request: &R) -> Option<R::Reply> {
         let conn = self.conn.take().or_else(|| self.dial())?;
-        let reply = self.runtime.block_on(conn.call(request, REPLY_LIMIT));
+        let reply = self.runtime.as_ref()?.block_on(conn.call(request, REPLY_LIMIT));
         match reply {
             Ok(_) => self.conn = Some(conn),
             Err(_) => conn.close(),
@@ -48,7 +50,7 @@ impl Watch<'_> {
             hello = hello.with_keyring(&Keyring::fixed(credential).ok()?);
         }
         let dialer = Dialer::new(MasterList::parse(&self.cluster.master_addrs()).ok()?);
-        let dialled = self.runtime.block_on(dialer.connect(hello));
+        let dialled = self.runtime.as_ref()?.block_on(dialer.connect(hello));
         self.is_refused = matches!(dialled, Err(DialError::Connect(_) | DialError::Lookup(_)));
         dialled.ok().map(|(conn, _)| conn)
     }

@@ -56,6 +56,15 @@ fn seeds_violate_no_guarantee() {
         "an oracle was idle: {judged:?}"
     );
     assert!(judged.degraded_changes > 0, "no seed changed a file during a lasting fault");
+    // Few runs interrupt a tree at the right moment.
+    for seed in SEEDS + 1..300 {
+        if reached.resolved_sizes > 0 && reached.lost_suffixes > 0 {
+            break;
+        }
+        let outcome = sim::run(seed, &Options { trees: true, ..Options::default() });
+        assert!(outcome.violations.is_empty(), "--seed {seed} --trees\n{:#?}", outcome.violations);
+        reached += outcome.reached;
+    }
     let Reached { batches, recalls, resolved_sizes, trees, lost_suffixes, .. } = reached;
     assert!(
         ![batches, recalls, resolved_sizes, trees, lost_suffixes].contains(&0),
