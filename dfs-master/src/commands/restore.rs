@@ -288,8 +288,11 @@ fn is_of_group<D: dfs_disk::Disk>(log: &wal::Recovered<D>) -> bool {
 }
 
 fn recovered(found: &Found) -> anyhow::Result<wal::Recovered<ReadOnly<RealDisk>>> {
-    let disk = RealDisk::new(&found.dir)?;
-    Ok(wal::recover_as(&ReadOnly(disk), found.identity(), Options::default())?)
+    let disk = ReadOnly(RealDisk::new(&found.dir)?);
+    Ok(match found.server {
+        Some(_) => wal::files::recover_mirror(&disk, found.identity())?,
+        None => wal::recover_as(&disk, found.identity(), Options::default())?,
+    })
 }
 
 /// Verifies a copy, and returns its last record and security state.

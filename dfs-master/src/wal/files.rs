@@ -15,6 +15,7 @@ use dfs_proto::ids::LogIndex;
 use super::checkpoint::{CheckpointError, CheckpointStore};
 use super::entry::RecordNum;
 use super::identity::Identity;
+use super::recover::{Damage, Options, RecoverError, Recovered, recover_as};
 use super::sync::SegmentOffset;
 use super::{DIR, checkpoint, segment};
 
@@ -139,6 +140,45 @@ pub fn restore_files<F: Disk, T: Disk>(from: &F, to: &T, identity: &Identity) ->
     }
     to.sync_dir(DIR).map_err(io(DIR))?;
     to.sync_dir(checkpoint::DIR).map_err(io(checkpoint::DIR))
+}
+
+/// Recovers the log in a mirror's files, and drops the piece that the mirror was writing when its disk stopped.
+///
+/// A piece has records that the master synced at different times. If a power cut loses one of its sectors, the later records prove
+/// the lost ones durable, which [`recover_as`] takes for corruption.
+///
+/// # Errors
+/// As [`recover_as`].
+pub fn recover_mirror<D: Disk>(disk: &D, identity: Identity) -> Result<Recovered<D>, RecoverError> {
+    match recover_as(disk, identity, Options::default()) {
+        Err(RecoverError::Damage(damage)) if is_torn_piece(disk, &damage).unwrap_or(false) => {
+            recover_as(disk, identity, Options { accept_loss: Some(damage.last) })
+        }
+        recovered => recovered,
+    }
+}
+
+/// Returns whether the damage is near the end of the log, and a sector from there on was never written.
+fn is_torn_piece<D: Disk>(disk: &D, damage: &Damage) -> io::Result<bool> {
+    const SECTOR: u64 = 512;
+    if segment::list(disk)?.last().is_none_or(|last| segment::path(*last) != damage.segment) {
+        return Ok(false);
+    }
+    let file = disk.open(&damage.segment, Open::Existing)?;
+    let len = file.len()?;
+    // The damaged record may begin in the previous piece.
+    if len.saturating_sub(damage.offset) > 2 * u64::from(LOG_READ_MAX) {
+        return Ok(false);
+    }
+    let mut at = damage.offset;
+    while at < len {
+        let end = (at + 1).next_multiple_of(SECTOR);
+        if end <= len && bytes_at(&file, at, end - at)?.iter().all(|byte| *byte == 0) {
+            return Ok(true);
+        }
+        at = end;
+    }
+    Ok(false)
 }
 
 fn copy_file<F: Disk, T: Disk>(from: &F, to: &T, path: &str) -> io::Result<()> {

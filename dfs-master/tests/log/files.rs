@@ -5,13 +5,14 @@ use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
 use dfs_master::wal::files::{self, Part, ReadError};
 use dfs_master::wal::{
-    CheckpointStore, EntryId, Options, RecordNum, SegmentOffset, init, prepare, recover, recover_as,
+    CheckpointStore, EntryId, LogConfig, Options, RecordNum, SegmentOffset, init, prepare, recover,
+    recover_as, segment,
 };
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::LogFile;
 use dfs_proto::ids::{LogIndex, Term};
 
-use crate::support::{CONFIG, entries, fresh, identity, open_writer, replayed};
+use crate::support::{CONFIG, entries, fresh, hard_state, identity, open_writer, replayed};
 
 const ALL: u32 = 1 << 20;
 
@@ -77,6 +78,34 @@ fn only_durable_data_is_served() {
         recover_as(&copied, identity(), Options::default()).unwrap().last().entry.index,
         LogIndex(120)
     );
+}
+
+#[test]
+fn mirror_ends_before_a_lost_sector_but_not_before_other_damage() {
+    use dfs_disk::DiskFile;
+    let disk = SimDisk::new(4, 64 << 20);
+    let config = LogConfig::with_segments_of(1 << 20);
+    init(&disk, &identity(), config).unwrap();
+    let mut writer = recover(&disk, Options::default()).unwrap().into_writer(config).unwrap();
+    writer.append(&[hard_state(1)]).unwrap();
+    for index in 1..=100 {
+        writer.append(&entries(index..=index, 1)).unwrap();
+        writer.sync().unwrap();
+    }
+    let (firsts, end) = writer.durable_files();
+    let damaged = |byte| {
+        let copied = copy(&disk, &firsts, end, LogIndex(0));
+        let file = copied.open(&segment::path(end.segment), dfs_disk::Open::Existing).unwrap();
+        let middle = file.len().unwrap() / 1024 * 512;
+        file.write_at(&[std::io::IoSlice::new(&[byte; 512])], middle).unwrap();
+        assert!(recover_as(&copied, identity(), Options::default()).is_err());
+        copied
+    };
+    let torn = damaged(0);
+    let kept = replayed(&files::recover_mirror(&torn, identity()).unwrap());
+    assert!((20..80).contains(&kept.len()), "{kept:?}");
+    assert_eq!(replayed(&recover_as(&torn, identity(), Options::default()).unwrap()), kept);
+    assert!(files::recover_mirror(&damaged(0xff), identity()).is_err());
 }
 
 #[test]

@@ -174,7 +174,7 @@ impl Copy {
         let (generation, chunk_size, goal, created) =
             (facts.made_in, facts.chunk_size, facts.goal, facts.created);
         let identity = Identity { cluster, generation, chunk_size, goal, created };
-        Ok(wal::recover_as(&disk, identity, wal::Options::default())?)
+        Ok(wal::files::recover_mirror(&disk, identity)?)
     }
 
     /// Returns the state at `index`. A member's log may continue with records that are not committed.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -207,6 +207,46 @@ fn lost_master_is_recovered_exactly_from_log_mirrors() {
     start(&cluster, &["master", "cs1", "cs2", "cs3", "mount"]);
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());
     assert_eq!(tree(&cluster), after);
+}
+
+#[test]
+fn mirror_that_a_power_cut_tore_restores_the_records_before_the_tear() {
+    let cluster = Cluster::up(&[]);
+    populate(&cluster, 0);
+    let before = tree(&cluster);
+    wait_for_complete_mirrors(&cluster);
+    let segment = |server: &str| {
+        let log = cluster.local("cluster").join(server).join("disk/master-copy/a/log");
+        fs::read_dir(log).unwrap().map(|entry| entry.unwrap().path()).max().unwrap()
+    };
+    let end = fs::metadata(segment("cs1")).unwrap().len();
+    // Each sync lets a later record prove the earlier ones durable.
+    sh(&cluster.mount(), "for n in $(seq 30); do mkdir later$n; sync later$n; done");
+    wait_for_complete_mirrors(&cluster);
+    kill(&cluster, &["master", "mount", "cs1", "cs2", "cs3"]);
+    fs::remove_dir_all(cluster.master_dir()).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(segment("cs1")).unwrap();
+    file.write_all_at(&[0; 512], end).unwrap();
+
+    let to = cluster.master_dir().display().to_string();
+    let recovered = recover(&cluster, &["cs1"], &["--to", &to]);
+    assert!(recovered.status.success(), "{recovered:?}");
+    start(&cluster, &["master"]);
+    let dir = cluster.local("cluster").display().to_string();
+    let spawn =
+        |server| Command::new(binaries().join("dfs")).args(["dev", "start", "--dir", &dir, server]).spawn();
+    let waiting = SERVERS.map(|server| spawn(server).unwrap());
+    // Servers that have recorded a later index cause a hold.
+    cluster.wait_for("three servers", |status| {
+        if status["hold"].is_string() {
+            let last = cluster.json(&["recover"])["last_index"].to_string();
+            _ = cluster.dfs(&["recover", "--accept-metadata-loss", &last]);
+        }
+        status["servers_up"] == 3 && status["hold"].is_null()
+    });
+    waiting.into_iter().for_each(|mut child| assert!(child.wait().unwrap().success()));
+    start(&cluster, &["mount"]);
+    assert_eq!(tree(&cluster), before);
 }
 
 #[test]

@@ -39,6 +39,10 @@ pub(super) fn write(dir: &Path, source: &Found, authority: Option<&Authority>) -
         std::fs::remove_dir_all(dir.join(MasterFiles::DIR))?;
     }
     files::restore_files(&ReadOnly(RealDisk::new(&source.dir)?), &disk, &identity)?;
+    if source.server.is_some() {
+        // This removes a torn piece from the new directory.
+        files::recover_mirror(&disk, identity).context(UNVERIFIED)?;
+    }
     let recover = || wal::recover_as(&ReadOnly(disk.clone()), identity, Options::default());
     verify(recover()?, source.last().unwrap_or_default().index).context(UNVERIFIED)?;
     let is_detached = force_new::detach(&disk, read_from(recover()?, &Startup::silent())?)?;
