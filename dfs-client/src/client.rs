@@ -111,6 +111,12 @@ impl<N: Net> Client<N> {
         }
     }
 
+    /// Lets the client use this much memory to cache directories of over 20,000 entries, at about 400 bytes each. Without it,
+    /// most lookups and removals there need a request.
+    pub fn cache_large_directories(&self, bytes: u64) {
+        self.shared.dirs.limit_large(bytes);
+    }
+
     /// Leaves the pacing of reads to a caller that keeps many in flight over a slow or distant link. The client then reads nothing
     /// ahead, holds no read back, and asks other servers only after a quarter of [`Config::chunk_deadline`].
     pub fn read_in_bulk(&self) {

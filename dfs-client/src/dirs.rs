@@ -6,6 +6,7 @@
 //! Owns that state, and sends no requests. May use `lease` and the folders below it. Its lock is taken after an inode's state
 //! and before the leases.
 
+mod attr_changes;
 mod changes;
 mod clock;
 mod grants;
@@ -22,15 +23,15 @@ use dfs_proto::units::Micros;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-pub(crate) use self::changes::{NewEntry, QueuedSize, is_plain_name};
-pub(crate) use self::grants::Readiness;
+pub(crate) use self::changes::{NewEntry, Purpose, QueuedSize, is_plain_name};
+pub(crate) use self::grants::{Readiness, Target};
 pub(crate) use self::queue::{Entry, Ticket, Verdict};
 pub(crate) use self::reads::LeasedFile;
 
 use self::clock::WallClock;
 use self::grants::Grants;
 use self::queue::Queue;
-use self::tables::Tables;
+use self::tables::{NAME_BYTES, Tables};
 use crate::config::Queueing;
 use crate::env::Env;
 use crate::lease::Leases;
@@ -90,13 +91,18 @@ impl<N: Net> Dirs<N> {
         self.mode.set(mode).is_ok()
     }
 
+    /// Sets the memory for the tables of large directories.
+    pub(crate) fn limit_large(&self, bytes: u64) {
+        self.state.lock().tables.large_max = usize::try_from(bytes / NAME_BYTES).unwrap_or(usize::MAX / 2);
+    }
+
     pub(crate) fn queueing(&self) -> Queueing {
         self.mode.get().copied().unwrap_or(Queueing::Off)
     }
 
-    /// Returns whether requests for this directory should ask for its lease.
-    pub(crate) fn may_lease(&self, dir: Ino) -> bool {
-        self.mode.get().is_some() && !dir.is_in_snapshot() && self.session.facts().features.directory_leases
+    /// Returns whether lookups and listings should ask for a lease.
+    pub(crate) fn may_lease(&self) -> bool {
+        self.mode.get().is_some() && self.session.facts().features.directory_leases
     }
 
     /// Locks the state, unless the client uses no directory leases.

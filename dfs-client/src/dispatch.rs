@@ -97,7 +97,11 @@ impl<N: Net> Shared<N> {
             },
             Op::LocationsChanged => match frame.decode::<QuotaNotice>() {
                 Ok(notice) => {
-                    self.chunks.relocated(&notice.chunks);
+                    if !notice.chunks.is_empty() {
+                        self.chunks.relocated(&notice.chunks);
+                    }
+                    self.files.recall_staged(&notice.staged);
+                    notice.offers.iter().for_each(|ino| self.files.offered(*ino));
                     self.io.quotas_changed(link, notice);
                 }
                 Err(error) => log::warn!("invalid message from the master: {error}"),

@@ -9,6 +9,7 @@ mod handover;
 mod idle;
 mod leased;
 mod loose;
+mod offers;
 mod open;
 mod recall;
 mod release;
@@ -17,14 +18,14 @@ mod resume;
 mod setattr;
 mod staged;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 
 pub(crate) use self::open::{Installed, OpenMode, OpenTurn, Opening, Truncate};
-pub(crate) use self::staged::{Purpose, Staged};
+pub(crate) use self::staged::Staged;
 
 use self::deferred_close::DeferredCloses;
 use self::grant_returns::Returns;
@@ -56,6 +57,8 @@ pub(crate) struct Files<N: Net> {
 
     releases: Releases,
     returns: Mutex<Returns>,
+    /// The files whose offered grants are being requested.
+    offers: Mutex<BTreeSet<Ino>>,
     /// The idle list: inodes that keep their grant without an open handle, oldest first.
     idle: Mutex<BTreeMap<u64, Arc<Inode>>>,
     deferred: Mutex<DeferredCloses>,
@@ -87,6 +90,7 @@ impl<N: Net> Files<N> {
             locks: Arc::clone(locks),
             io: Arc::clone(io),
             releases: Releases::default(),
+            offers: Mutex::default(),
             returns: Mutex::default(),
             idle: Mutex::default(),
             deferred: Mutex::default(),

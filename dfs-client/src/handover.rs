@@ -133,6 +133,9 @@ pub(crate) struct SavedHandle {
     pub(crate) error: Option<Status>,
     /// The owners that have locked through it, and the user who is charged for that.
     pub(crate) lockers: (Vec<u64>, Option<u32>),
+    /// The master may count it as a follower.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) follows: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -198,6 +201,7 @@ impl Handover {
             phase: if file.at_risk == AtRisk::default() { SavedPhase::Suspended } else { SavedPhase::Failed },
             error: unsynced.get(&file.ino).and_then(|SavedUnsynced(.., lost)| lost.then_some(Status::Io)),
             lockers: (Vec::new(), None),
+            follows: false,
         };
         Handover {
             session: SavedSession::Crashed(session, log),

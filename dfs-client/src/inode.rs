@@ -13,6 +13,7 @@ mod attrs;
 mod budget;
 mod crowd;
 mod errseq;
+mod follower;
 mod grant;
 mod handle;
 mod locations;

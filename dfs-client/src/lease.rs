@@ -80,9 +80,9 @@ impl<T> Default for Marks<T> {
     }
 }
 
-impl<T: Copy> Marks<T> {
+impl<T: Clone> Marks<T> {
     pub(crate) fn last(&self, ino: Ino) -> Option<T> {
-        self.young.get(&ino).or_else(|| self.old.get(&ino)).copied()
+        self.young.get(&ino).or_else(|| self.old.get(&ino)).cloned()
     }
 
     /// Inserts a value, and starts a new generation first if the current one has `most` entries.

@@ -11,9 +11,11 @@ mod master;
 mod retry;
 mod route;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dfs_proto::meta::Servers;
+use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -43,6 +45,8 @@ pub(crate) struct Rpc<N: Net> {
     /// Wakes the reads that wait for a server's window.
     window_changed: Notify,
     timed: Mutex<Timed>,
+    /// When the master last needed each user's supplementary groups.
+    grouped: Mutex<BTreeMap<u32, Micros>>,
 }
 
 impl<N: Net> Rpc<N> {
@@ -62,6 +66,7 @@ impl<N: Net> Rpc<N> {
             servers: Mutex::new(Directory::new(env.config.os_boot, env.config.hedging)),
             window_changed: Notify::new(),
             timed: Mutex::default(),
+            grouped: Mutex::default(),
         })
     }
 

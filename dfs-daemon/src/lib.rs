@@ -1,5 +1,5 @@
 //! Host integration for dfs's programs, independent of the cluster: options from a file or the command line
-//! ([`settings`]), the service manager ([`notify`], [`reload`]), logging ([`logging`]), memory pressure ([`memory`]),
+//! ([`settings`]), the service manager ([`notify`], [`reload`]), logging ([`logging`]), memory ([`memory`], [`memory_limit`]),
 //! the allocator ([`heap`]), descriptors that outlive a process ([`fd_store`]), and manual pages and completions for
 //! packages ([`pages`]).
 
@@ -10,6 +10,7 @@ pub mod fstab;
 pub mod heap;
 pub mod logging;
 pub mod memory;
+pub mod memory_limit;
 pub mod mount_status;
 pub mod mountinfo;
 pub mod notify;

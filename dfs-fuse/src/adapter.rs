@@ -49,7 +49,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use dfs_client::Client;
-use dfs_client::fs::common::{FlagCache, link_errno};
+use dfs_client::fs::common::link_errno;
 use dfs_client::net::tcp::TcpNet;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
@@ -105,7 +105,6 @@ pub(crate) struct Shared {
     pub(crate) control: control::Control,
     readdir_cache: ReaddirCache,
     appends: Arc<appends::Appends>,
-    flags: FlagCache,
     relays: relay::Relays,
     max_background: u16,
     busy_poll: bool,
@@ -158,7 +157,6 @@ impl Shared {
             control: control::Control::default(),
             readdir_cache: ReaddirCache::default(),
             appends: Arc::default(),
-            flags: FlagCache::default(),
             relays: relay::Relays::default(),
             max_background: options.max_background,
             busy_poll: options.busy_poll,

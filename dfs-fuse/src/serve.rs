@@ -36,6 +36,10 @@ use crate::supervise::{Channel, Message};
 use crate::{callbacks, exec, notify};
 use connect::Unreachable;
 use stop::{End, Signals};
+
+/// The entries of large directories may take this fraction of the memory, up to about 2.5 million entries.
+const LARGE_DIRS_PARTS: u64 = 8;
+const LARGE_DIRS_BYTES_MAX: u64 = 1 << 30;
 pub(crate) use takeover::{Held, Setup, check};
 
 /// The most runtime workers. They only wait for the network and copy data.
@@ -220,6 +224,9 @@ impl Base {
     /// Creates the adapter's state for a mount of the directory `root`.
     fn shared(&self, client: Client<TcpNet>, root: Ino, config: &Config) -> Arc<Shared> {
         client.lease_directories(config.options.queueing());
+        client.cache_large_directories(
+            (dfs_daemon::memory_limit::available() / LARGE_DIRS_PARTS).min(LARGE_DIRS_BYTES_MAX),
+        );
         if config.options.shared_wal {
             client.allow_shared_databases();
         }

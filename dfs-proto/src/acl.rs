@@ -1,5 +1,5 @@
 //! Linux's POSIX access control lists (acl(5)): their encoding in extended attributes, the effect of chmod, and
-//! inheritance. The master enforces them. A client checks whether an ACL is equivalent to a mode.
+//! inheritance. [`crate::permission`] evaluates them.
 //!
 //! Invariant: every [`Acl`] is valid by the kernel's rules. The type guarantees this, except for the range of the
 //! permission bits.
@@ -124,6 +124,12 @@ impl Acl {
     #[must_use]
     pub fn is_mode(&self) -> bool {
         self.users.is_empty() && self.groups.is_empty() && self.mask.is_none()
+    }
+
+    /// Returns the value under which an access ACL is stored, unless the mode alone expresses it.
+    #[must_use]
+    pub fn stored_value(&self) -> Option<Vec<u8>> {
+        (!self.is_mode()).then(|| self.to_value())
     }
 
     /// Applies a chmod. The group bits go to the mask if there is one.

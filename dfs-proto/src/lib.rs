@@ -48,4 +48,5 @@ pub mod values;
 pub mod wal_index;
 pub mod words;
 pub mod trace;
+pub mod permission;
 pub mod planted;

@@ -29,6 +29,7 @@ mod publish;
 mod keys;
 mod version;
 mod upload;
+mod xattr_summary;
 
 pub use attr::*;
 pub use dir_grant::*;
@@ -45,6 +46,7 @@ pub use session::*;
 pub use subjects::{Reach, Subjects};
 pub use upload::*;
 pub use version::*;
+pub use xattr_summary::{CAPABILITY, XattrSummary};
 
 // Release 0.2.0 had the operator's messages here.
 #[doc(hidden)]

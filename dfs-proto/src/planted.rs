@@ -49,6 +49,10 @@ mod active {
         GoneIsEmpty,
         /// A client may cache a file while an abandoned write can still take effect.
         CacheUnsettled,
+        /// A creation takes the room that a staged inode has reserved under a quota (N5).
+        ReservationsIgnored,
+        /// A writer answers a follower's read without flushing (R7).
+        FollowedWithoutFlush,
         /// A new leader grants a lock before all sessions have reclaimed theirs.
         LockTooSoon,
         /// A client does not reclaim its locks from a new leader.

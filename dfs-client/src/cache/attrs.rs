@@ -1,19 +1,23 @@
 //! Caches the attributes of directories that this client changed, and which inodes are *bare*: without extended
-//! attributes and without setuid or setgid bits.
+//! attributes and without setuid or setgid bits. For other inodes, it caches a summary of their extended attributes.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::{Ino, LogIndex};
-use dfs_proto::meta::{Attr, FileKind};
+use dfs_proto::meta::Attr;
 
 use crate::cache::Caches;
 use crate::lease::{Marks, Told, ToldAttr};
 use crate::net::Net;
+use crate::permission::{Summary, is_setid, no_xattrs};
 use crate::rpc::Reply;
 
 /// The most bare inodes in each of two generations, about 10 MiB in all. A listing of this many files needs no request
 /// for any of them.
 const BARE_MAX: usize = 128 << 10;
+
+/// The most summaries in each of two generations. Those of leased directories are in their tables instead.
+const SUMMARIES_MAX: usize = 2048;
 
 /// The most directories with cached attributes.
 const DIRS_MAX: usize = 16 << 10;
@@ -21,8 +25,15 @@ const DIRS_MAX: usize = 16 << 10;
 /// Returns whether the inode has nothing that a write could clear: no extended attribute and, for a file, no setuid or
 /// setgid bit.
 pub(crate) fn has_nothing_to_lose(attr: &Attr) -> bool {
-    const SETUID_SETGID: u16 = 0o6000;
-    !attr.xattrs && (attr.kind != FileKind::File || attr.mode & SETUID_SETGID == 0)
+    !attr.xattrs && !is_setid(attr)
+}
+
+/// What is known of an inode's privileges and extended attributes.
+#[derive(Clone, Debug)]
+pub(crate) struct KnownXattrs {
+    pub(crate) summary: Summary,
+    /// See [`is_setid`].
+    pub(crate) is_setid: bool,
 }
 
 /// The cached directory attributes, and the inodes for which [`has_nothing_to_lose`] holds. That is checked before
@@ -30,6 +41,7 @@ pub(crate) fn has_nothing_to_lose(attr: &Attr) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct AttrCache {
     bare: Marks<Told>,
+    summaries: Marks<(KnownXattrs, Told)>,
     /// The attributes of directories after a change by this client.
     dirs: BTreeMap<Ino, Dir>,
     /// Replies up to this index may predate an invalidation, and are not cached.
@@ -61,6 +73,7 @@ impl AttrCache {
 
     fn invalidate(&mut self, ino: Ino, seen: LogIndex) {
         self.bare.remove(ino);
+        self.summaries.remove(ino);
         self.dirs.remove(&ino);
         // The reply to an earlier change may still be in flight.
         self.floor = self.floor.max(seen);
@@ -97,9 +110,31 @@ impl<N: Net> Caches<N> {
             let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
             [attrs.bare.last(ino), dir.map(|dir| dir.told)]
         };
-        let leased =
-            || self.dirs.permissions(ino).filter(|attr| has_nothing_to_lose(attr)).map(|attr| attr.told);
+        let leased = || {
+            self.dirs
+                .permissions(ino)
+                .filter(|(attr, _)| has_nothing_to_lose(attr))
+                .map(|(attr, _)| attr.told)
+        };
         told.into_iter().flatten().find(|told| !self.trust(ino, *told).is_zero()).or_else(leased)
+    }
+
+    /// Returns an inode's extended attributes, while a lease covers them.
+    pub(crate) fn known_xattrs(&self, ino: Ino) -> Option<KnownXattrs> {
+        if self.bare_lease(ino).is_some() {
+            return Some(KnownXattrs { summary: no_xattrs(), is_setid: false });
+        }
+        let cached = self.attrs.lock().summaries.last(ino);
+        cached.filter(|(_, told)| !self.trust(ino, *told).is_zero()).map(|(known, _)| known).or_else(|| {
+            let (attr, summary) = self.dirs.permissions(ino)?;
+            Some(KnownXattrs { summary: summary?, is_setid: is_setid(&attr) })
+        })
+    }
+
+    /// Caches a summary that was requested after these attributes were read, for as long as their lease holds.
+    pub(crate) fn note_summary(&self, attr: &ToldAttr, summary: Summary) {
+        let known = KnownXattrs { summary, is_setid: is_setid(attr) };
+        self.attrs.lock().summaries.insert_within(SUMMARIES_MAX, attr.ino, (known, attr.told));
     }
 
     /// Saves the lease from [`Caches::bare_lease`] before a local change that leaves the inode bare.

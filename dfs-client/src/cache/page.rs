@@ -102,7 +102,7 @@ impl<N: Net> Caches<N> {
         cookie: u64,
         until: Until,
     ) -> Result<(Listing, Told, LogIndex)> {
-        if self.dirs.may_lease(dir)
+        if self.dirs.may_lease()
             && let Some(Reply { body, told, index, .. }) =
                 self.fetch_view(rpc, dir, (None, Caller::default()), cookie, until).await?
         {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, SizeEpoch};
-use dfs_proto::meta::{ChunkPlace, FailedPlace, Getattr, MAP_MAX, MapRead, MapWrite, ReadMap};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, Follow, Getattr, MAP_MAX, MapRead, MapWrite, ReadMap};
 use dfs_proto::units::ChunkIndex;
 
 use crate::chunk::ChunkOps;
@@ -185,7 +185,18 @@ impl<N: Net> ChunkOps<N> {
         count: u32,
         until: Until,
     ) -> Result<ReadMap, Refused> {
-        let request = MapRead { ino: inode.ino, first, count: count.min(MAP_MAX) };
+        self.fetch_map_for(inode, (first, count), None, until).await
+    }
+
+    /// Works like [`ChunkOps::fetch_map`], optionally for the read of a follower.
+    pub(crate) async fn fetch_map_for(
+        &self,
+        inode: &Inode,
+        (first, count): (ChunkIndex, u32),
+        follow: Option<Follow>,
+        until: Until,
+    ) -> Result<ReadMap, Refused> {
+        let request = MapRead { ino: inode.ino, first, count: count.min(MAP_MAX), follow };
         let map = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?.body;
         inode.lock().detect_truncation(&map);
         Ok(map)

@@ -5,10 +5,11 @@
 
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::meta::{
-    Attr, Change, Creds, FileKind, GrantTerms, Name, QUEUED_TARGET_MAX, QueuedChange, Removed, RenameMode,
-    Renamed, SetTime,
+    Attr, Change, Creds, FileKind, GrantTerms, Name, NewMode, QUEUED_TARGET_MAX, QueuedChange, QuotaClass,
+    Removed, RenameMode, Renamed, XattrSummary,
 };
 use dfs_proto::note::{FileNote, NotedGoals};
+use dfs_proto::permission::{Inherited, Protection};
 use dfs_proto::planted;
 use dfs_proto::protect::{RemoveName, SNAPSHOTS_DIR};
 use dfs_proto::units::{BLOCK_SIZE, NAME_MAX, Timespec};
@@ -17,13 +18,22 @@ use super::grants::Held;
 use super::queue::{Entry, Ticket, Verdict};
 use super::tables::{Node, Slot, Table};
 use super::{Dirs, State};
-use crate::config::{Caller, SetAttrs};
+use crate::config::Caller;
 use crate::lease::ToldAttr;
 use crate::net::Net;
-use crate::permission::{SEARCH, SPECIAL, WRITE, surely_permits};
+use crate::permission::{SEARCH, Summary, WRITE, surely_permits, user_of};
 
-const SETGID: u16 = 0o2000;
-const STICKY: u16 = 0o1000;
+/// What a staged inode can become.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Purpose {
+    /// See [`GrantTerms::class`].
+    pub(crate) class: (u32, u8),
+    /// `None` if the master reserves no room under quotas.
+    pub(crate) quotas: Option<QuotaClass>,
+    /// The owner and the group of the new inode.
+    pub(crate) owners: (u32, u32),
+    pub(crate) is_file: bool,
+}
 
 /// A file, directory or symlink to create.
 #[derive(Clone, Copy, Debug)]
@@ -31,8 +41,7 @@ pub(crate) struct NewEntry<'a> {
     pub(crate) parent: Ino,
     pub(crate) name: &'a [u8],
     pub(crate) kind: FileKind,
-    /// With the umask applied.
-    pub(crate) mode: u16,
+    pub(crate) mode: NewMode,
     pub(crate) target: Option<&'a [u8]>,
     pub(crate) caller: Caller,
 }
@@ -65,43 +74,26 @@ fn note_in(dir: Option<&FileNote>, name: &[u8]) -> Option<FileNote> {
     Some(FileNote { goals: NotedGoals { file: dir.goals.file, dir: dir.goals.file }, ..note })
 }
 
-/// Returns whether the master is certain to allow the change, and to change no other attribute but the ctime.
-fn surely_sets(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
-    let is_valid = |time: Option<SetTime>| !matches!(time, Some(SetTime::At(at)) if at.nsec >= 1_000_000_000);
-    let may_own = |id: Option<u32>, allowed: [u32; 2]| {
-        id.is_none_or(|id| id != u32::MAX && (caller.uid == 0 || allowed.contains(&id)))
-    };
-    (caller.uid == 0 || caller.uid == attr.uid)
-        && *set != SetAttrs::default()
-        && set.size.is_none()
-        && !attr.xattrs
-        && (attr.kind == FileKind::Dir || attr.mode & SPECIAL == 0)
-        && set.mode.is_none_or(|mode| mode & !0o777 == 0 && attr.kind != FileKind::Symlink)
-        && may_own(set.uid, [attr.uid; 2])
-        && may_own(set.gid, [attr.gid, caller.gid])
-        && is_valid(set.atime)
-        && is_valid(set.mtime)
+fn may_remove(dir: &Attr, victim: &Attr, by: Caller) -> bool {
+    !user_of(by).is_stopped_by_sticky(dir.into(), victim.into())
 }
 
 /// The time and the mapped caller of a change.
 #[derive(Clone, Copy)]
-struct Stamp {
-    at: Timespec,
-    by: Caller,
+pub(super) struct Stamp {
+    pub(super) at: Timespec,
+    pub(super) by: Caller,
 }
 
 impl State {
     /// Returns the node of an inode other than a directory, if the grant on its directory lets this client change it.
-    fn exclusive(&self, ino: Ino) -> Option<&Node> {
-        let node = self
-            .tables
-            .nodes
-            .get(&ino)
-            .filter(|node| node.attr.kind != FileKind::Dir && !node.attr.xattrs)?;
-        (node.exclusive_at >= self.grants.held.get(&node.dir)?.since).then_some(node)
+    pub(super) fn exclusive(&self, ino: Ino) -> Option<&Node> {
+        let node = self.tables.nodes.get(&ino).filter(|node| node.attr.kind != FileKind::Dir)?;
+        let is_changeable = !node.attr.xattrs || node.xattrs.as_ref().is_some_and(|it| !it.is_protected());
+        (is_changeable && node.exclusive_at >= self.grants.held.get(&node.dir)?.since).then_some(node)
     }
 
-    fn terms(&self, dir: Ino) -> Option<&GrantTerms> {
+    pub(super) fn terms(&self, dir: Ino) -> Option<&GrantTerms> {
         self.grants.held.get(&dir).map(|held| &held.terms)
     }
 
@@ -110,7 +102,7 @@ impl State {
     }
 
     /// Applies `change` to a granted directory's attributes. Its parent's copy is outdated from now on.
-    fn update_dir(&mut self, dir: Ino, change: impl FnOnce(&mut Attr)) {
+    pub(super) fn update_dir(&mut self, dir: Ino, change: impl FnOnce(&mut Attr)) {
         self.tables.nodes.remove(&dir);
         if let Some(attr) = self.tables.dirs.get_mut(&dir).and_then(|table| table.attr.as_mut()) {
             change(attr);
@@ -127,21 +119,26 @@ impl State {
 }
 
 impl<N: Net> Dirs<N> {
-    /// Returns the attributes of a directory in which changes may be queued.
-    pub(super) fn granted(&self, state: &mut State, dir: Ino) -> Option<Attr> {
+    /// Returns the attributes of a granted directory, if they and its extended attributes are known.
+    pub(super) fn granted(&self, state: &mut State, dir: Ino) -> Option<(Attr, Summary)> {
         state.grants.held.get(&dir)?;
-        let attr = state.tables.dirs.get(&dir)?.attr?;
-        self.lease(state, dir).map(|_| attr)
+        let known = state.tables.dirs.get(&dir)?.attr.zip(state.tables.summary(dir))?;
+        self.lease(state, dir).map(|_| known)
     }
 
-    /// Returns the attributes of a granted directory whose names the caller may change.
-    fn writable(&self, state: &mut State, dir: Ino, by: Caller) -> Option<Attr> {
-        // Extended attributes include ACLs and flags.
-        let attr = self.granted(state, dir).filter(|attr| !attr.xattrs && attr.mode & STICKY == 0)?;
-        (self.env.is_kernel_checked() || surely_permits(&attr, by, WRITE | SEARCH)).then_some(attr)
+    /// Works like [`Dirs::granted`], if no inode flag forbids changes.
+    pub(super) fn changeable(&self, state: &mut State, dir: Ino) -> Option<(Attr, Summary)> {
+        self.granted(state, dir).filter(|(_, xattrs)| !xattrs.is_protected())
     }
 
-    fn stamp(&self, state: &mut State, caller: Caller) -> Option<Stamp> {
+    /// Works like [`Dirs::granted`], if the caller may change the directory's names.
+    fn writable(&self, state: &mut State, dir: Ino, by: Caller) -> Option<(Attr, Summary)> {
+        self.changeable(state, dir).filter(|(attr, xattrs)| {
+            self.env.is_kernel_checked() || surely_permits(attr, Some(xattrs), by, WRITE | SEARCH)
+        })
+    }
+
+    pub(super) fn stamp(&self, state: &mut State, caller: Caller) -> Option<Stamp> {
         let now = self.env.now();
         let at = state
             .wall
@@ -168,12 +165,13 @@ impl<N: Net> Dirs<N> {
         for dir in &dirs {
             state.grants.held.entry(*dir).and_modify(|held| held.used = now);
         }
-        let groups = (changes_names && self.env.is_kernel_checked()).then(|| vec![Creds::KERNEL_CHECKED]);
+        let is_checked = changes_names || matches!(change, Change::Setattr { .. });
+        let groups = (is_checked && self.env.is_kernel_checked()).then(|| vec![Creds::KERNEL_CHECKED]);
         let change = QueuedChange { change, at, creds: Creds { uid: by.uid, gid: by.gid, groups } };
         Entry { change, dirs, inos, is_visible: true, queued: now, verdict: Some(Verdict::Written) }
     }
 
-    fn enqueue(
+    pub(super) fn enqueue(
         &self,
         state: &mut State,
         change: Change,
@@ -197,73 +195,90 @@ impl<N: Net> Dirs<N> {
         parent.or(state.tables.dirs.contains_key(&ino).then_some((ino, false)))
     }
 
-    /// Returns the class of the staged inode with which the entry could be created now.
-    pub(crate) fn class_for(&self, new: &NewEntry<'_>) -> Option<(u32, u8)> {
-        self.check_create(&mut self.state.lock(), new).map(|(_, terms)| terms.class)
+    /// Returns the purpose of the staged inode with which the entry could be created now.
+    pub(crate) fn purpose_of(&self, new: &NewEntry<'_>) -> Option<Purpose> {
+        self.check_create(&mut self.state.lock(), new).map(|(purpose, ..)| purpose)
     }
 
-    fn check_create(&self, state: &mut State, new: &NewEntry<'_>) -> Option<(Attr, GrantTerms)> {
-        let dir = self.writable(state, new.parent, self.env.mapped(new.caller))?;
-        let terms = state.terms(new.parent).filter(|terms| terms.may_grow)?;
+    /// Returns the purpose of a creation that may be queued, with the attributes of its directory.
+    fn check_create(&self, state: &mut State, new: &NewEntry<'_>) -> Option<(Purpose, Attr, Summary)> {
+        let by = self.env.mapped(new.caller);
+        let (dir, xattrs) = self.writable(state, new.parent, by)?;
+        let terms = state.terms(new.parent).filter(|terms| terms.has_space())?;
         let is_allowed = state.slot(new.parent, &Name::from(new.name))? == Slot::Absent
-            && new.mode & !0o777 == 0
+            && new.mode.unmasked() & !0o777 == 0
             && (new.kind != FileKind::Dir || terms.depth_left > 0)
             && new
                 .target
                 .is_none_or(|target| (1..=QUEUED_TARGET_MAX).contains(&target.len()) && !target.contains(&0));
-        is_allowed.then(|| (dir, terms.clone()))
+        let purpose = Purpose {
+            class: terms.class,
+            quotas: terms.quotas.map(|quotas| quotas.class),
+            owners: (by.uid, Protection::from(&dir).group_of_new(by.gid)),
+            is_file: new.kind == FileKind::File,
+        };
+        (is_allowed && (xattrs.default.is_none() || terms.quotas.is_some())).then_some((purpose, dir, xattrs))
     }
 
     /// Creates an entry under the number of an inode that was staged in `incarnation`. Returns its attributes and back-reference.
     pub(crate) fn create(
         &self,
         new: &NewEntry<'_>,
-        (ino, class, incarnation): (Ino, (u32, u8), u64),
+        (ino, staged_for, incarnation): (Ino, Purpose, u64),
     ) -> Option<(ToldAttr, Option<FileNote>)> {
         let state = &mut *self.state.lock();
-        let (dir, terms) = self.check_create(state, new)?;
-        let is_usable = terms.class == class && self.session.incarnation() == incarnation;
+        let (purpose, dir, of_dir) = self.check_create(state, new)?;
+        let is_usable = purpose == staged_for && self.session.incarnation() == incarnation;
         let stamp @ Stamp { at, by } = self.stamp(state, new.caller).filter(|_| is_usable)?;
-        let NewEntry { parent, kind, mode, .. } = *new;
+        let (NewEntry { parent, kind, .. }, terms) = (*new, state.terms(new.parent)?.clone());
         let (name, target, is_dir) =
             (Name::from(new.name), new.target.map(Name::from), kind == FileKind::Dir);
-        let inherits_group = dir.mode & SETGID != 0;
+        let Inherited { gid, mode, access, default } =
+            Protection::from(&dir).pass_on(of_dir.default_acl(), by.gid, kind, new.mode);
+        let acls = XattrSummary {
+            access: access.map(Name::from),
+            default: default.map(Name::from),
+            ..Default::default()
+        };
+        let xattrs = (acls.acl_bytes() > 0).then(|| state.tables.share(&acls));
         let mut attr = Attr {
             mode,
             uid: by.uid,
-            gid: if inherits_group { dir.gid } else { by.gid },
+            gid,
             size: new.target.map_or(0, |target| target.len() as u64),
             atime: at,
             mtime: at,
             ctime: at,
             btime: at,
+            xattrs: xattrs.is_some(),
             ..Attr::new(ino, kind)
         };
+        let mode = if of_dir.default.is_some() { new.mode.unmasked() } else { new.mode.masked() };
         state.set_name((parent, &name), Slot::Present { ino, kind, cookie: 0 }, is_dir.into(), at);
         let change = Change::Create { ino, parent, name, kind, mode, target };
         self.enqueue(state, change, stamp, vec![parent], vec![ino]);
         let (since, note) = (state.tables.tick(), note_in(terms.note.as_ref(), new.name));
         if is_dir {
             // All directories have the same size.
-            attr =
-                Attr { mode: mode | dir.mode & SETGID, nlink: 2, size: dir.size, blocks: dir.blocks, ..attr };
-            state
-                .tables
-                .dirs
-                .insert(ino, Table { is_complete: true, parent, attr: Some(attr), ..Table::default() });
+            attr = Attr { nlink: 2, size: dir.size, blocks: dir.blocks, ..attr };
+            state.tables.dirs.insert(
+                ino,
+                Table { is_complete: true, parent, attr: Some(attr), xattrs, ..Table::default() },
+            );
             let terms = GrantTerms {
                 depth_left: terms.depth_left - 1,
                 is_removable: true,
                 note: note.clone(),
                 ..terms
             };
-            self.hold(state, ino, Held { terms, since, used: self.env.now(), has_led: false });
+            self.hold(state, ino, Held { terms, since, used: self.env.now(), has_led: false, listed: None });
             self.lease(state, ino);
         } else {
             let has_stable_data = kind == FileKind::File;
             let node = Node {
                 dir: parent,
                 attr,
+                xattrs,
                 is_current: true,
                 has_stable_data,
                 exclusive_at: since,
@@ -287,20 +302,18 @@ impl<N: Net> Dirs<N> {
         let state = &mut *self.state.lock();
         let RemoveName { parent, name, remover, has_listed, open, .. } = request.clone();
         let stamp = self.stamp(state, caller)?;
-        self.writable(state, parent, stamp.by)?;
+        let (dir, _) = self.writable(state, parent, stamp.by)?;
         matches!(state.slot(parent, &name)?, Slot::Present { ino, .. } if ino == victim).then_some(())?;
         if IS_DIR {
-            self.granted(state, victim).filter(|attr| !attr.xattrs)?;
+            self.changeable(state, victim).filter(|(attr, _)| may_remove(&dir, attr, stamp.by))?;
             state.terms(victim).filter(|terms| terms.is_removable)?;
             state.tables.dirs.get(&victim).filter(|table| table.is_complete && table.names.is_empty())?;
             state.grants.end(victim);
             state.grants.last_rmdir = Some(self.env.now());
             state.tables.drop_table(victim);
         } else {
-            // An open file keeps counting against quotas, which the master may have to check.
-            state
-                .exclusive(victim)
-                .filter(|_| !is_open || state.terms(parent).is_some_and(|terms| terms.may_grow))?;
+            let may_orphan = !is_open || state.terms(parent)?.has_space();
+            state.exclusive(victim).filter(|node| may_orphan && may_remove(&dir, &node.attr, stamp.by))?;
         }
         state.set_name((parent, &name), Slot::Absent, -i32::from(IS_DIR), stamp.at);
         let change = Change::Remove { parent, name, is_dir: IS_DIR, remover, has_listed, open };
@@ -320,19 +333,21 @@ impl<N: Net> Dirs<N> {
         let state = &mut *self.state.lock();
         let (name, new_name) = (Name::from(name), Name::from(new_name));
         let stamp = self.stamp(state, caller)?;
-        self.writable(state, parent, stamp.by).and(self.writable(state, new_parent, stamp.by))?;
+        let ((from_dir, _), (to_dir, _)) =
+            self.writable(state, parent, stamp.by).zip(self.writable(state, new_parent, stamp.by))?;
         let (from, to) = (state.terms(parent)?, state.terms(new_parent)?);
-        let may_grow = from.may_grow && to.may_grow;
+        let is_removable =
+            |dir, ino| state.exclusive(ino).is_some_and(|node| may_remove(dir, &node.attr, stamp.by));
         let Slot::Present { ino, kind, .. } = state.slot(parent, &name)? else { return None };
         let is_free = match (state.slot(new_parent, &new_name)?, victim, mode) {
             (Slot::Absent, None, RenameMode::Replace | RenameMode::NoReplace) => true,
             (Slot::Present { ino: old, .. }, Some((victim, is_open)), RenameMode::Replace) => {
-                old == victim && old != ino && state.exclusive(old).is_some() && (may_grow || !is_open)
+                old == victim && old != ino && is_removable(&to_dir, old) && (to.has_space() || !is_open)
             }
             _ => false,
         };
-        let may_move = parent == new_parent || (may_grow && from.class.0 == to.class.0);
-        state.exclusive(ino).filter(|_| is_free && may_move)?;
+        let may_move = parent == new_parent || from.may_move_to(to);
+        (is_free && may_move && is_removable(&from_dir, ino)).then_some(())?;
         let node = state.tables.nodes.remove(&ino)?;
         state.set_name((parent, &name), Slot::Absent, 0, stamp.at);
         state.set_name((new_parent, &new_name), Slot::Present { ino, kind, cookie: 0 }, 0, stamp.at);
@@ -342,44 +357,6 @@ impl<N: Net> Dirs<N> {
         let inos = [ino].into_iter().chain(replaced.map(|old| old.ino)).collect();
         let change = Change::Rename { parent, name, new_parent, new_name, mode };
         Some((Renamed { ino, replaced }, self.enqueue(state, change, stamp, vec![parent, new_parent], inos)))
-    }
-
-    /// Changes attributes other than the size, and returns the new ones.
-    pub(crate) fn setattr(&self, ino: Ino, set: &SetAttrs, caller: Caller) -> Option<Attr> {
-        let state = &mut *self.lock()?;
-        let of_file = state.exclusive(ino).filter(|node| node.is_current).map(|node| (node.dir, node.attr));
-        let dir = of_file.map_or(ino, |(dir, _)| dir);
-        let of_dir = self.granted(state, dir)?;
-        let (old, stamp) = (of_file.map_or(of_dir, |(_, attr)| attr), self.stamp(state, caller)?);
-        let time = |time| if let SetTime::At(at) = time { at } else { stamp.at };
-        let (SetAttrs { mode, uid, gid, .. }, atime, mtime) =
-            (*set, set.atime.map(time), set.mtime.map(time));
-        let attr = Attr {
-            mode: mode.unwrap_or(old.mode),
-            uid: uid.unwrap_or(old.uid),
-            gid: gid.unwrap_or(old.gid),
-            atime: atime.unwrap_or(old.atime),
-            mtime: mtime.unwrap_or(old.mtime),
-            ctime: stamp.at,
-            ..old
-        };
-        let keeps_owner = (attr.uid, attr.gid) == (old.uid, old.gid);
-        state
-            .terms(dir)
-            .filter(|terms| (keeps_owner || terms.may_grow) && surely_sets(&old, set, stamp.by))?;
-        match state.tables.nodes.get_mut(&ino).filter(|_| dir != ino) {
-            // An explicit mtime can replace the commit of writes, which may have moved the chunk.
-            Some(node) => (node.attr, node.first) = (attr, None),
-            None => state.update_dir(dir, |own| *own = attr),
-        }
-        self.enqueue(
-            state,
-            Change::Setattr { ino, mode, uid, gid, atime, mtime },
-            stamp,
-            vec![dir],
-            vec![ino],
-        );
-        Some(attr)
     }
 
     /// Commits a file's writes. Returns the change for which a close must wait, and the commit.
@@ -392,7 +369,7 @@ impl<N: Net> Dirs<N> {
         let stamp = self.stamp(state, Caller::default())?;
         // The master decides how a write treats an mtime in the future.
         state.terms(dir).filter(|terms| {
-            terms.may_grow && old.size_epoch == epoch && (!sets_mtime || stamp.at > old.mtime)
+            terms.has_space() && old.size_epoch == epoch && (!sets_mtime || stamp.at > old.mtime)
         })?;
         let blocks = |size: u64| size.next_multiple_of(BLOCK_SIZE.into()) / 512;
         let node = state.tables.nodes.get_mut(&ino)?;

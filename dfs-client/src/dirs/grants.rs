@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Change, Creds, DirGranted, FileKind, GrantTerms, QueuedChange, RecallDirs};
+use dfs_proto::meta::{
+    Change, Creds, DirGranted, DirView, FileKind, GrantTerms, Name, QueuedChange, QuotaClass, RecallDirs,
+};
 use dfs_proto::units::{Micros, Timespec};
 
 use super::queue::{Entry, Verdict};
@@ -37,6 +39,20 @@ pub(super) struct Held {
     pub(super) used: Micros,
     /// Grants on its subdirectories were requested ahead.
     pub(super) has_led: bool,
+    /// The cookie up to which the directory was listed under this grant, unless that has reached the end.
+    pub(super) listed: Option<u64>,
+}
+
+/// The existing entry that a change concerns.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Target<'a> {
+    Name(&'a [u8]),
+    Inode(Ino),
+}
+
+/// Returns the cookie from which a listing continues.
+fn rest_of(view: &DirView) -> Option<u64> {
+    view.children.last().filter(|_| !view.end).map(|child| child.entry.cookie)
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +80,11 @@ pub(crate) enum Readiness {
 }
 
 impl Grants {
+    /// Returns whether the directory's grant is held or requested.
+    pub(super) fn is_wanted(&self, dir: Ino) -> bool {
+        self.held.contains_key(&dir) || self.requested.contains_key(&dir)
+    }
+
     /// Ends a grant here. A reply in flight must not restore it.
     pub(super) fn end(&mut self, dir: Ino) {
         self.held.remove(&dir);
@@ -133,6 +154,35 @@ impl<N: Net> Dirs<N> {
         slots.filter_map(subdir).take(AHEAD_MAX).collect()
     }
 
+    /// Returns the cookie of the next page of a granted directory, if that may let a change of `target` be queued. Only a listing
+    /// under the grant shows that no other client caches an entry.
+    pub(crate) fn next_page(&self, dir: Ino, target: Target<'_>) -> Option<u64> {
+        let state = self.state.lock();
+        let (held, table) = (state.grants.held.get(&dir)?, state.tables.dirs.get(&dir)?);
+        let cookie = held.listed.filter(|_| table.is_complete || state.tables.may_grow(dir))?;
+        let ino = match target {
+            Target::Inode(ino) => ino,
+            Target::Name(name) => match table.slot(&Name::from(name)) {
+                Slot::Present { ino, .. } => ino,
+                Slot::Absent => return None,
+                Slot::Unknown(_) => return Some(cookie),
+            },
+        };
+        let node = state.tables.nodes.get(&ino)?;
+        (node.attr.kind != FileKind::Dir && node.exclusive_at < held.since).then_some(cookie)
+    }
+
+    /// Records the reply to the request for [`Dirs::next_page`].
+    pub(crate) fn note_page(&self, dir: Ino, view: &DirView) {
+        let now = self.env.now();
+        self.state
+            .lock()
+            .grants
+            .held
+            .entry(dir)
+            .and_modify(|held| (held.listed, held.used) = (rest_of(view), now));
+    }
+
     /// Waits for the end of a request for the directory's grant.
     pub(crate) async fn request_ended(&self, dir: Ino) {
         self.until(|state| (!state.grants.requested.contains_key(&dir)).then_some(())).await;
@@ -151,9 +201,13 @@ impl<N: Net> Dirs<N> {
         let (mut state, now) = (self.state.lock(), self.env.now());
         let is_returned = state.grants.requested.remove(&dir) != Some(false);
         match result {
-            Ok(Some((DirGranted { terms, .. }, ..))) if !is_returned => {
+            Ok(Some((DirGranted { terms, view }, ..))) if !is_returned => {
                 let since = state.grants.held.get(&dir).map_or(fetch.since, |held| held.since);
-                self.hold(&mut state, dir, Held { terms, since, used: now, has_led: false });
+                self.hold(
+                    &mut state,
+                    dir,
+                    Held { terms, since, used: now, has_led: false, listed: rest_of(&view) },
+                );
             }
             Ok(None) if !state.grants.held.contains_key(&dir) => {}
             Ok(_) | Err(_) => self.return_grant(&mut state, dir),
@@ -189,6 +243,14 @@ impl<N: Net> Dirs<N> {
         );
     }
 
+    /// Returns a grant whose quota class is no longer the master's, as after a failover. The next one has the current class.
+    pub(crate) fn return_outdated(&self, dir: Ino, class: Option<QuotaClass>) {
+        let mut state = self.state.lock();
+        if state.terms(dir).is_some_and(|terms| terms.quotas.map(|quotas| quotas.class) == class) {
+            self.return_grant(&mut state, dir);
+        }
+    }
+
     pub(super) fn return_all(&self, state: &mut State) {
         let held: Vec<Ino> = state.grants.held.keys().copied().collect();
         state.grants.drop_all();
@@ -208,10 +270,11 @@ impl<N: Net> Dirs<N> {
         self.hurry(&mut state, last);
     }
 
-    /// Returns the grants that are idle.
+    /// Returns the grants that are idle, and drops the large tables that are.
     pub(crate) fn sweep_grants(&self) {
         let Some(mut state) = self.lock() else { return };
         let now = self.env.now();
+        state.tables.drop_idle_large(now);
         state.grants.refused.retain(|_, at| now.ms_since(*at) < REFUSED_MS);
         let idle = state.grants.held.iter().filter(|(_, held)| now.ms_since(held.used) >= IDLE_MS);
         for dir in idle.map(|(dir, _)| *dir).collect::<Vec<_>>() {

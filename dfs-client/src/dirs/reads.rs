@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{
-    Attr, ChunkPlace, DirEntry, DirView, LEASED_FILE_MAX, LeaseDir, Listing, Name, READDIR_MAX,
-};
+use dfs_proto::meta::{ChunkPlace, DirEntry, DirView, LEASED_FILE_MAX, LeaseDir, Listing, Name, READDIR_MAX};
 use dfs_proto::units::Micros;
 
 use super::tables::{Node, Slot, Table, Tables};
@@ -15,7 +13,7 @@ use super::{Dirs, State, is_plain_name};
 use crate::config::Caller;
 use crate::lease::{Found, Told, ToldAttr};
 use crate::net::{LinkId, Net};
-use crate::permission::{READ, SEARCH, surely_permits};
+use crate::permission::{READ, SEARCH, Summary, surely_permits};
 
 /// The entries that come with a directory's first, second and later lookups. A path to one file then costs no listing.
 const WITH_LOOKUP: [u32; 3] = [0, 32, 256];
@@ -64,7 +62,13 @@ impl<N: Net> Fetch<'_, N> {
         let mut state = self.dirs.state.lock();
         // Checked under the lock, so that a later loss of the link drops this table.
         if self.dirs.session.view().link == Some(link) {
-            state.tables.merge(view, name, cookie, self.since);
+            let dir = view.attr.ino;
+            // `ls -l` asks for the ACL of each entry that it has listed.
+            let is_needed = name.is_some()
+                || view.children.iter().any(|child| child.summary.is_some())
+                || state.grants.is_wanted(dir);
+            state.tables.merge(view, (name, cookie), self.since, is_needed);
+            state.tables.dirs.entry(dir).and_modify(|table| table.filled = sent);
         }
     }
 
@@ -85,7 +89,7 @@ impl<N: Net> Dirs<N> {
         let state = self.state.lock();
         let (cookie, max) = match (&name, state.tables.dirs.get(&dir)) {
             (None, _) => (cookie, READDIR_MAX),
-            (Some(_), Some(table)) if !table.is_complete => {
+            (Some(_), Some(table)) if !table.is_complete && state.tables.may_grow(dir) => {
                 (table.pass.0, WITH_LOOKUP[(table.misses as usize).min(WITH_LOOKUP.len() - 1)])
             }
             (Some(_), _) => (0, 0),
@@ -129,7 +133,8 @@ impl<N: Net> Dirs<N> {
     pub(crate) fn find(&self, dir: Ino, name: &[u8], caller: Option<Caller>) -> Option<Found> {
         let mut state = self.lock().filter(|_| is_plain_name(name))?;
         let table = state.tables.dirs.get(&dir)?;
-        let may_search = |(attr, caller)| surely_permits(&attr, self.env.mapped(caller), SEARCH);
+        let may_search =
+            |(attr, caller)| surely_permits(&attr, table.xattrs.as_ref(), self.env.mapped(caller), SEARCH);
         if !self.env.is_kernel_checked() && !table.attr.zip(caller).is_some_and(may_search) {
             return None;
         }
@@ -150,18 +155,22 @@ impl<N: Net> Dirs<N> {
         Some(ToldAttr { attr, told: self.lease(&mut state, covered_by)? })
     }
 
-    /// Works like [`Dirs::attr`], but the size and times may lack this client's writes.
-    pub(crate) fn permissions(&self, ino: Ino) -> Option<ToldAttr> {
+    /// Works like [`Dirs::attr`], but the size and times may lack this client's writes. Also returns the extended
+    /// attributes, if they are known.
+    pub(crate) fn permissions(&self, ino: Ino) -> Option<(ToldAttr, Option<Summary>)> {
         let mut state = self.lock()?;
         let of_node = || state.tables.nodes.get(&ino).map(|node| (node.attr, node.dir));
         let (attr, covered_by) = state.tables.attr(ino).or_else(of_node)?;
-        Some(ToldAttr { attr, told: self.lease(&mut state, covered_by)? })
+        let attr = ToldAttr { attr, told: self.lease(&mut state, covered_by)? };
+        // A directory's own table and its parent's have separate leases, but one renewal.
+        Some((attr, state.tables.summary(ino)))
     }
 
     /// Lists the entries after `cookie`, if all of them and their attributes are known.
     pub(crate) fn list(&self, dir: Ino, cookie: u64) -> Option<(Listing, Told)> {
         let mut state = self.lock()?;
-        let table = state.tables.dirs.get(&dir).filter(|table| table.is_complete)?;
+        // Each page costs a pass over the table.
+        let table = state.tables.dirs.get(&dir).filter(|table| table.is_complete && !table.is_large())?;
         let mut after = Vec::new();
         for (name, slot) in &table.names {
             match *slot {
@@ -187,9 +196,11 @@ impl<N: Net> Dirs<N> {
     pub(crate) fn open(&self, ino: Ino, caller: Caller) -> Option<LeasedFile> {
         let mut state = self.lock()?;
         state.opened = self.env.now();
-        let is_readable = |attr: &Attr| attr.size <= LEASED_FILE_MAX && surely_permits(attr, caller, READ);
-        let dir =
-            state.tables.nodes.get(&ino).filter(|node| node.has_stable_data && is_readable(&node.attr))?.dir;
+        let is_readable = |Node { attr, xattrs, .. }: &Node| {
+            attr.size <= LEASED_FILE_MAX
+                && (self.env.is_kernel_checked() || surely_permits(attr, xattrs.as_ref(), caller, READ))
+        };
+        let dir = state.tables.nodes.get(&ino).filter(|node| node.has_stable_data && is_readable(node))?.dir;
         let told = self.lease(&mut state, dir)?;
         let node = state.tables.nodes.get_mut(&ino)?;
         let in_kernel = Arc::clone(node.in_kernel.get_or_insert_default());

@@ -5,19 +5,29 @@
 //!
 //! Invariant: a node exists only while the table of its directory has a name for it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, Child, ChunkPlace, Cover, DIR_LEASES_MAX, DirView, FileKind, Name};
+use dfs_proto::meta::{
+    Attr, Child, ChunkPlace, Cover, DIR_LEASES_MAX, DirView, FileKind, Name, READDIR_MAX, XattrSummary,
+};
 use dfs_proto::units::Micros;
 
-/// The most names in all tables, about 48 MiB.
+use crate::permission::{Summary, summary_of};
+
+/// The most names in all tables but the large ones, about 48 MiB.
 const NAMES_MAX: usize = 128 << 10;
-/// A table with this many names takes no more from listings.
+/// The memory of one name with its inode.
+pub(crate) const NAME_BYTES: u64 = 400;
+/// A table with this many names takes no more from a mere listing. Lookups and changes can make it *large*.
 const LISTED_MAX: usize = 20 << 10;
+/// A large table is dropped after this long without use.
+const LARGE_IDLE_MS: u64 = 60_000;
+/// The recent summaries with which a new one can share its memory.
+const RECENT_SUMMARIES: usize = 8;
 /// The most inodes whose changes are tracked for the requests in flight. Beyond that, their replies are not merged.
 const MARKS_MAX: usize = 16 << 10;
 /// How long after its last use a table may still have a file that is open without the master's knowledge.
@@ -46,11 +56,15 @@ pub(super) struct Table {
     pub(super) pass: (u64, u64),
     pub(super) parent: Ino,
     pub(super) attr: Option<Attr>,
+    /// Counts only if `attr` says that the directory has extended attributes.
+    pub(super) xattrs: Option<Summary>,
     /// The lookups that needed a request.
     pub(super) misses: u32,
     /// The opens of its files that were not prefetched, and the last name that was.
     pub(super) cold_opens: (u32, Name),
     pub(super) used: Micros,
+    /// When the last reply was merged.
+    pub(super) filled: Micros,
 }
 
 /// An inode that its directory's lease covers.
@@ -58,6 +72,8 @@ pub(super) struct Table {
 pub(super) struct Node {
     pub(super) dir: Ino,
     pub(super) attr: Attr,
+    /// As in [`Table::xattrs`].
+    pub(super) xattrs: Option<Summary>,
     /// Otherwise this client has written the file since, and its size and times are unknown.
     pub(super) is_current: bool,
     pub(super) has_stable_data: bool,
@@ -80,6 +96,10 @@ pub(super) struct Tables {
     pub(super) dirs: BTreeMap<Ino, Table>,
     pub(super) nodes: BTreeMap<Ino, Node>,
     names: usize,
+    large: BTreeSet<Ino>,
+    /// The most names that large tables may add to [`NAMES_MAX`].
+    pub(super) large_max: usize,
+    recent: VecDeque<Summary>,
     /// The last use of any table that was dropped.
     dropped_used: Micros,
     /// Counts changes and requests.
@@ -94,6 +114,10 @@ pub(super) struct Tables {
 }
 
 impl Table {
+    pub(super) fn is_large(&self) -> bool {
+        self.names.len() > LISTED_MAX + READDIR_MAX as usize
+    }
+
     pub(super) fn slot(&self, name: &Name) -> Slot {
         self.names.get(name).copied().unwrap_or(if self.is_complete {
             Slot::Absent
@@ -169,6 +193,7 @@ impl Tables {
     pub(super) fn forget(&mut self, ino: Ino) {
         self.outdate(ino);
         self.nodes.remove(&ino);
+        self.dirs.entry(ino).and_modify(|table| table.xattrs = None);
     }
 
     /// Records that a request changes a name, and with it the directory and the inode that has the name.
@@ -190,6 +215,9 @@ impl Tables {
             table.names.insert(name.clone(), slot)
         };
         self.names = self.names + table.names.len() - before;
+        if table.is_large() {
+            self.large.insert(dir);
+        }
         if let Some(Slot::Present { ino: old, .. }) = old
             && !matches!(slot, Slot::Present { ino, .. } if ino == old)
         {
@@ -201,6 +229,7 @@ impl Tables {
         self.mark(dir);
         let Some(table) = self.dirs.remove(&dir) else { return };
         self.names -= table.names.len();
+        self.large.remove(&dir);
         self.dropped_used = self.dropped_used.max(table.used);
         for slot in table.names.values() {
             if let Slot::Present { ino, .. } = slot {
@@ -212,16 +241,48 @@ impl Tables {
     pub(super) fn clear(&mut self) {
         self.dropped_used = self.dirs.values().map(|table| table.used).fold(self.dropped_used, Micros::max);
         (self.dirs, self.nodes, self.names) = (BTreeMap::new(), BTreeMap::new(), 0);
+        self.large.clear();
         self.floor = self.tick();
     }
 
     /// Drops the least recently used quarter of the tables while they are too many or too large.
     pub(super) fn trim(&mut self) {
-        while self.names > NAMES_MAX || self.dirs.len() > DIR_LEASES_MAX {
+        while self.names > NAMES_MAX + self.large_names().min(self.large_max)
+            || self.dirs.len() > DIR_LEASES_MAX
+        {
             let mut by_use: Vec<_> = self.dirs.iter().map(|(dir, table)| (table.used, *dir)).collect();
             by_use.sort_unstable();
             by_use.iter().take(by_use.len().div_ceil(4)).for_each(|(_, dir)| self.drop_table(*dir));
         }
+    }
+
+    fn large_names(&self) -> usize {
+        self.large.iter().filter_map(|dir| self.dirs.get(dir)).map(|table| table.names.len()).sum()
+    }
+
+    /// Returns whether lookups and changes may add further entries to the directory's table.
+    pub(super) fn may_grow(&self, dir: Ino) -> bool {
+        self.dirs.get(&dir).is_none_or(|table| table.names.len() < LISTED_MAX)
+            || self.large_names() < self.large_max
+    }
+
+    pub(super) fn drop_idle_large(&mut self, now: Micros) {
+        let is_idle = |dir: &Ino| {
+            self.dirs.get(dir).is_none_or(|table| now.ms_since(table.used.max(table.filled)) >= LARGE_IDLE_MS)
+        };
+        let idle: Vec<Ino> = self.large.iter().copied().filter(is_idle).collect();
+        idle.into_iter().for_each(|dir| self.drop_table(dir));
+    }
+
+    /// Returns a shared copy of the summary.
+    pub(super) fn share(&mut self, summary: &XattrSummary) -> Summary {
+        if let Some(same) = self.recent.iter().find(|recent| ***recent == *summary) {
+            return Arc::clone(same);
+        }
+        let shared = Arc::new(summary.clone());
+        self.recent.truncate(RECENT_SUMMARIES - 1);
+        self.recent.push_front(Arc::clone(&shared));
+        shared
     }
 
     /// Returns whether everything that was served from the directory's table has expired.
@@ -230,21 +291,32 @@ impl Tables {
         used == Micros(0) || Duration::from_micros(now.0.saturating_sub(used.0)) > life.max(OPEN_UNREGISTERED)
     }
 
-    /// Merges the reply to a fetch that began at `since`, looked up `name` and listed from `cookie`.
-    pub(super) fn merge(&mut self, view: &DirView, name: Option<&Name>, cookie: u64, since: u64) {
+    /// Merges the reply to a fetch that began at `since`, looked up `name` and listed from `cookie`. `is_needed`: the entries serve
+    /// lookups or changes, and not just one listing.
+    pub(super) fn merge(
+        &mut self,
+        view: &DirView,
+        (name, cookie): (Option<&Name>, u64),
+        since: u64,
+        is_needed: bool,
+    ) {
         let dir = view.attr.ino;
         if self.has_changed(dir, since) {
             return;
         }
+        let summaries: Vec<Summary> = view.summaries.iter().map(|summary| self.share(summary)).collect();
+        let summary = |position: Option<u16>| summaries.get(usize::from(position?)).cloned();
         let table = self.dirs.entry(dir).or_default();
-        (table.attr, table.parent) = (Some(view.attr), view.parent);
+        (table.attr, table.xattrs, table.parent) = (Some(view.attr), summary(view.summary), view.parent);
         table.misses += u32::from(name.is_some());
-        if table.names.len() < LISTED_MAX {
-            view.children.iter().for_each(|child| self.merge_child(dir, child, since));
+        if table.names.len() < LISTED_MAX || (is_needed && (table.is_complete || self.may_grow(dir))) {
+            view.children
+                .iter()
+                .for_each(|child| self.merge_child(dir, child, summary(child.summary), since));
             self.advance(view, cookie, since);
         }
         match (name, &view.found) {
-            (_, Some(child)) => self.merge_child(dir, child, since),
+            (_, Some(child)) => self.merge_child(dir, child, summary(child.summary), since),
             (Some(name), None) => self.set(dir, name, Slot::Absent),
             (None, None) => {}
         }
@@ -257,13 +329,13 @@ impl Tables {
         if view.children.is_empty() && !view.end {
             return;
         }
-        if cookie == 0 {
+        if cookie == 0 && (table.is_complete || table.pass.0 == 0) {
             table.pass = (0, since);
         }
-        if cookie != table.pass.0 {
+        if cookie > table.pass.0 {
             return;
         }
-        table.pass.0 = view.children.last().map_or(cookie, |child| child.entry.cookie);
+        table.pass.0 = view.children.last().map_or(cookie, |child| child.entry.cookie).max(table.pass.0);
         if view.end {
             let (before, began) = (table.names.len(), table.pass.1);
             table.names.retain(|_, slot| match slot {
@@ -276,7 +348,13 @@ impl Tables {
         }
     }
 
-    fn merge_child(&mut self, dir: Ino, Child { entry, cover, first }: &Child, since: u64) {
+    fn merge_child(
+        &mut self,
+        dir: Ino,
+        Child { entry, cover, first, .. }: &Child,
+        xattrs: Option<Summary>,
+        since: u64,
+    ) {
         let (ino, kind) = (entry.ino, entry.kind);
         let cookie = match self.dirs.get(&dir).map(|table| table.slot(&entry.name)) {
             Some(Slot::Present { cookie, .. }) if entry.cookie == 0 => cookie,
@@ -292,6 +370,7 @@ impl Tables {
         let node = Node {
             dir,
             attr,
+            xattrs,
             is_current: true,
             has_stable_data: cover.has(Cover::DATA),
             exclusive_at: if cover.has(Cover::EXCLUSIVE) { since } else { 0 },
@@ -299,6 +378,13 @@ impl Tables {
             in_kernel,
         };
         self.nodes.insert(ino, node);
+    }
+
+    /// Returns an inode's extended attributes, if they are known.
+    pub(super) fn summary(&self, ino: Ino) -> Option<Summary> {
+        let of_dir =
+            self.dirs.get(&ino).and_then(|table| summary_of(table.attr.as_ref()?, table.xattrs.as_ref()));
+        of_dir.or_else(|| self.nodes.get(&ino).and_then(|node| summary_of(&node.attr, node.xattrs.as_ref())))
     }
 
     /// Returns an inode's attributes, with the directory whose lease covers them.

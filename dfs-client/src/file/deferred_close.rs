@@ -56,7 +56,8 @@ impl<N: Net> Files<N> {
     pub(crate) fn reuse_deferred(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
         let inode = self.inodes.get(ino)?;
         let mut state = inode.lock();
-        let attr = self.unchanged(&state).filter(|attr| surely_permits(attr, caller, READ))?;
+        let may_read = |attr: &Attr| self.env.is_kernel_checked() || surely_permits(attr, None, caller, READ);
+        let attr = self.unchanged(&state).filter(may_read)?;
         let id = self.take_deferred(&mut state)?;
         Some(FileHandle::new(&inode, &mut state, &attr, id, access, Pages::Kept))
     }

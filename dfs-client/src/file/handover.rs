@@ -18,7 +18,7 @@ impl<N: Net> Files<N> {
     pub(crate) fn is_opening(&self) -> bool {
         let suspended = self.suspended.lock().all();
         let has_reopens = suspended.iter().any(|file| file.binding().phase == Phase::Reopening);
-        has_reopens || self.has_unregistered() || self.is_staging()
+        has_reopens || self.has_unregistered() || self.is_staging() || !self.offers.lock().is_empty()
     }
 
     /// Saves these handles and their inodes. The resume closes the session's other handles, and returns its other grants.
@@ -57,6 +57,9 @@ impl<N: Net> Files<N> {
     fn restore_open(&self, saved: &SavedHandle, id: Handle, inode: &Arc<Inode>) -> FileHandle {
         let mut state = inode.lock();
         _ = state.handles.insert(id, saved.access);
+        if saved.follows {
+            state.handles.note_follower(id);
+        }
         let file = self.restore_handle(saved, id, inode, &mut state);
         for owner in &saved.lockers.0 {
             state.locks.attach(id, *owner);

@@ -31,6 +31,7 @@ impl<N: Net> Files<N> {
             handle,
             write,
             write_only: false,
+            follows: false,
             grant: GrantKind::None,
         };
         loose.iter().map(claim).collect()

@@ -223,15 +223,18 @@ impl<N: Net> Files<N> {
         old.inode.changed.notify_waiters();
     }
 
-    /// Opens the file with as many rights as the export gives. Permissions were checked at the original open, and later
-    /// changes should not affect an open file.
+    /// Returns the caller with as many rights to an open file as the export gives. Permissions were checked at the original open, and
+    /// later changes should not affect an open file.
+    pub(super) async fn reopener(&self, ino: Ino) -> Result<Caller> {
+        if !self.env.squashes() {
+            return Ok(Caller::default());
+        }
+        Ok(self.env.privileged(&self.rpc.call_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body))
+    }
+
     async fn open_again(self: &Arc<Self>, file: &FileHandle) -> Result<(ToldAttr, FileHandle)> {
         let ino = file.ino();
-        let caller = if self.env.squashes() {
-            self.env.privileged(&self.rpc.call_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body)
-        } else {
-            Caller::default()
-        };
+        let caller = self.reopener(ino).await?;
         self.open_file(
             ino,
             file.access(),

@@ -26,6 +26,7 @@ impl<N: Net> Files<N> {
                 handle: *handle,
                 write: access.write,
                 write_only: !access.read,
+                follows: state.handles.has_followed(*handle),
                 grant: state.grant.kind(),
             }));
             if !planted!(LockNotClaimed) {

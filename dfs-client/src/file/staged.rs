@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use dfs_proto::ids::{Handle, Ino};
-use dfs_proto::meta::{Access, CreateStaged, CreateUnnamed, NewMode};
+use dfs_proto::meta::{Access, CreateStaged, CreateUnnamed, NewMode, StagedFor};
 use dfs_proto::note::FileNote;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
@@ -13,7 +13,8 @@ use tokio::sync::Notify;
 
 use crate::config::Caller;
 use crate::deadline::Until;
-use crate::error::Result;
+use crate::dirs::Purpose;
+use crate::error::{Error, Result};
 use crate::file::{Files, Installed, OpenTurn, Opening};
 use crate::inode::{FileHandle, Gate, Pages, Phase};
 use crate::lease::ToldAttr;
@@ -26,17 +27,10 @@ const POOL_MIN: usize = 4;
 const POOL_MAX: usize = 128;
 /// A pool is dropped after this long without use.
 const IDLE_MS: u64 = 1_000;
+/// Nothing is staged for a purpose for this long after a quota has refused it, or has changed.
+const REFUSED_MS: u64 = 2_000;
 /// An older inode is not used: its chunk's placement is outdated, and its capability is about to expire.
 const AGE_MAX_MS: u64 = 10_000;
-
-/// What a staged inode can become.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Purpose {
-    /// See [`GrantTerms::class`](dfs_proto::meta::GrantTerms::class).
-    pub(crate) class: (u32, u8),
-    pub(crate) uid: u32,
-    pub(crate) is_file: bool,
-}
 
 #[derive(Debug)]
 pub(crate) struct Staged {
@@ -54,6 +48,8 @@ struct Pool {
     in_flight: usize,
     taken: usize,
     used: Micros,
+    /// Nothing is staged until then.
+    paused_until: Micros,
 }
 
 #[derive(Debug, Default)]
@@ -79,13 +75,14 @@ impl<N: Net> Files<N> {
                 let mut pools = self.staging.pools.lock();
                 let pool = pools.entry(purpose).or_default();
                 let staged = pool.ready.pop_front();
-                if staged.is_none() && has_waited && pool.in_flight == 0 {
+                let may_stage = !has_waited && self.env.now() >= pool.paused_until;
+                if staged.is_none() && !may_stage && pool.in_flight == 0 {
                     return Ok(None);
                 }
                 (pool.taken, pool.used) = (pool.taken + usize::from(staged.is_some()), self.env.now());
                 let (size, coming) =
                     ((pool.taken / 2).clamp(POOL_MIN, POOL_MAX), pool.ready.len() + pool.in_flight);
-                let more = if coming <= size / 2 && !has_waited { size - coming } else { 0 };
+                let more = if coming <= size / 2 && may_stage { size - coming } else { 0 };
                 pool.in_flight += more;
                 (staged, more)
             };
@@ -112,61 +109,81 @@ impl<N: Net> Files<N> {
         let has_grant = |file: &FileHandle| {
             let open = file.open();
             let state = open.inode.lock();
-            state.may_buffer() && state.grant.gate() == Gate::Open && !state.budget.is_limited()
+            state.may_buffer() && state.grant.gate() == Gate::Open
         };
         staged.incarnation == self.session.incarnation() && staged.file.as_ref().is_none_or(has_grant)
     }
 
     async fn stage(self: Arc<Self>, purpose: Purpose, parent: Ino, caller: Caller) {
-        let staged = self.request_staged(purpose.is_file, parent, caller).await;
+        let staged = self.request_staged(purpose, parent, caller).await;
         {
             let mut pools = self.staging.pools.lock();
             let pool = pools.entry(purpose).or_default();
             pool.in_flight -= 1;
-            pool.ready.extend(staged);
+            match staged {
+                Ok(staged) => pool.ready.push_back(staged),
+                Err(Error::Quota) => {
+                    (pool.paused_until, pool.taken) = (self.env.now().plus_ms(REFUSED_MS), 0)
+                }
+                Err(error) => log::debug!("cannot stage an inode in directory {parent}: {error}"),
+            }
         }
         self.staging.arrived.notify_waiters();
     }
 
-    async fn request_staged(self: &Arc<Self>, is_file: bool, parent: Ino, caller: Caller) -> Option<Staged> {
+    async fn request_staged(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        parent: Ino,
+        caller: Caller,
+    ) -> Result<Staged> {
         let (handle, incarnation, mode) =
             (self.session.handle(), self.session.incarnation(), NewMode::from(0o600));
         let (scope, _turn) = (Scope::Session(incarnation), OpenTurn::begin(self));
-        let reply = if is_file {
-            self.rpc
-                .call_as(caller, scope, Until::NEVER, |creds| CreateStaged {
-                    parent,
-                    name: None,
-                    mode,
-                    handle,
-                    creds,
-                })
-                .await
+        let queued = purpose.quotas.map(|_| if purpose.is_file { StagedFor::File } else { StagedFor::Other });
+        let reply = if purpose.is_file || queued.is_some() {
+            let make = |creds| CreateStaged { parent, name: None, mode, handle, creds, queued };
+            self.rpc.call_as(caller, scope, Until::NEVER, make).await?
         } else {
             let make = |creds| CreateUnnamed { parent, mode, handle, access: READ_WRITE, creds };
-            self.rpc.call_as(caller, scope, Until::NEVER, make).await
+            self.rpc.call_as(caller, scope, Until::NEVER, make).await?
         };
-        let reply = reply
-            .inspect_err(|error| log::debug!("cannot stage an inode in directory {parent}: {error}"))
-            .ok()?;
-        let (attr, since) = (reply.body.attr, self.env.now());
-        let file = if is_file {
+        let (attr, class, since) =
+            (reply.body.attr, reply.body.quotas.and_then(|hints| hints.class), self.env.now());
+        let file = if purpose.is_file {
             let Installed::Open(_, file) =
                 self.install(Opening { handle, access: READ_WRITE, truncate: None }, reply)
             else {
-                return None;
+                return Err(Error::Stale);
             };
             Some(file)
         } else {
-            self.add_loose(attr.ino, handle, reply.link).then_some(None)?
+            self.add_loose(attr.ino, handle, reply.link).then_some(None).ok_or(Error::Stale)?
         };
         let staged = Staged { ino: attr.ino, incarnation, id: handle, file, since };
-        if attr.xattrs {
-            // The directory has got a default ACL meanwhile.
+        if class != purpose.quotas {
             self.drop_staged(staged);
-            return None;
+            self.dirs.return_outdated(parent, purpose.quotas);
+            return Err(Error::Quota);
         }
-        Some(staged)
+        // The directory may have changed since the request was decided. An older master binds no inode that has an ACL.
+        if (attr.uid, attr.gid) != purpose.owners || (attr.xattrs && queued.is_none()) {
+            self.drop_staged(staged);
+            return Err(Error::Stale);
+        }
+        Ok(staged)
+    }
+
+    /// Closes those of these inodes that are still staged, because their quota is short.
+    pub(crate) fn recall_staged(self: &Arc<Self>, inos: &[Ino]) {
+        let mut dropped = Vec::new();
+        for pool in self.staging.pools.lock().values_mut() {
+            if pool.ready.iter().any(|staged| inos.contains(&staged.ino)) {
+                (pool.paused_until, pool.taken) = (self.env.now().plus_ms(REFUSED_MS), 0);
+                dropped.extend(pool.ready.drain(..));
+            }
+        }
+        dropped.into_iter().for_each(|staged| self.drop_staged(staged));
     }
 
     /// Closes a staged inode that has not got a name.
@@ -218,7 +235,7 @@ impl<N: Net> Files<N> {
                 pool.taken = 0;
                 dropped.push(staged);
             }
-            !is_idle || pool.in_flight > 0
+            !is_idle || pool.in_flight > 0 || now < pool.paused_until
         });
         dropped.into_iter().for_each(|staged| self.drop_staged(staged));
     }

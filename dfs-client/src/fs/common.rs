@@ -10,7 +10,7 @@ mod setup;
 mod time;
 
 pub use errno::{errno, link_errno};
-pub use flags::{FlagCache, check_write, current_attr};
+pub use flags::{check_write, current_attr, flags_of};
 pub use permission::{READ, SEARCH, WRITE, permits, permits_with};
 pub use privileges::{GROUP_EXECUTE, SETGID, SETUID, prepare_write, without_privileges};
 pub use setup::{client_setup, explain, lookup_failure, successor_setup};

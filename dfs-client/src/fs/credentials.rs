@@ -48,6 +48,10 @@ impl Credentials {
         Credentials::new(creds.uid, creds.gid).groups(creds.groups.unwrap_or_default())
     }
 
+    pub(super) fn user(&self) -> dfs_proto::permission::User<'_> {
+        dfs_proto::permission::User { uid: self.uid, gid: self.gid, groups: Some(&self.groups) }
+    }
+
     pub(super) fn is_root(&self) -> bool {
         self.uid == 0
     }

@@ -9,7 +9,7 @@ use dfs_proto::conn::Keyring;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
 
-use super::common::{READ, SEARCH, WRITE, check_write};
+use super::common::{READ, SEARCH, WRITE, check_write, flags_of};
 use super::error::{Error, Result};
 use super::filesystem::Filesystem;
 use super::view::{Kind, View};
@@ -31,7 +31,7 @@ impl Filesystem {
                 if is_stored && (attr.ino.is_in_snapshot() || client.export().read_only) {
                     return Err(crate::Error::ReadOnly);
                 }
-                check_write(view.session.flags.get(client, attr.ino).await?, true)?;
+                check_write(flags_of(client, attr.ino).await?, true)?;
             }
             if view.may(&attr, rights).await? { Ok(()) } else { Err(crate::Error::Access) }
         };

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use dfs_proto::meta::{Access, Attr, FileKind};
 
-use super::common::check_write;
+use super::common::{check_write, flags_of};
 use super::error::{Cause, Result};
 use super::file::File;
 use super::filesystem::Filesystem;
@@ -174,7 +174,7 @@ impl OpenOptions {
             tokio::join!(biased; open, view.prefetch_xattr(attr)).0?
         };
         if self.access().write {
-            let flags = view.session.flags.get(client, attr.ino).await;
+            let flags = flags_of(client, attr.ino).await;
             flags
                 .and_then(|flags| check_write(flags, self.append))
                 .inspect_err(|_| client.release(handle.clone()))?;

@@ -19,7 +19,6 @@ use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::cache::MetadataCache;
-use super::common::FlagCache;
 use super::credentials::GroupTable;
 use super::error::{Cause, Error, Result};
 use crate::Client;
@@ -30,7 +29,6 @@ use crate::net::tcp::TcpNet;
 pub(super) struct Session {
     pub(super) client: Client<TcpNet>,
     pub(super) groups: Arc<GroupTable>,
-    pub(super) flags: FlagCache,
     pub(super) cache: MetadataCache,
     /// The extended attribute that was last fetched for an open file.
     pub(super) last_xattr: Mutex<Option<Name>>,
@@ -51,7 +49,6 @@ impl Session {
         Session {
             client,
             groups,
-            flags: FlagCache::default(),
             cache: MetadataCache::default(),
             last_xattr: Mutex::default(),
             runtime: Handle::current(),

@@ -13,6 +13,7 @@ use crate::error::{Error, Result};
 use crate::handover::{AtRisk, SavedHandle, SavedPhase};
 use crate::inode::Inode;
 use crate::inode::errseq::Seen;
+use crate::inode::follower::Follower;
 use crate::inode::lock_quota::{LockCharge, LockQuota};
 use crate::inode::read_pattern::Stream;
 use crate::inode::state::State;
@@ -37,6 +38,7 @@ pub(crate) struct Descriptor {
     pub(crate) leased: Option<Box<Leased>>,
     /// The quota of the user who first locked the file through this handle. Without one, only the session's limit applies.
     pub(crate) lock_quota: OnceLock<LockQuota>,
+    pub(crate) follower: Mutex<Follower>,
     /// Locked after the inode's state and before the client's leaf locks.
     binding: Mutex<Binding>,
 }
@@ -175,6 +177,7 @@ impl FileHandle {
                 Phase::Failed | Phase::Released => SavedPhase::Failed,
             },
             error,
+            follows: state.handles.has_followed(open.id),
             lockers: (
                 state.locks.owners_through(open.id).collect(),
                 self.0.lock_quota.get().map(|quota| quota.uid),
@@ -209,6 +212,7 @@ impl FileHandle {
             pages,
             leased,
             lock_quota: OnceLock::new(),
+            follower: Mutex::default(),
             binding,
         });
         state.handles.bind(id, &descriptor);

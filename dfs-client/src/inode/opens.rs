@@ -2,7 +2,7 @@
 //!
 //! Invariants: an idle inode has no handle, and at most one handle has a deferred close.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use dfs_proto::ids::Handle;
@@ -16,6 +16,8 @@ pub(crate) struct Handles {
     published: bool,
     /// The handles that the master considers open.
     open: BTreeMap<Handle, Access>,
+    /// Those that the master may count as followers.
+    followers: BTreeSet<Handle>,
     /// The handle whose close is deferred. No application holds it.
     deferred: Option<Handle>,
     /// The handles that an application holds. Empty once the session has ended.
@@ -68,7 +70,20 @@ impl Handles {
     }
 
     pub(crate) fn remove(&mut self, handle: Handle) -> Option<Access> {
+        self.followers.remove(&handle);
         self.open.remove(&handle)
+    }
+
+    pub(crate) fn note_follower(&mut self, handle: Handle) {
+        self.followers.extend(self.contains(handle).then_some(handle));
+    }
+
+    pub(crate) fn end_follower(&mut self, handle: Handle) {
+        self.followers.remove(&handle);
+    }
+
+    pub(crate) fn has_followed(&self, handle: Handle) -> bool {
+        self.followers.contains(&handle)
     }
 
     /// Records the inode's key in the idle list.

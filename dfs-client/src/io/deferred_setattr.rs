@@ -54,7 +54,7 @@ impl<N: Net> Io<N> {
     /// similar tools set one on each file. Returns whether it was deferred.
     pub(crate) fn defer_acl(self: &Arc<Self>, ino: Ino, value: &[u8], caller: Caller) -> bool {
         let Some(acl) = Acl::read(value).ok().filter(Acl::is_mode) else { return false };
-        let known = self.dirs.attr(ino).filter(|attr| attr.mode & SPECIAL == 0);
+        let known = self.dirs.attr(ino).filter(|attr| attr.mode & SPECIAL == 0 && !attr.xattrs);
         if known
             .and_then(|_| {
                 self.queue_setattr(ino, &SetAttrs { mode: Some(acl.mode()), ..SetAttrs::default() }, caller)

@@ -56,6 +56,7 @@ impl<N: Net> Io<N> {
         let Ok(_turn) = pool.flush_turn.try_lock() else { return };
         let mut inodes = self.inodes.all();
         inodes.retain(|inode| inode.lock().budget.is_in(&pool));
+        self.dirs.send_now();
         self.flush_all(inodes).await;
         self.return_allowance(link, &pool).await;
     }

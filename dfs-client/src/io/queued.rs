@@ -47,7 +47,6 @@ fn may_queue(state: &State) -> bool {
         && state.handles.has_writer()
         && state.attrs.pending().is_none()
         && !state.size.is_rewound()
-        && !state.budget.is_limited()
 }
 
 impl<N: Net> Io<N> {
@@ -126,6 +125,16 @@ impl<N: Net> Io<N> {
             state.note_queued_mtime();
         }
         Some(state.show(attr))
+    }
+
+    /// Queues the change or, without a value, the removal of an ACL. Returns whether it did.
+    pub(crate) fn queue_acl(&self, ino: Ino, is_default: bool, value: Option<&[u8]>, caller: Caller) -> bool {
+        let inode = self.inodes.get(ino);
+        let mut state = inode.as_ref().map(|inode| inode.lock());
+        let is_queued = state.as_ref().is_none_or(|state| state.attrs.pending().is_none())
+            && self.dirs.set_acl(ino, is_default, value, caller).is_some();
+        state.iter_mut().filter(|_| is_queued).for_each(|state| state.attrs.invalidate());
+        is_queued
     }
 
     /// Queues the commit of all writes so far. Unless it `may_await_data`, none may be buffered or in flight.

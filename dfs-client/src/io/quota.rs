@@ -140,7 +140,7 @@ impl<N: Net> Io<N> {
         until: Until,
         take: impl Fn(&mut State) -> Result<u64, u64>,
     ) -> Result<u64> {
-        let (mut backoff, mut flushed) = (Backoff::default(), false);
+        let (mut backoff, mut flushed, mut drained) = (Backoff::default(), false, false);
         loop {
             let pool = {
                 let mut state = inode.lock();
@@ -159,6 +159,7 @@ impl<N: Net> Io<N> {
                 }
             };
             let (_, spent) = pool.keep_at_most(0);
+            let overtakes = !drained && !self.dirs.is_queue_empty();
             let replied = self.request_allowance(inode, &pool, (bytes, spent), until).await;
             if let Ok(true) = replied
                 && let Ok(bytes) = take(&mut inode.lock())
@@ -169,6 +170,11 @@ impl<N: Net> Io<N> {
             match replied {
                 Ok(true) => until.check()?,
                 Ok(false) => self.rpc.pause(&mut backoff, until).await?,
+                // A queued removal may free the room.
+                Err(Refused::Final(Error::Quota)) if overtakes => {
+                    self.dirs.drain(until).await?;
+                    drained = true;
+                }
                 // The uncommitted bytes are an estimate. For a shared pool, the master has had them flushed.
                 Err(Refused::Final(Error::Quota)) if pool.id.is_none() && !was_flushed && !flushed => {
                     self.flush_detached(inode, until).await?;

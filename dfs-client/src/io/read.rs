@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use dfs_proto::ids::SizeEpoch;
+use dfs_proto::ids::{Handle, SizeEpoch};
+use dfs_proto::meta::Follow;
 use dfs_proto::units::ChunkSize;
 
 use crate::chunk::{MapView, Source};
@@ -99,13 +100,19 @@ impl<N: Net> Io<N> {
     }
 
     /// Reads without a grant: fetches the size and locations from the master, and caches nothing.
-    async fn read_through(&self, inode: &Arc<Inode>, offset: u64, len: u32, until: Until) -> Result<Bytes> {
+    async fn read_through(
+        &self,
+        inode: &Arc<Inode>,
+        (offset, len): (u64, u32),
+        follower: Option<Handle>,
+        until: Until,
+    ) -> Result<Bytes> {
         let end = offset.saturating_add(u64::from(len));
         let mut at = offset;
         let mut runs = Vec::new();
         while at < end {
             let want = (end - at).min(THROUGH_MAX);
-            let run = match self.read_stretch(inode, at, want, until).await {
+            let run = match self.read_stretch(inode, (at, want), follower, until).await {
                 Err(Refused::OldEpoch) => {
                     until.check()?;
                     continue;
@@ -125,21 +132,23 @@ impl<N: Net> Io<N> {
     async fn read_stretch(
         &self,
         inode: &Arc<Inode>,
-        offset: u64,
-        len: u64,
+        (offset, len): (u64, u64),
+        follower: Option<Handle>,
         until: Until,
     ) -> Result<Bytes, Refused> {
         let chunk = self.session.facts().chunk_size;
         // A grant that is being returned may have left data in the buffer, or on the replicas beyond the committed
         // size.
         let (held, reach, under, truncations) = {
-            let state = inode.lock();
+            let mut state = inode.lock();
+            follower.into_iter().for_each(|handle| state.handles.note_follower(handle));
             let acked = state.size.uncommitted_end().unwrap_or(0);
             let reach = state.buffer.end().unwrap_or(0).max(acked);
             (state.buffer.held(offset, len), reach, state.size.epoch(), state.size.truncations())
         };
         let (first, count) = stretch(chunk, offset, len);
-        let map = self.chunks.fetch_map(inode, first, count, until).await?;
+        let follow = follower.map(|handle| Follow { handle, range: (offset, len) });
+        let map = self.chunks.fetch_map_for(inode, (first, count), follow, until).await?;
         // Ignore that data if the file was truncated since.
         let size = if map.size_epoch > under { map.size } else { map.size.max(reach) };
         let len = len.min(size.saturating_sub(offset));
@@ -158,6 +167,7 @@ impl<N: Net> Io<N> {
         open: Arc<OpenFile>,
         offset: u64,
         len: u32,
+        follows: bool,
         until: Until,
     ) -> Result<Bytes> {
         if !open.access.read {
@@ -170,7 +180,12 @@ impl<N: Net> Io<N> {
                 return Err(Error::Stale);
             }
             if !inode.lock().may_cache() {
-                return self.read_through(inode, offset, len, until).await;
+                let data = self.read_through(inode, (offset, len), follows.then_some(open.id), until).await?;
+                if !follows && len > 0 {
+                    // That read has recalled any write grant.
+                    inode.lock().handles.end_follower(open.id);
+                }
+                return Ok(data);
             }
             if !renewed && !self.session.lease_is_valid(self.env.now()) {
                 self.rpc.renew(until).await?;

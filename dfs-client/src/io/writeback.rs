@@ -343,30 +343,61 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// Reports the buffered size to the master, because another client stats the file.
+    /// Flushes the file if a read of this range could otherwise miss a write that has returned. Returns the size up to which the
+    /// range is then complete, or `None` if the flush has failed.
+    async fn flush_for_reader(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        (offset, len): (u64, u64),
+    ) -> Option<u64> {
+        let (size, is_due, errors) = {
+            let state = inode.lock();
+            // The grant may still be on its way here. Until then, only the master knows the size.
+            let size = if state.may_buffer() { state.size.visible() } else { u64::MAX };
+            let is_committed = offset.saturating_add(len).min(size) <= state.size.committed();
+            (size, !is_committed || state.buffer.has_any(offset, len), state.errors)
+        };
+        if is_due && !planted!(FollowedWithoutFlush) {
+            self.flush(inode, self.env.default_deadline()).await.ok()?;
+        }
+        let state = inode.lock();
+        (!state.is_dead() && state.errors.is_as(&errors)).then_some(size)
+    }
+
+    /// Reports the buffered size to the master, because another client stats or follows the file.
     pub(crate) fn report_size(self: &Arc<Self>, query: AskSize) {
         let (io, incarnation) = (Arc::clone(self), self.session.incarnation());
         self.env.spawn(async move {
-            let AskSize { ino, number } = query;
+            let AskSize { ino, number, flush } = query;
             let inode = io.inodes.get(ino);
             // Another client now knows a data version, so an mtime must no longer replace the commit of later writes.
             inode.iter().for_each(|inode| inode.lock().attrs.set_newly_created(false));
-            if let Some(inode) = &inode
-                && let Err(error) = io.commit_times(inode).await
-            {
-                io.rpc.warn_unless_closed(format_args!(
-                    "cannot report the mtime of inode {ino} to another client: {error}"
-                ));
-            }
+            let flushed = match (&inode, flush) {
+                (Some(inode), Some(range)) => io.flush_for_reader(inode, range).await,
+                (Some(inode), None) => {
+                    if let Err(error) = io.commit_times(inode).await {
+                        io.rpc.warn_unless_closed(format_args!(
+                            "cannot report the mtime of inode {ino} to another client: {error}"
+                        ));
+                    }
+                    None
+                }
+                (None, flush) => flush.map(|_| u64::MAX),
+            };
             // After the grant is returned, the master has the size.
             let buffered = |inode: &Arc<Inode>| {
                 let state = inode.lock();
                 if state.may_buffer() { state.size.visible() } else { 0 }
             };
-            let size = inode.as_ref().map_or(0, buffered);
+            let (size, is_flushed) =
+                (flushed.unwrap_or_else(|| inode.as_ref().map_or(0, buffered)), flushed.is_some());
             match io
                 .rpc
-                .call_in(&TellSize { ino, number, size }, Scope::Session(incarnation), Until::NEVER)
+                .call_in(
+                    &TellSize { ino, number, size, is_flushed },
+                    Scope::Session(incarnation),
+                    Until::NEVER,
+                )
                 .await
             {
                 Ok(_) | Err(Refused::SessionLost) => {}

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, FileKind, GrantDir, Removed, RenameMode, Renamed};
+use dfs_proto::meta::{Attr, GrantDir, Removed, RenameMode, Renamed};
 use dfs_proto::note::FileNote;
 use dfs_proto::protect::RemoveName;
 
 use crate::config::{Caller, Queueing, SetAttrs};
 use crate::deadline::Until;
-use crate::dirs::{NewEntry, Readiness};
+use crate::dirs::{NewEntry, Readiness, Target};
 use crate::error::{Error, Result};
-use crate::file::{Purpose, Staged};
+use crate::file::Staged;
 use crate::lease::ToldAttr;
 use crate::namespace::Namespace;
 use crate::net::Net;
@@ -42,6 +42,19 @@ impl<N: Net> Namespace<N> {
             }
         }
         self.dirs.admit(until).await.map(|()| true)
+    }
+
+    /// Lists one more page of a granted directory, if a change of `target` cannot be queued without that. A run of changes in a
+    /// large directory thus pays one request per page, and a single change never waits for a whole listing.
+    async fn list_further(&self, dir: Ino, target: Target<'_>, until: Until) -> Result<()> {
+        if let Some(cookie) = self.dirs.next_page(dir, target)
+            && let Some(reply) =
+                Box::pin(self.cache.fetch_view(&self.rpc, dir, (None, Caller::default()), cookie, until))
+                    .await?
+        {
+            self.dirs.note_page(dir, &reply.body);
+        }
+        Ok(())
     }
 
     /// Requests the grants that the removal of a tree needs next, so that it does not wait for each.
@@ -78,12 +91,11 @@ impl<N: Net> Namespace<N> {
         if !self.dirs.begin_change()? || !self.prepare(&[new.parent], true, until).await? {
             return Ok(None);
         }
-        let Some(class) = self.dirs.class_for(&new) else { return Ok(None) };
-        let purpose = Purpose { class, uid: new.caller.uid, is_file: new.kind == FileKind::File };
+        let Some(purpose) = self.dirs.purpose_of(&new) else { return Ok(None) };
         let Some(staged) = self.files.take_staged(purpose, new.parent, new.caller, until).await? else {
             return Ok(None);
         };
-        let Some((attr, note)) = self.dirs.create(&new, (staged.ino, class, staged.incarnation)) else {
+        let Some((attr, note)) = self.dirs.create(&new, (staged.ino, purpose, staged.incarnation)) else {
             self.files.drop_staged(staged);
             return Ok(None);
         };
@@ -99,6 +111,7 @@ impl<N: Net> Namespace<N> {
         if !self.dirs.begin_change()? || !self.prepare(&[request.parent], true, until).await? {
             return Ok(None);
         }
+        self.list_further(request.parent, Target::Name(&request.name), until).await?;
         let Some(Some(victim)) = self.dirs.named(request.parent, &request.name, false) else {
             return Ok(None);
         };
@@ -131,6 +144,9 @@ impl<N: Net> Namespace<N> {
         if !self.dirs.begin_change()? || !self.prepare(&[from.0, to.0], !waits, until).await? {
             return Ok(None);
         }
+        for (dir, name) in [from, to] {
+            self.list_further(dir, Target::Name(name), until).await?;
+        }
         self.files.register_named(from, false, until).await?;
         self.files.register_named(to, true, until).await?;
         let victim = self.dirs.named(to.0, to.1, false).flatten().map(|ino| (ino, self.is_open(ino)));
@@ -156,6 +172,9 @@ impl<N: Net> Namespace<N> {
         };
         // A grant for a single change of a directory's own attributes costs as much as that change.
         let is_ready = self.dirs.begin_change()? && self.prepare(&[dir], is_parent, until).await?;
+        if is_ready && is_parent {
+            self.list_further(dir, Target::Inode(ino), until).await?;
+        }
         Ok(is_ready.then(|| self.io.queue_setattr(ino, set, caller)).flatten())
     }
 }

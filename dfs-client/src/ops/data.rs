@@ -16,11 +16,25 @@ use crate::net::Net;
 impl<N: Net> Client<N> {
     /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
     pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
+        handle.0.follower.lock().exclude();
+        self.read_as(handle, offset, len, false).await
+    }
+
+    /// Works like [`Client::read`], for a caller that relies on no cached data or size of the file. If a handle without write access
+    /// is read only this way and sequentially, another client may buffer its writes. Each read still sees all that have returned.
+    pub async fn read_uncached(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
+        let follows = !handle.access().write && handle.0.follower.lock().is_following();
+        let data = self.read_as(handle, offset, len, follows).await?;
+        handle.0.follower.lock().note_read(offset, data.len() as u64, data.len() < len as usize);
+        Ok(data)
+    }
+
+    async fn read_as(&self, handle: &FileHandle, offset: u64, len: u32, follows: bool) -> Result<Bytes> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         shared.files.check_lease(handle);
         loop {
             let (is_leased, open) = (handle.lease().is_some(), handle.open());
-            match shared.io.read_in_session(Arc::clone(&open), offset, len, until).await {
+            match shared.io.read_in_session(Arc::clone(&open), offset, len, follows, until).await {
                 // The file may have changed during the read.
                 Ok(_) if is_leased && (shared.files.check_lease(handle) || handle.lease().is_none()) => {}
                 Ok(data) => return Ok(data),

@@ -88,7 +88,7 @@ impl<N: Net> Client<N> {
         until: Until,
     ) -> Result<(Option<DirEntry>, Told, LogIndex)> {
         let shared = &self.shared;
-        if shared.dirs.may_lease(parent)
+        if shared.dirs.may_lease()
             && is_plain_name(name)
             && let Some(reply) =
                 shared.cache.fetch_view(&shared.rpc, parent, (Some(name), caller), 0, until).await?
@@ -139,14 +139,13 @@ impl<N: Net> Client<N> {
         shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let mode = mode.into();
-        let (mode, umasked) = (mode.masked(), mode.taken());
         if let Some(attr) = self
             .queue_entry(NewEntry { parent, name, kind: FileKind::Dir, mode, target: None, caller })
             .await?
         {
             return Ok(attr);
         }
-        let name = Name::from(name);
+        let (name, mode, umasked) = (Name::from(name), mode.masked(), mode.taken());
         let make = |creds| Mkdir { parent, name: name.clone(), mode, umasked, creds };
         let _pending = shared.cache.begin_mkdir();
         let made = shared.namespace.change_names(caller, &[parent], make).await?;
@@ -192,8 +191,14 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
-        let new =
-            NewEntry { parent, name, kind: FileKind::Symlink, mode: 0o777, target: Some(target), caller };
+        let new = NewEntry {
+            parent,
+            name,
+            kind: FileKind::Symlink,
+            mode: 0o777.into(),
+            target: Some(target),
+            caller,
+        };
         if let Some(attr) = self.queue_entry(new).await? {
             return Ok(attr);
         }

@@ -40,7 +40,14 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<FileHandle> {
         self.shared.namespace.require_staged_files().await?;
-        let make = |handle, creds| CreateStaged { parent, name: name.map(Name::from), mode, handle, creds };
+        let make = |handle, creds| CreateStaged {
+            parent,
+            name: name.map(Name::from),
+            mode,
+            handle,
+            creds,
+            queued: None,
+        };
         Ok(self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await?.1)
     }
 

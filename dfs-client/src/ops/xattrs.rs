@@ -2,17 +2,24 @@
 
 use dfs_proto::acl::{self, Acl};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Getattr, Getxattr, InodeFlags, Listxattr, Name, Removexattr, Setxattr, SetxattrMode};
+use dfs_proto::meta::{
+    Getattr, Getxattr, InodeFlags, Listxattr, Name, Removexattr, Setxattr, SetxattrMode, XattrSummary,
+};
 use dfs_proto::protect::USAGE_XATTR;
 
 use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result, check_live};
+use crate::lease::ToldAttr;
 use crate::net::Net;
+use crate::permission::{Summary, no_xattrs};
 use crate::rpc::{Refused, Scope};
 
 /// The attribute for file capabilities. Every write removes it, so the kernel queries it before each one.
-pub const CAPABILITY: &[u8] = b"security.capability";
+pub const CAPABILITY: &[u8] = dfs_proto::meta::CAPABILITY;
+
+/// The namespaces in which any name can be stored. The master computes or refuses other names.
+const STORED: [&[u8]; 3] = [b"user.", b"security.", b"trusted."];
 
 /// Returns whether the attribute is the access ACL or the default ACL.
 fn is_acl(name: &[u8]) -> bool {
@@ -23,13 +30,15 @@ impl<N: Net> Client<N> {
     /// Returns the value of an extended attribute, or [`Error::NoData`].
     pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         let shared = &self.shared;
+        if let Some(value) = self.try_getxattr(ino, name) {
+            return value;
+        }
         if name == CAPABILITY {
-            // Queried before every write. Learning that the inode has no extended attributes at all serves the next
-            // queries too.
+            // Queried before every write. The summary serves the next queries too.
             let reply =
                 shared.rpc.call_in(&Getattr { ino }, Scope::Any, shared.env.default_deadline()).await?;
             shared.cache.note_attr(&reply.body, reply.told);
-            if !reply.body.xattrs {
+            if !self.xattr_summary(&ToldAttr { attr: reply.body, told: reply.told }).await?.has_capability {
                 return Err(Error::NoData);
             }
         }
@@ -46,12 +55,66 @@ impl<N: Net> Client<N> {
             // A deferred mode change also changes the ACL.
             shared.io.commit_deferred(ino, shared.env.default_deadline()).await?;
         }
+        self.request_xattr(ino, name).await
+    }
+
+    async fn request_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         let request = Getxattr { ino, name: Name::from(name) };
-        match shared.rpc.call(&request).await {
-            // A master without ACL support has none.
-            Err(Refused::Final(Error::NotSupported)) if is_acl(name) => Err(Error::NoData),
+        match self.shared.rpc.call(&request).await {
+            // A master without ACLs or inode flags has none.
+            Err(Refused::Final(Error::NotSupported)) if XattrSummary::keeps(name) => Err(Error::NoData),
             reply => Ok(reply?.value.into_vec()),
         }
+    }
+
+    /// Returns the result of [`Client::getxattr`] if that needs no request.
+    #[must_use]
+    pub fn try_getxattr(&self, ino: Ino, name: &[u8]) -> Option<Result<Vec<u8>>> {
+        let is_stored = XattrSummary::keeps(name) || STORED.iter().any(|space| name.starts_with(space));
+        let known = is_stored.then(|| self.shared.cache.known_xattrs(ino))??;
+        Some(known.summary.value(name)?.map(<[u8]>::to_vec).ok_or(Error::NoData))
+    }
+
+    /// Returns the summary of an inode whose attributes were just read, and caches it under their lease.
+    pub(crate) async fn xattr_summary(&self, attr: &ToldAttr) -> Result<Summary> {
+        let (shared, ino) = (&self.shared, attr.ino);
+        if !attr.xattrs {
+            return Ok(no_xattrs());
+        }
+        if let Some(known) = shared.cache.known_xattrs(ino) {
+            return Ok(known.summary);
+        }
+        let listed = shared.rpc.call(&Listxattr { ino }).await?;
+        let summary = Summary::new(match listed.summary {
+            Some(summary) => summary,
+            None => Box::pin(self.collect_summary(ino, listed.names)).await?,
+        });
+        shared.cache.note_summary(attr, Summary::clone(&summary));
+        Ok(summary)
+    }
+
+    /// Builds a summary from single values, for an older master.
+    async fn collect_summary(&self, ino: Ino, names: Vec<Name>) -> Result<XattrSummary> {
+        let mut all = Vec::new();
+        for name in names.into_iter().chain([Name::from(InodeFlags::XATTR)]) {
+            match if XattrSummary::keeps(&name) {
+                self.request_xattr(ino, &name).await
+            } else {
+                Ok(Vec::new())
+            } {
+                Err(Error::NoData) => {}
+                value => all.push((name, value?)),
+            }
+        }
+        Ok(XattrSummary::of(all.iter().map(|(name, value)| (&name[..], &value[..]))))
+    }
+
+    /// Returns whether the inode is known to have no flag that forbids a write, and no privilege that a write or a change of owner
+    /// would clear.
+    #[must_use]
+    pub fn is_unprivileged(&self, ino: Ino) -> bool {
+        let known = self.shared.cache.known_xattrs(ino);
+        known.is_some_and(|it| !it.is_setid && !it.summary.has_capability && !it.summary.is_protected())
     }
 
     /// Returns whether the inode is known to have no extended attributes and, if it is a file, no setuid or setgid bit.
@@ -60,11 +123,13 @@ impl<N: Net> Client<N> {
         self.shared.cache.bare_lease(ino).is_some()
     }
 
-    /// Defers an ACL that is equivalent to a mode, as [`Client::try_setattr`] does. On `false`, call
+    /// Queues an ACL, or defers one that is equivalent to a mode, as [`Client::try_setattr`] does. On `false`, call
     /// [`Client::setxattr`].
     #[must_use]
     pub fn try_setxattr(&self, ino: Ino, name: &[u8], value: &[u8], caller: Caller) -> bool {
-        name == acl::ACCESS && self.shared.io.defer_acl(ino, value, caller)
+        let io = &self.shared.io;
+        (name == acl::ACCESS && io.defer_acl(ino, value, caller))
+            || (is_acl(name) && io.queue_acl(ino, name == acl::DEFAULT, Some(value), caller))
     }
 
     /// Sets an extended attribute. `mode` says whether it must or must not exist already.
@@ -96,11 +161,11 @@ impl<N: Net> Client<N> {
         done.map(|reply| shared.io.note_applied(ino, reply.index))
     }
 
-    /// Returns the empty list if the inode is known to have no extended attributes. On `None`, call
+    /// Returns the names if the inode is known to have no extended attributes but ACLs. On `None`, call
     /// [`Client::listxattr`].
     #[must_use]
     pub fn try_listxattr(&self, ino: Ino) -> Option<Vec<Vec<u8>>> {
-        self.is_bare(ino).then(Vec::new)
+        self.shared.cache.known_xattrs(ino)?.summary.names()
     }
 
     /// Returns the names of an inode's extended attributes.
@@ -113,8 +178,9 @@ impl<N: Net> Client<N> {
     pub async fn removexattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Result<()> {
         check_live(ino)?;
         let shared = &self.shared;
-        if is_acl(name) && self.is_bare(ino) {
-            // Tools that copy directories remove any inherited ACL.
+        // Tools that copy directories remove any inherited ACL.
+        if is_acl(name) && (self.is_bare(ino) || shared.io.queue_acl(ino, name == acl::DEFAULT, None, caller))
+        {
             return Ok(());
         }
         let make = |creds| Removexattr { ino, name: Name::from(name), creds };

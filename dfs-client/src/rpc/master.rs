@@ -19,6 +19,9 @@ use crate::net::{LinkId, Net, NetError, Peer};
 use crate::rpc::Rpc;
 use crate::rpc::retry::{Backoff, MasterNext, after_master};
 
+/// How long a user's requests carry its groups after the master has needed them.
+const GROUPED_MS: u64 = 10_000;
+
 /// The sessions in which a request is valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scope {
@@ -241,6 +244,8 @@ impl<N: Net> Rpc<N> {
 
     /// Sends a request as the caller. Repeats it with the caller's groups if the master needs them, or if it refused
     /// a call that a kernel has authorized. The master ignores a kernel's authorization if it maps users.
+    ///
+    /// A user who works through a supplementary group would need two attempts for every request, so its next ones start with the second.
     pub(crate) async fn call_as<R: Request>(
         &self,
         caller: Caller,
@@ -250,12 +255,17 @@ impl<N: Net> Rpc<N> {
     ) -> Result<Reply<R::Reply>> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
         let checked = self.env.is_kernel_checked();
-        {
+        let now = self.env.now();
+        if self.grouped.lock().get(&caller.uid).is_none_or(|since| now.ms_since(*since) >= GROUPED_MS) {
             // Dropped before the second request. Otherwise the future of every request would need space for both.
             let request = make(creds.clone());
             let reply = self.call_in(&request, scope, until).await;
             match reply {
-                Err(Refused::Groups) => {}
+                Err(Refused::Groups) => {
+                    let mut grouped = self.grouped.lock();
+                    grouped.retain(|_, since| now.ms_since(*since) < GROUPED_MS);
+                    grouped.insert(caller.uid, now);
+                }
                 Err(Refused::Final(Error::Access | Error::NotPermitted)) if checked => {}
                 reply => return Ok(reply?),
             }

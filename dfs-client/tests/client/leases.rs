@@ -150,14 +150,17 @@ async fn buffered_size_is_reported_to_another_client() {
     put(&client, &file, 0, &pattern(5000, 1)).await;
     net.take_log();
     let ino = file.ino();
-    net.notify(&AskSize { ino, number: 7 });
+    net.notify(&AskSize { ino, number: 7, flush: None });
     let_tasks_run().await;
-    assert_eq!(net.world().master.sizes, [TellSize { ino, number: 7, size: 5000 }]);
+    assert_eq!(net.world().master.sizes, [TellSize { ino, number: 7, size: 5000, is_flushed: false }]);
     assert_eq!(net.take_log(), [Op::Commit, Op::TellSize], "the mtime is committed first, without data");
     // For a file that is not in the inode table, the master already has the size.
-    net.notify(&AskSize { ino: Ino(999), number: 8 });
+    net.notify(&AskSize { ino: Ino(999), number: 8, flush: None });
     let_tasks_run().await;
-    assert_eq!(net.world().master.sizes[1], TellSize { ino: Ino(999), number: 8, size: 0 });
+    assert_eq!(
+        net.world().master.sizes[1],
+        TellSize { ino: Ino(999), number: 8, size: 0, is_flushed: false }
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -251,14 +251,14 @@ impl Filesystem for Adapter {
         fh: FileHandle,
         offset: u64,
         size: u32,
-        _flags: OpenFlags,
+        flags: OpenFlags,
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         // Only direct reads carry a lock owner.
         let fills_pages = lock_owner.is_none();
         self.guarded(req, Kind::Read, ino, || {
-            files::read(&self.shared, req.pid(), fh, offset, size, fills_pages, reply)
+            files::read(&self.shared, req.pid(), fh, offset, size, (fills_pages, flags.0), reply)
         });
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::fs::common::check_write;
+use dfs_client::fs::common::{check_write, flags_of};
 use dfs_client::{CacheState, Caller, Error, FileHandle as OpenFile, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, InodeFlags, NewMode};
@@ -102,7 +102,7 @@ impl Shared {
         if !file.access().write {
             return Ok(false);
         }
-        let checked = self.flags.get(&self.client, file.ino()).await.and_then(|set| {
+        let checked = flags_of(&self.client, file.ino()).await.and_then(|set| {
             check_write(set, flags & libc::O_APPEND != 0)?;
             Ok(set.intersects(InodeFlags::APPEND))
         });
@@ -286,7 +286,7 @@ pub(crate) fn read(
     fh: FileHandle,
     offset: u64,
     size: u32,
-    fills_pages: bool,
+    (fills_pages, flags): (bool, i32),
     reply: ReplyData,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
@@ -308,7 +308,12 @@ pub(crate) fn read(
         if accesses {
             Box::pin(reader.access(file.ino())).await;
         }
-        reader.client.read(&file, offset, size).await
+        // An asynchronous O_DIRECT read ends at the kernel's cached size.
+        if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
+            reader.client.read(&file, offset, size).await
+        } else {
+            reader.client.read_uncached(&file, offset, size).await
+        }
     };
     let respond = move |result: Result<Bytes, Errno>| {
         match result {
@@ -355,7 +360,7 @@ pub(crate) fn write(
     // Under a grant the size is exact, so an append at that offset has no earlier request to wait for.
     let in_order =
         !append || offset == file.known_size() && shared.client.cache_state(ino) != CacheState::Shared;
-    let no_privileges = mapped || shared.client.is_bare(ino);
+    let no_privileges = mapped || shared.client.is_unprivileged(ino);
     // For O_SYNC and O_DSYNC, the kernel sends an fsync only after writes through the page cache.
     let syncs = flags & libc::O_DSYNC != 0 && (file.direct || flags & libc::O_DIRECT != 0);
     // Another descriptor or a mapping may use the cached pages that a direct write bypasses. Mapped writeback is

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use dfs_client::Caller;
+use dfs_client::fs::common::flags_of;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{InodeFlags, SetxattrMode};
 use fuser::{Errno, ReplyIoctl};
@@ -46,11 +47,9 @@ pub(crate) fn ioctl(
 
 fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, encode: fn(InodeFlags) -> Vec<u8>, reply: ReplyIoctl) {
     let reader = Arc::clone(shared);
-    shared.tasks.run(pid, async move { reader.flags.get(&reader.client, ino).await }, move |result| {
-        match result {
-            Ok(flags) => reply.ioctl(0, &encode(flags)),
-            Err(code) => reply.error(code),
-        }
+    shared.tasks.run(pid, async move { flags_of(&reader.client, ino).await }, move |result| match result {
+        Ok(flags) => reply.ioctl(0, &encode(flags)),
+        Err(code) => reply.error(code),
     });
 }
 

@@ -54,8 +54,11 @@ impl Shared {
         caller: Caller,
         change: impl Fn(Caller) -> F,
     ) -> Result<Attr, Error> {
-        let before =
-            if self.client.is_bare(ino) { None } else { Some(current_attr(&self.client, ino).await?) };
+        let before = if self.client.is_unprivileged(ino) {
+            None
+        } else {
+            Some(current_attr(&self.client, ino).await?)
+        };
         let Some(before) = before.filter(|attr| attr.kind != FileKind::Dir && attr.mode & SETGID != 0) else {
             return self.as_owner(ino, caller, Capability::Chown, change).await;
         };
@@ -93,7 +96,7 @@ impl Shared {
         caller: Caller,
         change: DataChange,
     ) -> Result<(), Error> {
-        let Some(attr) = prepare_write(&self.client, &self.flags, ino, change.appends).await? else {
+        let Some(attr) = prepare_write(&self.client, ino, change.appends).await? else {
             return Ok(());
         };
         let unprivileged = || !procfs::capable(caller, Capability::Fsetid);

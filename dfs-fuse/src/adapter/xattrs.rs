@@ -15,6 +15,7 @@ use dfs_proto::protect::USAGE_XATTR;
 use dfs_proto::relay::WRITABLE_XATTR;
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
+use super::tasks::code;
 use super::{Shared, empty};
 use crate::procfs::{self, Capability};
 
@@ -107,10 +108,23 @@ pub(crate) fn get(
         };
         return shared.tasks.run(pid, operation, move |result| respond(result, size, reply));
     }
+    get_stored(shared, caller, ino, name, size, reply);
+}
+
+/// Serves an attribute that the cluster stores or computes.
+fn get_stored(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &[u8], size: u32, reply: ReplyXattr) {
     // The kernel reads security.capability before a first write, and the ACL of every inode that a non-owner uses.
     // Almost no file has any attribute.
     if name != USAGE_XATTR && shared.client.is_bare(ino) {
         return reply.error(Errno::ENODATA);
+    }
+    // A mapped user's right to read a `user.` attribute is checked below.
+    if let Some(value) = shared
+        .client
+        .try_getxattr(ino, name)
+        .filter(|_| !shared.is_mapped(caller) || !name.starts_with(b"user."))
+    {
+        return respond(value.map_err(code), size, reply);
     }
     let (fetcher, name) = (Arc::clone(shared), name.to_vec());
     let operation = async move {
@@ -128,7 +142,7 @@ pub(crate) fn get(
             value => value,
         }
     };
-    shared.tasks.run(pid, operation, move |result| respond(result, size, reply));
+    shared.tasks.run(caller.pid, operation, move |result| respond(result, size, reply));
 }
 
 pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, reply: ReplyXattr) {

@@ -185,6 +185,7 @@ impl Client {
             handle,
             write: true,
             write_only: false,
+            follows: false,
             grant: GrantKind::Write,
         });
         let locate =
@@ -220,7 +221,7 @@ impl Client {
             .ino;
         let (handle, access) = (Handle(NAMES.fetch_add(1, Relaxed)), Access { read: true, write: false });
         let opened = self.call(&Open { ino, handle, access, truncate: false, creds: CREDS }).await?;
-        let map = self.call(&MapRead { ino, first: ChunkIndex(0), count: 1 }).await?;
+        let map = self.call(&MapRead { ino, first: ChunkIndex(0), count: 1, follow: None }).await?;
         ensure!(
             map.places.first().is_some_and(|place| place.chunk() == seed::chunk_of(file)),
             "file {file} has {map:?}"

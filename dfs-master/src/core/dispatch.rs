@@ -146,6 +146,7 @@ impl Core {
         self.truncate_tick();
         self.unshare_tick();
         self.fs_decide(|fs, cx| fs.allowances().tick(cx));
+        self.fs_decide(|fs, cx| fs.staging().tick(cx));
         self.recounts_tick();
         self.scrub_tick();
         self.protect_tick();

@@ -9,7 +9,7 @@ mod dir_views;
 mod dir_grants;
 mod dir_recalls;
 mod pending_sizes;
-mod size_query;
+pub(crate) mod size_query;
 pub(crate) mod open;
 mod locate;
 mod capabilities;
@@ -26,6 +26,7 @@ mod allowances;
 pub(crate) mod recount;
 mod quota_changes;
 mod space;
+mod staging;
 mod uploads;
 pub(crate) mod freeze;
 
@@ -38,6 +39,7 @@ use self::dir_recalls::DirRecalls;
 use self::freeze::Freeze;
 use self::pending_sizes::Resolutions;
 use self::recount::Recounts;
+use self::staging::Staging;
 use self::truncate::Truncations;
 use self::unshare::Unsharing;
 use self::uploads::ShareWaits;
@@ -56,6 +58,7 @@ pub(crate) struct Fs {
     recalls: DirRecalls,
     resolutions: Resolutions,
     allowances: Allowances,
+    staging: Staging,
     recounts: Recounts,
     share_waits: ShareWaits,
     freeze: Option<Freeze>,
@@ -70,6 +73,10 @@ impl Fs {
 
     pub(crate) fn allowances(&mut self) -> &mut Allowances {
         &mut self.allowances
+    }
+
+    pub(crate) fn staging(&mut self) -> &mut Staging {
+        &mut self.staging
     }
 
     pub(crate) fn recounts(&mut self) -> &mut Recounts {

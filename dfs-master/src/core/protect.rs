@@ -246,7 +246,10 @@ impl Core {
 
     /// Notifies this folder and the ones below of an applied record.
     pub(crate) fn protect_applied(&mut self, command: &ProtectCommand) {
-        if matches!(command, ProtectCommand::SetQuota { .. }) {
+        if let ProtectCommand::SetQuota { subject, .. } = command {
+            if !matches!(subject, dfs_proto::protect::Subject::Directory(_)) {
+                self.fs.staging().note_owner_change(self.state.applied);
+            }
             self.fs_decide(|fs, cx| fs.allowances().announce_quotas(cx));
         }
     }

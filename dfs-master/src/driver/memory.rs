@@ -1,7 +1,5 @@
 //! Measures the master's memory against its tightest limit: the machine, its cgroup, a resource limit or `--memory-limit`.
 
-use std::path::Path;
-
 use dfs_master::core::Memory;
 use rustix::process::{Resource, getrlimit};
 
@@ -32,9 +30,8 @@ impl Meter {
         let is_due = self.calls.is_multiple_of(REFRESH_EVERY);
         self.calls = self.calls.wrapping_add(1);
         if is_due {
-            let machine = rustix::system::sysinfo();
-            let machine = u64::from(machine.mem_unit).saturating_mul(machine.totalram as _);
-            self.resident_max = self.configured.into_iter().chain(cgroup_limit()).fold(machine, u64::min);
+            self.resident_max =
+                dfs_daemon::memory_limit::available().min(self.configured.unwrap_or(u64::MAX));
         }
         // SAFETY: the call takes and returns a plain number.
         let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).ok()?;
@@ -73,48 +70,9 @@ fn heap_in_use() -> Option<u64> {
     None
 }
 
-fn cgroup_limit() -> Option<u64> {
-    lowest_limit(Path::new("/sys/fs/cgroup"), &std::fs::read_to_string("/proc/self/cgroup").ok()?)
-}
-
-/// Returns the lowest memory limit of the listed cgroups and their ancestors, in either version of the hierarchy.
-fn lowest_limit(mount: &Path, memberships: &str) -> Option<u64> {
-    let mut files = Vec::new();
-    for line in memberships.lines() {
-        let (root, group, names) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => (mount.to_owned(), group, &["memory.max", "memory.high"][..]),
-            [_, "memory", group] => (mount.join("memory"), group, &["memory.limit_in_bytes"][..]),
-            _ => continue,
-        };
-        for above in Path::new(group.trim_start_matches('/')).ancestors() {
-            files.extend(names.iter().map(|name| root.join(above).join(name)));
-        }
-    }
-    files.into_iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn lowest_limit_of_any_ancestor_applies() {
-        let mount = tempfile::tempdir().unwrap();
-        let limits = [
-            ("a/b/memory.max", "max"),
-            ("a/memory.max", "900"),
-            ("c/memory.high", "70"),
-            ("memory/v1/memory.limit_in_bytes", "50"),
-        ];
-        for (file, limit) in limits {
-            std::fs::create_dir_all(mount.path().join(file).parent().unwrap()).unwrap();
-            let file = mount.path().join(file);
-            dfs_disk::real::replace_file_at(&file, format!("{limit}\n").as_bytes()).unwrap();
-        }
-        let of = |memberships| lowest_limit(mount.path(), memberships);
-        assert_eq!([of("0::/a/b\n"), of("0::/c\n"), of("0::/\n")], [Some(900), Some(70), None]);
-        assert_eq!(of("4:memory:/v1\n3:cpu:/c\n"), Some(50));
-    }
 
     #[test]
     fn configured_limit_below_the_machines_applies() {

@@ -133,7 +133,7 @@ impl Chaos {
     fn read(&mut self) {
         let Some(chunk) = self.some_file() else { return };
         let ino = self.files[&chunk].ino;
-        let request = MapRead { ino, first: ChunkIndex(0), count: 1 };
+        let request = MapRead { ino, first: ChunkIndex(0), count: 1, follow: None };
         let Ok(map) = self.cluster.call(self.client.conn, &request) else { return };
         let location = &map.places[0];
         for member in &location.members {
@@ -194,6 +194,7 @@ impl Chaos {
             handle: Handle(file.handle),
             write: true,
             write_only: false,
+            follows: false,
             grant: GrantKind::Write,
         });
         let opens = opens.collect();

@@ -92,7 +92,10 @@ impl Site {
     pub(crate) fn stage_file(&mut self) -> Opened {
         let (parent, mode, creds) = (self.dir, 0o600.into(), Creds::default());
         self.cluster
-            .call(self.holder.conn, &CreateStaged { parent, name: None, mode, handle: Handle(1), creds })
+            .call(
+                self.holder.conn,
+                &CreateStaged { parent, name: None, mode, handle: Handle(1), creds, queued: None },
+            )
             .unwrap()
     }
 

@@ -35,6 +35,8 @@ mod fs {
     mod dir_grants;
     mod dir_recalls;
     mod pending_sizes;
+    mod reservations;
+    mod followers;
     mod files;
     mod holes;
     mod truncate;

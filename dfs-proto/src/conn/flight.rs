@@ -268,7 +268,9 @@ mod tests {
         for ino in [1, 127, 128, 255, 256, 70_000, u64::MAX] {
             let out = Outgoing::request(&Getattr { ino: Ino(ino) }).unwrap();
             assert_eq!(Subject::of(out.op, &out.meta).ino, Some(Ino(ino)));
-            let out = Outgoing::request(&MapRead { ino: Ino(ino), first: ChunkIndex(3), count: 1 }).unwrap();
+            let out =
+                Outgoing::request(&MapRead { ino: Ino(ino), first: ChunkIndex(3), count: 1, follow: None })
+                    .unwrap();
             assert_eq!(Subject::of(out.op, &out.meta).ino, Some(Ino(ino)));
         }
         assert_eq!(first_number(b""), None);

@@ -41,7 +41,7 @@ pub struct DirGranted {
 pub struct GrantTerms {
     /// The directory's export and goal. A staged inode may get a name in any directory of the same class.
     pub class: (u32, u8),
-    /// No quota applies and the cluster has space, so changes that add usage or move it may be queued.
+    /// No quota applies and the cluster has space, so changes that add usage or move it may be queued. `quotas` replaces it.
     pub may_grow: bool,
     /// The levels of directories that may be created below.
     pub depth_left: u32,
@@ -49,6 +49,74 @@ pub struct GrantTerms {
     pub is_removable: bool,
     /// The directory's back-reference, from which those of new files derive.
     pub note: Option<FileNote>,
+    /// Present if the master can reserve room for staged inodes, lets them inherit ACLs, and knows [`Change::SetAcl`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quotas: Option<QuotaTerms>,
+}
+
+impl GrantTerms {
+    /// Returns whether creations and sizes may be queued.
+    #[must_use]
+    pub fn has_space(&self) -> bool {
+        self.quotas.map_or(self.may_grow, |quotas| quotas.has_space)
+    }
+
+    /// Returns whether no quota can refuse to give an inode to this user or group.
+    #[must_use]
+    pub fn may_give_to(&self, uid: Option<u32>, gid: Option<u32>) -> bool {
+        match self.quotas {
+            Some(quotas) => {
+                !uid.is_some_and(|uid| quotas.users.may_have(uid))
+                    && !gid.is_some_and(|gid| quotas.groups.may_have(gid))
+            }
+            None => self.may_grow || uid.or(gid).is_none(),
+        }
+    }
+
+    /// Returns whether neither an export nor a quota can refuse to move a file from this directory to the other.
+    #[must_use]
+    pub fn may_move_to(&self, other: &GrantTerms) -> bool {
+        let has_same_quotas = match self.quotas.zip(other.quotas) {
+            Some((from, to)) => from.class == to.class,
+            None => self.may_grow && other.may_grow,
+        };
+        has_same_quotas && self.class.0 == other.class.0
+    }
+}
+
+/// The quotas on a granted directory and on owners.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QuotaTerms {
+    pub class: QuotaClass,
+    /// The cluster has space, and the master has memory.
+    pub has_space: bool,
+    /// The users that have a quota.
+    pub users: IdFilter,
+    pub groups: IdFilter,
+}
+
+/// Identifies the quotas that apply in a directory. An inode that was staged in one directory may get its name in any other of the
+/// same class.
+///
+/// It is a digest of the quotas on the directory and above it, and of the last change of an owner's quota or of the leader.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct QuotaClass(pub u64);
+
+/// A set of user or group IDs in 64 bits. It contains every ID that has the same remainder as an inserted one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct IdFilter(u64);
+
+impl IdFilter {
+    pub fn insert(&mut self, id: u32) {
+        self.0 |= 1 << (id % u64::BITS);
+    }
+
+    #[must_use]
+    pub fn may_have(self, id: u32) -> bool {
+        self.0 >> (id % u64::BITS) & 1 == 1
+    }
 }
 
 /// Applies queued changes in order, in one log record. The first refusal ends the batch and all grants of the session.
@@ -78,7 +146,7 @@ pub struct QueuedChange {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
     /// Turns an empty file without a name, which the session has open, into a new file, directory or symlink. The session gets
-    /// a grant on a new directory.
+    /// a grant on a new directory. `mode` has the umask applied, unless the directory has a default ACL.
     Create { ino: Ino, parent: Ino, name: Name, kind: FileKind, mode: u16, target: Option<Name> },
     /// An unlink or rmdir. See [`RemoveName`](crate::protect::RemoveName) for the last three fields.
     Remove {
@@ -106,6 +174,8 @@ pub enum Change {
     Expect { ino: Ino, chunk: ChunkId, size: u64, digest: [u64; 2] },
     /// Ends the grant on the directory, if the session holds it. The lease stays.
     Return { dir: Ino },
+    /// Sets the access ACL or the default ACL, or without a value removes it.
+    SetAcl { ino: Ino, is_default: bool, value: Option<Name> },
 }
 
 /// Master to client, one-way: requests the return of directory grants. It is repeated while another request waits for them.

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Ino;
-use crate::meta::{Attr, ChunkPlace, Creds, DirEntry, Name, request};
+use crate::meta::{Attr, ChunkPlace, Creds, DirEntry, Name, XattrSummary, request};
 use crate::request::{Op, Request};
 use crate::units::Timespec;
 
@@ -45,6 +45,12 @@ pub struct DirView {
     pub end: bool,
     /// Present if the directory is leased.
     pub renewal: Option<Renewal>,
+    /// The distinct summaries of the covered inodes that have extended attributes. Large ones are left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub summaries: Vec<XattrSummary>,
+    /// The directory's own position in `summaries`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub summary: Option<u16>,
 }
 
 /// A directory entry, and the extent to which the directory's lease covers its inode.
@@ -57,6 +63,9 @@ pub struct Child {
     /// The read location of a readable file's chunk.
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     pub first: Option<ChunkPlace>,
+    /// The inode's position in [`DirView::summaries`].
+    #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
+    pub summary: Option<u16>,
 }
 
 /// The rights that a directory's lease or grant gives on one of its entries.

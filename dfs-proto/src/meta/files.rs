@@ -122,8 +122,20 @@ pub struct MapRead {
     pub first: ChunkIndex,
     /// At most [`MAP_MAX`].
     pub count: u32,
+    /// Present for the read of a follower. Without it, the request recalls another client's write grant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow: Option<Follow>,
 }
 request!(MapRead => ReadMap);
+
+/// A read through a *follower*: a handle that depends on no cached size or data. Another client may keep a write grant beside it,
+/// and flushes for each read that could see its buffered writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Follow {
+    pub handle: Handle,
+    /// The offset and the length of the read.
+    pub range: (u64, u64),
+}
 
 /// The most chunks in one [`ReadMap`].
 pub const MAP_MAX: u32 = 256;
@@ -391,6 +403,9 @@ pub struct AskSize {
     pub ino: Ino,
     /// Identifies this request.
     pub number: u64,
+    /// The range that a [follower](Follow) reads. The client first flushes the writes that this read must see.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flush: Option<(u64, u64)>,
 }
 request!(AskSize => Done);
 
@@ -401,6 +416,9 @@ pub struct TellSize {
     pub ino: Ino,
     pub number: u64,
     pub size: u64,
+    /// The range of [`AskSize::flush`] is flushed up to `size`. Clients up to release 0.4.0 never set it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_flushed: bool,
 }
 request!(TellSize => Done);
 

@@ -19,8 +19,20 @@ pub struct CreateStaged {
     pub mode: NewMode,
     pub handle: Handle,
     pub creds: Creds,
+    /// Stages the inode for a queued creation, and reserves its room under the quotas. The request then fails with `Quota` near an
+    /// inode limit. Only a master that sends [`QuotaTerms`](super::QuotaTerms) knows this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued: Option<StagedFor>,
 }
 request!(CreateStaged => Opened);
+
+/// The creation for which an inode is staged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StagedFor {
+    File,
+    /// A directory or a symlink, which gets no chunk.
+    Other,
+}
 
 /// The required state of the name when a [`Publish`] takes effect. The master's log stores this type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

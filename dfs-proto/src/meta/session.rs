@@ -113,6 +113,9 @@ pub struct OpenClaim {
     /// The handle has no read access. Older clients never set this.
     #[serde(default)]
     pub write_only: bool,
+    /// The handle has been a [follower](super::Follow), so another client may hold a write grant beside it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows: bool,
     /// The grant that the client held.
     pub grant: GrantKind,
 }

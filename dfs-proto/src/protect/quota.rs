@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::ids::{ChunkId, Ino};
-use crate::meta::{Done, FsStats, Name, request};
+use crate::meta::{Done, FsStats, Name, QuotaClass, request};
 use crate::request::{Op, Request};
 
 /// A virtual extended attribute that shows an inode's [`Usage`] as text. It is never listed.
@@ -148,6 +148,9 @@ pub struct QuotaHints {
     pub is_counted: bool,
     /// Some user or group has a quota, so a change of owner can fail and must not be deferred.
     pub owner_quotas: bool,
+    /// The class under which the file was staged for a queued creation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<QuotaClass>,
 }
 
 /// Permission to add data under a byte quota. It replaces the session's earlier one for the same pool or file.
@@ -189,7 +192,7 @@ pub struct Reserved {
     pub pool: Option<PoolId>,
 }
 
-/// Tells a client about changed or short quotas. The client responds to `recall` and `flush` with [`ReturnAllowances`].
+/// Tells a client about changed or short quotas, and about available grants. The client responds to `recall` and `flush` with [`ReturnAllowances`].
 ///
 /// It extends [`LocationsChanged`](crate::meta::LocationsChanged) and travels as that operation, so that every client can
 /// decode it. Older clients read only `chunks`, and learn of a new quota from the next location.
@@ -205,6 +208,12 @@ pub struct QuotaNotice {
     /// Files to flush, because they are about to come under another quota.
     #[serde(default)]
     pub flush: Vec<Ino>,
+    /// Staged inodes to release, unless a creation has used them. Their quota is short of inodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub staged: Vec<Ino>,
+    /// Files that the client uses without a grant, and for which an open would now get one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offers: Vec<Ino>,
 }
 
 impl Request for QuotaNotice {

@@ -3,13 +3,17 @@
 use std::fmt::{Debug, Write};
 
 use dfs_proto::chunk::Member;
-use dfs_proto::ids::{BootId, ChunkId, Ino, ServerNum, SizeEpoch};
+use dfs_proto::ids::{BootId, ChunkId, Handle, Ino, ServerNum, SizeEpoch};
 use dfs_proto::meta::{
     ApplyChanges, Attr, Callback, CalledBack, Change, ChangesApplied, Child, ChunkPlace, Cover, Creds,
     DirEntry, DirGranted, DirView, FileKind, GrantDir, GrantTerms, LeaseDir, QueuedChange, RecallDirs,
     RenameMode, RenewDirs, Renewal,
 };
-use dfs_proto::protect::{Intent, Remover};
+use dfs_proto::meta::{
+    AskSize, CreateStaged, Follow, GrantKind, IdFilter, MapRead, OpenClaim, QuotaClass, QuotaTerms,
+    StagedFor, TellSize, XattrNames, XattrSummary,
+};
+use dfs_proto::protect::{Intent, QuotaHints, QuotaNotice, Remover};
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
@@ -69,15 +73,18 @@ fn view() -> DirView {
         lanes: Vec::new(),
     };
     let entry = DirEntry { name: "f".into(), ino: attr.ino, kind: attr.kind, cookie: 9, attr: Some(attr) };
-    let child = |cover| Child { entry: DirEntry { attr: None, ..entry.clone() }, cover, first: None };
+    let child =
+        |cover| Child { entry: DirEntry { attr: None, ..entry.clone() }, cover, first: None, summary: None };
     let children = [Cover::default(), Cover::ATTRIBUTES, Cover::EXCLUSIVE].map(child).into();
     DirView {
         attr: Attr { ino: Ino(5), kind: FileKind::Dir, ..attr },
         parent: Ino::ROOT,
-        found: Some(Child { entry, cover: Cover::DATA, first: Some(first) }),
+        found: Some(Child { entry, cover: Cover::DATA, first: Some(first), summary: None }),
         children,
         end: true,
         renewal: Some(RENEWAL),
+        summaries: Vec::new(),
+        summary: None,
     }
 }
 
@@ -112,7 +119,14 @@ fn changes() -> Vec<QueuedChange> {
 #[test]
 fn directory_messages_match_their_fixture() {
     let dir = Ino(5);
-    let terms = GrantTerms { class: (1, 2), may_grow: true, depth_left: 3, is_removable: false, note: None };
+    let terms = GrantTerms {
+        class: (1, 2),
+        may_grow: true,
+        depth_left: 3,
+        is_removable: false,
+        note: None,
+        quotas: None,
+    };
     let (inos, names) = (vec![Ino(7)], vec![(dir, "f".into())]);
     let lines = [
         request(&LeaseDir {
@@ -139,4 +153,56 @@ fn directory_messages_match_their_fixture() {
         request(&RecallDirs { dirs: vec![dir], all: true }),
     ];
     assert_eq!(include_str!("../fixtures/directories.hex"), lines.concat());
+}
+
+#[test]
+fn messages_for_shared_directories_and_files_match_their_fixture() {
+    let (dir, ino, handle, range) = (Ino(5), Ino(7), Handle(2), (10, 20));
+    let (class, mut users) = (QuotaClass(1 << 60), IdFilter::default());
+    users.insert(65);
+    let quotas = Some(QuotaTerms { class, has_space: true, users, groups: IdFilter::default() });
+    let [access, default, flags] = ["a", "d", "f"].map(|value| Some(value.into()));
+    let summary = XattrSummary { access, default, flags, has_capability: false, has_others: true };
+    let children = vec![Child { summary: Some(0), ..view().children[1].clone() }];
+    let (mode, queued) = (0o600.into(), Some(StagedFor::Other));
+    let lines = [
+        line(
+            "GrantTerms",
+            &GrantTerms {
+                class: (1, 2),
+                may_grow: false,
+                depth_left: 3,
+                is_removable: true,
+                note: None,
+                quotas,
+            },
+        ),
+        line(
+            "DirView",
+            &DirView { summaries: vec![summary.clone()], summary: Some(0), found: None, children, ..view() },
+        ),
+        line("XattrNames", &XattrNames { names: Vec::new(), summary: Some(summary) }),
+        line("Change", &Change::SetAcl { ino, is_default: true, value: Some("d".into()) }),
+        request(&CreateStaged { parent: dir, name: None, mode, handle, creds: creds(), queued }),
+        line(
+            "QuotaHints",
+            &QuotaHints { pool: None, is_counted: true, owner_quotas: false, class: Some(class) },
+        ),
+        request(&QuotaNotice { staged: vec![ino], offers: vec![Ino(8)], ..QuotaNotice::default() }),
+        request(&MapRead { ino, first: ChunkIndex(0), count: 1, follow: Some(Follow { handle, range }) }),
+        request(&AskSize { ino, number: 6, flush: Some(range) }),
+        request(&TellSize { ino, number: 6, size: 30, is_flushed: true }),
+        line(
+            "OpenClaim",
+            &OpenClaim {
+                ino,
+                handle,
+                write: false,
+                write_only: false,
+                follows: true,
+                grant: GrantKind::None,
+            },
+        ),
+    ];
+    assert_eq!(include_str!("../fixtures/sharing.hex"), lines.concat());
 }

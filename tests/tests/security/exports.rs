@@ -120,7 +120,8 @@ fn read_only_client_changes_nothing() {
         assert_all(&tool, &[one.reports(), one.public_reports()].concat(), Status::Ok);
         assert_all(&tool, &one.goal_changes().each_ref().map(message), Status::ReadOnly);
         assert_all(&tool, &[message(&one.storage_change())], Status::ReadOnly);
-        let map = client.call(&MapRead { ino: one.file, first: ChunkIndex(0), count: 1 }).unwrap();
+        let map =
+            client.call(&MapRead { ino: one.file, first: ChunkIndex(0), count: 1, follow: None }).unwrap();
         assert!(!map.places[0].capability.rights.write);
     }
     assert_eq!(snapshot(&cluster, "a"), before);
@@ -151,6 +152,7 @@ fn resumed_session_claims_only_what_its_export_allows() {
                 handle: Handle(1),
                 write: true,
                 write_only: false,
+                follows: false,
                 grant: GrantKind::Write,
             }],
             locks: vec![LockClaim { ino, owner: 1, pid: 1, range: Range::ALL, kind: LockKind::Write }],
@@ -175,7 +177,7 @@ fn resumed_session_claims_only_what_its_export_allows() {
         admin.open(*ino, READ_WRITE).unwrap();
         assert_eq!(admin.call(&lock(*ino, LockKind::Write)).is_err(), *is_allowed, "{credential:?}");
     }
-    let private = MapRead { ino: cases[3].1, first: ChunkIndex(0), count: 1 };
+    let private = MapRead { ino: cases[3].1, first: ChunkIndex(0), count: 1, follow: None };
     assert_eq!(resumed[3].status(&message(&private)), Status::Access);
 }
 

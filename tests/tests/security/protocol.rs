@@ -185,8 +185,8 @@ impl Handler for NoCache {
                 message(&GrantBack { grants: vec![(ino, grant)], unsettled: Vec::new() })
             }
             Op::AskSize => {
-                let AskSize { ino, number } = frame.decode().unwrap();
-                message(&TellSize { ino, number, size: 0 })
+                let AskSize { ino, number, .. } = frame.decode().unwrap();
+                message(&TellSize { ino, number, size: 0, is_flushed: false })
             }
             _ => return,
         };

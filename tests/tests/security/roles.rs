@@ -169,7 +169,11 @@ impl Holder {
         let hello = hello(Role::Client, credential).with_target(Target::DataPath);
         Holder {
             server: Peer::dial(&cluster.addr_of("cs1"), &hello).unwrap(),
-            source: session.call(&MapRead { ino: source, first: index, count: 1 }).unwrap().places.remove(0),
+            source: session
+                .call(&MapRead { ino: source, first: index, count: 1, follow: None })
+                .unwrap()
+                .places
+                .remove(0),
             own: session
                 .call(&MapWrite { ino: own, index, failed: None, only: None, acked: None, since: None })
                 .unwrap(),

@@ -1,53 +1,25 @@
-//! Caches inode flags (`chattr`) and enforces them on file data, which does not pass through the master.
-
-use std::collections::HashMap;
+//! Enforces inode flags (`chattr`) on file data, which does not pass through the master.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::InodeFlags;
-use parking_lot::Mutex;
 
 use crate::net::Net;
-use crate::{Client, Error, Result, Told, ToldAttr};
+use crate::{Client, Error, Result, ToldAttr};
 
-/// The most inodes whose flags are cached. Only inodes with extended attributes need an entry.
-const CACHED_MAX: usize = 4096;
+/// Returns the flags of an inode.
+pub async fn flags_of<N: Net>(client: &Client<N>, ino: Ino) -> Result<InodeFlags> {
+    let value = match client.try_getxattr(ino, InodeFlags::XATTR) {
+        Some(value) => value.ok(),
+        None => {
+            let attr = Box::pin(current_attr(client, ino)).await?;
+            Box::pin(client.xattr_summary(&attr)).await?.flags.as_ref().map(|value| value.to_vec())
+        }
+    };
+    parse_flags(value.as_deref())
+}
 
-/// Flags, each valid for as long as the metadata lease under which it was read.
-#[derive(Debug, Default)]
-pub struct FlagCache(Mutex<HashMap<Ino, (InodeFlags, Told)>>);
-
-impl FlagCache {
-    /// Returns the flags of an inode.
-    pub async fn get<N: Net>(&self, client: &Client<N>, ino: Ino) -> Result<InodeFlags> {
-        if client.is_bare(ino) {
-            return Ok(InodeFlags::default());
-        }
-        let attr = Box::pin(current_attr(client, ino)).await?;
-        self.of(client, &attr).await
-    }
-
-    /// Returns the flags of an inode whose attributes were just read.
-    pub(super) async fn of<N: Net>(&self, client: &Client<N>, attr: &ToldAttr) -> Result<InodeFlags> {
-        if !attr.xattrs {
-            return Ok(InodeFlags::default());
-        }
-        let cached = self.0.lock().get(&attr.ino).copied();
-        if let Some((flags, _)) = cached.filter(|(_, lease)| !client.trust(attr.ino, *lease).is_zero()) {
-            return Ok(flags);
-        }
-        let flags = match Box::pin(client.getxattr(attr.ino, InodeFlags::XATTR)).await {
-            Ok(value) => InodeFlags::from_value(&value).ok_or(Error::Io)?,
-            // A master that does not support flags has none.
-            Err(Error::NoData | Error::NotSupported) => InodeFlags::default(),
-            Err(error) => return Err(error),
-        };
-        let mut cache = self.0.lock();
-        if cache.len() >= CACHED_MAX {
-            cache.clear();
-        }
-        cache.insert(attr.ino, (flags, attr.told));
-        Ok(flags)
-    }
+pub(super) fn parse_flags(value: Option<&[u8]>) -> Result<InodeFlags> {
+    value.map_or(Some(InodeFlags::default()), InodeFlags::from_value).ok_or(Error::Io)
 }
 
 /// Fails with EPERM if the flags forbid a change of the file's data. `appends`: the change keeps all existing bytes.

@@ -3,7 +3,7 @@
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 
-use super::flags::{FlagCache, check_write};
+use super::flags::{check_write, parse_flags};
 use crate::net::Net;
 use crate::{CAPABILITY, Client, Error, Result, ToldAttr};
 
@@ -16,28 +16,21 @@ pub const GROUP_EXECUTE: u16 = 0o010;
 ///
 /// Returns the attributes, so that the caller can apply [`without_privileges`], or `None` if the file is known to have
 /// no privileges.
-pub async fn prepare_write<N: Net>(
-    client: &Client<N>,
-    flags: &FlagCache,
-    ino: Ino,
-    appends: bool,
-) -> Result<Option<ToldAttr>> {
-    if client.is_bare(ino) {
+pub async fn prepare_write<N: Net>(client: &Client<N>, ino: Ino, appends: bool) -> Result<Option<ToldAttr>> {
+    if client.is_unprivileged(ino) {
         return Ok(None);
     }
     let attr = client.getattr(ino).await?;
-    check_write(flags.of(client, &attr).await?, appends)?;
-    if attr.xattrs {
+    let summary = Box::pin(client.xattr_summary(&attr)).await?;
+    check_write(parse_flags(summary.flags.as_deref())?, appends)?;
+    if summary.has_capability {
         drop_capability(client, &attr).await?;
     }
     Ok(Some(attr))
 }
 
 async fn drop_capability<N: Net>(client: &Client<N>, attr: &Attr) -> Result<()> {
-    let dropped = match client.getxattr(attr.ino, CAPABILITY).await {
-        Ok(_) => client.removexattr(attr.ino, CAPABILITY, client.privileged_caller(attr)).await,
-        Err(error) => Err(error),
-    };
+    let dropped = client.removexattr(attr.ino, CAPABILITY, client.privileged_caller(attr)).await;
     // A concurrent write may have removed it first.
     if dropped == Err(Error::NoData) { Ok(()) } else { dropped }
 }

@@ -58,7 +58,7 @@ impl OpenFile {
     pub(super) fn try_write(&self, offset: u64, data: &[u8]) -> Option<Result<usize>> {
         let client = self.view.client();
         client
-            .is_bare(self.handle.ino())
+            .is_unprivileged(self.handle.ino())
             .then(|| client.try_write(&self.handle, offset, data, self.append))?
     }
 
@@ -70,7 +70,7 @@ impl OpenFile {
     /// Checks the inode flags, and removes the privileges that a file loses when its data changes.
     pub(super) async fn prepare_write(&self) -> Result<()> {
         let (client, user) = (self.view.client(), self.view.mapped_user());
-        let attr = prepare_write(client, &self.view.session.flags, self.handle.ino(), self.append).await?;
+        let attr = prepare_write(client, self.handle.ino(), self.append).await?;
         if let Some(attr) = attr.filter(|_| !user.is_root()) {
             let mode = without_privileges(attr.mode, || user.in_group(attr.gid));
             if mode != attr.mode {

@@ -33,7 +33,7 @@ pub(crate) struct Protection {
 impl Protection {
     pub(super) fn hints(&self) -> Option<QuotaHints> {
         let owner_quotas = self.pool?.uid.is_some();
-        Some(QuotaHints { pool: self.pool, is_counted: false, owner_quotas })
+        Some(QuotaHints { pool: self.pool, is_counted: false, owner_quotas, class: None })
     }
 }
 

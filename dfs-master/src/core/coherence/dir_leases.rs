@@ -16,6 +16,8 @@ use dfs_proto::units::Micros;
 use super::metadata_leases::Invalidation;
 use crate::core::Core;
 use crate::core::engine::lease::expiry_bound;
+use crate::core::engine::request::RequestKey;
+use crate::core::state::namespace::INO_END;
 
 /// A directory gets no lease for this long after a change has ended one.
 const WITHHELD_MS: u64 = 10_000;
@@ -221,6 +223,24 @@ impl Core {
             if self.state.ns.file(*ino).is_ok_and(|inode| inode.nlink == 0 && inode.size <= LEASED_FILE_MAX) {
                 self.coherence.grants.add_waiter(*ino, session, false, self.now.mono);
             }
+        }
+    }
+
+    /// Ends the leases on the directories of deleted snapshots. The reply to `request_key` waits for their holders.
+    pub(super) fn end_snapshot_leases(&mut self, request_key: Option<RequestKey>) {
+        let in_snapshots = self.coherence.dir_leases.leases.range((Ino(INO_END), SessionId(0))..);
+        let is_gone = |(dir, _): &(Ino, SessionId)| self.state.ns.snapshots().of_inode(*dir).is_none();
+        let gone: Vec<_> = in_snapshots.map(|(lease, _)| *lease).filter(is_gone).collect();
+        let mut callbacks: BTreeMap<SessionId, Invalidation> = BTreeMap::new();
+        for (dir, session) in gone {
+            self.coherence.dir_leases.remove(dir, session);
+            let callback = callbacks.entry(session).or_default();
+            callback.ended.push(dir);
+            // A client that has stopped renewing is not awaited.
+            callback.inos.extend(self.renewal_ends(session).map(|_| dir));
+        }
+        for (session, callback) in callbacks {
+            self.call_session_back(session, callback, request_key);
         }
     }
 

@@ -3,7 +3,7 @@
 //! An untracked session may hold anything, so it blocks all older inodes until it resumes or expires. A tracked session
 //! (see `state::claims`) blocks them only until its cache lease has ended, and afterwards only the inodes it has claimed.
 
-use dfs_proto::ids::{Ino, SessionId, Term};
+use dfs_proto::ids::{Handle, Ino, SessionId, Term};
 use dfs_proto::meta::{GrantKind, OpenClaim, ResumeSession};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -79,23 +79,40 @@ impl Core {
             && (missed_a_term || self.now.mono >= self.coherence.grace.caches_end)
     }
 
-    /// Makes an uncached read wait for another session's buffered writes. Only a session that resumed late can have a
-    /// file open while another one holds its Write grant.
+    /// Makes a request that depends on the file's data wait for another session's buffered writes. Only a follower, or a session that
+    /// resumed late, can have a file open while another one holds its Write grant.
+    ///
+    /// Returns the writer that must flush first, if the request reads through a `follower`. Otherwise the writer's grant is recalled.
     ///
     /// # Errors
-    /// `Recalling` until the writer has resumed and returned its grant.
-    pub(crate) fn await_buffered_writes(&mut self, ino: Ino, session: SessionId) -> Result<(), Status> {
+    /// `Recalling` until the writer has resumed, and until it has returned a recalled grant.
+    pub(crate) fn await_buffered_writes(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        follower: Option<Handle>,
+    ) -> Result<Option<SessionId>, Status> {
         let grants = &self.coherence.grants;
-        if !self.state.claims.tracks(session) || !grants.is_open(ino, session, false) {
-            return Ok(());
+        if !grants.is_open(ino, session, false) {
+            return Ok(None);
         }
-        if grants.held(ino, session).kind == GrantKind::None && self.is_claimed_by_unresumed(ino) {
+        let is_writer_missing = (self.state.claims.tracks(session) && self.is_claimed_by_unresumed(ino))
+            || (grants.follows(ino, session) && self.is_in_grace(ino));
+        if is_writer_missing && grants.held(ino, session).kind == GrantKind::None {
             return Err(Status::Recalling);
         }
-        if grants.has_other_write_grant(ino, session) {
-            self.clear_grants(ino, session, false)
+        let grants = &mut self.coherence.grants;
+        if follower.is_some_and(|handle| grants.follow(ino, session, handle)) {
+            let writer = grants.buffering_writer(ino, session);
+            if writer.is_none_or(|writer| !grants.is_recalled(ino, writer)) {
+                return Ok(writer);
+            }
         } else {
-            Ok(())
+            grants.stop_following(ino, session);
         }
+        if grants.has_other_write_grant(ino, session) {
+            self.clear_grants(ino, session, false)?;
+        }
+        Ok(None)
     }
 }

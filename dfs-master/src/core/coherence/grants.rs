@@ -2,17 +2,21 @@
 //! the sessions that resume.
 //!
 //! Invariant: a Write grant excludes every other grant, and a Read grant excludes another session's open for
-//! writing.
+//! writing. A Write grant is issued beside another session's handles only if all are followers (see [`sharing`]).
 //!
 //! A session that meets a conflicting grant retries later. Until then:
 //! - No new conflicting grant is issued. Otherwise a client that keeps opening the file would starve it.
 //! - The file is not freed, even if it loses its last name.
+
+mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
 use dfs_proto::meta::{Access, Grant, GrantKind, OpenClaim};
 use dfs_proto::units::Micros;
+
+use self::sharing::{Following, Offers};
 
 /// The value that stands for the absence of a grant.
 pub(crate) const NO_GRANT: Grant = Grant { id: GrantId(0), kind: GrantKind::None };
@@ -31,6 +35,7 @@ struct OpenFile {
     write: bool,
     /// `None` once the session has read since.
     refresh: Option<Refresh>,
+    following: Following,
 }
 
 /// A callback that makes a client's kernel drop its cached pages of a file and update the size.
@@ -54,11 +59,14 @@ struct Held {
 struct Inode {
     opens: Vec<OpenFile>,
     held: Vec<Held>,
+    offers: Offers,
 }
 
 impl Inode {
+    /// Returns whether another session has a handle that is not a follower. With `writing`, only opens for writing count.
     fn opened_by_others(&self, session: SessionId, writing: bool) -> bool {
-        self.opens.iter().any(|open| open.session != session && (open.write || !writing))
+        let counts = |open: &OpenFile| open.write || (!writing && open.following != Following::Yes);
+        self.opens.iter().any(|open| open.session != session && counts(open))
     }
 
     fn held_by(&self, session: SessionId) -> Option<Held> {
@@ -326,8 +334,9 @@ impl Grants {
     ) -> Grant {
         let Access { read, write } = access;
         assert!(self.conflicts(ino, session, write).is_empty(), "{ino} opened against a grant");
-        let held =
-            self.note_open(ino, OpenFile { session, handle, read, write, refresh: None }).held_by(session);
+        self.stop_following(ino, session);
+        let open = OpenFile { session, handle, read, write, refresh: None, following: Following::No };
+        let held = self.note_open(ino, open).held_by(session);
         let best = if cache { self.best_for(ino, session, write) } else { GrantKind::None };
         match held {
             // The grant is being recalled. Replacing it would let its holder starve other sessions.
@@ -343,6 +352,7 @@ impl Grants {
         *self.handles.entry(open.session).or_default() += 1;
         let inode = self.inodes.entry(ino).or_default();
         inode.opens.push(open);
+        inode.offers.note_open();
         inode
     }
 
@@ -376,8 +386,9 @@ impl Grants {
     /// Restores an open of a resuming session, and returns the grant that it keeps. Another session may have come first.
     /// If the claim `is_logged`, a Write grant stays despite other readers, which recall it before they read.
     pub(super) fn claim(&mut self, session: SessionId, claim: OpenClaim, is_logged: bool) -> Grant {
-        let OpenClaim { ino, handle, write, write_only, grant: kind } = claim;
-        self.note_open(ino, OpenFile { session, handle, read: !write_only, write, refresh: None });
+        let OpenClaim { ino, handle, write, write_only, follows, grant: kind } = claim;
+        let following = if follows && !write { Following::Yes } else { Following::No };
+        self.note_open(ino, OpenFile { session, handle, read: !write_only, write, refresh: None, following });
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
@@ -444,8 +455,8 @@ impl Grants {
         let mine = |held: &&mut Held| held.session == recall.session && held.grant.id == recall.grant;
         let Some(held) = inode.held.iter_mut().find(mine) else { return false };
         let due = held.recalled.is_none_or(|last| now.ms_since(last) >= RECALL_EVERY_MS);
-        if due {
-            held.recalled = Some(now);
+        if due && held.recalled.replace(now).is_none() {
+            inode.offers.note_recall(now);
         }
         due
     }
@@ -495,7 +506,7 @@ mod tests {
     const WRITE: Access = Access { read: true, write: true };
 
     fn claim(ino: Ino, handle: u64, write: bool, grant: GrantKind) -> OpenClaim {
-        OpenClaim { ino, handle: Handle(handle), write, write_only: false, grant }
+        OpenClaim { ino, handle: Handle(handle), write, write_only: false, follows: false, grant }
     }
 
     fn recall_all(grants: &mut Grants, session: SessionId, write: bool) -> usize {

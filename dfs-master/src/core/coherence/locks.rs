@@ -400,7 +400,8 @@ impl Core {
         if self.is_in_grace(ino) && !planted!(LockTooSoon) {
             return Err(Status::Recalling);
         }
-        // A reader that resumed late can have the file open beside a Write grant, whose holder grants locks itself.
+        self.coherence.grants.forbid_following(ino, client.session);
+        // A follower, or a reader that resumed late, can have the file open beside a Write grant, whose holder grants locks itself.
         if self.coherence.grants.has_other_write_grant(ino, client.session) {
             self.clear_grants(ino, client.session, false)?;
         }
@@ -429,6 +430,7 @@ impl Core {
             self.coherence.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()
         };
         let claims: Vec<LockClaim> = claims.iter().filter(open).copied().collect();
+        claims.iter().for_each(|claim| self.coherence.grants.forbid_following(claim.ino, session));
         let mut granted = Vec::new();
         let outdated = self.outdated_indexes(session);
         let claimed = self.coherence.locks.claim(session, &claims, &mut granted);

@@ -1,7 +1,8 @@
-//! Recalls the grants that conflict with an open or a truncation.
+//! Recalls the grants that conflict with an open or a truncation, and offers those that have become available.
 
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{self, Recall};
+use dfs_proto::protect::QuotaNotice;
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 
@@ -34,6 +35,13 @@ impl Core {
     pub(crate) fn recall_write_grant(&mut self, ino: Ino, session: SessionId) {
         if self.coherence.grants.has_write_grant(ino, session) {
             self.send_recall(&RecallOf { session, ino, grant: self.coherence.grants.held(ino, session).id });
+        }
+    }
+
+    /// Offers a grant to a session that has just read or written the file without one, if it is no longer shared.
+    pub(crate) fn offer_grant(&mut self, ino: Ino, session: SessionId) {
+        if self.coherence.grants.take_offer(ino, session, self.now.mono) && !self.is_in_grace(ino) {
+            self.notify_session(session, &QuotaNotice { offers: vec![ino], ..QuotaNotice::default() });
         }
     }
 

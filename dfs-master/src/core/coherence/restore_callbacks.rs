@@ -39,6 +39,7 @@ impl Core {
             ProtectCommand::CreateSnapshot(new) | ProtectCommand::CreateUserSnapshot(new, _) => {
                 names.extend(names_of(new.root, &new.name, new.kind));
             }
+            ProtectCommand::DeleteSnapshots { .. } => self.end_snapshot_leases(request_key),
             ProtectCommand::Undelete { entries, .. } => {
                 inos.extend(entries.iter().map(|entry| entry.ino));
                 names.extend(entries.iter().map(|entry| (entry.parent, entry.name.clone())));

@@ -191,6 +191,12 @@ impl Core {
                 self.drop_unused_allocations(*session, allocations);
                 self.fs.recalls().note_grants_changed();
             }
+            Command::Dirs(DirCommand::Stage { first: None, .. }) => {}
+            Command::Create { first: Some(chunk), .. }
+            | Command::Stage { first: Some(chunk), .. }
+            | Command::Dirs(DirCommand::Stage { first: Some(chunk), .. }) => {
+                self.replication.allocated(context!(self), chunk.id)
+            }
             Command::Dirs(command) => {
                 if let DirCommand::Batch { session, steps } = command {
                     self.batch_applied(*session, steps, &outcome.result);
@@ -257,9 +263,6 @@ impl Core {
             Command::NewGeneration { .. } => self.reregister_servers(),
             Command::FreeInodes(_) => self.replication.gc_mut().freed(),
             Command::Tombstones { .. } => self.replication.gc_mut().finished(),
-            Command::Create { first: Some(chunk), .. } | Command::Stage { first: Some(chunk), .. } => {
-                self.replication.allocated(context!(self), chunk.id)
-            }
             Command::Allocate { ino, index: at, chunk } => {
                 self.replication.allocated(context!(self), chunk.id);
                 self.spare_allocated(ChunkSlot { ino: *ino, index: at.awaited() }, chunk.id);

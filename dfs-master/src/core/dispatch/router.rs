@@ -19,6 +19,7 @@ use crate::core::engine::request::{Caller, Client, Deferred, decode};
 use crate::core::engine::waiting::Wait;
 use crate::core::fs::inspect::{list_keys, list_with_xattr};
 use crate::core::fs::open::OpenFlow;
+use crate::core::fs::size_query::WriterSize;
 use crate::core::state::Outcome;
 use crate::core::state::command::{CommandResult, Origin};
 use crate::core::state::security::Limits;
@@ -233,7 +234,7 @@ impl Core {
             Op::UnlinkIf => self.unlink_if(client, decode(body)?),
             Op::Release => self.release(client, &decode(body)?),
             Op::GrantBack => self.grant_back(client, &decode(body)?),
-            Op::MapRead => self.map_read(client, &decode(body)?),
+            Op::MapRead => self.map_read(client, body, WriterSize::NotQueried),
             Op::MapWrite => self.map_write(client, &decode(body)?),
             Op::Commit => self.commit(client, decode(body)?),
             Op::OpenChunks => self.open_chunks(client, &decode(body)?),

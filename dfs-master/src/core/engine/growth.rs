@@ -14,6 +14,7 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::io::Memory;
 use crate::core::state::command::Command;
+use crate::core::state::dir_grants::DirCommand;
 use crate::core::state::namespace::{Caller as User, INODE_BYTES, ROW_BYTES};
 use crate::core::state::ops::NsCommand;
 use crate::core::state::uploads::UploadCommand;
@@ -105,9 +106,9 @@ impl Core {
         match command {
             Command::Ns(command) => self.check_ns_growth(command),
             Command::Create { create, .. } => self.check_memory(create.by.uid),
-            Command::Stage { stage, .. } | Command::Upload(UploadCommand::Join { stage, .. }) => {
-                self.check_pressure(stage.by.uid)
-            }
+            Command::Stage { stage, .. }
+            | Command::Dirs(DirCommand::Stage { stage, .. })
+            | Command::Upload(UploadCommand::Join { stage, .. }) => self.check_pressure(stage.by.uid),
             Command::Publish { publish, .. } => match &publish.xattr {
                 Some((_, value)) if value.len() as u64 > INODE_BYTES => {
                     self.check_attributes(publish.parent, Some(publish.ino), &publish.by, value.len() as u64)

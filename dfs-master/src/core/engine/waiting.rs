@@ -88,6 +88,8 @@ pub(crate) struct SizeQuery {
     pub(crate) client: Client,
     pub(crate) ino: Ino,
     pub(crate) writer: SessionId,
+    /// The range that the writer must flush first.
+    pub(crate) flush: Option<(u64, u64)>,
     pub(crate) last_sent: Micros,
     pub(crate) until: Micros,
 }

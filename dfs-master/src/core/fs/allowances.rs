@@ -9,13 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::Done;
+use dfs_proto::meta::{Done, QuotaClass};
 use dfs_proto::protect::{
     Allowance, PoolId, PoolUse, QuotaHints, QuotaNotice, Reserve, Reserved, ReturnAllowances, Subject,
 };
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
+use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use super::Fs;
 use super::context::{Action, Context};
@@ -75,10 +75,11 @@ fn allocated_bytes(ns: &Namespace, ino: Ino) -> u64 {
     ns.inode(ino).map_or(0, |inode| ns.size_of(ino, &inode).bytes)
 }
 
-pub(super) fn quota_hints(state: &State, ino: Ino) -> Option<QuotaHints> {
+pub(super) fn quota_hints(state: &State, ino: Ino, class: Option<QuotaClass>) -> Option<QuotaHints> {
     let ns = &state.ns;
     let is_counted = || allocated_bytes(ns, ino) == 0 || state.open_chunks_of(ino).is_empty();
-    (!ns.quotas.is_empty()).then(|| QuotaHints {
+    (!ns.quotas.is_empty() || class.is_some()).then(|| QuotaHints {
+        class,
         pool: ns.pool_of(ino),
         is_counted: ns.byte_quotas(ino).next().is_some() && is_counted(),
         owner_quotas: ns.owner_quotas().next().is_some(),
@@ -160,7 +161,12 @@ impl Allowances {
     /// Returns the bytes that holders other than `except` may still add to each quota.
     pub(super) fn reserved_bytes(&self, cx: &Context<'_>, except: Option<Holder>) -> BTreeMap<Subject, u64> {
         let (mut by_pool, mut by_subject) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
-        for (_, pool, bytes) in self.reservations(cx).filter(|(holder, ..)| Some(*holder) != except) {
+        let held = self.reservations(cx).filter(|(holder, ..)| Some(*holder) != except);
+        // A failed client has no allowance any more, but its pending sizes may still take effect.
+        let pending = cx.state.dir_grants.all_unconfirmed().filter_map(|(ino, pending)| {
+            Some((cx.state.ns.pool_of(ino)?, pending.size.next_multiple_of(BLOCK_SIZE.into())))
+        });
+        for (pool, bytes) in held.map(|(_, pool, bytes)| (pool, bytes)).chain(pending) {
             by_pool.entry(pool).and_modify(|sum| *sum = sum.saturating_add(bytes)).or_insert(bytes);
         }
         for (pool, bytes) in by_pool {

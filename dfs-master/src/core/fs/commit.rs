@@ -139,6 +139,9 @@ impl Core {
             self.rewind_future_mtime(ino)?;
         }
         self.propose(client.origin, command, then)?;
+        if sets_mtime {
+            self.offer_grant(ino, client.session);
+        }
         if let Some(covered) = covered {
             self.propose_durability(covered);
         }

@@ -1,12 +1,13 @@
 //! Grants directories, and serves the batches of changes that their holders have queued.
 
+use dfs_proto::acl;
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{
     ApplyChanges, CHANGES_MAX, Change, ChangesApplied, DIR_GRANTS_MAX, DirGranted, FileKind, GrantDir,
-    GrantTerms, Name, QueuedChange, READDIR_MAX, SetTime,
+    GrantTerms, IdFilter, Name, QueuedChange, QuotaClass, QuotaTerms, READDIR_MAX, SetTime, SetxattrMode,
 };
 use dfs_proto::note::FileNote;
-use dfs_proto::protect::{MemoryPressure, SNAPSHOTS_DIR};
+use dfs_proto::protect::{MemoryPressure, SNAPSHOTS_DIR, Subject};
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
@@ -16,13 +17,11 @@ use super::namei::remover_in;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::state::command::{Command, CommandResult, DIRECTORY_VERSION};
+use crate::core::state::command::{Command, CommandResult, DIRECTORY_VERSION, RESERVATION_VERSION};
 use crate::core::state::dir_grants::{DirCommand, Step};
 use crate::core::state::namespace::{Caller as By, DEPTH_MAX};
 use crate::core::state::ops;
 
-/// The most entries of a granted directory. A client must know them all to create a name.
-const ENTRIES_MAX: u64 = 16_384;
 /// A cluster that has less space left than both of these lets no client queue creations or sizes.
 const FREE_PARTS_MIN: u64 = 20;
 const FREE_BYTES_MIN: u64 = 1 << 30;
@@ -41,13 +40,29 @@ fn grants_dirs(cx: &Context<'_>) -> bool {
     cx.config.directory_grants && cx.supports_version(DIRECTORY_VERSION)
 }
 
-fn terms_of(cx: &Context<'_>, dir: Ino, (total, free): (u64, u64), note: Option<FileNote>) -> GrantTerms {
+fn terms_of(
+    cx: &Context<'_>,
+    dir: Ino,
+    class: QuotaClass,
+    (total, free): (u64, u64),
+    note: Option<FileNote>,
+) -> GrantTerms {
     let ns = &cx.state.ns;
     let has_quota = ns.quotas_above(dir).chain(ns.owner_quotas()).next().is_some();
     let has_memory = cx.engine.growth().pressure() == MemoryPressure::None;
+    let has_space = has_memory && free > (total / FREE_PARTS_MIN).min(FREE_BYTES_MIN);
+    let mut quotas = QuotaTerms { class, has_space, users: IdFilter::default(), groups: IdFilter::default() };
+    for subject in ns.owner_quotas() {
+        match subject {
+            Subject::User(uid) => quotas.users.insert(uid),
+            Subject::Group(gid) => quotas.groups.insert(gid),
+            Subject::Directory(_) => {}
+        }
+    }
     GrantTerms {
         class: (ns.subtrees().of(dir).0, u8::try_from(cx.state.goal_at(dir)).unwrap_or(u8::MAX)),
-        may_grow: !has_quota && has_memory && free > (total / FREE_PARTS_MIN).min(FREE_BYTES_MIN),
+        may_grow: !has_quota && has_space,
+        quotas: cx.supports_version(RESERVATION_VERSION).then_some(quotas),
         depth_left: u32::try_from(DEPTH_MAX.saturating_sub(ns.depth(dir))).unwrap_or(0),
         is_removable: ns.snapshots().listed(dir).next().is_none(),
         note,
@@ -118,6 +133,15 @@ fn step_of(
             Step::Expect { ino, chunk, size, digest: u128::from(digest[0]) << 64 | u128::from(digest[1]) }
         }
         Change::Return { dir } => Step::Return(dir),
+        Change::SetAcl { ino, is_default, value } => {
+            let name = Name::from(if is_default { acl::DEFAULT } else { acl::ACCESS });
+            match value {
+                Some(value) => {
+                    Step::Setxattr(ops::Setxattr { ino, name, value, mode: SetxattrMode::Any, now, by })
+                }
+                None => Step::Removexattr(ops::Removexattr { ino, name, now, by }),
+            }
+        }
     })
 }
 
@@ -130,7 +154,6 @@ impl Fs {
         grants_dirs(cx)
             && !is_root
             && ns.live_dir(dir).is_ok()
-            && ns.entry_count(dir).is_ok_and(|entries| entries <= ENTRIES_MAX)
             && ns.subtrees().marking().is_none()
             && cx.state.dir_grants.count(session) < DIR_GRANTS_MAX
             && !self.recalls.is_withheld(&cx.state.ns, dir)
@@ -174,8 +197,9 @@ impl Core {
         match self.view_of(client, dir, (0, READDIR_MAX), true, false) {
             Ok(view) => {
                 let note = self.replication.backref_of(&self.state, dir);
-                let granted =
-                    DirGranted { terms: terms_of(&self.fs_context(), dir, self.space(), note), view };
+                let cx = self.fs_context();
+                let terms = terms_of(&cx, dir, self.fs.staging.class_of(&cx, dir), self.space(), note);
+                let granted = DirGranted { terms, view };
                 self.reply(client.caller, &Some(granted));
             }
             Err(status) => self.fail(client.caller, status),
@@ -224,6 +248,8 @@ impl Core {
                 Step::Unlink(..)
                 | Step::Rmdir(..)
                 | Step::Setattr(_)
+                | Step::Setxattr(_)
+                | Step::Removexattr(_)
                 | Step::Expect { .. }
                 | Step::Return(_) => {}
             }

@@ -3,7 +3,7 @@
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{
     Attr, Child, ChunkPlace, Cover, DirEntry, DirView, FileKind, LEASED_FILE_MAX, LeaseDir, Listing,
-    READDIR_MAX,
+    READDIR_MAX, XattrSummary,
 };
 use dfs_proto::security::Squash;
 use dfs_proto::status::Status;
@@ -14,7 +14,23 @@ use super::size_query::WriterSize;
 use crate::core::Core;
 use crate::core::engine::request::{Client, decode};
 use crate::core::state::chunks::ChunkSlot;
-use crate::core::state::namespace::{Caller as By, READ, SEARCH};
+use crate::core::state::namespace::{Caller as By, Namespace, READ, SEARCH};
+
+/// The most distinct summaries in one view, and the longest ACLs in one summary. Together they bound the reply and the client's cache.
+const SUMMARIES_MAX: usize = 64;
+const SUMMARY_BYTES_MAX: usize = 1024;
+
+/// Adds an inode's summary to those of a view, and returns its position. Returns `None` if it has no extended attributes, or the
+/// client must request them.
+fn summarize(ns: &Namespace, attr: &Attr, summaries: &mut Vec<XattrSummary>) -> Option<u16> {
+    let summary = attr.xattrs.then(|| ns.xattr_summary(attr.ino))?;
+    let position = summaries.iter().position(|other| *other == summary).unwrap_or(summaries.len());
+    if position == summaries.len() {
+        (position < SUMMARIES_MAX && summary.acl_bytes() <= SUMMARY_BYTES_MAX)
+            .then(|| summaries.push(summary))?;
+    }
+    u16::try_from(position).ok()
+}
 
 /// Returns whether the client's export gives it these rights on an inode that it can reach.
 fn may(cx: &Context<'_>, client: &Client, ino: Ino, rights: u16) -> bool {
@@ -71,7 +87,7 @@ impl Core {
             Some((name, attr)) => {
                 self.replication.remember_name(attr.kind, attr.ino, &name);
                 let entry = DirEntry { name, ino: attr.ino, kind: attr.kind, cookie: 0, attr: Some(attr) };
-                view.found = Some(self.child_of(client, dir, entry, is_leased, true));
+                view.found = Some(self.child_of(client, dir, entry, (is_leased, true), &mut view.summaries));
                 inos.push(attr.ino);
             }
             None if is_listing => {
@@ -88,7 +104,10 @@ impl Core {
             Some(holder) => holder == session,
             None => self.coherence.dir_leases().is_available(dir),
         };
-        is_open && self.state.ns.live_dir(dir).is_ok() && self.may_lease(session)
+        let ns = &self.state.ns;
+        // A directory in a snapshot changes only by vanishing. `.snapshots` itself belongs to none.
+        let is_stable = ns.snapshots().of_inode(dir).is_some() && ns.dir(dir).is_ok();
+        is_open && (is_stable || ns.live_dir(dir).is_ok()) && self.may_lease(session)
     }
 
     /// Lists up to `max` entries after `cookie`, and records the lease if `is_leased`.
@@ -110,22 +129,17 @@ impl Core {
             max,
             true,
         )?;
+        let (attr, mut summaries) = (self.state.ns.getattr(dir)?, Vec::new());
+        let summary = is_leased.then(|| summarize(&self.state.ns, &attr, &mut summaries)).flatten();
         let children = entries
             .into_iter()
-            .map(|entry| self.child_of(client, dir, entry, is_leased, with_locations))
+            .map(|entry| self.child_of(client, dir, entry, (is_leased, with_locations), &mut summaries))
             .collect();
         let renewal = is_leased.then(|| {
             self.add_dir_lease(session, dir);
             self.renew_dir_leases(session)
         });
-        Ok(DirView {
-            attr: self.state.ns.getattr(dir)?,
-            parent,
-            found: None,
-            children,
-            end: end && max > 0,
-            renewal,
-        })
+        Ok(DirView { attr, summaries, summary, parent, found: None, children, end: end && max > 0, renewal })
     }
 
     fn child_of(
@@ -133,24 +147,26 @@ impl Core {
         client: &Client,
         dir: Ino,
         entry: DirEntry,
-        is_leased: bool,
-        with_location: bool,
+        (is_leased, with_location): (bool, bool),
+        summaries: &mut Vec<XattrSummary>,
     ) -> Child {
         let session = client.session;
         // The names of a hard-linked file are in several directories, of which the client may hold only one.
         let is_covered = |attr: &Attr| {
             is_leased
                 && (attr.nlink == 1 || attr.kind == FileKind::Dir)
-                && !attr.ino.is_in_snapshot()
+                && attr.ino.is_in_snapshot() == dir.is_in_snapshot()
                 && !is_unsettled(&self.fs_context(), attr.ino, session)
                 && !self.is_in_grace(attr.ino)
                 && !self.fs.truncations.is_running(&self.state, attr.ino)
                 && self.state.ns.intent(attr.ino).is_none()
         };
         let Some(attr) = entry.attr.filter(is_covered) else {
-            return Child { entry, cover: Cover::default(), first: None };
+            return Child { entry, cover: Cover::default(), first: None, summary: None };
         };
+        // A queued commit would not call a follower back.
         let is_exclusive = self.state.dir_grants.holder(dir) == Some(session)
+            && !self.coherence.grants().is_followed(attr.ino)
             && !self.coherence.leases().is_held_by_other(attr.ino, session);
         let is_stable = self.has_stable_data(&attr)
             && may(&self.fs_context(), client, dir, SEARCH)
@@ -159,7 +175,7 @@ impl Core {
         // The client's own writes may move the chunk without a callback.
         let is_placed = is_stable && with_location && !self.coherence.grants().is_written(attr.ino);
         let first = is_placed.then(|| self.first_location(session, attr.ino)).flatten();
-        Child { entry, cover, first }
+        Child { entry, cover, first, summary: summarize(&self.state.ns, &attr, summaries) }
     }
 
     /// Returns whether a covered inode is a small file whose data no other client can change without a callback.

@@ -14,9 +14,10 @@ use dfs_proto::units::ChunkIndex;
 use super::allocation::is_unused;
 use super::capabilities::{build_location, lane_locations, stripe_location};
 use super::context::Context;
+use super::size_query::WriterSize;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
-use crate::core::engine::request::{Caller, Client};
+use crate::core::engine::request::{Caller, Client, decode};
 use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, Unused};
@@ -64,10 +65,16 @@ fn is_unwritten(state: &State, ino: Ino, index: ChunkIndex, chunk: ChunkId) -> R
 }
 
 impl Core {
-    pub(crate) fn map_read(&mut self, client: &Client, request: &MapRead) -> Result<(), Status> {
-        let MapRead { ino, first, count } = *request;
+    /// Serves a [`MapRead`]. `flushed` is the result of a query to the file's writer.
+    pub(crate) fn map_read(
+        &mut self,
+        client: &Client,
+        body: &[u8],
+        flushed: WriterSize,
+    ) -> Result<(), Status> {
+        let MapRead { ino, first, count, follow } = decode(body)?;
         let attr = self.state.ns.getattr(ino)?;
-        self.await_buffered_writes(ino, client.session)?;
+        let Some(size) = self.readable_size(client, body, &attr, follow, flushed)? else { return Ok(()) };
         let mut chunks = self.state.ns.chunks(ino, first, u64::from(count.min(MAP_MAX)))?;
         if let Some(intent) = self.state.ns.intent(ino) {
             // Like the size, the map must be that of the new epoch. The truncating client keeps its grant, and caches
@@ -102,14 +109,20 @@ impl Core {
         }
         // The data that the client reads may enter its page cache.
         self.coherence.note_refresh(ino, client.session, None);
-        let map = ReadMap { size: attr.size, size_epoch: attr.size_epoch, places, next };
+        let map = ReadMap { size, size_epoch: attr.size_epoch, places, next };
         self.reply(client.caller, &map);
+        self.offer_grant(ino, client.session);
         Ok(())
     }
 
     /// Lists the open chunks that an fsync must sync in addition to its own client's writes (F3).
     pub(crate) fn open_chunks(&mut self, client: &Client, request: &OpenChunks) -> Result<(), Status> {
         let OpenChunks { ino, first } = *request;
+        if self.coherence.grants().is_followed(ino)
+            || self.coherence.grants().buffering_writer(ino, client.session).is_some()
+        {
+            self.await_buffered_writes(ino, client.session, None)?;
+        }
         let found = self.state.ns.chunks_after(ino, first, OPEN_CHUNKS_SCAN_MAX + 1)?;
         let next = found.get(OPEN_CHUNKS_SCAN_MAX).map(|(index, _)| *index);
         let mut chunks = Vec::new();

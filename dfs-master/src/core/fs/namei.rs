@@ -145,6 +145,7 @@ impl Core {
                     self.reply_with_lease(caller, &attr, [attr.ino, parent]);
                 }
             }
+            Op::MapRead => self.map_read(client, body, size)?,
             Op::LeaseDir => self.lease_dir(client, body, size)?,
             Op::Getattr => {
                 let meta::Getattr { ino } = decode(body)?;

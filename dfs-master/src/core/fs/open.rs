@@ -37,6 +37,8 @@ pub(crate) struct OpenFlow {
     /// The request, if it may create the file.
     create: Option<meta::Create>,
     created: bool,
+    /// The directory in which it stages an inode for a queued creation.
+    staged_in: Option<Ino>,
 }
 
 /// The step that follows a record of an open.
@@ -60,6 +62,7 @@ impl OpenFlow {
             ino: Some(request.ino),
             create: None,
             created: false,
+            staged_in: None,
         }
     }
 
@@ -76,6 +79,7 @@ impl OpenFlow {
             ino: None,
             create: Some(request.clone()),
             created: false,
+            staged_in: None,
         }
     }
 
@@ -89,7 +93,8 @@ impl OpenFlow {
     pub(crate) fn of_staged(client: &Client, request: &meta::CreateStaged) -> OpenFlow {
         let meta::CreateStaged { parent, mode, handle, creds, .. } = request.clone();
         let access = Access { read: true, write: true };
-        OpenFlow::of_unnamed(client, &meta::CreateUnnamed { parent, mode, handle, access, creds })
+        let flow = OpenFlow::of_unnamed(client, &meta::CreateUnnamed { parent, mode, handle, access, creds });
+        OpenFlow { staged_in: request.queued.map(|_| parent), ..flow }
     }
 
     pub(crate) fn writes(&self) -> bool {
@@ -370,7 +375,9 @@ impl Core {
         } else {
             None
         };
-        let quotas = if write { quota_hints(&self.state, ino) } else { None };
+        let class =
+            flow.staged_in.and_then(|dir| self.fs.staging.class_of_staged(&self.fs_context(), dir, &attr));
+        let quotas = if write { quota_hints(&self.state, ino, class) } else { None };
         let opened = Opened { attr, grant, first, allowance, quotas };
         if flow.create.is_some() {
             self.reply_with_lease(flow.caller, &Created { opened, new: flow.created }, [ino]);

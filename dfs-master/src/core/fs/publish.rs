@@ -2,7 +2,7 @@
 //! record, and only the second waits for the disk. Also serves conditional unlinks.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{self, Precondition, StagedData};
+use dfs_proto::meta::{self, Precondition, StagedData, StagedFor};
 use dfs_proto::status::Status;
 
 use super::Fs;
@@ -11,7 +11,8 @@ use super::open::OpenFlow;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::state::command::{Command, CommitFile, GATEWAY_VERSION};
+use crate::core::state::command::{Command, CommitFile, GATEWAY_VERSION, RESERVATION_VERSION};
+use crate::core::state::dir_grants::DirCommand;
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand};
 
@@ -81,11 +82,22 @@ impl Core {
         let flow = OpenFlow::of_staged(client, request);
         let meta::CreateStaged { parent, name, mode, .. } = request.clone();
         let stage = ops::Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
+        if request.queued.is_some() {
+            if stage.name.is_some() || !self.supports_version(RESERVATION_VERSION) {
+                return Err(Status::NotSupported);
+            }
+            self.fs.staging.check(&self.state.ns, self.state.ns.quotas_of_new(parent, &stage.by)?)?;
+        }
         self.state.ns.check(&NsCommand::Stage(stage.clone()))?;
         let like = stage.replaces(&self.state.ns).unwrap_or(parent);
         // Without servers the file is still created, and its first write requests a chunk.
-        let first = self.new_chunk(like, &[]).ok();
-        self.propose(client.origin, Command::Stage { stage, first }, Then::Open(Box::new(flow)))?;
+        let first =
+            if request.queued == Some(StagedFor::Other) { None } else { self.new_chunk(like, &[]).ok() };
+        let command = match request.queued {
+            Some(_) => Command::Dirs(DirCommand::Stage { stage, first }),
+            None => Command::Stage { stage, first },
+        };
+        self.propose(client.origin, command, Then::Open(Box::new(flow)))?;
         Ok(())
     }
 

@@ -22,7 +22,7 @@ const AMPLE_BYTES: u64 = 4 << 30;
 /// Returns the bytes that a valid command adds to each byte quota.
 ///
 /// # Errors
-/// `Quota` if it exceeds an inode limit. Those counts are always exact.
+/// `Quota` if it exceeds an inode limit. Those counts are always exact. `Recovering` while staged inodes take the room.
 fn added_bytes(ns: &Namespace, command: &NsCommand) -> Result<BTreeMap<Subject, u64>, Status> {
     limited_bytes(ns, ns.growth(command)?)
 }
@@ -84,7 +84,12 @@ impl Fs {
         command: &NsCommand,
     ) -> Result<(), Status> {
         cx.state.ns.check_without_quotas(command)?;
-        let bytes = added_bytes(&cx.state.ns, command)?;
+        let bytes = added_bytes(&cx.state.ns, command);
+        if bytes == Err(Status::Recovering) {
+            let growth = cx.state.ns.growth(command)?;
+            self.staging.contend(cx, growth.into_iter().map(|(subject, more)| (subject, more.inodes)));
+        }
+        let bytes = bytes?;
         let sources = if bytes.is_empty() { Vec::new() } else { moved_by(&cx.state.ns, command) };
         if sources.is_empty() {
             return Ok(());

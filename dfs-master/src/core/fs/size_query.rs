@@ -1,8 +1,8 @@
 //! Asks the holder of a Write grant for a file's size on each stat by another client. Only the holder knows
-//! the size and time of its buffered writes.
+//! the size and time of its buffered writes. The same query makes it flush for the read of a follower.
 
-use dfs_proto::ids::{Ino, RequestId};
-use dfs_proto::meta::{AskSize, Attr, Done, TellSize};
+use dfs_proto::ids::{Ino, RequestId, SessionId};
+use dfs_proto::meta::{AskSize, Attr, Done, Follow, TellSize};
 use dfs_proto::status::Status;
 
 use crate::core::Core;
@@ -18,6 +18,8 @@ const RESEND_EVERY_MS: u64 = 1_000;
 pub(crate) enum WriterSize {
     NotQueried,
     Reported(Ino, u64),
+    /// The requested range is on the replicas and committed, up to this size.
+    Flushed(Ino, u64),
     /// The writer did not reply, so the committed size is used.
     Unavailable(Ino),
 }
@@ -42,28 +44,65 @@ impl Core {
                 Some(attr)
             }
             WriterSize::Unavailable(ino) if ino == attr.ino => Some(attr),
-            WriterSize::NotQueried | WriterSize::Reported(..) | WriterSize::Unavailable(_) => {
-                self.fs.last_size_query += 1;
-                let (ino, number, now) = (attr.ino, self.fs.last_size_query, self.now.mono);
-                let until = lease::expiry_bound(now, self.config.metadata_lease_ms);
-                let query = SizeQuery { number, client: *client, ino, writer, last_sent: now, until };
-                self.park(Deferred::new(client.caller, RequestId(0), body), Wait::WriterSize(query));
-                self.notify_session(writer, &AskSize { ino, number });
+            _ => {
+                self.query_writer(client, body, (attr.ino, writer), None);
                 None
             }
         }
     }
 
+    /// Returns the size up to which a reader finds every write that returned before its request. Returns `None` if it has to query
+    /// the writer, as [`Core::with_writer_size`] does.
+    pub(super) fn readable_size(
+        &mut self,
+        client: &Client,
+        body: &[u8],
+        attr: &Attr,
+        follow: Option<Follow>,
+        size: WriterSize,
+    ) -> Result<Option<u64>, Status> {
+        let follow = match size {
+            // Later writes may be committed beyond others that are still in flight.
+            WriterSize::Flushed(ino, size) if ino == attr.ino => return Ok(Some(attr.size.min(size))),
+            WriterSize::NotQueried => follow,
+            // The writer cannot flush, or predates followers.
+            WriterSize::Flushed(..) | WriterSize::Reported(..) | WriterSize::Unavailable(_) => None,
+        };
+        match self.await_buffered_writes(attr.ino, client.session, follow.map(|follow| follow.handle))? {
+            Some(writer) => {
+                self.query_writer(client, body, (attr.ino, writer), follow.map(|follow| follow.range));
+                Ok(None)
+            }
+            None => Ok(Some(attr.size)),
+        }
+    }
+
+    fn query_writer(
+        &mut self,
+        client: &Client,
+        body: &[u8],
+        (ino, writer): (Ino, SessionId),
+        flush: Option<(u64, u64)>,
+    ) {
+        self.fs.last_size_query += 1;
+        let (number, now) = (self.fs.last_size_query, self.now.mono);
+        let until = lease::expiry_bound(now, self.config.metadata_lease_ms.max(RESEND_EVERY_MS));
+        let query = SizeQuery { number, client: *client, ino, writer, flush, last_sent: now, until };
+        self.park(Deferred::new(client.caller, RequestId(0), body), Wait::WriterSize(query));
+        self.notify_session(writer, &AskSize { ino, number, flush });
+    }
+
     pub(crate) fn size_reported(&mut self, client: &Client, report: TellSize) -> Result<(), Status> {
-        let TellSize { ino, number, size } = report;
+        let TellSize { ino, number, size, is_flushed } = report;
         self.reply(client.caller, &Done {});
         let is_of_writer =
             |waiter: &mut Waiter| query_of(waiter).is_some_and(|it| it.writer == client.session);
-        self.finish_size_query(number, WriterSize::Reported(ino, size), is_of_writer);
+        let size = if is_flushed { WriterSize::Flushed(ino, size) } else { WriterSize::Reported(ino, size) };
+        self.finish_size_query(number, size, is_of_writer);
         Ok(())
     }
 
-    /// Serves the stat of a query again, if `is_finished` selects it.
+    /// Serves the request of a query again, if `is_finished` selects it.
     fn finish_size_query(
         &mut self,
         number: u64,
@@ -82,12 +121,12 @@ impl Core {
     pub(crate) fn size_queries_tick(&mut self) {
         let now = self.now.mono;
         let queries: Vec<_> = self.engine.waiting().of(Reason::WriterSize).filter_map(query_of).collect();
-        for SizeQuery { number, client, ino, writer, last_sent, until } in queries {
+        for SizeQuery { number, client, ino, writer, flush, last_sent, until } in queries {
             if now >= until || self.coherence.grants().buffering_writer(ino, client.session) != Some(writer) {
                 self.finish_size_query(number, WriterSize::Unavailable(ino), |_| true);
             } else if now.ms_since(last_sent) >= RESEND_EVERY_MS {
                 self.engine.waiting().note_query_sent(number, now);
-                self.notify_session(writer, &AskSize { ino, number });
+                self.notify_session(writer, &AskSize { ino, number, flush });
             }
         }
     }

@@ -160,16 +160,30 @@ impl Core {
     /// request's own checks then decide.
     pub(super) fn prepare_quotas(&mut self, request: &Request, body: &[u8]) -> Result<(), Status> {
         let op = request.caller.op;
-        let (bytes, sources) = match op {
+        let (inodes, (bytes, sources)) = match op {
             _ if self.state.ns.quotas.is_empty() => return Ok(()),
             Op::CopyTree if self.protection.copies.has_headroom(decode::<CopyTree>(body)?.token) => {
                 return Ok(());
             }
-            Op::CopyTree => (self.copy_bound(request, &decode(body)?), Vec::new()),
-            Op::RestoreTrash => self.undelete_bound(request, &decode(body)?),
+            Op::CopyTree => {
+                let copy: CopyTree = decode(body)?;
+                let (ns, from) = (&self.state.ns, copy.from);
+                let usage =
+                    ns.usage(from).ok().or(ns.snapshots().of_inode(from).map(|snapshot| snapshot.usage));
+                (usage.map_or(0, |usage| usage.inodes) + 1, (self.copy_bound(request, &copy), Vec::new()))
+            }
+            Op::RestoreTrash => {
+                let restore: RestoreTrash = decode(body)?;
+                (restore.entries.len() as u64, self.undelete_bound(request, &restore))
+            }
             _ => return Ok(()),
         };
         let demand = Demand { requester: Requester::Tool(request.caller.conn, op), bytes, sources };
+        if self.fs_decide(|fs, cx| {
+            fs.staging().contend(cx, demand.bytes.keys().map(|subject| (*subject, inodes)))
+        }) {
+            return Err(Status::Recovering);
+        }
         self.fs_decide(|fs, cx| fs.prepare_room(cx, &demand))
     }
 

@@ -14,6 +14,7 @@ use dfs_proto::units::{ChunkIndex, Timespec};
 
 use super::chunks::{ChunkMeta, ChunkSlot, Members};
 use super::command::{Command, CommandResult, CommitFile, FinalizedChunk, NewChunk, Record, Unshare, Unused};
+use super::dir_grants::DirCommand;
 use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, Publish, SetChunk, Share, Stage, TruncateStep};
 use super::servers::Maintenance;
 use super::tombstones::Tombstone;
@@ -39,7 +40,10 @@ impl Outcome {
             (CommandResult::Created(attr), _)
             | (
                 CommandResult::Attr(attr),
-                Command::Ns(NsCommand::CreateUnnamed(_)) | Command::Stage { .. } | Command::Upload(_),
+                Command::Ns(NsCommand::CreateUnnamed(_))
+                | Command::Stage { .. }
+                | Command::Dirs(DirCommand::Stage { .. })
+                | Command::Upload(_),
             ) => Some(attr.ino),
             _ => None,
         }
@@ -313,7 +317,7 @@ impl State {
         })
     }
 
-    fn stage(&mut self, at: At, stage: &Stage, first: Option<&NewChunk>) -> Outcome {
+    pub(super) fn stage(&mut self, at: At, stage: &Stage, first: Option<&NewChunk>) -> Outcome {
         // From here on the log has records of format 7, which keeps older masters out of the group.
         self.ns.uses_protection = true;
         let outcome = self.apply_ns(at, &NsCommand::Stage(stage.clone()));

@@ -70,6 +70,8 @@ const LOG_MIRRORS: u16 = 23;
 const COMPARISON: u16 = 24;
 /// Unsynced growth, reported losses and restored servers. Declared only once their tracking has begun.
 const DURABILITY: u16 = 25;
+/// The quotas of staged inodes. Declared only once an inode was staged by a record of format 15.
+const RESERVATIONS: u16 = 26;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -207,6 +209,7 @@ impl StateCheckpoint {
             .chain(self.state.servers.log_mirrors().first().map(|_| LOG_MIRRORS))
             .chain(self.state.comparison.has_begun().then_some(COMPARISON))
             .chain(self.state.durability.has_begun().then_some(DURABILITY))
+            .chain(self.state.ns.reservations.is_used.then_some(RESERVATIONS))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -346,7 +349,10 @@ impl State {
         comparison.end()?;
         let mut durability = Blocks::new(DURABILITY, sink);
         self.durability.entries().try_for_each(|entry| durability.put(&entry))?;
-        durability.end()
+        durability.end()?;
+        let mut reservations = Blocks::new(RESERVATIONS, sink);
+        self.ns.reservations.iter().try_for_each(|entry| reservations.put(&entry))?;
+        reservations.end()
     }
 
     fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -517,6 +523,7 @@ impl CheckpointDecoder {
                             | LOG_MIRRORS
                             | COMPARISON
                             | DURABILITY
+                            | RESERVATIONS
                     ))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
@@ -526,7 +533,8 @@ impl CheckpointDecoder {
         if let Some(missing) = needed.find(|id| !sections.iter().any(|section| section.id == *id)) {
             return Err(CheckpointDecodeError::Missing(missing));
         }
-        let (state, namespace) = (State::empty(), NamespaceReader::new());
+        let (mut state, namespace) = (State::empty(), NamespaceReader::new());
+        state.ns.reservations.is_used = sections.iter().any(|section| section.id == RESERVATIONS);
         Ok(CheckpointDecoder {
             state,
             namespace,
@@ -605,6 +613,7 @@ impl CheckpointDecoder {
             LOG_MIRRORS => each(section, bytes, |servers| state.servers.set_log_mirrors(servers)),
             COMPARISON => each(section, bytes, |entry| state.comparison.restore(entry)),
             DURABILITY => each(section, bytes, |entry| state.durability.restore(entry)),
+            RESERVATIONS => each(section, bytes, |(ino, quotas)| state.ns.reservations.insert(ino, quotas)),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }
@@ -621,9 +630,9 @@ impl CheckpointDecoder {
         }
         let mut state = self.state;
         let subtrees = std::mem::take(&mut state.ns.subtrees);
-        let keeps_data_versions = state.ns.keeps_data_versions;
+        let (keeps_data_versions, reservations) = (state.ns.keeps_data_versions, state.ns.reservations);
         state.ns = self.namespace.finish_uncounted()?;
-        state.ns.keeps_data_versions = keeps_data_versions;
+        (state.ns.keeps_data_versions, state.ns.reservations) = (keeps_data_versions, reservations);
         (state.ns.subtrees, state.ns.settings) = (subtrees, self.storage.settings);
         for block in self.protection {
             let mut is_valid = true;

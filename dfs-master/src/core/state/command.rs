@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Mark;
 use super::comparison::ComparisonCommand;
-use super::dir_grants::DirCommand;
+use super::dir_grants::{DirCommand, Step};
 use super::durability::DurabilityCommand;
 use super::group::GroupCommand;
 use super::ops::{self, NsCommand};
@@ -29,7 +29,9 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 14;
+pub const VERSION: u8 = 15;
+/// The version that introduced queued changes under quotas and ACLs.
+pub const RESERVATION_VERSION: u8 = 15;
 /// The version that introduced the reports of data lost in a crash, and the adoption of replicas.
 pub const DURABILITY_VERSION: u8 = 14;
 /// The version that introduced the comparison of replicas by content.
@@ -271,6 +273,12 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Dirs(DirCommand::Stage { .. }) => RESERVATION_VERSION,
+            Command::Dirs(DirCommand::Batch { steps, .. })
+                if steps.iter().any(|step| matches!(step, Step::Setxattr(_) | Step::Removexattr(_))) =>
+            {
+                RESERVATION_VERSION
+            }
             Command::Durability(_) => DURABILITY_VERSION,
             Command::Comparison(_) => COMPARISON_VERSION,
             Command::SetLogMirrors { .. } => LOG_MIRROR_VERSION,

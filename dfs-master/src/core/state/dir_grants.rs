@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::apply::{At, Outcome};
-use super::command::{CommandResult, CommitFile};
+use super::command::{CommandResult, CommitFile, NewChunk};
 use super::ops::{self, NsCommand};
 use super::pending_sizes::PendingSize;
 
@@ -35,6 +35,11 @@ pub enum DirCommand {
     Resolve {
         ino: Ino,
         is_forced: bool,
+    },
+    /// Stages an inode for a queued creation, and reserves its room under the quotas of `stage.parent`.
+    Stage {
+        stage: ops::Stage,
+        first: Option<NewChunk>,
     },
 }
 
@@ -56,6 +61,8 @@ pub enum Step {
         digest: u128,
     },
     Return(Ino),
+    Setxattr(ops::Setxattr),
+    Removexattr(ops::Removexattr),
 }
 
 /// The granted directories and the pending sizes.
@@ -167,6 +174,15 @@ impl State {
                 Outcome::of(CommandResult::Applied { refused })
             }
             DirCommand::Resolve { ino, is_forced } => self.resolve_size(at, *ino, *is_forced),
+            DirCommand::Stage { stage, first } => {
+                self.ns.reservations.is_used = true;
+                let outcome = self.stage(at, stage, first.as_ref());
+                if let CommandResult::Attr(attr) = &outcome.result {
+                    let quotas = self.ns.quotas_on(stage.parent, attr.uid, attr.gid).collect();
+                    self.ns.reservations.insert(attr.ino, quotas);
+                }
+                outcome
+            }
         }
     }
 
@@ -179,6 +195,8 @@ impl State {
             Step::Rmdir(op, remover) => (self.apply_ns(at, &NsCommand::Rmdir(op.clone())), *remover),
             Step::Rename(op) => (self.apply_ns(at, &NsCommand::Rename(op.clone())), None),
             Step::Setattr(op) => (self.apply_ns(at, &NsCommand::Setattr(op.clone())), None),
+            Step::Setxattr(op) => (self.apply_ns(at, &NsCommand::Setxattr(op.clone())), None),
+            Step::Removexattr(op) => (self.apply_ns(at, &NsCommand::Removexattr(op.clone())), None),
             Step::Commit(op) => {
                 self.dir_grants.end_pending(op.ino);
                 (self.commit_size(at, op.clone())?, None)
@@ -242,6 +260,8 @@ impl State {
                     && covers_entry(op.new_parent, &op.new_name)
             }
             Step::Setattr(ops::Setattr { ino, .. })
+            | Step::Setxattr(ops::Setxattr { ino, .. })
+            | Step::Removexattr(ops::Removexattr { ino, .. })
             | Step::Commit(ops::Commit { ino, .. })
             | Step::Expect { ino, .. } => covers(*ino),
             Step::Return(_) => true,

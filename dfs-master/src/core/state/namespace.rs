@@ -26,6 +26,7 @@ mod links;
 mod node;
 mod quotas;
 mod read;
+mod reservations;
 mod checkpoint;
 mod saved_names;
 mod snapshots;
@@ -50,12 +51,14 @@ use dfs_proto::protect::{Limit, Subject};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, Timespec};
 
-pub use access::{Caller, READ, SEARCH, WRITE};
+pub use access::Caller;
 pub use checkpoint::{LoadError, NamespaceReader};
 pub use creators::USER_SNAPSHOTS_DEFAULT;
 pub use depth::DEPTH_MAX;
+pub use dfs_proto::permission::{READ, SEARCH, WRITE};
 pub use diff::DiffMarks;
 pub use footprint::{Footprint, INODE_BYTES, QUOTA_MARGIN, TRASH_ENTRY_BYTES};
+pub use reservations::Reservations;
 pub use snapshots::{SNAPSHOTS_MAX, Snapshot, Snapshots};
 pub use subtrees::{Marking, Phase, Subtree, SubtreeId, Subtrees};
 pub use trash::{Label, Trash, TrashClock, Trashed};
@@ -121,6 +124,8 @@ pub struct Namespace {
     pub(crate) totals: Totals,
     /// A file keeps its data version when its mtime is set. It has a checkpoint section of its own.
     pub(crate) keeps_data_versions: bool,
+    /// Stored in a checkpoint section of its own.
+    pub(crate) reservations: Reservations,
     /// This field and those below are stored in the checkpoint's protection section.
     pub(crate) uses_protection: bool,
     pub(crate) quotas: Arc<BTreeMap<Subject, Limit>>,
@@ -190,6 +195,7 @@ impl Namespace {
             links: CowTable::new(),
             totals: Totals::default(),
             keeps_data_versions: false,
+            reservations: Reservations::default(),
             uses_protection: false,
             quotas: Arc::default(),
             trash: Trash::default(),

@@ -41,7 +41,7 @@ fn members(cluster: &Cluster, chunk: ChunkId) -> Vec<ServerNum> {
 }
 
 fn read_location(cluster: &mut Cluster, client: Client, attr: &Attr) -> Result<ChunkPlace, Status> {
-    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
     cluster.call(client.conn, &read).map(|map| map.places[0].clone())
 }
 

@@ -2,6 +2,7 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{CalledBack, RenewDirs};
+use dfs_proto::protect::{CreateSnapshot, DeleteSnapshot, SnapshotCreated};
 use dfs_proto::status::Status;
 
 use super::metadata_leases::callbacks;
@@ -75,4 +76,24 @@ fn renewal_counts_only_the_callbacks_that_ended_a_lease() {
     }
     site.holder = site.cluster.resume(site.holder, Vec::new());
     assert_eq!(ends(&mut site), 0, "each connection has its own count");
+}
+
+#[test]
+fn deletion_of_a_snapshot_waits_for_the_holders_of_its_directories() {
+    let mut site = Site::new();
+    let Site { holder, tool, dir, .. } = site;
+    let req = site.cluster.start(tool, &CreateSnapshot { root: dir, name: Some("s".into()), token: 1 });
+    site.cluster.run(1_000);
+    let SnapshotCreated { snapshot, .. } =
+        rmp_serde::from_slice(&site.cluster.take_reply(tool, req).unwrap().body).unwrap();
+    assert!(site.cluster.call(holder.conn, &list(snapshot.ino)).unwrap().renewal.is_some());
+    site.cluster.notified.clear();
+    site.cluster.ignoring_callbacks.push(holder.conn);
+    let req = site.cluster.start(tool, &DeleteSnapshot { id: snapshot.id });
+    let calls = callbacks(&mut site.cluster, holder);
+    assert!(calls.iter().any(|call| call.ended == [snapshot.ino]));
+    assert_eq!(site.status(tool, req), None);
+    let numbers = calls.iter().map(|call| call.number).collect();
+    site.cluster.call(holder.conn, &CalledBack { numbers, unused: Vec::new() }).unwrap();
+    assert_eq!(site.status(tool, req), Some(Status::Ok));
 }

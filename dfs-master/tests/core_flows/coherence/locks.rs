@@ -91,7 +91,14 @@ fn locks_end_with_their_session() {
 
 fn resume(cluster: &mut Cluster, client: Client, ino: Ino, locks: Vec<LockClaim>) -> Result<Client, Status> {
     let conn = cluster.connect(Role::Client);
-    let claim = OpenClaim { ino, handle: Handle(2), write: false, write_only: false, grant: GrantKind::Read };
+    let claim = OpenClaim {
+        ino,
+        handle: Handle(2),
+        write: false,
+        write_only: false,
+        follows: false,
+        grant: GrantKind::Read,
+    };
     let resume = ResumeSession { opens: vec![claim], locks, ..resume_of(client.session) };
     cluster.call(conn, &resume)?;
     Ok(Client { conn, ..client })

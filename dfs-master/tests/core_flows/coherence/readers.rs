@@ -42,7 +42,7 @@ fn reader_is_called_back_after_a_size_change_or_a_read() {
         cluster.call(writer.conn, &write(&cluster, ino, end)).unwrap();
     }
     assert_eq!(sizes(&mut cluster, reader), [100, 200]);
-    cluster.call(reader.conn, &MapRead { ino, first: ChunkIndex(0), count: 1 }).unwrap();
+    cluster.call(reader.conn, &MapRead { ino, first: ChunkIndex(0), count: 1, follow: None }).unwrap();
     cluster.call(writer.conn, &Commit { atime: Some(SetTime::Now), ..commit(ino) }).unwrap();
     assert_eq!(sizes(&mut cluster, reader), [0; 0], "nothing was written");
     for _ in 0..2 {
@@ -72,7 +72,14 @@ fn write_only_client_is_not_called_back() {
     assert_eq!(callbacks(&mut cluster, other), []);
     cluster.restart(0);
     cluster.rejoin_all();
-    let claim = OpenClaim { ino, handle: Handle(1), write: true, write_only: true, grant: GrantKind::None };
+    let claim = OpenClaim {
+        ino,
+        handle: Handle(1),
+        write: true,
+        write_only: true,
+        follows: false,
+        grant: GrantKind::None,
+    };
     let [writer, other] = [writer, other].map(|client| cluster.resume(client, vec![claim]));
     cluster.call(writer.conn, &write(&cluster, ino, 200)).unwrap();
     assert_eq!(callbacks(&mut cluster, other), []);
@@ -102,7 +109,14 @@ fn unresponsive_reader_delays_once_and_still_gets_callbacks() {
     let req = cluster.send(writer.conn, &write(&cluster, ino, 200), rid + 1, rid + 1);
     assert!(cluster.take_reply(writer.conn, req).is_some());
     assert_eq!(sizes(&mut cluster, reader), [100, 200]);
-    let claim = OpenClaim { ino, handle: Handle(1), write: false, write_only: false, grant: GrantKind::None };
+    let claim = OpenClaim {
+        ino,
+        handle: Handle(1),
+        write: false,
+        write_only: false,
+        follows: false,
+        grant: GrantKind::None,
+    };
     let reader = cluster.resume(reader, vec![claim]);
     assert_eq!(sizes(&mut cluster, reader), [200], "its connection may have lost them");
 }

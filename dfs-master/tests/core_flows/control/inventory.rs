@@ -34,7 +34,7 @@ fn send_part(cluster: &mut Cluster, replicas: &[ReplicaInfo], last: bool) -> Req
 /// Tries twice, as a client does after `Recovering`.
 fn is_readable(cluster: &mut Cluster, chunk: ChunkId) -> bool {
     let (conn, ino) = (cluster.client().conn, cluster.meta(chunk).ino);
-    (0..2).any(|_| cluster.call(conn, &MapRead { ino, first: ChunkIndex(0), count: 1 }).is_ok())
+    (0..2).any(|_| cluster.call(conn, &MapRead { ino, first: ChunkIndex(0), count: 1, follow: None }).is_ok())
 }
 
 #[test]

@@ -232,7 +232,7 @@ fn assert_served(cluster: &mut Cluster, attr: &Attr, meta: &ChunkMeta, chunk: Ch
         );
     }
     let client = cluster.client();
-    let map = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+    let map = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
     assert_eq!(cluster.call(client.conn, &map).unwrap().places[0].members.len(), 2);
 }
 
@@ -304,7 +304,7 @@ fn only_recovery_sessions_can_read_on_hold() {
         truncate: false,
         creds: Creds { uid: 0, gid: 0, groups: None },
     };
-    let map = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+    let map = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
     assert_eq!(cluster.call(client.conn, &map).unwrap_err(), Status::Hold);
     // An ordinary session is refused. A recovery session can read, but cannot change anything.
     let other = cluster.connect(Role::Client);

@@ -22,6 +22,7 @@ use dfs_master::core::state::storage::{Basis, StorageCommand};
 use dfs_master::core::state::uploads::{Target, UploadCommand};
 use dfs_master::core::state::{Mark, State};
 use dfs_master::wal::ConfState;
+use dfs_proto::acl::{self, Acl};
 use dfs_proto::admin::{ClusterEvent, Cold, ConflictId, Goal, Setting, Severity};
 use dfs_proto::coding::{Code, Shape};
 use dfs_proto::ids::{
@@ -763,6 +764,41 @@ fn durability_records_and_checkpoint_match_their_fixtures() {
     assert_eq!(
         [include_str!("../../fixtures/record.v14"), include_str!("../../fixtures/checkpoint.v14")],
         [hex_lines(14, samples), checkpoint_lines(&state)]
+    );
+}
+
+#[test]
+fn reservation_records_and_checkpoint_match_their_fixtures() {
+    let (now, by, mode) = (Timespec { sec: 1, nsec: 6 }, Caller::default, 0o600.into());
+    let (session, dir, limit) = (SessionId(1), Ino(2), Limit { bytes: None, inodes: Some(100) });
+    let mut state = directory_state();
+    let quotas = [Subject::Directory(dir), Subject::User(0)];
+    apply_all(
+        &mut state,
+        quotas.map(|subject| Command::Protect(ProtectCommand::SetQuota { subject, limit })),
+    );
+    apply_all(&mut state, [Command::Dirs(DirCommand::Grant { session, dir })]);
+    let acl = Acl { owner: 7, users: Vec::new(), group: 5, groups: Vec::new(), mask: None, other: 0 };
+    let (value, any) = (Name::from(acl.to_value()), SetxattrMode::Any);
+    let steps = vec![
+        Step::Removexattr(ops::Removexattr { ino: dir, name: acl::ACCESS.into(), now, by: by() }),
+        Step::Setxattr(ops::Setxattr {
+            ino: dir,
+            name: acl::DEFAULT.into(),
+            value,
+            mode: any,
+            now,
+            by: by(),
+        }),
+    ];
+    let stage = ops::Stage { parent: dir, name: None, mode, now, by: by() };
+    let samples =
+        [DirCommand::Stage { stage, first: None }, DirCommand::Batch { session, steps }].map(Command::Dirs);
+    apply_all(&mut state, samples.clone());
+    assert!(state.ns.reservations().of(Ino(8)) == Some(&quotas[..]) && state.ns.getattr(dir).unwrap().xattrs);
+    assert_eq!(
+        [include_str!("../../fixtures/record.v15"), include_str!("../../fixtures/checkpoint.v15")],
+        [hex_lines(15, samples), checkpoint_lines(&state)]
     );
 }
 

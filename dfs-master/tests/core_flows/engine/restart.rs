@@ -13,6 +13,7 @@ pub(crate) fn claim(location: &ChunkPlace) -> OpenClaim {
         handle: Handle(1),
         write: true,
         write_only: false,
+        follows: false,
         grant: GrantKind::Write,
     }
 }

@@ -95,7 +95,7 @@ fn second_of_two_concurrent_requests_gets_no_grant() {
 }
 
 #[test]
-fn quota_recalls_grants_and_later_ones_may_not_grow() {
+fn quota_recalls_grants_and_keeps_older_clients_from_queueing_growth() {
     let limit = Limit { bytes: None, inodes: Some(100) };
     for by_owner in [false, true] {
         let mut site = Site::new();

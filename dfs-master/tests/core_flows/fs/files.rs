@@ -84,7 +84,8 @@ fn hole_is_allocated_once() {
     let first = cluster.map_write(client, ino, 5).unwrap();
     let again = cluster.map_write(client, ino, 5).unwrap();
     assert_eq!(first.chunk(), again.chunk());
-    let map = cluster.call(client.conn, &MapRead { ino, first: ChunkIndex(0), count: 10 }).unwrap();
+    let map =
+        cluster.call(client.conn, &MapRead { ino, first: ChunkIndex(0), count: 10, follow: None }).unwrap();
     let indices: Vec<u64> = map.places.iter().map(|location| location.index.0).collect();
     assert_eq!(indices, [0, 5]);
     assert!(map.places.iter().all(|location| !location.capability.rights.write));

@@ -55,7 +55,7 @@ fn punched_chunk_is_dropped_and_a_later_write_allocates_another() {
         );
     }
     cluster.core.state().check().unwrap();
-    let map = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 4 };
+    let map = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 4, follow: None };
     assert!(cluster.call(client.conn, &map).unwrap().places.is_empty());
     let next = cluster.map_write(client, attr.ino, 0).unwrap();
     assert!(next.new && next.chunk() != location.chunk());
@@ -201,6 +201,7 @@ fn drop_can_be_repeated_after_its_record_is_lost() {
         handle: Handle(HANDLE),
         write: true,
         write_only: false,
+        follows: false,
         grant: GrantKind::Write,
     };
     let client = cluster.resume(client, vec![claim]);

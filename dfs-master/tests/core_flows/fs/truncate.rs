@@ -287,7 +287,9 @@ fn read_map_during_a_truncation_has_the_new_epoch() {
     assert!(cluster.take_reply(client.conn, req).is_none());
     // This reply can arrive after the truncation's, when the file may have grown again. Its epoch says that it is valid
     // then.
-    let map = cluster.call(client.conn, &MapRead { ino: attr.ino, first: ChunkIndex(0), count: 4 }).unwrap();
+    let map = cluster
+        .call(client.conn, &MapRead { ino: attr.ino, first: ChunkIndex(0), count: 4, follow: None })
+        .unwrap();
     assert_eq!((map.size, map.size_epoch > attr.size_epoch), (100, true));
     assert_eq!(map.places.iter().map(ChunkPlace::chunk).collect::<Vec<_>>(), [locations[0].chunk()]);
     cluster.run(8_000);

@@ -41,7 +41,7 @@ fn share_of(from: Ino, to: &Attr) -> ShareChunk {
 }
 
 fn chunk_of(cluster: &mut Cluster, client: Client, ino: Ino) -> ChunkId {
-    let map = MapRead { ino, first: ChunkIndex(0), count: 1 };
+    let map = MapRead { ino, first: ChunkIndex(0), count: 1, follow: None };
     let locations = cluster.call(client.conn, &map).unwrap().places;
     assert_eq!((locations[0].capability.ino, locations[0].index), (ino, ChunkIndex(0)));
     locations[0].chunk()

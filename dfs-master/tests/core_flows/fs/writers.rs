@@ -36,9 +36,9 @@ fn getattr_queries_the_writer_each_time() {
         assert!(cluster.take_reply(other.conn, getattr).is_none());
         let number = query.number;
         // A size from any other client is ignored.
-        cluster.call(other.conn, &TellSize { ino, number, size: 1 }).unwrap();
+        cluster.call(other.conn, &TellSize { ino, number, size: 1, is_flushed: false }).unwrap();
         assert!(cluster.take_reply(other.conn, getattr).is_none());
-        cluster.call(writer.conn, &TellSize { ino, number, size }).unwrap();
+        cluster.call(writer.conn, &TellSize { ino, number, size, is_flushed: false }).unwrap();
         let attr: Attr =
             rmp_serde::from_slice(&cluster.take_reply(other.conn, getattr).unwrap().body).unwrap();
         assert_eq!(attr.size, size);

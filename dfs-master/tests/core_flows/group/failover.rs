@@ -61,7 +61,8 @@ fn writer_can_truncate_beside_a_reader_that_resumed_late() {
     let ino = group.call(link, &create("f", 1)).unwrap().opened.attr.ino;
     group.fail_over();
     let mut resume_with = |session, write, grant| {
-        let opens = vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, grant }];
+        let opens =
+            vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, follows: false, grant }];
         let link = group.connect(group.leader(), Role::Client);
         let resume = ResumeSession { cache_lease: true, promises: false, opens, ..resume_of(session) };
         (link, group.call(link, &resume).unwrap().grants)
@@ -71,7 +72,7 @@ fn writer_can_truncate_beside_a_reader_that_resumed_late() {
     let [(_, grant)] = grants[..] else { panic!("{grants:?}") };
     assert_eq!(grant.kind, GrantKind::Write);
 
-    let read = MapRead { ino, first: ChunkIndex(0), count: 1 };
+    let read = MapRead { ino, first: ChunkIndex(0), count: 1, follow: None };
     assert_eq!(group.call(reader, &read).err(), Some(Status::Recalling));
     // The writer answers that recall only after its truncation.
     let truncate = Open { ino, handle: Handle(2), access: RW, truncate: true, creds: Creds::default() };
@@ -91,7 +92,8 @@ fn reader_that_resumed_late_locks_only_after_a_recall_of_the_write_grant() {
         let ino = group.call(link, &create("f", 1)).unwrap().opened.attr.ino;
         group.fail_over();
         let mut resume_with = |session, write, grant, locks| {
-            let opens = vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, grant }];
+            let opens =
+                vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, follows: false, grant }];
             let link = group.connect(group.leader(), Role::Client);
             let resume = ResumeSession { cache_lease: true, opens, locks, ..resume_of(session) };
             (link, group.call(link, &resume).unwrap())
@@ -156,7 +158,14 @@ fn running_program_excludes_writers_while_its_client_reconnects() {
     let write = Open { ino, handle: Handle(2), access: RW, truncate: false, creds: Creds::default() };
     assert_eq!(group.call(link, &write).err(), Some(Status::Recalling));
 
-    let opens = vec![OpenClaim { ino, handle, write: false, write_only: false, grant: GrantKind::None }];
+    let opens = vec![OpenClaim {
+        ino,
+        handle,
+        write: false,
+        write_only: false,
+        follows: false,
+        grant: GrantKind::None,
+    }];
     let running = group.connect(group.leader(), Role::Client);
     group.call(running, &ResumeSession { cache_lease: true, opens, ..resume_of(runner) }).unwrap();
     assert_eq!(group.call(link, &write).err(), Some(Status::Busy));

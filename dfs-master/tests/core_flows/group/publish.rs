@@ -11,7 +11,14 @@ use super::harness::{Group, Link};
 
 pub(super) fn stage(handle: u64) -> CreateStaged {
     let (name, handle) = (Some("f".into()), Handle(handle));
-    CreateStaged { parent: Ino::ROOT, name, mode: 0o644.into(), handle, creds: Creds::default() }
+    CreateStaged {
+        parent: Ino::ROOT,
+        name,
+        mode: 0o644.into(),
+        handle,
+        creds: Creds::default(),
+        queued: None,
+    }
 }
 
 fn staged(group: &mut Group, link: Link) -> Publish {

@@ -230,8 +230,14 @@ fn new_leader_recalls_the_allowances_of_its_predecessor() {
     let writers = [writer(&mut site, "a"), writer(&mut site, "b")];
     site.restart();
     let [first, second] = writers.map(|(client, ino)| {
-        let claim =
-            OpenClaim { ino, handle: Handle(1), write: true, write_only: false, grant: GrantKind::Write };
+        let claim = OpenClaim {
+            ino,
+            handle: Handle(1),
+            write: true,
+            write_only: false,
+            follows: false,
+            grant: GrantKind::Write,
+        };
         (site.cluster.resume(client, vec![claim]), ino)
     });
     assert_eq!(reserve_pooled(&mut site, second, BLOCK, 0), Err(Status::Recovering));

@@ -127,11 +127,11 @@ fn calls_fail_once_every_server_of_their_chunk_is_removed() {
     members.iter().for_each(|server| cluster.kill(server));
     cluster.run(20_000);
     for server in members.iter() {
-        let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+        let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
         assert_eq!(cluster.call(client.conn, &read).map(drop), Err(Status::Recovering));
         assert_eq!(cluster.call(tool, &RemoveServer { server, force: true }).unwrap().refused, None);
     }
-    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
     assert_eq!(cluster.call(client.conn, &read).map(drop), Err(Status::DiskFailed));
     assert_eq!(cluster.map_write(client, attr.ino, 0).map(drop), Err(Status::DiskFailed));
     assert_eq!(cluster.call(client.conn, &crate::cluster::set_size(attr.ino, 10)).map(drop), Err(Status::Io));

@@ -42,7 +42,7 @@ fn finalized_file(cluster: &mut Cluster, client: Client, name: &str) -> (Attr, C
 }
 
 fn readers(cluster: &mut Cluster, client: Client, attr: &Attr) -> Vec<ServerNum> {
-    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
     let map = cluster.call(client.conn, &read).unwrap();
     map.places[0].members.iter().map(|member| member.server).collect()
 }
@@ -235,7 +235,7 @@ fn lost_finalization_record_leaves_the_chunk_open() {
     let replica = &cluster.server(location.members[0].server).replicas[&location.chunk()];
     assert!(replica.active && !replica.closed, "it accepts writes of its epoch again");
     let other = cluster.client();
-    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
     assert_eq!(cluster.call(other.conn, &read).unwrap().places[0].capability.open_num, OpenNum(1));
 }
 

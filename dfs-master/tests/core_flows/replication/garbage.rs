@@ -44,6 +44,7 @@ fn open_file_outlives_its_name() {
         handle: Handle(1),
         write: true,
         write_only: false,
+        follows: false,
         grant: dfs_proto::meta::GrantKind::Write,
     };
     cluster.call(conn, &ResumeSession { opens: vec![claim], ..resume_of(client.session) }).unwrap();

@@ -32,7 +32,7 @@ fn members(cluster: &Cluster, location: &ChunkPlace) -> Vec<ServerNum> {
 }
 
 fn read(cluster: &mut Cluster, client: Client, attr: &Attr) -> Result<usize, Status> {
-    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1 };
+    let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
     cluster.call(client.conn, &read).map(|map| map.places[0].members.len())
 }
 

@@ -9,7 +9,7 @@ use dfs_proto::units::Micros;
 use crate::cluster::{Client, Cluster, commit};
 
 fn read_location(cluster: &mut Cluster, client: Client, location: &ChunkPlace) -> Result<ChunkPlace, Status> {
-    let read = MapRead { ino: location.capability.ino, first: location.index, count: 1 };
+    let read = MapRead { ino: location.capability.ino, first: location.index, count: 1, follow: None };
     cluster.call(client.conn, &read).map(|map| map.places[0].clone())
 }
 

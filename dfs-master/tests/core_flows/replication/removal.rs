@@ -33,7 +33,8 @@ fn nums(location: &ChunkPlace) -> Vec<ServerNum> {
 }
 
 fn read_location(cluster: &mut Cluster, client: Client, ino: Ino) -> ChunkPlace {
-    let map = cluster.call(client.conn, &MapRead { ino, first: ChunkIndex(0), count: 1 }).unwrap();
+    let map =
+        cluster.call(client.conn, &MapRead { ino, first: ChunkIndex(0), count: 1, follow: None }).unwrap();
     map.places[0].clone()
 }
 

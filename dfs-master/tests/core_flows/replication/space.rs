@@ -215,6 +215,7 @@ fn new_leader_waits_for_other_servers_before_it_reports_no_space() {
         handle: Handle(1),
         write: true,
         write_only: false,
+        follows: false,
         grant: GrantKind::Write,
     };
     let client = cluster.resume(client, vec![open]);

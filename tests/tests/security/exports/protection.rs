@@ -93,7 +93,7 @@ fn snapshot_reads(cluster: &Cluster, path: &str) -> Vec<Message> {
         message(&Lookup { parent: dir, name: "file".into(), creds: ROOT }),
         message(&Getattr { ino }),
         message(&Open { ino, handle: Handle(unique()), access: READ, truncate: false, creds: ROOT }),
-        message(&MapRead { ino, first: ChunkIndex(0), count: 1 }),
+        message(&MapRead { ino, first: ChunkIndex(0), count: 1, follow: None }),
     ]
 }
 

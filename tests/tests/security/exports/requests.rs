@@ -62,9 +62,9 @@ impl Tree {
             message(&Listxattr { ino }),
             message(&StatfsAt { ino: dir }),
             message(&Open { ino, handle: Handle(unique()), access: READ, truncate: false, creds: ROOT }),
-            message(&MapRead { ino, first: FIRST, count: 1 }),
+            message(&MapRead { ino, first: FIRST, count: 1, follow: None }),
             message(&OpenChunks { ino, first: FIRST }),
-            message(&TellSize { ino, number: 0, size: 0 }),
+            message(&TellSize { ino, number: 0, size: 0, is_flushed: false }),
             message(&TestLock { ino, owner: 1, range, kind }),
             message(&lock(ino, kind)),
             message(&CancelLock { ino, owner: 1, range, kind, wait: 1 }),
@@ -180,6 +180,7 @@ fn unlink_if(ino: Ino, parent: Ino) -> UnlinkIf {
 
 pub(super) fn stage(parent: Ino, name: &str) -> CreateStaged {
     CreateStaged {
+        queued: None,
         parent,
         name: Some(name.into()),
         mode: 0o644.into(),
@@ -193,7 +194,7 @@ pub(super) fn charge_upload(dir: Ino, keeper: Creds) -> ChargeUpload {
 }
 
 pub(super) fn join_upload(dir: Ino, keeper: Creds) -> JoinUpload {
-    let CreateStaged { parent, name, mode, handle, creds } = stage(dir, "joined");
+    let CreateStaged { parent, name, mode, handle, creds, .. } = stage(dir, "joined");
     JoinUpload { dir, parent, name, mode, handle, creds, keeper }
 }
 

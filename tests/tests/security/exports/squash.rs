@@ -66,7 +66,7 @@ fn anonymous_reads(tree: Tree) -> [Message; 6] {
         message(&readdir_xattr(tree.dir)),
         message(&list_keys(tree.dir)),
         message(&PathOf { ino: tree.file, root: tree.dir }),
-        message(&MapRead { ino: tree.file, first: ChunkIndex(0), count: 1 }),
+        message(&MapRead { ino: tree.file, first: ChunkIndex(0), count: 1, follow: None }),
         message(&readdir(tree.dir)),
         message(&Getxattr { ino: tree.file, name: "user.a".into() }),
     ]

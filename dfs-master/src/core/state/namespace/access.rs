@@ -4,6 +4,7 @@
 //! a definite result otherwise.
 
 use dfs_proto::meta::{Creds, FileKind};
+use dfs_proto::permission::{Protection, User};
 use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 
@@ -24,13 +25,17 @@ impl From<&Creds> for Caller {
     }
 }
 
-/// Rights as the three low bits of a mode.
-pub const READ: u16 = 4;
-pub const WRITE: u16 = 2;
-/// The execute bit. For a directory, it permits name lookups.
-pub const SEARCH: u16 = 1;
+impl From<&Inode> for Protection {
+    fn from(&Inode { kind, mode, uid, gid, .. }: &Inode) -> Protection {
+        Protection { kind, mode, uid, gid }
+    }
+}
 
 impl Caller {
+    pub(crate) fn user(&self) -> User<'_> {
+        User { uid: self.uid, gid: self.gid, groups: self.groups.as_deref() }
+    }
+
     /// Returns whether the uid is 0. The kernel checks capabilities instead, but those do not cross the network.
     #[must_use]
     pub fn is_root(&self) -> bool {
@@ -65,42 +70,17 @@ impl Caller {
     }
 
     pub(crate) fn owns(&self, inode: &Inode) -> bool {
-        self.is_root() || self.uid == inode.uid
+        self.user().owns(inode.into())
     }
 
     /// Returns whether the caller is in the group.
     pub(crate) fn in_group(&self, gid: u32) -> Result<bool, Status> {
-        if self.gid == gid {
-            return Ok(true);
-        }
-        match &self.groups {
-            Some(groups) => Ok(groups.contains(&gid)),
-            None => Err(Status::NeedGroups),
-        }
+        self.user().in_group(gid)
     }
 
     /// Returns whether the caller may keep a setgid bit for that group.
     pub(crate) fn keeps_setgid(&self, gid: u32) -> Result<bool, Status> {
         if self.is_root() { Ok(true) } else { self.in_group(gid) }
-    }
-
-    /// Fails with `Access` unless the mode grants all `rights`. For an inode that may have an ACL, use
-    /// [`Namespace::may`](super::Namespace::may).
-    pub(super) fn may(&self, inode: &Inode, rights: u16) -> Result<(), Status> {
-        if self.is_root() {
-            let executable = inode.kind == FileKind::Dir || inode.mode & 0o111 != 0;
-            return if rights & SEARCH == 0 || executable { Ok(()) } else { Err(Status::Access) };
-        }
-        let grants = |bits: u16| bits & rights == rights;
-        let allowed = if self.uid == inode.uid {
-            grants(inode.mode >> 6)
-        } else if grants(inode.mode >> 3) == grants(inode.mode) {
-            // The group makes no difference, so it need not be known.
-            grants(inode.mode)
-        } else {
-            grants(if self.in_group(inode.gid)? { inode.mode >> 3 } else { inode.mode })
-        };
-        if allowed { Ok(()) } else { Err(Status::Access) }
     }
 
     /// Returns a file's mode after the caller has changed its data. Unless the caller is root, that clears setuid. It
@@ -125,6 +105,8 @@ impl Caller {
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::permission::{READ, SEARCH, WRITE};
+
     use super::*;
 
     fn inode(mode: u16, uid: u32, gid: u32) -> Inode {
@@ -153,7 +135,12 @@ mod tests {
             (0o001, caller(0, 0, None), SEARCH, Ok(())),
         ];
         for (mode, caller, rights, expected) in cases {
-            assert_eq!(caller.may(&inode(mode, 5, 5), rights), expected, "{mode:o} {caller:?} {rights}");
+            let permitted = caller.user().permits((&inode(mode, 5, 5)).into(), None, rights);
+            assert_eq!(
+                permitted.and_then(|it| it.then_some(()).ok_or(Status::Access)),
+                expected,
+                "{mode:o} {caller:?} {rights}"
+            );
         }
     }
 

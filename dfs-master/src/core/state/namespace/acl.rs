@@ -1,5 +1,5 @@
 //! Access control lists: permission checks, the effects of setting an ACL, and inheritance by new inodes. The rules of
-//! ACLs themselves are in [`dfs_proto::acl`].
+//! ACLs themselves are in [`dfs_proto::acl`] and [`dfs_proto::permission`].
 //!
 //! ACLs are stored as extended attributes.
 //!
@@ -7,19 +7,16 @@
 //! those bits is not stored.
 
 use std::collections::BTreeMap;
-use std::iter;
 use std::sync::Arc;
 
 use dfs_proto::acl::{ACCESS, Acl, DEFAULT};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, NewMode};
+use dfs_proto::permission::{Inherited, Protection};
 use dfs_proto::status::Status;
 
 use super::xattr::Xattrs;
-use super::{Caller, Inode, Namespace, S_ISGID, S_ISVTX, SEARCH, WRITE};
-
-/// The group bits of a mode, which are also the mask of an ACL.
-const S_IRWXG: u16 = 0o070;
+use super::{Caller, Inode, Namespace, S_ISGID, SEARCH, WRITE};
 
 /// Selects one of an inode's two ACLs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,30 +25,6 @@ pub(crate) enum AclKind {
     Access,
     /// Is inherited by inodes created in the directory.
     Default,
-}
-
-/// Returns whether the ACL grants `rights` to a caller that is neither root nor the owner.
-fn permits(acl: &Acl, gid: u32, by: &Caller, rights: u16) -> Result<bool, Status> {
-    let grants = |bits: u16| bits & rights == rights;
-    let mask = acl.mask.unwrap_or(dfs_proto::acl::ALL);
-    if let Some(user) = acl.users.iter().find(|user| user.id == by.uid) {
-        return Ok(grants(user.rights & mask));
-    }
-    // Any of the caller's groups can grant the rights, subject to the mask. The `other` entry does not apply to a
-    // member of a listed group.
-    let mut member = false;
-    let mut perhaps = Vec::new();
-    let own = iter::once((gid, acl.group));
-    for (group, bits) in own.chain(acl.groups.iter().map(|group| (group.id, group.rights))) {
-        match by.in_group(group) {
-            Ok(true) if grants(bits) => return Ok(grants(mask)),
-            Ok(true) => member = true,
-            Ok(false) => {}
-            Err(_unknown) => perhaps.push(grants(bits) && grants(mask)),
-        }
-    }
-    let otherwise = !member && grants(acl.other);
-    if perhaps.iter().all(|result| *result == otherwise) { Ok(otherwise) } else { Err(Status::NeedGroups) }
 }
 
 impl Namespace {
@@ -68,19 +41,13 @@ impl Namespace {
     }
 
     /// Fails with `Access` unless the caller has all `rights`.
-    ///
-    /// As in the kernel, the owner's rights come from the mode. An ACL with an empty mask is ignored, so the users that
-    /// it names get the rights of `other`.
     pub(crate) fn may(&self, by: &Caller, ino: Ino, inode: &Inode, rights: u16) -> Result<(), Status> {
         if by.is_kernel_checked() {
             return Ok(());
         }
-        let by_list = inode.mode & S_IRWXG != 0 && !by.owns(inode);
-        match by_list.then(|| self.acl(ino, inode, AclKind::Access)).flatten() {
-            None => by.may(inode, rights),
-            Some(acl) if permits(&acl, inode.gid, by, rights)? => Ok(()),
-            Some(_) => Err(Status::Access),
-        }
+        let (user, protection) = (by.user(), inode.into());
+        let acl = user.depends_on_acl(protection).then(|| self.acl(ino, inode, AclKind::Access)).flatten();
+        if user.permits(protection, acl.as_ref(), rights)? { Ok(()) } else { Err(Status::Access) }
     }
 
     /// Checks that a restore or clone may add and remove the directory's entries. Its owner may whatever the mode is,
@@ -99,7 +66,7 @@ impl Namespace {
         victim: &Inode,
     ) -> Result<(), Status> {
         self.may(by, parent, dir, WRITE | SEARCH)?;
-        if dir.mode & S_ISVTX != 0 && !by.owns(victim) && !by.owns(dir) {
+        if by.user().is_stopped_by_sticky(dir.into(), victim.into()) {
             return Err(Status::NotPermitted);
         }
         Ok(())
@@ -121,27 +88,22 @@ impl Namespace {
         if counts { NewMode::new(mode | umasked, umasked) } else { NewMode::from(mode) }
     }
 
-    /// Returns a new inode's mode, and the ACLs that it inherits from its directory's default ACL. If there is a
-    /// default ACL, the caller's umask is ignored.
+    /// Returns the group, the mode and the ACLs of an inode that a user with the group `gid` creates in the directory.
     pub(crate) fn inherited(
         &self,
         (parent, dir): (Ino, &Inode),
+        gid: u32,
         kind: FileKind,
         mode: NewMode,
-    ) -> (u16, Option<Xattrs>) {
-        let default = if kind == FileKind::Symlink { None } else { self.acl(parent, dir, AclKind::Default) };
-        let Some(default) = default else { return (mode.masked(), None) };
-        let mode = mode.unmasked();
-        let handed_down = (kind == FileKind::Dir).then(|| default.to_value());
-        let access = default.inherited(mode);
-        let kept = (!access.is_mode()).then(|| access.to_value());
-        let lists = [(ACCESS, kept), (DEFAULT, handed_down)];
-        let lists: BTreeMap<_, _> = lists
+    ) -> (u32, u16, Option<Xattrs>) {
+        let default = self.acl(parent, dir, AclKind::Default);
+        let Inherited { gid, mode, access, default } =
+            Protection::from(dir).pass_on(default, gid, kind, mode);
+        let lists: BTreeMap<_, _> = [(ACCESS, access), (DEFAULT, default)]
             .into_iter()
             .filter_map(|(name, value)| Some((Arc::from(name), Arc::from(value?))))
             .collect();
-        let lists = (!lists.is_empty()).then(|| Arc::new(lists));
-        (mode & !dfs_proto::acl::MODE | access.mode(), lists)
+        (gid, mode, (!lists.is_empty()).then(|| Arc::new(lists)))
     }
 }
 
@@ -161,7 +123,7 @@ pub(crate) fn set_acl(
     if mode & S_ISGID != 0 && !by.keeps_setgid(inode.gid)? {
         mode &= !S_ISGID;
     }
-    Ok((Inode { mode, ..inode }, (!acl.is_mode()).then(|| acl.to_value())))
+    Ok((Inode { mode, ..inode }, acl.stored_value()))
 }
 
 #[cfg(test)]
@@ -179,6 +141,11 @@ mod tests {
         // Equivalent to `setfacl -m u:10:rwx,u:11:r,g:20:rw,g:21:x`.
         let (users, groups) = (vec![named(10, 7), named(11, 4)], vec![named(20, 6), named(21, 1)]);
         Acl { owner: 7, users, group, groups, mask: Some(mask), other }
+    }
+
+    /// Evaluates the ACL on a file of another owner.
+    fn permits(acl: &Acl, gid: u32, by: &Caller, rights: u16) -> Result<bool, Status> {
+        by.user().permits(Protection { kind: FileKind::File, mode: 0o070, uid: 99, gid }, Some(acl), rights)
     }
 
     /// The table of acl(5), "access check algorithm".

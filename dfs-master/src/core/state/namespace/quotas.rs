@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::RenameMode;
+use dfs_proto::permission::Protection;
+use dfs_proto::planted;
 use dfs_proto::protect::{Limit, PoolId, Subject, Usage};
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::usage::excess;
-use super::{Caller, Namespace, S_ISGID};
+use super::{Caller, Namespace, Reservations};
 use crate::core::state::ops::{NsCommand, Publish, Rename, Setattr, Share};
 
 /// The usage that a change adds to each affected quota.
@@ -30,6 +32,11 @@ impl Namespace {
     #[must_use]
     pub fn limit(&self, subject: Subject) -> Limit {
         self.quotas.get(&subject).copied().unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn reservations(&self) -> &Reservations {
+        &self.reservations
     }
 
     /// Sets a quota. A limit without values removes it.
@@ -54,9 +61,12 @@ impl Namespace {
 
     /// Returns the byte quotas that apply to a file, each with its limit.
     pub(crate) fn byte_quotas(&self, ino: Ino) -> impl Iterator<Item = (Subject, u64)> + '_ {
-        let inode = (!self.quotas.is_empty()).then(|| self.inodes.get(ino)).flatten();
+        // The directory in which an inode was staged may be gone before the inode gets its name in another.
+        let reserved = self.reservations.of(ino);
+        let inode = (!self.quotas.is_empty() && reserved.is_none()).then(|| self.inodes.get(ino)).flatten();
         let payer = inode.and_then(|inode| self.payer_of(ino, &inode));
         let subjects = payer.into_iter().flat_map(|(dir, uid, gid)| self.quotas_on(dir, uid, gid));
+        let subjects = subjects.chain(reserved.unwrap_or_default().iter().copied());
         subjects.filter_map(|subject| Some((subject, self.limit(subject).bytes?)))
     }
 
@@ -65,7 +75,7 @@ impl Namespace {
         self.quotas.range(Subject::User(0)..).map(|(subject, _)| *subject)
     }
 
-    /// Returns the pool of a file that has a name and is under a byte quota.
+    /// Returns the pool of a file under a byte quota, if it has a name or is staged for a queued creation.
     pub(crate) fn pool_of(&self, ino: Ino) -> Option<PoolId> {
         let mut pool = PoolId::default();
         for (subject, _) in self.byte_quotas(ino) {
@@ -75,7 +85,9 @@ impl Namespace {
                 Subject::Group(gid) => pool.gid = Some(gid),
             }
         }
-        (pool != PoolId::default() && self.inodes.get(ino)?.nlink > 0).then_some(pool)
+        (pool != PoolId::default()
+            && (self.inodes.get(ino)?.nlink > 0 || self.reservations.of(ino).is_some()))
+        .then_some(pool)
     }
 
     /// Returns the subjects that the files of a pool count against.
@@ -102,9 +114,13 @@ impl Namespace {
     #[must_use]
     pub fn is_quota_full(&self, subject: Subject) -> bool {
         self.check_fits([subject], Usage { inodes: 1, bytes: u64::from(BLOCK_SIZE), ..Usage::default() })
-            .is_err()
+            == Err(Status::Quota)
     }
 
+    /// Checks that `more` fits under these quotas.
+    ///
+    /// # Errors
+    /// `Quota` if it does not. `Recovering` if only the reservations of staged inodes are in the way.
     pub(crate) fn check_fits(
         &self,
         subjects: impl IntoIterator<Item = Subject>,
@@ -113,11 +129,19 @@ impl Namespace {
         let exceeds = |limit: Option<u64>, used: u64, more: u64| {
             more > 0 && limit.is_some_and(|limit| used.saturating_add(more) > limit)
         };
-        let is_exceeded = |subject| {
+        let mut result = Ok(());
+        for subject in subjects {
             let (limit, used) = (self.limit(subject), self.used_by(subject));
-            exceeds(limit.bytes, used.bytes, more.bytes) || exceeds(limit.inodes, used.inodes, more.inodes)
-        };
-        if subjects.into_iter().any(is_exceeded) { Err(Status::Quota) } else { Ok(()) }
+            if exceeds(limit.bytes, used.bytes, more.bytes) || exceeds(limit.inodes, used.inodes, more.inodes)
+            {
+                return Err(Status::Quota);
+            }
+            let taken = used.inodes.saturating_add(self.reservations.count(subject));
+            if exceeds(limit.inodes, taken, more.inodes) && !planted!(ReservationsIgnored) {
+                result = Err(Status::Recovering);
+            }
+        }
+        result
     }
 
     /// Checks that `more` fits into `dir` and the quotas of these owners.
@@ -147,7 +171,12 @@ impl Namespace {
         match command {
             NsCommand::Create(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Mkdir(op) => self.new_inode_growth(op.parent, &op.by),
-            NsCommand::Bind(op) => self.new_inode_growth(op.parent, &op.by),
+            NsCommand::Bind(op) => {
+                let reserved = self.reservations.of(op.ino).unwrap_or_default();
+                let mut growth = self.new_inode_growth(op.parent, &op.by)?;
+                growth.retain(|(subject, _)| !reserved.contains(subject));
+                Ok(growth)
+            }
             NsCommand::Mknod(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Symlink(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Stage(op) if self.uploads.get(op.parent).is_some() => Ok(Growth::new()),
@@ -168,10 +197,18 @@ impl Namespace {
         }
     }
 
+    /// Returns the quotas of an inode that the caller creates in `parent`.
+    pub(crate) fn quotas_of_new(
+        &self,
+        parent: Ino,
+        by: &Caller,
+    ) -> Result<impl Iterator<Item = Subject> + use<'_>, Status> {
+        let gid = Protection::from(&self.dir(parent)?).group_of_new(by.gid);
+        Ok(self.quotas_on(parent, by.uid, gid))
+    }
+
     fn new_inode_growth(&self, parent: Ino, by: &Caller) -> Result<Growth, Status> {
-        let dir = self.dir(parent)?;
-        let gid = if dir.mode & S_ISGID == 0 { by.gid } else { dir.gid };
-        Ok(each(self.quotas_on(parent, by.uid, gid), Usage { inodes: 1, ..Usage::default() }))
+        Ok(each(self.quotas_of_new(parent, by)?, Usage { inodes: 1, ..Usage::default() }))
     }
 
     /// Checks a new name in `parent`. Only an inode without a name adds to the usage.

@@ -181,7 +181,8 @@ impl Namespace {
     pub fn listxattr(&self, ino: Ino) -> Result<XattrNames, Status> {
         self.inode(ino)?;
         let names = self.xattrs_of(ino).into_iter().flat_map(|all| all.keys()).map(|name| &name[..]);
-        Ok(XattrNames { names: names.filter(|name| *name != InodeFlags::XATTR).map(Name::from).collect() })
+        let names = names.filter(|name| *name != InodeFlags::XATTR).map(Name::from).collect();
+        Ok(XattrNames { names, summary: Some(self.xattr_summary(ino)) })
     }
 
     /// Returns the path from the root, beginning with `/`; `None` for an inode without a name. It searches each

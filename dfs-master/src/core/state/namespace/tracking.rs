@@ -34,6 +34,9 @@ impl Namespace {
                 self.exclude_from_snapshots(ino);
                 self.note_placed(ino);
             }
+            if old_links == 0 && links > 0 {
+                self.reservations.remove(ino);
+            }
             if old_links > 0 && links == 0 {
                 self.release_uploads(ino, old_parent);
             }

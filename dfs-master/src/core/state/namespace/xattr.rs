@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{FileKind, InodeFlags};
+use dfs_proto::meta::{CAPABILITY, FileKind, InodeFlags, XattrSummary};
 use dfs_proto::status::Status;
 
 use super::{AclKind, Caller, Inode, Namespace, S_ISVTX, WRITE};
@@ -17,8 +17,6 @@ const XATTR_NAME_MAX: usize = 255;
 const XATTR_LIST_MAX: usize = 65_536;
 /// The maximum total length of an inode's values: sixteen of the largest. It bounds the master's memory per inode.
 const XATTR_VALUES_MAX: usize = 1 << 20;
-/// Linux file capabilities. A change of data or owner removes them.
-const CAPABILITY: &[u8] = b"security.capability";
 
 /// Extended attributes of one inode by name.
 pub(crate) type Xattrs = Arc<BTreeMap<Arc<[u8]>, Arc<[u8]>>>;
@@ -117,6 +115,11 @@ pub(crate) fn fits(all: Option<&Xattrs>, name: &[u8], len: usize) -> bool {
 }
 
 impl Namespace {
+    pub(crate) fn xattr_summary(&self, ino: Ino) -> XattrSummary {
+        let all = self.xattrs_of(ino).into_iter().flat_map(|all| all.iter());
+        XattrSummary::of(all.map(|(name, value)| (&name[..], &value[..])))
+    }
+
     /// Sets an attribute; the caller stores the inode.
     pub(crate) fn put_xattr(&mut self, ino: Ino, inode: &mut Inode, name: &[u8], value: &[u8]) {
         self.keep_xattr(ino, name, value);

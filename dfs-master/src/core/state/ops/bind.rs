@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::mkdir::MKDIR_MODE;
 use super::node::NewNode;
 use super::symlink::check_target;
-use crate::core::state::namespace::{Caller, Inode, Namespace, Payload, has_goal};
+use crate::core::state::namespace::{Caller, Inode, Namespace, Payload, Xattrs, has_goal};
 
 /// Has the effect of `Create`, `Mkdir` or `Symlink`, but under the number of an empty orphan, whose chunks it keeps.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -21,6 +21,7 @@ pub struct Bind {
     pub parent: Ino,
     pub name: Name,
     pub kind: FileKind,
+    /// With the umask applied, unless the directory has a default ACL.
     pub mode: u16,
     /// Present for a symlink.
     pub target: Option<Name>,
@@ -29,10 +30,11 @@ pub struct Bind {
 }
 
 impl Bind {
-    /// Validates the command and returns the new inode.
-    pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
-        let staged = ns.file(self.ino)?;
-        let is_unused = staged.size == 0 && staged.size_epoch == SizeEpoch(0) && !staged.xattrs;
+    /// Validates the command and returns the new inode with its ACLs.
+    pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, Option<Xattrs>), Status> {
+        let (staged, allows_acls) = (ns.file(self.ino)?, ns.reservations.is_used);
+        let is_unused =
+            staged.size == 0 && staged.size_epoch == SizeEpoch(0) && (allows_acls || !staged.xattrs);
         // A snapshot may still show a deleted file under this number.
         if !ns.is_orphan(self.ino) || !is_unused || ns.history.pasts.contains(self.ino.0) {
             return Err(Status::Invalid);
@@ -50,17 +52,20 @@ impl Bind {
         let Bind { parent, kind, now, ref name, ref by, .. } = *self;
         let node = NewNode { parent, name, kind, mode: mode.into(), payload: staged.payload, size, now, by };
         match node.check(ns)? {
-            (inode, None) => Ok(inode),
-            // A client queues no creation under a default ACL.
-            (_, Some(_)) => Err(Status::Invalid),
+            (_, Some(_)) if !allows_acls => Err(Status::Invalid),
+            new => Ok(new),
         }
     }
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
-        let inode = self.check(ns)?;
+        let (inode, acls) = self.check(ns)?;
         let (ino, is_dir) = (self.ino, self.kind == FileKind::Dir);
         ns.orphans.remove(ino.0);
         ns.inodes.set(ino, &inode);
+        match acls {
+            Some(acls) => _ = ns.xattrs.insert(ino.0, ns.xattr_cache.share(acls)),
+            None => _ = ns.xattrs.remove(ino.0),
+        }
         ns.goals.remove(ino);
         ns.set_settings(ino, None);
         if has_goal(self.kind) {

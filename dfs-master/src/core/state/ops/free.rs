@@ -27,6 +27,7 @@ impl FreeInodes {
             ns.recharge(ns.charge(*ino, &inode), None);
             dropped.append(&mut ns.take_chunks(*ino, &mut inode, ChunkIndex(0)));
             ns.directory_count -= u64::from(inode.kind == FileKind::Dir);
+            ns.reservations.remove(*ino);
             ns.symlinks.remove(ino.0);
             ns.xattrs.remove(ino.0);
             ns.goals.remove(*ino);

@@ -99,15 +99,11 @@ impl NewNode<'_> {
         if is_dir && dir.nlink == u32::MAX {
             return Err(Status::TooManyLinks);
         }
-        let (mut mode, lists) = ns.inherited((self.parent, dir), self.kind, self.mode & MODE_MASK);
-        let mut gid = self.by.gid;
-        if dir.mode & S_ISGID != 0 {
-            gid = dir.gid;
-            if is_dir {
-                mode |= S_ISGID;
-            } else if mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP && !self.by.may_set_setgid(gid)? {
-                mode &= !S_ISGID;
-            }
+        let (gid, mut mode, lists) =
+            ns.inherited((self.parent, dir), self.by.gid, self.kind, self.mode & MODE_MASK);
+        let runs_as_group = !is_dir && mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP;
+        if runs_as_group && dir.mode & S_ISGID != 0 && !self.by.may_set_setgid(gid)? {
+            mode &= !S_ISGID;
         }
         let inode = Inode {
             mode,

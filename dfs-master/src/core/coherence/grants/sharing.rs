@@ -1,0 +1,137 @@
+//! Lets grants follow the use of a file that stays open.
+//!
+//! - A client that works without a grant gets an *offer* once the file is no longer shared. It then opens the file again.
+//! - A *follower* is a handle that asks the master for every read, and depends on no cached size or page. It does not keep a writer
+//!   from buffering, because each of its reads makes the writer flush (`fs::size_query`).
+
+use dfs_proto::ids::{Handle, Ino, SessionId};
+use dfs_proto::meta::GrantKind;
+use dfs_proto::units::Micros;
+
+use super::Grants;
+
+/// A file must be unshared for this long before an offer. The wait doubles with each grant that is recalled soon after its offer, so
+/// grants do not bounce under contention.
+const QUIET_MS: u64 = 100;
+const DOUBLINGS_MAX: u32 = 6;
+/// A grant that lasts less than this has cost more than it gained.
+const SHORT_LIVED_MS: u64 = 500;
+/// The interval of offers to a client that does not accept them.
+const OFFER_EVERY_MS: u64 = 1_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Following {
+    No,
+    Yes,
+    /// Its session has used the file's locks, which the holder of a Write grant would decide alone.
+    Never,
+}
+
+/// The history of one file's offers.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Offers {
+    /// Since when a grant has been available, without any open.
+    quiet_since: Option<Micros>,
+    /// The time of the last offer, until a recall.
+    last: Option<Micros>,
+    /// The sessions that got an offer within [`OFFER_EVERY_MS`] of that.
+    sent_to: Vec<SessionId>,
+    doublings: u32,
+}
+
+impl Offers {
+    pub(super) fn note_open(&mut self) {
+        self.quiet_since = None;
+    }
+
+    pub(super) fn note_recall(&mut self, now: Micros) {
+        match self.last.take() {
+            Some(last) if now.ms_since(last) < SHORT_LIVED_MS => {
+                self.doublings = DOUBLINGS_MAX.min(self.doublings + 1)
+            }
+            Some(_) => self.doublings = self.doublings.saturating_sub(1),
+            None => {}
+        }
+    }
+
+    fn take_due(&mut self, session: SessionId, now: Micros) -> bool {
+        if now.ms_since(*self.quiet_since.get_or_insert(now)) < QUIET_MS << self.doublings {
+            return false;
+        }
+        if self.last.is_none_or(|last| now.ms_since(last) >= OFFER_EVERY_MS) {
+            self.sent_to.clear();
+        }
+        let is_due = !self.sent_to.contains(&session);
+        if is_due {
+            self.sent_to.push(session);
+            self.last = Some(now);
+        }
+        is_due
+    }
+}
+
+impl Grants {
+    /// Returns whether to offer a grant to a session that has just read or written the file.
+    pub(in crate::core::coherence) fn take_offer(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        now: Micros,
+    ) -> bool {
+        if self.held(ino, session).kind != GrantKind::None || !self.is_open(ino, session, false) {
+            return false;
+        }
+        let is_available =
+            self.would_upgrade(ino, session, false) && self.buffering_writer(ino, session).is_none();
+        self.inodes.get_mut(&ino).is_some_and(|inode| is_available && inode.offers.take_due(session, now))
+    }
+
+    /// Returns whether any session has a follower on the file.
+    pub(crate) fn is_followed(&self, ino: Ino) -> bool {
+        self.inodes
+            .get(&ino)
+            .is_some_and(|inode| inode.opens.iter().any(|open| open.following == Following::Yes))
+    }
+
+    /// Returns whether the session has a follower on the file.
+    pub(in crate::core::coherence) fn follows(&self, ino: Ino, session: SessionId) -> bool {
+        let mut opens = self.inodes.get(&ino).into_iter().flat_map(|inode| &inode.opens);
+        opens.any(|open| open.session == session && open.following == Following::Yes)
+    }
+
+    /// Makes a handle a follower. Returns false if it cannot be one.
+    pub(in crate::core::coherence) fn follow(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        handle: Handle,
+    ) -> bool {
+        let mut opens = self.inodes.get_mut(&ino).into_iter().flat_map(|inode| &mut inode.opens);
+        let open = opens.find(|open| (open.session, open.handle) == (session, handle));
+        let open = open.filter(|open| !open.write && open.following != Following::Never);
+        open.map(|open| open.following = Following::Yes).is_some()
+    }
+
+    /// Makes the session's followers ordinary readers, until their next read as one.
+    pub(in crate::core::coherence) fn stop_following(&mut self, ino: Ino, session: SessionId) {
+        self.change_following(ino, session, |old| if old == Following::Yes { Following::No } else { old });
+    }
+
+    /// Keeps the session's handles from ever being followers.
+    pub(in crate::core::coherence) fn forbid_following(&mut self, ino: Ino, session: SessionId) {
+        self.change_following(ino, session, |_| Following::Never);
+    }
+
+    fn change_following(&mut self, ino: Ino, session: SessionId, change: impl Fn(Following) -> Following) {
+        let opens = self.inodes.get_mut(&ino).into_iter().flat_map(|inode| &mut inode.opens);
+        opens.filter(|open| open.session == session).for_each(|open| open.following = change(open.following));
+    }
+
+    /// Returns whether the session's grant has been recalled.
+    pub(in crate::core::coherence) fn is_recalled(&self, ino: Ino, session: SessionId) -> bool {
+        self.inodes
+            .get(&ino)
+            .and_then(|inode| inode.held_by(session))
+            .is_some_and(|held| held.recalled.is_some())
+    }
+}
