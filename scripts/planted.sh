@@ -56,6 +56,8 @@ of_snapshots=(SnapshotSkipsFinalize SnapshotSkipsPause TombstoneForHeldChunk Wri
 # Mutations of directory leases and grants. Most of their seeds build trees.
 of_trees=(RenewalOvertakesEnd DirLeaseSurvivesChange GrantedDirVisible SnapshotSkipsDirRecall ChangeOvertakesQueue SizeBeforeData
   PendingSizeUnchecked)
+# Mutations of queued changes under quotas, and of followers. Most of their seeds share a directory and logs.
+of_sharing=(ReservationsIgnored FollowedWithoutFlush)
 # Mutations of erasure coding. Nearly all their seeds use it.
 of_coding=(ReplicasDeletedEarly FragmentsSwapped StripeNotVerified FragmentsShareHost LostFragmentIsZeros)
 # Mutations that only a group of masters can reach. All their seeds run with three masters.
@@ -111,6 +113,7 @@ by_seeds() {
   [[ " ${of_secure[*]} " != *" $1 "* ]] || shape+=(--secure)
   [[ " ${of_snapshots[*]} " != *" $1 "* ]] || shape+=(--snapshots)
   [[ " ${of_trees[*]} " != *" $1 "* ]] || shape+=(--trees)
+  [[ " ${of_sharing[*]} " != *" $1 "* ]] || shape+=(--sharing)
   [[ " ${of_coding[*]} " != *" $1 "* ]] || shape+=(--coding true)
   while [ "$first" -lt $end ]; do
     DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$first" --seeds $((end - first)) "${shape[@]}" >"$log" 2>&1 || true

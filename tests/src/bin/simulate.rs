@@ -49,6 +49,9 @@ struct Cli {
     /// Build directory trees under grants in three seeds of four; about a third do when it is not given
     #[arg(long)]
     trees: bool,
+    /// Work in a team's directory and follow logs in three seeds of four; about a fifth do when it is not given
+    #[arg(long)]
+    sharing: bool,
     /// Whether cold chunks are erasure-coded; a fifth of the seeds do that when it is not given
     #[arg(long, value_name = "true|false")]
     coding: Option<bool>,
@@ -169,6 +172,9 @@ impl Sums {
             "resolved_sizes": self.reached.resolved_sizes,
             "trees": self.reached.trees,
             "lost_suffixes": self.reached.lost_suffixes,
+            "full_quotas": self.reached.full_quotas,
+            "regained_grants": self.reached.regained_grants,
+            "followed_writes": self.reached.followed_writes,
             "log_mirrors": self.mirroring,
             "large_paths": self.large_paths,
             "power_cuts": self.power_cuts,
@@ -194,6 +200,7 @@ fn main() -> ExitCode {
         secure: cli.secure,
         snapshots: cli.snapshots,
         trees: cli.trees,
+        sharing: cli.sharing,
         coding: cli.coding,
         degraded: cli.degraded,
         twins: cli.twins,
@@ -240,13 +247,15 @@ fn main() -> ExitCode {
 }
 
 fn print_summary(sums: &Sums, took: f64) {
-    let Reached { batches, recalls, lost_queues, resolved_sizes, trees, lost_suffixes } = sums.reached;
+    let Reached { batches, recalls, lost_queues, resolved_sizes, trees, lost_suffixes, .. } = sums.reached;
+    let Reached { reservations, full_quotas, regained_grants, followed_writes, .. } = sums.reached;
     let Conversions { encoded, decoded, replaced, raised, power_cuts } = sums.conversions;
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
          failovers {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} \
          batches {batches} dir-recalls {recalls} lost-queues {lost_queues} resolved-sizes {resolved_sizes} \
-         trees {trees} lost-suffixes {lost_suffixes} encoded {encoded} decoded {decoded} replaced-fragments {replaced} \
+         trees {trees} lost-suffixes {lost_suffixes} reservations {reservations} full-quotas {full_quotas} \
+         regained-grants {regained_grants} followed-writes {followed_writes} encoded {encoded} decoded {decoded} replaced-fragments {replaced} \
          coded-raises {raised} conversion-power-cuts {power_cuts} hash {:016x} violations {} seeds/s {:.1}",
         sums.seeds,
         sums.faults.values().sum::<u64>(),
@@ -309,6 +318,7 @@ fn flags(cli: &Cli) -> String {
     let secure = if cli.secure { " --secure" } else { "" };
     let snapshots = if cli.snapshots { " --snapshots" } else { "" };
     let trees = if cli.trees { " --trees" } else { "" };
+    let sharing = if cli.sharing { " --sharing" } else { "" };
     let degraded = cli.degraded.map(|wanted| format!(" --degraded {wanted}")).unwrap_or_default();
     let coding = cli.coding.map(|wanted| format!(" --coding {wanted}")).unwrap_or_default();
     let twins = cli.twins.map(|wanted| format!(" --twins {wanted}")).unwrap_or_default();
@@ -317,6 +327,6 @@ fn flags(cli: &Cli) -> String {
     let restore = if cli.restore { " --restore" } else { "" };
     let restore = if cli.restore_metadata { " --restore-metadata" } else { restore };
     format!(
-        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{coding}{degraded}{twins}{large}{mirrors}{restore}"
+        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{sharing}{coding}{degraded}{twins}{large}{mirrors}{restore}"
     )
 }

@@ -25,6 +25,12 @@ pub struct Reached {
     /// Trees that were judged, and those of them that lack steps that had returned.
     pub trees: u64,
     pub lost_suffixes: u64,
+    /// Observations of inodes that were staged under the team's quota, and creations that it refused.
+    pub reservations: u64,
+    pub full_quotas: u64,
+    /// Writers that got their grant back without reopening, and writes that were buffered beside a follower.
+    pub regained_grants: u64,
+    pub followed_writes: u64,
 }
 
 impl std::ops::AddAssign for Reached {
@@ -34,6 +40,10 @@ impl std::ops::AddAssign for Reached {
         self.lost_queues += other.lost_queues;
         self.resolved_sizes += other.resolved_sizes;
         self.trees += other.trees;
+        self.reservations += other.reservations;
+        self.full_quotas += other.full_quotas;
+        self.regained_grants += other.regained_grants;
+        self.followed_writes += other.followed_writes;
         self.lost_suffixes += other.lost_suffixes;
     }
 }

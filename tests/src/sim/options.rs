@@ -19,6 +19,8 @@ pub struct Options {
     pub snapshots: bool,
     /// Build trees in every seed whose disks are large enough.
     pub trees: bool,
+    /// Work in a team's directory and follow logs, in every seed whose disks are large enough.
+    pub sharing: bool,
     /// Whether cold chunks are erasure-coded, in every seed whose chunks are small enough; `None` leaves it to the seed.
     pub coding: Option<bool>,
     /// Whether runs end with the degraded phase; `None` leaves it to the seed.
@@ -48,6 +50,7 @@ impl Default for Options {
             secure: false,
             snapshots: false,
             trees: false,
+            sharing: false,
             coding: None,
             degraded: None,
             twins: None,

@@ -17,6 +17,7 @@ impl World {
                 self.track_backfills();
                 let has_advanced = self.follow_log();
                 self.watch_grants();
+                self.watch_team();
                 let mut broken = self.watch_group(node);
                 if has_advanced {
                     broken = broken.or_else(|| self.unfenced_server()).or_else(|| self.watch_members());

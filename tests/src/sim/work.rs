@@ -9,11 +9,13 @@ pub(super) mod data;
 mod inspect;
 mod journal;
 pub(in crate::sim) mod locks;
+pub(super) mod logs;
 pub(super) mod names;
 mod publish;
 mod versions;
 mod restarts;
 mod shared;
+pub(super) mod teams;
 pub(super) mod trees;
 
 use std::sync::Arc;
@@ -45,7 +47,7 @@ use super::verify;
 use super::world::NewClient;
 use crate::model::{Actor, FileNum};
 
-/// All programs run as root.
+/// The caller of all programs but those of [`teams`].
 pub(super) const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 1 };
 pub(super) const BOTH: Access = Access { read: true, write: true };
 pub(super) const READ: Access = Access { read: true, write: false };
@@ -540,5 +542,12 @@ fn spawn_mixed(
     }
     if shared.act(|world| world.shape.trees) && rng.coin() {
         programs.spawn(trees::visit::run(program(41, &mut rng), false));
+    }
+    if shared.act(|world| world.shape.sharing) {
+        programs.spawn(teams::run(program(42, &mut rng)));
+        programs.spawn(logs::follow(program(43, &mut rng)));
+        if rng.coin() {
+            programs.spawn(logs::write(program(44, &mut rng)));
+        }
     }
 }

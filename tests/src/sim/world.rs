@@ -31,6 +31,8 @@ use super::server::{Server, Setup};
 use super::trace::Trace;
 use super::work::appends::AppendLog;
 use super::work::locks::Holder;
+use super::work::logs::Log;
+use super::work::teams::Team;
 use super::work::trees::Site;
 use super::{Options, Outcome};
 use crate::model::history::History;
@@ -85,6 +87,8 @@ pub struct Shape {
     pub appends: bool,
     /// One more client builds directory trees, and another watches them.
     pub trees: bool,
+    /// Clients also work in a team's directory, and follow each other's logs.
+    pub sharing: bool,
     /// Connections carry identities, and the operator revokes clients.
     pub secure: bool,
     /// Each start of a master finds its wall clock wrong by years.
@@ -116,6 +120,7 @@ impl Shape {
             maintains: false,
             goals: false,
             trees: false,
+            sharing: false,
             coding: None,
             ..self
         }
@@ -164,6 +169,8 @@ pub struct World {
     /// The locks that programs hold.
     pub(super) locks: Vec<Holder>,
     pub(super) appends: AppendLog,
+    pub(super) logs: Vec<Log>,
+    pub(super) team: Team,
     pub(super) revocations: Revocations,
     pub(super) protection: Protection,
     pub(super) coding: Coding,
@@ -237,7 +244,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         reshapes: masters > 1 && fabric.rng.coin(),
         servers,
         goal,
-        clients: if protection.snapshots { clients.max(2) } else { clients },
+        clients: if protection.snapshots || options.sharing { clients.max(2) } else { clients },
         files: if crowded { 1 } else { files },
         chaos_us: outage_us + if crowded { chaos_ms * 500 } else { chaos_ms * 1000 },
         metadata_sync: if fabric.rng.coin() { MetadataSync::Always } else { MetadataSync::Interval },
@@ -255,6 +262,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         appends: seed % 9 == 2,
         // More clients would draw the outage away from those with open files.
         trees: (options.trees || ((seed % 29).is_multiple_of(2) && !outage)) && seed % 4 != 2,
+        sharing: (options.sharing || (seed % 37).is_multiple_of(4)) && seed % 4 != 2,
         secure,
         wrong_clocks: secure && seed % 19 < 6,
         restores: false,
@@ -346,6 +354,8 @@ impl World {
             shared_names: SharedDirectory::default(),
             locks: Vec::new(),
             appends: AppendLog::default(),
+            logs: Vec::new(),
+            team: Team::default(),
             revocations: Revocations::default(),
             protection: Protection::default(),
             coding: Coding::default(),

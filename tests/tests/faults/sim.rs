@@ -51,6 +51,15 @@ fn seeds_violate_no_guarantee() {
             || outages.any(|seed| sim::run(seed, &Options::default()).calls_after_reopen > 0),
         "no seed used a reopened file"
     );
+    // Few runs restore a snapshot.
+    for seed in SEEDS + 1..300 {
+        if judged.restores > 0 {
+            break;
+        }
+        let outcome = sim::run(seed, &Options { snapshots: true, ..Options::default() });
+        assert!(outcome.violations.is_empty(), "--seed {seed} --snapshots\n{:#?}", outcome.violations);
+        judged += outcome.judged;
+    }
     assert!(
         judged.snapshots > 0 && judged.clones > 0 && judged.restores > 0,
         "an oracle was idle: {judged:?}"
@@ -69,6 +78,11 @@ fn seeds_violate_no_guarantee() {
     assert!(
         ![batches, recalls, resolved_sizes, trees, lost_suffixes].contains(&0),
         "a state of directory grants was not reached: {reached:?}"
+    );
+    let Reached { reservations, full_quotas, regained_grants, followed_writes, .. } = reached;
+    assert!(
+        ![reservations, full_quotas, regained_grants, followed_writes].contains(&0),
+        "a state of shared directories or files was not reached: {reached:?}"
     );
     let Conversions { encoded, decoded, replaced, raised, power_cuts } = conversions;
     assert!(

@@ -56,15 +56,40 @@ pub(in crate::sim) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Takes one snapshot of the root with a tool of its own.
-pub(in crate::sim) async fn snapshot_root(shared: &Arc<Shared>) {
+/// Gives one order with a tool of its own.
+async fn order(shared: &Arc<Shared>, give: impl AsyncFnOnce(&mut Tool)) {
     let mut new = shared.act(|world| world.new_client(Role::Tool, None));
     let mut tool = Tool::new(shared, &new);
     tokio::select! {
         biased;
         _ = &mut new.killed => {}
-        () = tool.create(Ino::ROOT) => shared.act(|world| world.stop(new.node, false)),
+        () = give(&mut tool) => shared.act(|world| world.stop(new.node, false)),
     }
+}
+
+pub(in crate::sim) async fn snapshot_root(shared: &Arc<Shared>) {
+    order(shared, async |tool| tool.create(Ino::ROOT).await).await;
+}
+
+pub(in crate::sim) async fn set_limit(shared: &Arc<Shared>, subject: Subject, limit: Limit) {
+    // A lost log tail may have taken the directory.
+    order(shared, async move |tool| _ = tool.request(&SetQuota { subject, limit }).await).await;
+}
+
+/// Tries to restore one of the files that were deleted below `dir`, into that directory.
+pub(in crate::sim) async fn restore_into(shared: &Arc<Shared>, dir: Ino) {
+    order(shared, async move |tool| {
+        let Ok(list) = tool.request(&ListTrash { dir, rest: Vec::new(), from: 0 }).await else { return };
+        let files: Vec<_> = list.entries.into_iter().filter(|entry| entry.kind == FileKind::File).collect();
+        let Some(entry) = tool.pick(&files) else { return };
+        let name = name_of(&format!("restored-{}", tool.rng.bits()));
+        _ = tool
+            .request(&RestoreTrash {
+                entries: vec![Undelete { id: entry.id, ino: entry.ino, parent: dir, name }],
+            })
+            .await;
+    })
+    .await;
 }
 
 impl Tool {
