@@ -131,6 +131,21 @@ start_cluster() {
   master=$("$bin/dfs" dev addr --dir "$work/cluster")
 }
 
+# The group of a team directory. Its members have it as a supplementary group.
+team_gid=5000
+
+# make_team_directory DIR [SETTER...]: makes a directory as a team shares it, with a setgid bit, a default ACL and quotas that are far away.
+# One quota is the directory's, and one the user nobody's. On another filesystem than dfs, SETTER... DIR sets the quota.
+make_team_directory() {
+  install -d -g $team_gid -m 2775 "$1"
+  setfacl -m "d:g:$team_gid:rwx,d:g:$((team_gid + 1)):rx" "$1"
+  if [ $# -gt 1 ]; then "${@:2}" "$1"; return; fi
+  local admin=(--master "$master")
+  [ ! -e "$work/cluster/admin.credential" ] || admin+=(--credential "$work/cluster/admin.credential")
+  "$bin/dfs" "${admin[@]}" quota set "$1" --bytes 100G --inodes 5M >/dev/null
+  "$bin/dfs" "${admin[@]}" quota set --user nobody --bytes 200G --inodes 10M >/dev/null
+}
+
 stop_cluster() {
   local code=$?
   trap - EXIT

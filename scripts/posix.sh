@@ -2,6 +2,7 @@
 # The POSIX suites on a mounted cluster of its own: pjdfstest, and fsx as an ordinary user, with three masters, TLS,
 # default chunks and a round trip of 1 ms. Exits 1 when fewer than PJD_MIN cases pass or one fails that scripts/posix-known.txt does not name.
 # Usage: scripts/posix.sh [FSX_OPERATIONS]    (default 20000). MOUNT_OPTIONS adds mount options, such as writebehind.
+# pjdfstest runs in a plain directory and in a team directory, which has quotas, a setgid bit and a default ACL. fsx runs in the latter.
 . "$(dirname "$0")/lib.sh"
 ops=${1:-20000}
 PJD_MIN=${PJD_MIN:-375}
@@ -13,7 +14,6 @@ need_tool fsx
 [ "${POSIX_NAMESPACE_OF:-}" = $$ ] || POSIX_NAMESPACE_OF=$$ DFS_BIN=$bin exec "$root/scripts/delay.sh" 1 "$0" "$@"
 start_cluster --masters 3 --secure --tcp ${MOUNT_OPTIONS:+-o "$MOUNT_OPTIONS"}
 
-say "pjdfstest"
 # Two users without rights of their own; the suite switches between them.
 cat >"$work/pjd.toml" <<C
 [features]
@@ -29,19 +29,37 @@ allow_remount = false
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 C
 umask 022
-mkdir "$mnt/pjd"
-out=$work/pjd.out
-"$tools/pjdfstest" -c "$work/pjd.toml" -p "$mnt/pjd" >"$out" 2>&1 || true
-grep '^Summary' "$out" || { tail -n 30 "$out"; die "pjdfstest did not come to its end"; }
-passed=$(sed -n 's/^Summary.* \([0-9]*\) passed.*/\1/p' "$out")
-sed -n 's/^\([^ ]*\) .*FAILED$/\1/p' "$out" | sort >"$work/failed"
+# pjdfstest_in DIR NAME: writes the output to $work/NAME.out, and the sorted failing cases to $work/NAME.failed.
+pjdfstest_in() {
+  "$tools/pjdfstest" -c "$work/pjd.toml" -p "$1" >"$work/$2.out" 2>&1 || true
+  grep '^Summary' "$work/$2.out" || { tail -n 30 "$work/$2.out"; die "pjdfstest did not come to its end"; }
+  sed -n 's/^\([^ ]*\) .*FAILED$/\1/p' "$work/$2.out" | sort >"$work/$2.failed"
+}
+# judge NAME EXCUSED PASSED_MIN: fails if a case has failed that the file EXCUSED does not name, or too few have passed.
+judge() {
+  local new passed
+  new=$(comm -23 "$work/$1.failed" "$2")
+  if [ -n "$new" ]; then
+    for case in $new; do grep -A 2 "^$case " "$work/$1.out"; done
+    die "cases fail in the $1 directory that neither posix-known.txt nor a local filesystem excuses"
+  fi
+  passed=$(sed -n 's/^Summary.* \([0-9]*\) passed.*/\1/p' "$work/$1.out")
+  [ "$passed" -ge "$3" ] || die "only $passed cases pass in the $1 directory, the bar is $3"
+}
 sed 's/[[:space:]]*#.*//; /^$/d' "$root/scripts/posix-known.txt" | sort >"$work/known"
-new=$(comm -23 "$work/failed" "$work/known")
-if [ -n "$new" ]; then
-  for case in $new; do grep -A 2 "^$case " "$out"; done
-  die "cases fail that posix-known.txt does not name"
-fi
-[ "$passed" -ge "$PJD_MIN" ] || die "only $passed cases pass, the bar is $PJD_MIN"
+say "pjdfstest"
+mkdir "$mnt/pjd"
+pjdfstest_in "$mnt/pjd" plain
+judge plain "$work/known" "$PJD_MIN"
+
+say "pjdfstest in a local team directory, and in one on dfs"
+# Some cases assume that the umask applies, or that no group or ACL is inherited. They fail on any filesystem there.
+make_team_directory "$work/local" true
+pjdfstest_in "$work/local" local
+make_team_directory "$mnt/team"
+pjdfstest_in "$mnt/team" team
+sort -u "$work/known" "$work/local.failed" >"$work/excused"
+judge team "$work/excused" $((PJD_MIN - $(wc -l <"$work/local.failed")))
 
 say "fsx, $ops operations"
 # fsx_config NAME FILE_BYTES CALL_BYTES
@@ -72,18 +90,17 @@ fsx_config small $((1280 << 10)) $((128 << 10))
 fsx_config large $((80 << 20)) $((4 << 20))
 # The user may be unable to reach the checkout.
 install -m 755 "$tools/fsx" "$work/fsx"
-install -d -o nobody "$mnt/fsx"
 # In runs, each with the next seed: fsx never unmaps what it has read, gets slower with every mapping, and aborts at vm.max_map_count.
 # Four at a time, each on a file of its own: one waits for answers most of the time.
 run=5000 seed=${SEED:-7}
 # fsx_run OPERATIONS SEED CONFIG. At 255 xargs begins no more.
 fsx_run() {
   local out=$work/fsx.$2.out
-  (cd "$mnt/fsx" && setpriv --reuid nobody --regid nogroup --clear-groups "$work/fsx" -N "$1" -S "$2" -f "$work/$3.toml" "$2.bin" >"$out" 2>&1) ||
+  (cd "$mnt/team" && setpriv --reuid nobody --regid nogroup --groups "$team_gid" "$work/fsx" -N "$1" -S "$2" -f "$work/$3.toml" "$2.bin" >"$out" 2>&1) ||
     { tail -n 30 "$out"; echo "fsx failed with SEED=$2" >&2; return 255; }
 }
 export -f fsx_run
-export work mnt
+export work mnt team_gid
 {
   echo $((ops / 100 + 1)) $((seed++)) large
   for ((left = ops; left > 0; left -= run, seed++)); do echo $((left < run ? left : run)) $seed small; done

@@ -31,6 +31,8 @@ mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print
 scripts/planted.sh --few
 say "further differential runs"
 test_cargo test --profile dev --workspace --locked --quiet --test clients -- --ignored --test-threads 2 differential::
+say "a large directory"
+test_cargo test --profile dev --workspace --locked --quiet --test clients -- --ignored directories::
 say "POSIX suites and differential runs with writebehind"
 MOUNT_OPTIONS=writebehind scripts/posix.sh
 # Two mounts contend for the same directories. One mount keeps its grants.

@@ -1,24 +1,27 @@
 #!/usr/bin/env bash
-# Checks that a release's mount stays coherent beside current mounts that use directory leases, grants and writebehind.
+# Checks that a release's mount stays coherent beside current mounts that use directory leases, grants and writebehind, in a
+# team directory. Also follows a log in each direction.
 # Usage: scripts/compat/mounts.sh OLD_DFS_FUSE [DFS_DEV_UP_OPTION...]
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
 set -o pipefail
 [ $# -ge 1 ] || die "usage: scripts/compat/mounts.sh OLD_DFS_FUSE [DFS_DEV_UP_OPTION...]"
-need_packages curl fuse3
+need_packages acl curl fuse3
 export LC_ALL=C
 start_cluster "${@:2}"
 old=$work/old behind=$work/behind
 unmount_and_stop() {
   local code=$?
-  exec 3<&-
-  umount -l "$old" "$behind" || true
+  exec 3<&- 4>&- 5<&-
+  umount -l "$work/old" "$work/behind" || true
   set +e
   (exit $code)
   stop_cluster
 }
 trap unmount_and_stop EXIT
-mkdir "$old" "$behind" "$work/local"
+mkdir "$old" "$behind"
+make_team_directory "$work/local" true
+make_team_directory "$mnt/team"
 state=$work/cluster/credentials/mount
 DFS_STATE_DIR=$state "$1" --master "$master" "$old"
 DFS_STATE_DIR=$state "$bin/dfs-fuse" --master "$master" -o writebehind "$behind"
@@ -45,6 +48,20 @@ view() (
   find . -type f -exec md5sum {} + | sort
 )
 
+# follow WRITER READER NAME: a reader that keeps a log open must see each completed write at once.
+follow() {
+  local nth line
+  exec 4>"$1/$3" 5<"$2/$3"
+  for nth in $(seq 100); do
+    echo "line $nth" >&4
+    read -r line <&5 || true
+    [ "$line" = "line $nth" ] || die "$2 missed line $nth of a log on $1"
+    # Leaves time for the offer of a grant.
+    sleep 0.01
+  done
+  exec 4>&- 5<&-
+}
+
 # change WRITER READER DIR SCRIPT: the reader must see the result at once, as in a local directory and with the writer's times.
 change() {
   local seen exact='%i %T@ %C@'
@@ -57,8 +74,9 @@ change() {
 
 changes=('echo new >new' 'mkdir new' 'ln a new' 'rm a' 'rmdir empty' 'mv a b' 'mv sub new' 'chmod 600 a' 'chown 5001 a'
   'truncate -s 1 a' 'echo more >>a' 'printf X 1<>a' 'rm -r sub link b')
-for new in "$mnt" "$behind"; do
-  top=${new##*/}
+old=$old/team
+for mount in "$mnt" "$behind"; do
+  top=${mount##*/} new=$mount/team
   say "beside $top"
   batches=$(requests apply_changes) creates=$(requests create) leases=$(requests lease_dir)
   for nth in "${!changes[@]}"; do
@@ -89,5 +107,7 @@ for new in "$mnt" "$behind"; do
   rm "$old/$top-open/a"
   cmp - <(printf X && seq 2000 | tail -c +2) <&3 || die "an open file on $top missed a write, or did not survive its removal"
   exec 3<&-
+  follow "$old" "$new" "$top-old.log"
+  follow "$new" "$old" "$top-new.log"
 done
 "$bin/dfs" --master "$master" fsck

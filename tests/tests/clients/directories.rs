@@ -10,5 +10,7 @@ mod grants;
 mod leases;
 mod limits;
 mod rig;
+mod shared_files;
+mod teams;
 mod tree;
 mod writebehind;
