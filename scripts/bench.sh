@@ -1,16 +1,18 @@
 #!/usr/bin/env bash
 # The yardstick.
-#   scripts/bench.sh production           everyday workloads with three masters and TLS, beside MooseFS: times, serial round
-#                                         trips and requests to the master, saved as target/bench/production.md
+#   scripts/bench.sh production           everyday workloads in a team directory with three masters and TLS, beside MooseFS: times,
+#                                         serial round trips and requests to the master, saved as target/bench/production.md
+#   scripts/bench.sh sharing              files that two mounts use at once, and large directories, on the same clusters
 #   scripts/bench.sh run COMMAND...       starts that cluster, runs COMMAND with the mount in $MNT, and stops it
 #   scripts/bench.sh DIR                  one round on any mounted directory
 #   scripts/bench.sh compare PEER...      dfs beside moosefs, seaweedfs or both, 2 replicas each: tables of ratios, saved
 #                                         as target/bench/compare.md; exits 1 when a loopback line misses its bar
 # DFS_BIN names the directory of the programs to measure; without it the packages' optimised build is made.
 #
-# For production: SYSTEMS (all) selects among dfs, dfs-writebehind and moosefs, and WORKLOADS (all) among untar, rsync, clone, write,
-# read, sqlite, rm, pip, import and reimport. DELAYS ("1 0") lists round-trip delays in ms, SCALE (100) is the workloads' size in
-# percent, and ROUNDS (1) repeats everything. For run: SYSTEMS (dfs), DELAYS (1) and ROUNDS; bench/measure.sh lists what COMMAND gets.
+# For production: SYSTEMS (all) selects among dfs, dfs-writebehind, dfs-plain and moosefs, and WORKLOADS (all) among untar, rsync,
+# clone, status, write, read, sqlite, rm, pip, import and reimport. DELAYS ("1 0") lists round-trip delays in ms, SCALE (100) is the
+# workloads' size in percent, and ROUNDS (1) repeats everything. For sharing: SYSTEMS (dfs moosefs), and ENTRIES (18000), the files
+# of the large directory. For run: SYSTEMS (dfs), DELAYS (1) and ROUNDS; bench/measure.sh lists what COMMAND gets.
 #
 # For DIR and compare:
 # WORKLOADS (all) selects among stream, random, files, cached and tree. RUNTIME (5) is the seconds of each random workload, and
@@ -25,6 +27,8 @@
 . "$(dirname "$0")/lib.sh"
 case "${1:-}" in
   production) [ $# = 1 ] || die "production takes no arguments, only variables"; exec "$root/scripts/bench/production.sh" ;;
+  sharing) SECOND_MOUNT=1 SYSTEMS=${SYSTEMS:-dfs moosefs} exec "$root/scripts/bench/production.sh" \
+    /usr/bin/python3 -B "$root/scripts/bench/sharing.py" "${ENTRIES:-18000}" ;;
   run) [ $# -gt 1 ] || die "run needs a command"; exec "$root/scripts/bench/production.sh" "${@:2}" ;;
 esac
 need_packages fio jq gcc libc6-dev fuse3

@@ -1,11 +1,12 @@
 """Times the everyday workloads on the system that measure.sh has started, and checks their results.
 
 Usage: everyday.py INPUTS WORKLOAD...
-Reads MNT, REMOUNT and METRICS_URLS from the environment, and writes its figures as JSON to the file RESULT.
+Reads the variables of measure.sh from the environment, and writes its figures as JSON to the file RESULT.
 """
 
 import json
 import os
+import pwd
 import re
 import subprocess
 import sys
@@ -13,6 +14,8 @@ import tempfile
 import time
 import urllib.request
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from everyday_workloads import Suite, Workload
@@ -48,6 +51,20 @@ def remount() -> None:
             sys.exit(f"the remount failed:\n{output.read()}")
 
 
+@contextmanager
+def as_team_member() -> Iterator[None]:
+    """Acts as the user nobody, who has the team's group as a supplementary group."""
+    user = pwd.getpwnam("nobody")
+    os.setgroups([int(os.environ["TEAM_GID"])])
+    os.setresgid(user.pw_gid, user.pw_gid, 0)
+    os.setresuid(user.pw_uid, user.pw_uid, 0)
+    try:
+        yield
+    finally:
+        os.setresuid(0, 0, 0)
+        os.setresgid(0, 0, 0)
+
+
 def sync_directory(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -63,23 +80,26 @@ def measure(workload: Workload, top: Path) -> tuple[float, Counter[str]]:
     else:
         remount()
     before = master_requests(top.parent)
-    began = time.perf_counter()
-    workload.action()
-    # Drains the queue of a client that defers changes.
-    sync_directory(top)
-    seconds = time.perf_counter() - began
+    with as_team_member():
+        began = time.perf_counter()
+        workload.action()
+        # Drains the queue of a client that defers changes.
+        sync_directory(top)
+        seconds = time.perf_counter() - began
     requests = master_requests(top.parent) - before
     if workload.writes:
         # The writer's caches could hide what the cluster has lost.
         remount()
-    workload.check()
+    with as_team_member():
+        workload.check()
     return seconds, requests
 
 
 def main(inputs: Path, selected: list[str]) -> None:
     os.umask(0o022)
-    top = Path(os.environ["MNT"]) / "everyday"
-    top.mkdir()
+    # The user may be unable to reach the checkout.
+    os.chdir(inputs)
+    top = Path(os.environ["TEAM"])
     workloads = Suite(inputs, top).workloads()
     needed = {need for name in selected for need in (name, *workloads[name].needs)}
     figures = {}

@@ -9,8 +9,10 @@ from pathlib import Path
 from compare_report import results
 
 PEER = "moosefs"
-NAMES = {"dfs": "dfs", "dfs-writebehind": "dfs, `writebehind`", PEER: "MooseFS 3"}
-RATIO_NAMES = {"dfs": "Ratio", "dfs-writebehind": "Ratio, `writebehind`"}
+PLAIN = "dfs-plain"
+NAMES = {"dfs": "dfs", "dfs-writebehind": "dfs, `writebehind`", PLAIN: "dfs, plain directory", PEER: "MooseFS 3"}
+# For each column of ratios, the systems whose times it divides.
+RATIOS = {"Ratio": (PEER, "dfs"), "Ratio, `writebehind`": (PEER, "dfs-writebehind"), "Time against plain": ("dfs", PLAIN)}
 
 
 @dataclass(frozen=True)
@@ -69,19 +71,26 @@ def print_table(heads: list[str], rows: list[Row], cells: list[list[str]]) -> No
 
 
 def print_times(rows: list[Row], systems: list[str], delay: int) -> None:
-    compared = [system for system in systems if system != PEER and PEER in systems]
+    ratios = {
+        name: [row.seconds(above, delay) / row.seconds(below, delay) for row in rows]
+        for name, (above, below) in RATIOS.items()
+        if above in systems and below in systems
+    }
     repeated = len(rows[0].of(systems[0], delay)) > 1
     trips = [sample.round_trip_ms for sample in rows[0].samples if sample.delay == delay]
     print(f"\n### {f'{delay} ms of network delay' if delay else 'No delay'}\n")
     print(f"Seconds. Measured round-trip time: {min(trips):.2f} to {max(trips):.2f} ms.")
-    heads = [NAMES[system] for system in systems] + [RATIO_NAMES[system] for system in compared]
+    heads = [NAMES[system] for system in systems] + list(ratios)
     cells = [
         [f"{row.seconds(system, delay):.{2 if row.seconds(system, delay) >= 1 else 3}f}" for system in systems]
-        + [f"{row.seconds(PEER, delay) / row.seconds(system, delay):.2f}" for system in compared]
+        + [f"{column[index]:.2f}" for column in ratios.values()]
         + [f"{max(row.spread(system, delay) for system in systems):.0%}"] * repeated
-        for row in rows
+        for index, row in enumerate(rows)
     ]
     print_table(heads + ["Spread"] * repeated, rows, cells)
+    if ratios:
+        means = [f"{statistics.geometric_mean(column):.2f}" for column in ratios.values()]
+        print("| Geometric mean | " + " | ".join([""] * len(systems) + means + [""] * repeated) + " |")
 
 
 def print_round_trips(rows: list[Row], systems: list[str], delays: list[int]) -> None:

@@ -20,6 +20,8 @@ TREES = ("untar", "rsync", "clone", "write")
 # Longer than every metadata lease and attribute cache of the measured systems.
 REIMPORT_PAUSE_S = 11
 CHECK_THREADS = 8
+# A default ACL and a setgid directory decide these bits of a new entry.
+INHERITED_BITS = stat.S_ISGID | stat.S_IWGRP
 T = TypeVar("T")
 
 
@@ -64,9 +66,10 @@ def list_tree(top: Path) -> list[Path]:
 def describe(path: Path, with_mtime: bool) -> tuple[int, bytes, int]:
     """Returns an entry's mode, its contents or target, and a file's modification time."""
     status = path.lstat()
-    if stat.S_ISREG(status.st_mode):
-        return status.st_mode, path.read_bytes(), int(status.st_mtime) if with_mtime else 0
-    return status.st_mode, os.readlink(bytes(path)) if stat.S_ISLNK(status.st_mode) else b"", 0
+    mode = status.st_mode & ~INHERITED_BITS
+    if stat.S_ISREG(mode):
+        return mode, path.read_bytes(), int(status.st_mtime) if with_mtime else 0
+    return mode, os.readlink(bytes(path)) if stat.S_ISLNK(mode) else b"", 0
 
 
 class Suite:
@@ -80,6 +83,7 @@ class Suite:
         self.rows = [(number, rng.randbytes(ROW_BYTES)) for number in range(self.counts.commits)]
         self.read_back: dict[Path, bytes] = {}
         self.import_output = ""
+        self.status_output = ""
         self.site_packages = top / "pip"
 
     def workloads(self) -> dict[str, Workload]:
@@ -90,6 +94,9 @@ class Suite:
             "untar": Workload("untar", entries, "entry", self.untar, lambda: self.check_tree("untar")),
             "rsync": Workload("`rsync -a`", entries, "entry", self.rsync, lambda: self.check_tree("rsync")),
             "clone": Workload("`git clone`", entries, "entry", self.clone, self.check_clone),
+            "status": Workload(
+                "`git status`, cold", entries, "entry", self.status, self.check_status, ("clone",), writes=False
+            ),
             "write": Workload(f"Write {files:,} files of 20 kB", files, "file", self.write, self.check_written),
             "read": Workload(
                 "Read them cold, shuffled", files, "file", self.read, self.check_read, ("write",), writes=False
@@ -140,6 +147,12 @@ class Suite:
         head = run("git", "-C", self.inputs / "tree.git", "rev-parse", "HEAD")
         require(run(*git, "rev-parse", "HEAD") == head, "the clone has another HEAD")
         require(not run(*git, "diff", "--cached", "--name-only"), "the clone's index differs from its HEAD")
+
+    def status(self) -> None:
+        self.status_output = run("git", "-C", self.top / "clone", "status", "--porcelain", "--branch")
+
+    def check_status(self) -> None:
+        require(self.status_output == "## main...origin/main\n", f"git status printed {self.status_output!r}")
 
     def write(self) -> None:
         (self.top / "write").mkdir()

@@ -2,8 +2,10 @@
 # Starts one system in a new network namespace, runs fsbench.sh or a command on it, and stops it. bench.sh installs what it needs.
 # Usage: measure.sh SYSTEM DELAY_MS RESULT [COMMAND...]
 # Writes the figures to RESULT and the measured round-trip time to RESULT.rtt. The system's data stays in RESULT.d.
-# With PRODUCTION=1, the trash is on and a snapshot exists. COMMAND gets these variables:
+# With PRODUCTION=1, the trash is on, and a snapshot and a team directory exist. COMMAND gets these variables:
 #   MNT, RESULT               the mount point, and the file for its figures
+#   TEAM, TEAM_GID            the team directory and its group. For dfs-plain, the directory has no quota, ACL or setgid bit.
+#   MNT2                      the mount point of a second client, with SECOND_MOUNT=1
 #   REMOUNT                   a shell command that replaces the client with a new one
 #   METRICS_URLS              the metrics page of each dfs master
 #   DFS_MASTER, DFS_CLUSTER   the masters' addresses, and the directory for `dfs dev --dir`. `dfs` is in PATH.
@@ -53,6 +55,26 @@ start_dfs_group() {
   REMOUNT='dfs dev stop --dir "$DFS_CLUSTER" mount && dfs dev start --dir "$DFS_CLUSTER" mount'
 }
 
+# Makes the team directory. MooseFS has no user quotas.
+share() {
+  export TEAM=$mnt/team TEAM_GID=$team_gid
+  case $system in
+    dfs-plain) install -d -o nobody "$TEAM" ;;
+    dfs*) make_team_directory "$TEAM" ;;
+    *) make_team_directory "$TEAM" mfssetquota -L 100GiB -I 5000000 ;;
+  esac
+}
+
+mount_second() {
+  export MNT2=$data/second
+  mkdir "$MNT2"
+  if [[ $system = dfs* ]]; then
+    DFS_STATE_DIR=$work/cluster/credentials/mount "$bin/dfs-fuse" --master "$master" "$MNT2"
+  else
+    mfsmount "$MNT2" -H $moosefs_address
+  fi
+}
+
 # Turns the trash on, and takes a snapshot. In dfs it covers the whole filesystem; MooseFS's is a lazy copy of one directory.
 protect() {
   mkdir "$mnt/old"
@@ -60,7 +82,7 @@ protect() {
   if [[ $system = dfs* ]]; then
     "$bin/dfs" trash set "$mnt" --keep 24h
     "$bin/dfs" snapshot create "$mnt" before
-    # A snapshot withholds directory grants for a second.
+    # A snapshot or a quota withholds directory grants for a second.
     sleep 1.5
   else
     mfssettrashtime 86400 "$mnt"
@@ -81,6 +103,7 @@ stop() {
   local code=$?
   trap - EXIT
   set +e
+  [ -z "${MNT2:-}" ] || umount --lazy "$MNT2"
   [ -z "${work:-}" ] || ( (exit $code); stop_cluster)
   [ -z "${moosefs_started:-}" ] || "$bench/moosefs.sh" down >/dev/null 2>&1
   ! grep -qF " $mnt " /proc/mounts || umount --lazy "$mnt"
@@ -96,7 +119,7 @@ trap 'exit 130' INT TERM
 ip link set lo up
 check_round_trip
 case $system in
-  dfs) start_dfs_group ;;
+  dfs | dfs-plain) start_dfs_group ;;
   dfs-writebehind) start_dfs_group -o writebehind ;;
   dfs-tcp) start_dfs --tcp ;;
   dfs-unix) start_dfs ;;
@@ -105,7 +128,11 @@ case $system in
   seaweedfs) start_seaweedfs "$data"; mount_seaweedfs "$mnt" ;;
   *) die "unknown system $system" ;;
 esac
-[ -z "${PRODUCTION:-}" ] || protect >/dev/null
+if [ -n "${PRODUCTION:-}" ]; then
+  share
+  protect
+fi >/dev/null
+[ -z "${SECOND_MOUNT:-}" ] || mount_second >/dev/null
 if [ $# = 3 ]; then
   "$bench/fsbench.sh" "$mnt" | tee "$result"
 else

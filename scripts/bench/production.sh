@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Implements `bench.sh production` and `bench.sh run`, whose header describes the variables.
+# Implements `bench.sh production`, `sharing` and `run`, whose header describes the variables.
 # Usage: production.sh [COMMAND...]     With a command, runs that instead of the everyday workloads, and prints no tables.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
@@ -9,8 +9,8 @@
 . "$root/scripts/bench/scratch.sh"
 set -o pipefail
 bench=$root/scripts/bench
-all_systems="dfs dfs-writebehind moosefs"
-all_workloads="untar rsync clone write read sqlite rm pip import reimport"
+all_systems="dfs dfs-writebehind dfs-plain moosefs"
+all_workloads="untar rsync clone status write read sqlite rm pip import reimport"
 # Debian's interpreter finds Debian's pip.
 python=(/usr/bin/python3 -B)
 
@@ -44,7 +44,7 @@ select_delays "$default_delays"
 [[ ${SCALE:-100} =~ ^[1-9][0-9]{0,3}$ ]] || die "SCALE must be a percentage from 1 to 9999, not \"$SCALE\""
 [ "$(id -u)" = 0 ] || die "run as root: it mounts filesystems and creates network namespaces"
 
-need_packages jq gcc libc6-dev fuse3 iproute2 iputils-ping procps git rsync python3 python3-pip
+need_packages acl jq gcc libc6-dev fuse3 iproute2 iputils-ping procps git rsync python3 python3-pip
 ! is_selected moosefs || need_packages moosefs-master moosefs-chunkserver moosefs-client
 need_fuse
 build_optimised
@@ -58,6 +58,8 @@ if [ $# -gt 0 ]; then
 fi
 
 "${python[@]}" "$bench/everyday_inputs.py" "$out/inputs" "${SCALE:-100}"
+# git refuses to clone another user's repository.
+chown -R nobody "$out/inputs"
 measure_all "${python[@]}" "$bench/everyday.py" "$out/inputs" "${workloads[@]}"
 table=$root/target/bench/production.md
 mkdir -p "${table%/*}"

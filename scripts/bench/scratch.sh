@@ -4,6 +4,8 @@
 # make_scratch NAME: sets $out, and builds mdbench there. The caller sets $work while a `dfs dev` cluster runs in it.
 make_scratch() {
   out=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-$1.XXXXXX")
+  # The workloads run as another user.
+  chmod 755 "$out"
   # Spreads the clusters over the disk: ext4 creates files slowly where many were deleted.
   chattr +T "$out" 2>/dev/null || true
   export DFS_STATE_DIR=$out/state
