@@ -69,7 +69,8 @@ def describe(path: Path, with_mtime: bool) -> tuple[int, bytes, int]:
     mode = status.st_mode & ~INHERITED_BITS
     if stat.S_ISREG(mode):
         return mode, path.read_bytes(), int(status.st_mtime) if with_mtime else 0
-    return mode, os.readlink(bytes(path)) if stat.S_ISLNK(mode) else b"", 0
+    # The permissions of a symbolic link have no meaning, and MooseFS applies the default ACL to them.
+    return (stat.S_IFLNK, os.readlink(bytes(path)), 0) if stat.S_ISLNK(mode) else (mode, b"", 0)
 
 
 class Suite:
