@@ -19,6 +19,47 @@ fn same_seed_gives_the_same_run() {
     }
 }
 
+/// Asserts that the oracles of snapshots have judged something, with further seeds if necessary.
+fn assert_protection_was_judged(mut judged: Judged) {
+    // Few runs restore a snapshot.
+    for seed in SEEDS + 1..300 {
+        if judged.restores > 0 {
+            break;
+        }
+        let outcome = sim::run(seed, &Options { snapshots: true, ..Options::default() });
+        assert!(outcome.violations.is_empty(), "--seed {seed} --snapshots\n{:#?}", outcome.violations);
+        judged += outcome.judged;
+    }
+    assert!(
+        judged.snapshots > 0 && judged.clones > 0 && judged.restores > 0,
+        "an oracle was idle: {judged:?}"
+    );
+    assert!(judged.degraded_changes > 0, "no seed changed a file during a lasting fault");
+}
+
+/// Asserts that the rare states of leases and grants were reached, with further seeds if necessary.
+fn assert_grant_states_were_reached(mut reached: Reached) {
+    // Few runs interrupt a tree at the right moment.
+    for seed in SEEDS + 1..300 {
+        if reached.resolved_sizes > 0 && reached.lost_suffixes > 0 {
+            break;
+        }
+        let outcome = sim::run(seed, &Options { trees: true, ..Options::default() });
+        assert!(outcome.violations.is_empty(), "--seed {seed} --trees\n{:#?}", outcome.violations);
+        reached += outcome.reached;
+    }
+    let Reached { batches, recalls, resolved_sizes, trees, lost_suffixes, .. } = reached;
+    assert!(
+        ![batches, recalls, resolved_sizes, trees, lost_suffixes].contains(&0),
+        "a state of directory grants was not reached: {reached:?}"
+    );
+    let Reached { reservations, full_quotas, regained_grants, followed_writes, .. } = reached;
+    assert!(
+        ![reservations, full_quotas, regained_grants, followed_writes].contains(&0),
+        "a state of shared directories or files was not reached: {reached:?}"
+    );
+}
+
 #[test]
 fn seeds_violate_no_guarantee() {
     let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
@@ -51,39 +92,8 @@ fn seeds_violate_no_guarantee() {
             || outages.any(|seed| sim::run(seed, &Options::default()).calls_after_reopen > 0),
         "no seed used a reopened file"
     );
-    // Few runs restore a snapshot.
-    for seed in SEEDS + 1..300 {
-        if judged.restores > 0 {
-            break;
-        }
-        let outcome = sim::run(seed, &Options { snapshots: true, ..Options::default() });
-        assert!(outcome.violations.is_empty(), "--seed {seed} --snapshots\n{:#?}", outcome.violations);
-        judged += outcome.judged;
-    }
-    assert!(
-        judged.snapshots > 0 && judged.clones > 0 && judged.restores > 0,
-        "an oracle was idle: {judged:?}"
-    );
-    assert!(judged.degraded_changes > 0, "no seed changed a file during a lasting fault");
-    // Few runs interrupt a tree at the right moment.
-    for seed in SEEDS + 1..300 {
-        if reached.resolved_sizes > 0 && reached.lost_suffixes > 0 {
-            break;
-        }
-        let outcome = sim::run(seed, &Options { trees: true, ..Options::default() });
-        assert!(outcome.violations.is_empty(), "--seed {seed} --trees\n{:#?}", outcome.violations);
-        reached += outcome.reached;
-    }
-    let Reached { batches, recalls, resolved_sizes, trees, lost_suffixes, .. } = reached;
-    assert!(
-        ![batches, recalls, resolved_sizes, trees, lost_suffixes].contains(&0),
-        "a state of directory grants was not reached: {reached:?}"
-    );
-    let Reached { reservations, full_quotas, regained_grants, followed_writes, .. } = reached;
-    assert!(
-        ![reservations, full_quotas, regained_grants, followed_writes].contains(&0),
-        "a state of shared directories or files was not reached: {reached:?}"
-    );
+    assert_protection_was_judged(judged);
+    assert_grant_states_were_reached(reached);
     let Conversions { encoded, decoded, replaced, raised, power_cuts } = conversions;
     assert!(
         ![encoded, decoded, replaced, raised, power_cuts].contains(&0),
