@@ -23,7 +23,11 @@ fn follower_catches_up_from_a_checkpoint_and_then_leads() {
     // The restart shows that the installed checkpoint is durable.
     cluster.dev("kill", &[&late]);
     cluster.dev("start", &[&late]);
-    cluster.wait_for_masters();
+    // The killed process counts as up for 2 s. Only the new one can acknowledge a further record.
+    sh(&cluster.mount(), "touch dir1/marker; sync dir1/marker dir1");
+    cluster.wait_for_group("every member has every record", |group| {
+        group.masters.iter().all(|master| master.up == Some(true) && master.behind == Some(0))
+    });
     let old = cluster.leader();
     drop(cluster.dfs(&["master", "hand-over", &late]));
     cluster.dev("kill", &[&old]);
