@@ -62,6 +62,9 @@ pub struct Args {
     /// Period in which idle disks verify the checksums of every replica: 36h, 2w, or a bare number of days
     #[arg(long = "scrub-days", visible_alias = "scrub-period", value_name = "DURATION", default_value = "14", value_parser = scrub_period_ms)]
     pub scrub_period_ms: u64,
+    /// Start on a kernel before Linux 5.8. This is safe only if its vendor has backported syncfs's reports of write errors
+    #[arg(long)]
+    pub trust_syncfs: bool,
     #[command(flatten)]
     pub admin: AdminArgs,
     #[command(flatten)]

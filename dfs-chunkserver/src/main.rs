@@ -8,6 +8,7 @@ use clap::{CommandFactory, Parser};
 use dfs_chunkserver::config::{Args, Config};
 use dfs_chunkserver::headers::{self, HeadersArgs, HeadersError};
 use dfs_chunkserver::run::{needs_credential, run};
+use dfs_daemon::kernel::{Feature, Kernel};
 use dfs_daemon::settings::Settings;
 use dfs_daemon::{descriptors, logging, memory, pages, reload};
 use dfs_proto::words::{in_words, printable, wrong_usage};
@@ -46,6 +47,12 @@ fn main() -> ExitCode {
     }
     if let Err(error) = logging::start(&logging::Target::Stderr, &read.args.file.log_level) {
         return complain(&error);
+    }
+    // The fix of syncfs builds on that of fsync, so a backport of it has both.
+    let needed: &[Feature] = if read.args.trust_syncfs { &[] } else { &[Feature::SyncfsErrors] };
+    if let Err(error) = Kernel::running().admit(needed) {
+        complain(&error);
+        return ExitCode::from(NO_RESTART);
     }
     match start(config, read.settings) {
         // A hung disk's threads must not keep the process alive.

@@ -1,11 +1,12 @@
 //! `dfs doctor`: finds problems on this machine and in its cluster, and suggests remedies. It changes nothing.
 //!
-//! Reading order: [`machine`] (kernel, clock, mounts), [`processes`] (ports and limits of daemons), [`disks`] (the
-//! configured disks of chunk servers), [`cluster`] (the master's reports), [`masters`] (the group), [`network`]
+//! Reading order: [`kernel`], [`machine`] (FUSE, clock, mounts), [`processes`] (ports and limits of daemons), [`disks`]
+//! (the configured disks of chunk servers), [`cluster`] (the master's reports), [`masters`] (the group), [`network`]
 //! (connections to and between chunk servers).
 
 mod cluster;
 pub(crate) mod disks;
+mod kernel;
 mod machine;
 mod masters;
 mod network;
@@ -78,6 +79,7 @@ impl Findings {
 /// Runs all checks. `etc` is the machine's configuration directory.
 pub(crate) fn findings(target: &Target, etc: &Path) -> Findings {
     let mut findings = Findings::default();
+    kernel::check(&dfs_daemon::kernel::Kernel::running(), &mut findings);
     machine::check(etc, &mut findings);
     processes::limits(&mut findings);
     processes::master(etc, &mut findings);

@@ -12,7 +12,7 @@ use dfs_proto::admin::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, SetStorage,
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
-pub(crate) use self::storage::{Class, class, cold_json, describe};
+pub(crate) use self::storage::{cold_json, describe};
 use crate::connect::{Connection, Target, status_of};
 use crate::output::{Tone, from_root, pairs, print_json, say, shown};
 
@@ -41,7 +41,7 @@ pub(crate) struct Set {
     #[arg(long, value_name = "M", requires = "goal", value_parser = clap::value_parser!(u8).range(..=i64::from(GOAL_MAX)))]
     max: Option<u8>,
     #[command(flatten)]
-    storage: storage::Options,
+    storage: dfs_manage::storage::Options,
     /// Apply to the whole tree. Directories moved during the run can be missed. After an interruption, repeat the
     /// command
     #[arg(long)]

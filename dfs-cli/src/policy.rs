@@ -35,8 +35,8 @@ pub(crate) struct Set {
     #[command(flatten)]
     set: Settings,
     /// Prefer the chunk servers with the label class=CLASS for load-driven replicas, or `any` for no preference
-    #[arg(long, value_name = "CLASS|any", value_parser = crate::goal::class)]
-    hot_class: Option<crate::goal::Class>,
+    #[arg(long, value_name = "CLASS|any", value_parser = dfs_manage::storage::class)]
+    hot_class: Option<dfs_manage::storage::Class>,
 }
 
 const NAMES: [&str; 8] = [

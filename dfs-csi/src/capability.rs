@@ -1,6 +1,7 @@
 //! Validates a volume capability, and translates it into the flags of a bind mount.
 
 use dfs_daemon::mountinfo::FS_TYPE;
+use rustix::mount::MountFlags;
 use tonic::Status;
 
 use crate::proto::csi::VolumeCapability;
@@ -8,13 +9,13 @@ use crate::proto::csi::volume_capability::AccessType;
 use crate::proto::csi::volume_capability::access_mode::Mode;
 
 /// The flags in which a bind mount can differ from its source. Each one only adds a restriction.
-const FLAGS: [(&str, u64); 6] = [
-    ("ro", libc::MOUNT_ATTR_RDONLY),
-    ("nosuid", libc::MOUNT_ATTR_NOSUID),
-    ("nodev", libc::MOUNT_ATTR_NODEV),
-    ("noexec", libc::MOUNT_ATTR_NOEXEC),
-    ("noatime", libc::MOUNT_ATTR_NOATIME),
-    ("nosymfollow", libc::MOUNT_ATTR_NOSYMFOLLOW),
+const FLAGS: [(&str, u64, MountFlags); 6] = [
+    ("ro", libc::MOUNT_ATTR_RDONLY, MountFlags::RDONLY),
+    ("nosuid", libc::MOUNT_ATTR_NOSUID, MountFlags::NOSUID),
+    ("nodev", libc::MOUNT_ATTR_NODEV, MountFlags::NODEV),
+    ("noexec", libc::MOUNT_ATTR_NOEXEC, MountFlags::NOEXEC),
+    ("noatime", libc::MOUNT_ATTR_NOATIME, MountFlags::NOATIME),
+    ("nosymfollow", libc::MOUNT_ATTR_NOSYMFOLLOW, MountFlags::NOSYMFOLLOW),
 ];
 
 /// A supported capability.
@@ -73,14 +74,19 @@ pub(crate) fn flags_of(options: &str) -> u64 {
     options.split(',').filter_map(flag).fold(0, |all, flag| all | flag)
 }
 
+/// Converts `MOUNT_ATTR_*` bits to the flags of mount(2).
+pub(crate) fn legacy_flags(bits: u64) -> MountFlags {
+    FLAGS.iter().filter(|(_, bit, _)| bits & bit != 0).map(|(.., flag)| *flag).collect()
+}
+
 fn flag(option: &str) -> Option<u64> {
-    FLAGS.iter().find(|(name, _)| *name == option).map(|(_, flag)| *flag)
+    FLAGS.iter().find(|(name, ..)| *name == option).map(|(_, bit, _)| *bit)
 }
 
 fn unsupported(option: &str) -> Refusal {
     // The value may be a secret.
     let (name, known) =
-        (option.split('=').next().unwrap_or_default(), FLAGS.map(|(name, _)| name).join(", "));
+        (option.split('=').next().unwrap_or_default(), FLAGS.map(|(name, ..)| name).join(", "));
     Refusal::Unsupported(format!(
         "the mount option {name:?} is not supported for a volume; use {known}, or set it on the node's dfs mount"
     ))

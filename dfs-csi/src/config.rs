@@ -17,6 +17,18 @@ pub(crate) enum Command {
     Controller(ControllerArgs),
     /// Publish volumes to the pods of this node
     Node(NodeArgs),
+    /// Exit with 0 if a running controller or node plugin responds
+    Probe(ProbeArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProbeArgs {
+    /// Socket on which it serves CSI
+    #[arg(long, value_name = "unix:///PATH", value_parser = endpoint)]
+    pub(crate) endpoint: PathBuf,
+    /// Also require that it can serve: a controller must be connected to a master
+    #[arg(long)]
+    pub(crate) ready: bool,
 }
 
 #[derive(Debug, clap::Args)]

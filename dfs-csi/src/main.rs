@@ -12,6 +12,7 @@ mod identity;
 mod layout;
 mod node;
 mod operations;
+mod probe;
 mod proto;
 mod registration;
 mod registry;
@@ -47,6 +48,7 @@ fn run(command: Command) -> anyhow::Result<()> {
     let result = match command {
         Command::Controller(args) => runtime.block_on(server::run_controller(args)),
         Command::Node(args) => runtime.block_on(server::run_node(args)),
+        Command::Probe(args) => runtime.block_on(probe::run(args)),
     };
     // Threads may be blocked in a hung mount.
     runtime.shutdown_background();

@@ -4,6 +4,7 @@
 //! limit and changes nothing, and the second only changes the mount table. A call that timed out never mounts later.
 
 mod health;
+mod restrict;
 mod source;
 mod table;
 mod target;

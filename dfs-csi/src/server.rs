@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use dfs_daemon::kernel::{Feature, Kernel};
 use dfs_daemon::sockets::remove_stale;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -23,6 +24,7 @@ use crate::proto::registration::registration_server::RegistrationServer;
 use crate::registration::{self, Registration};
 
 pub(crate) async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
+    Kernel::running().admit(&[])?;
     let mut server = Server::new()?;
     let connector = Arc::new(Connector::new(args.master, args.credential)?);
     let identity = Identity { name: args.common.name, connector: Some(Arc::clone(&connector)) };
@@ -38,6 +40,7 @@ pub(crate) async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
 
 /// Runs the node plugin. Nothing here accesses the mount, which blocks while its client is being replaced.
 pub(crate) async fn run_node(args: NodeArgs) -> anyhow::Result<()> {
+    Kernel::running().admit(&[Feature::Openat2])?;
     let mut server = Server::new()?;
     let mount = std::path::absolute(&args.mount).context("invalid --mount")?;
     if let Some(path) = &args.fd_store {

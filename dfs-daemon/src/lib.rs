@@ -1,13 +1,14 @@
 //! Host integration for dfs's programs, independent of the cluster: options from a file or the command line
 //! ([`settings`]), the service manager ([`notify`], [`reload`]), logging ([`logging`]), memory ([`memory`], [`memory_limit`]),
-//! the allocator ([`heap`]), descriptors that outlive a process ([`fd_store`]), and manual pages and completions for
-//! packages ([`pages`]).
+//! the allocator ([`heap`]), the kernel's features ([`kernel`]), descriptors that outlive a process ([`fd_store`]), and
+//! manual pages and completions for packages ([`pages`]).
 
 mod clock;
 pub mod descriptors;
 pub mod fd_store;
 pub mod fstab;
 pub mod heap;
+pub mod kernel;
 pub mod logging;
 pub mod memory;
 pub mod memory_limit;

@@ -28,6 +28,9 @@ pub struct Status {
     pub is_restarting: bool,
     /// Why it failed.
     pub error: Option<String>,
+    /// What is reduced because the kernel lacks a FUSE feature.
+    #[serde(default)]
+    pub kernel_limits: Vec<String>,
 }
 
 /// Reads [`RESTART_XATTR`] or [`STATUS_XATTR`] at a path on a mount. The client serves them without the cluster.

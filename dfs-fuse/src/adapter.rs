@@ -19,6 +19,7 @@ mod dirs;
 mod dispatch;
 mod entries;
 mod export;
+mod features;
 mod files;
 mod flags;
 mod gate;
@@ -46,7 +47,7 @@ mod xattrs;
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use dfs_client::Client;
 use dfs_client::fs::common::link_errno;
@@ -76,6 +77,7 @@ pub(crate) use restart::{Handover, Inherited};
 pub(crate) use xattrs::{OPTIONS_XATTR, PROBE};
 
 use busy_poll::BusyPoll;
+use features::Features;
 use listing::OpenDir;
 use numbers::Numbers;
 use readdir_cache::ReaddirCache;
@@ -106,6 +108,8 @@ pub(crate) struct Shared {
     readdir_cache: ReaddirCache,
     appends: Arc<appends::Appends>,
     relays: relay::Relays,
+    /// Set by the handshake, which precedes all requests.
+    features: OnceLock<Features>,
     max_background: u16,
     busy_poll: bool,
     /// Applications' locks are cluster-wide.
@@ -158,6 +162,7 @@ impl Shared {
             readdir_cache: ReaddirCache::default(),
             appends: Arc::default(),
             relays: relay::Relays::default(),
+            features: OnceLock::new(),
             max_background: options.max_background,
             busy_poll: options.busy_poll,
             locks: options.locks,
@@ -183,6 +188,8 @@ impl Session {
         let poll = BusyPoll::if_supported().filter(|_| shared.busy_poll);
         let adapter = Adapter { shared: Arc::clone(shared), acls: false, poll, device: Device::of(device)? };
         let (fuser, handshake) = handshake::start(adapter, device, earlier)?;
+        let features = shared.features.get_or_init(|| handshake.features());
+        features.shortfalls().for_each(|shortfall| log::warn!("on this kernel, {shortfall}"));
         if !handshake.can_resend && shared.saved.survives_crash() {
             shared.tasks.interrupts.record_in(shared.saved.clone());
         }
@@ -253,6 +260,10 @@ impl Adapter {
 }
 
 impl Shared {
+    fn features(&self) -> Features {
+        self.features.get().copied().unwrap_or(Features::NONE)
+    }
+
     /// Returns the numbers of open files and open directories.
     pub(crate) fn open_handles(&self) -> (usize, usize) {
         (self.files.len(), self.dirs.len())

@@ -62,7 +62,10 @@ impl Remount {
         }
         self.check_fixed_options(client_options(&path)?, flags)?;
         match rustix::mount::mount_remount(&path, flags.bits(), "") {
-            Ok(()) => client_options(&path).map(drop),
+            Ok(()) => {
+                client_options(&path)?;
+                flags.check_applied(Device::at(&path).and_then(|device| device.flags(&path)))
+            }
             Err(Errno::BUSY) => bail!("files are open for writing; 'fuser -vm' lists the processes"),
             Err(Errno::PERM) => bail!("permission denied; run the command as root"),
             Err(error) => Err(error.into()),

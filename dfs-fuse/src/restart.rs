@@ -106,6 +106,18 @@ fn is_on_dfs(path: &Path) -> bool {
         .is_some_and(|entry| entry.fs_type == FS_TYPE)
 }
 
+/// Keeps the descriptors that this process has inherited from its children. close_range could do that only since Linux 5.11.
+fn close_inherited_on_exec() -> io::Result<()> {
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        let fd = entry?.file_name().to_str().and_then(|name| name.parse::<libc::c_int>().ok());
+        if let Some(fd) = fd.filter(|fd| *fd > libc::STDERR_FILENO) {
+            // SAFETY: the call only sets a flag. It fails only if the descriptor has been closed meanwhile.
+            unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) };
+        }
+    }
+    Ok(())
+}
+
 /// The command that restarts one mount.
 #[derive(Debug)]
 struct Job {
@@ -124,17 +136,9 @@ impl Job {
         command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
         if let Some((uid, gid)) = user {
             command.uid(uid).gid(gid).env_clear();
-            let isolate = || {
-                rustix::process::setsid()?;
-                // SAFETY: the call only marks descriptors to be closed by the exec.
-                match unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) }
-                {
-                    0 => Ok(()),
-                    _ => Err(io::Error::last_os_error()),
-                }
-            };
-            // SAFETY: the closure only makes two system calls.
-            unsafe { command.pre_exec(isolate) };
+            close_inherited_on_exec()?;
+            // SAFETY: the closure only makes a system call.
+            unsafe { command.pre_exec(|| Ok(rustix::process::setsid().map(drop)?)) };
         }
         Ok(Job { path, child: command.spawn()?, output })
     }

@@ -154,6 +154,7 @@ fn start(
         let keyring = open_keyring(config.credential.as_deref())?;
         let checked = mounting::check(config)?;
         start_logging(config)?;
+        dfs_daemon::kernel::Kernel::running().admit(&[])?;
         let (runtime, mut signals) = start_runtime(config, origin)?;
         let saved = Saved::create(channel.is_some()).context("cannot create the mount's state")?;
         let base = Base::new(runtime.handle(), saved, channel);

@@ -64,6 +64,7 @@ fn main() -> ExitCode {
 
 fn start(config: Config, settings: Settings<Config>) -> anyhow::Result<()> {
     logging::start(&logging::Target::Stderr, &config.file.log_level)?;
+    dfs_daemon::kernel::Kernel::running().admit(&[])?;
     descriptors::init();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     // Together, the arenas keep no more than the cache may hold.

@@ -8,3 +8,4 @@ pub mod output;
 pub mod progress;
 pub mod restore;
 pub mod retry;
+pub mod storage;

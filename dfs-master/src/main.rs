@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use clap::CommandFactory;
+use dfs_daemon::kernel::{Feature, Kernel, Missing};
 use dfs_daemon::notify::{self, Startup, Watchdog};
 use dfs_daemon::settings::Settings;
 use dfs_daemon::{logging, pages, reload};
@@ -95,7 +96,7 @@ fn main() -> ExitCode {
 
 fn complain(error: &(dyn std::error::Error + 'static)) -> ExitCode {
     eprintln!("dfs-master: {}", in_words(error));
-    if error.is::<start::Unusable>() { ExitCode::from(2) } else { ExitCode::FAILURE }
+    if error.is::<start::Unusable>() || error.is::<Missing>() { ExitCode::from(2) } else { ExitCode::FAILURE }
 }
 
 /// Aborts on a panic, because continuing with a broken invariant could log a wrong record. The log is intact, and a
@@ -109,6 +110,7 @@ fn abort_on_panic() {
 }
 
 fn serve(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
+    Kernel::running().admit(&[Feature::FsyncErrors])?;
     dfs_daemon::descriptors::init();
     dfs_proto::conn::favour_connections();
     // One thread suffices: a step takes microseconds, which is less than waking another thread.

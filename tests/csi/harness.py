@@ -72,6 +72,8 @@ class Cluster:
     def __init__(self, *options):
         self.dir = Path(tempfile.mkdtemp(prefix="dfs-csi-test.", dir=os.environ.get("TMPDIR", "/var/tmp")))
         self.dir.chmod(0o755)
+        # The mounts that are stacked on `dir`.
+        self.mount_count = 1
         self.root, self.processes, self.options = self.dir / "root", [], options
         self.env = {name: value for name, value in os.environ.items() if name not in ("DFS_MASTER", "DFS_CREDENTIAL")}
         self.env["DFS_STATE_DIR"] = str(self.dir / "state")
@@ -90,7 +92,8 @@ class Cluster:
         for member in "mount", *MASTERS, "cs1", "cs2", "cs3":
             self.dev("kill", member, check=False)
         self.dev("down")
-        run("umount", "--lazy", self.dir)
+        for _ in range(self.mount_count):
+            run("umount", "--lazy", self.dir)
         shutil.rmtree(self.dir)
 
     def dev(self, command, *args, **options):
@@ -133,6 +136,8 @@ class Export:
 
 
 class Process:
+    before_exec = None
+
     def __init__(self, cluster, *command):
         self.cluster, self.command, self.process = cluster, [str(word) for word in command], None
         self.log = cluster.dir / f"{unique('process')}.log"
@@ -146,7 +151,8 @@ class Process:
 
     def start(self, stderr=None, **env):
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(self.command, stderr=stderr or log, env=self.cluster.env | env)
+            options = {"stderr": stderr or log, "env": self.cluster.env | env, "preexec_fn": self.before_exec}
+            self.process = subprocess.Popen(self.command, **options)
         until(f"{self.command} is ready", lambda: self.process.poll() is not None or self.is_ready())
         assert self.process.poll() is None, self.log.read_text()
         return self
@@ -187,6 +193,9 @@ class Plugin(Process):
 
     def is_ready(self):
         return accepts(self.socket)
+
+    def probe(self, *options):
+        return run(BIN / "dfs-csi", "probe", "--endpoint", f"unix://{self.socket}", *options, check=False)
 
 
 class Controller(Plugin):

@@ -93,3 +93,18 @@ def test_credential_that_squashes_root_is_explained(cluster):
             controller.create()
         with refused("FAILED_PRECONDITION", "--squash none"):
             controller.call("Probe")
+
+
+def test_probe_tells_liveness_from_readiness(export, controller, node):
+    for plugin in controller, node:
+        until("it is ready", lambda plugin=plugin: plugin.probe("--ready").returncode == 0)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        lost = Controller(export)
+        lost.command[lost.command.index("--master") + 1] = f"127.0.0.1:{closed.getsockname()[1]}"
+        with lost:
+            assert lost.probe().returncode == 0
+            unready = lost.probe("--ready")
+            assert unready.returncode == 1 and "not connected to a master" in unready.stderr
+    gone = lost.probe()
+    assert gone.returncode == 1 and "does not respond" in gone.stderr

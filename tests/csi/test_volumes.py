@@ -18,7 +18,7 @@ def write(path, size):
             assert file.write(os.urandom(MIB)) == MIB
 
 
-def test_quota_limits_a_volume_until_it_is_expanded(controller, node):
+def test_quota_limits_a_volume_until_it_is_expanded(controller, export, node):
     created = controller.create(size=4 * MIB)
     volume = created.volume_id
     target = node.publish(volume)
@@ -33,6 +33,7 @@ def test_quota_limits_a_volume_until_it_is_expanded(controller, node):
     assert (space.unit, space.total, space.used + space.available) == (space.BYTES, 16 * MIB, 16 * MIB)
     assert 11 * MIB <= space.used <= 13 * MIB
     assert (inodes.unit, inodes.used + inodes.available) == (inodes.INODES, inodes.total)
+    assert inodes.used == len([*export.data(volume).parent.rglob("*")]) == 3
     until("the volume is healthy", lambda: not node.stats(volume, target).volume_condition.abnormal)
 
 

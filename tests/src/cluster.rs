@@ -302,14 +302,17 @@ impl Cluster {
         let second =
             (2..100).map(|n| self.local(&format!("mount{n}"))).find(|path| std::fs::create_dir(path).is_ok());
         let second = second.expect("a directory to mount at");
-        let mount = self
-            .command("dfs-fuse")
-            .env("DFS_STATE_DIR", self.local("cluster/credentials/mount"))
-            .args(["--master", &self.master_addrs(), "-o", &self.mount_options(options)])
-            .arg(&second)
-            .status();
-        assert!(mount.expect("dfs-fuse runs").success());
+        assert!(self.mount_command(&second, options).status().expect("dfs-fuse runs").success());
         SecondMount(second)
+    }
+
+    /// Returns the command with which [`Cluster::mount_again_with`] mounts.
+    #[must_use]
+    pub fn mount_command(&self, at: &Path, options: &str) -> Command {
+        let mut command = self.command("dfs-fuse");
+        command.env("DFS_STATE_DIR", self.local("cluster/credentials/mount"));
+        command.args(["--master", &self.master_addrs(), "-o", &self.mount_options(options)]).arg(at);
+        command
     }
 
     /// Confines a mount of a shared cluster to the test's directory.

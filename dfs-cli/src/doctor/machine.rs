@@ -95,7 +95,11 @@ fn clock(findings: &mut Findings) {
 fn mounts(findings: &mut Findings) {
     for Mount { at, .. } in of_dfs().unwrap_or_default() {
         let subject = format!("mount {}", shown(&at));
-        match probe(at) {
+        let probed = probe(at);
+        if let Some(Ok(Some(status))) = &probed {
+            super::kernel::mount_limits(&format!("kernel of {subject}"), &status.kernel_limits, findings);
+        }
+        match probed {
             Some(Ok(Some(Status { lost_supervisor: true, .. }))) => findings.advice(
                 &subject,
                 "has lost its supervisor, so it would not survive a crash of its client",

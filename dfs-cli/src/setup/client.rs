@@ -31,9 +31,9 @@ pub(super) struct Args {
 }
 
 pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> anyhow::Result<()> {
-    let program = crate::programs::find("dfs-fuse")
-        .ok()
-        .context("dfs-fuse is not installed; install the package dfs-client")?;
+    let program = crate::programs::find("dfs-fuse").ok().context(
+        "dfs-fuse is not installed; install the package dfs-client, or run the tarball's install.sh",
+    )?;
     let role = PrincipalRole::Client;
     let membership =
         enrol::plan(target, &args.enrol, (role, &dfs_auth::paths::default_credential(role)), plan)?;

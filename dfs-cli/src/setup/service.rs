@@ -1,7 +1,6 @@
 //! Enables and starts systemd units, and explains why one does not come up.
 
 use std::ffi::OsStr;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -55,11 +54,11 @@ pub(super) fn bring_up(verb: &str, unit: &str) -> anyhow::Result<()> {
 pub(super) fn require(program: &str, unit: &str, plan: &Plan<'_>) -> anyhow::Result<()> {
     ensure!(
         crate::programs::find(program).is_ok(),
-        "{program} is not installed; install the package of that name"
+        "{program} is not installed; install the package of that name, or run the tarball's install.sh"
     );
     ensure!(
         !plan.starts || systemctl(&["cat", unit]).is_ok(),
-        "systemd is not running, or lacks the unit {unit}; install the package {program}, or add --no-start"
+        "systemd is not running, or lacks the unit {unit}; install the package {program}, run the tarball's install.sh, or add --no-start"
     );
     Ok(())
 }
@@ -85,15 +84,19 @@ pub(super) fn plan_start(unit: String, (config, is_changed): (&Path, bool), plan
 }
 
 fn was_edited_since_start(unit: &str, config: &Path) -> Option<bool> {
-    let started =
-        systemctl(&["show", "--timestamp=unix", "--property=ExecMainStartTimestamp", "--value", unit])
-            .ok()?;
-    Some(config.metadata().ok()?.mtime() > started.trim().strip_prefix('@')?.parse().ok()?)
+    // Such as `Sun 2027-01-03 14:01:41 UTC`. The option --timestamp=unix needs systemd 251.
+    let show = ["TZ=UTC", "systemctl", "show", "--property=ExecMainStartTimestamp", "--value", unit];
+    let text = run("env", &show).ok()?;
+    let started = humantime::parse_rfc3339_weak(text.trim().split_once(' ')?.1.strip_suffix(" UTC")?).ok()?;
+    Some(config.metadata().ok()?.modified().ok()? >= started + Duration::from_secs(1))
 }
 
 /// Returns the IDs of a service's user, or `None` without its package, if nothing is to be started.
 pub(super) fn user(name: &str, plan: &Plan<'_>) -> anyhow::Result<Option<(u32, u32)>> {
     let user = nix::unistd::User::from_name(name)?.map(|user| (user.uid.as_raw(), user.gid.as_raw()));
-    ensure!(user.is_some() || !plan.starts, "there is no user {name}; install the package of that name");
+    ensure!(
+        user.is_some() || !plan.starts,
+        "there is no user {name}; install the package of that name, or run the tarball's install.sh"
+    );
     Ok(user)
 }

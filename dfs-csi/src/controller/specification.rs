@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use dfs_proto::admin::GOAL_MAX;
+use dfs_manage::storage;
+use dfs_proto::admin::{GOAL_MAX, Setting};
 use tonic::{Result, Status};
 
 use crate::capability::Access;
@@ -12,6 +13,7 @@ use crate::proto::{missing, require};
 
 /// Kubernetes reserves the parameters that start with this.
 const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
+const CLASS: &str = "the name of one storage class of dfs, such as ssd, or `any`";
 
 /// The bounds of a volume's quota.
 #[derive(Clone, Copy, Debug)]
@@ -47,16 +49,18 @@ impl Capacity {
 }
 
 /// The parameters of a storage class. Without one, the volume inherits that setting.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Parameters {
     pub(super) goal: Option<u8>,
     /// In seconds; 0 turns the trash off.
     pub(super) trash_retention: Option<u64>,
+    /// The storage class and the cold layout.
+    pub(super) storage: Vec<Setting>,
 }
 
 impl Parameters {
     pub(super) fn of(all: &HashMap<String, String>) -> Result<Parameters> {
-        let mut parameters = Parameters::default();
+        let (mut parameters, mut options) = (Parameters::default(), storage::Options::default());
         for (key, value) in own_parameters(all) {
             let invalid = |advice: &str| {
                 Status::invalid_argument(format!("invalid parameter {key}={value:?}; use {advice}"))
@@ -70,16 +74,41 @@ impl Parameters {
                     let advice = "`off` or a duration in whole seconds, such as 90s or 7d";
                     parameters.trash_retention = Some(retention(value).ok_or_else(|| invalid(advice))?);
                 }
-                _ => return Err(invalid("the parameters goal and trashRetention")),
+                "class" => options.class = Some(storage::class(value).map_err(|_| invalid(CLASS))?),
+                "coldClass" => options.cold_class = Some(storage::class(value).map_err(|_| invalid(CLASS))?),
+                "cold" => {
+                    // Helm reads an unquoted `off` as a boolean.
+                    let layout = storage::layout(if value == "false" { "off" } else { value });
+                    options.cold =
+                        Some(layout.map_err(|why| invalid(&format!("`off` or a layout ({why})")))?);
+                }
+                "coldAfter" => {
+                    let advice = "0 or a duration, such as 12h or 7d";
+                    options.cold_after = Some(storage::age(value).map_err(|_| invalid(advice))?);
+                }
+                _ => {
+                    return Err(invalid(
+                        "the parameters goal, trashRetention, class, cold, coldAfter and coldClass",
+                    ));
+                }
             }
         }
+        let has_details = options.cold_after.is_some() || options.cold_class.is_some();
+        let changes = options.changes().ok().filter(|_| options.cold.is_some() || !has_details);
+        parameters.storage = changes.ok_or_else(|| {
+            Status::invalid_argument(
+                "the parameters coldAfter and coldClass need a layout in cold, such as 4+2",
+            )
+        })?;
         Ok(parameters)
     }
 
-    /// Returns the start of a volume's record.
-    pub(super) fn record(self) -> String {
+    /// Returns a volume's record up to its source. Without storage settings, it is that of release 0.4.0.
+    pub(super) fn record(&self) -> String {
         let text = |value: Option<u64>| value.map(|value| value.to_string()).unwrap_or_default();
-        format!("version=1\ngoal={}\ntrash={}\n", text(self.goal.map(u64::from)), text(self.trash_retention))
+        let storage: String = self.storage.iter().map(|setting| format!("storage={setting}\n")).collect();
+        let (goal, trash) = (text(self.goal.map(u64::from)), text(self.trash_retention));
+        format!("version=1\ngoal={goal}\ntrash={trash}\n{storage}source=")
     }
 }
 
@@ -156,6 +185,6 @@ impl Specification {
             Some(Source::Snapshot(id)) => format!("snapshot:{id}"),
             Some(Source::Volume(id)) => format!("volume:{}", id.as_str()),
         };
-        format!("{}source={source}\n", self.parameters.record())
+        format!("{}{source}\n", self.parameters.record())
     }
 }

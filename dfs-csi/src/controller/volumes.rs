@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use dfs_client::fs::DirBuilder;
-use dfs_proto::admin::{Goal, GoalSet, SetGoal};
+use dfs_proto::admin::{Goal, GoalSet, SetGoal, SetStorage};
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{Limit, SetQuota, SetTrash, Subject};
 use tonic::Status;
@@ -51,23 +51,29 @@ pub(super) async fn create(cluster: &Cluster, wanted: &Specification) -> Result<
 
 async fn build(cluster: &Cluster, wanted: &Specification, dir: &Path) -> Result<()> {
     let Cluster { fs, leader, .. } = cluster;
-    let Parameters { goal, trash_retention } = wanted.parameters;
+    let Parameters { goal, trash_retention, ref storage } = wanted.parameters;
     cluster.create_layout().await?;
     step("create the directory");
     DirBuilder::new().mode(PRIVATE).create(fs, dir).await?;
     let ino = Ino(fs.metadata(dir).await?.ino());
     step("store the record");
     fs.set_xattr(dir, RECORD, wanted.record().as_bytes()).await?;
-    if let Some(goal) = goal {
+    let placement = (goal.is_some() || !storage.is_empty()).then(|| SetStorage {
+        ino,
+        goal: goal.map(|goal| Goal { goal: Some(goal), max: None }),
+        changes: storage.clone(),
+        below: None,
+    });
+    if let Some(placement) = &placement {
         step("set the goal");
-        set_goal(cluster, ino, goal, None).await?;
+        place(cluster, placement).await?;
     }
     if let Some(source) = &wanted.source {
         copy::fill(cluster, source, ino, wanted.capacity.quota()).await?;
-        if let Some(goal) = goal {
-            // Copies have the goals of their originals.
+        if let Some(placement) = &placement {
+            // Copies have the settings of their originals.
             step("set the goal of the copies");
-            set_goal_below(cluster, ino, goal).await?;
+            place_below(cluster, placement).await?;
         }
     } else {
         step("create the data directory");
@@ -90,18 +96,24 @@ async fn set_quota(cluster: &Cluster, dir: Ino, limit: Limit) -> Result<()> {
     Ok(())
 }
 
-async fn set_goal(cluster: &Cluster, ino: Ino, goal: u8, below: Option<u64>) -> Result<GoalSet> {
-    let set =
-        cluster.leader.call(&SetGoal { ino, goal: Goal { goal: Some(goal), max: None }, below }).await?;
-    // The cause is a lack of servers, which may be temporary.
+/// Sets the goal, the storage class and the cold layout.
+async fn place(cluster: &Cluster, request: &SetStorage) -> Result<GoalSet> {
+    let set = match *request {
+        // Masters of earlier releases know only this request.
+        SetStorage { ino, goal: Some(goal), ref changes, below } if changes.is_empty() => {
+            cluster.leader.call(&SetGoal { ino, goal, below }).await?
+        }
+        _ => cluster.leader.call(request).await?,
+    };
+    // The usual cause is a lack of servers, which may be temporary.
     set.refused.clone().map_or(Ok(set), |why| Err(Status::resource_exhausted(why).into()))
 }
 
-async fn set_goal_below(cluster: &Cluster, top: Ino, goal: u8) -> Result<()> {
+async fn place_below(cluster: &Cluster, top: &SetStorage) -> Result<()> {
     // Depth first, so that it holds at most one batch for each level.
-    let mut pending = vec![(top, 0)];
+    let mut pending = vec![(top.ino, 0)];
     while let Some((dir, cookie)) = pending.pop() {
-        let set = set_goal(cluster, dir, goal, Some(cookie)).await?;
+        let set = place(cluster, &SetStorage { ino: dir, below: Some(cookie), ..top.clone() }).await?;
         pending.extend(set.next.map(|cookie| (dir, cookie)));
         pending.extend(set.inner.into_iter().map(|dir| (dir, 0)));
     }

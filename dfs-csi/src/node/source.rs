@@ -2,15 +2,15 @@
 //!
 //! Every check applies to a descriptor, so a pod that swaps a directory for a symlink cannot redirect the mount.
 
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, Mode, ResolveFlags, StatxFlags};
 use rustix::io::Errno;
-use rustix::mount::OpenTreeFlags;
 use tonic::{Result, Status};
 
 use super::health::{self, unhealthy};
+use super::restrict::{detach, restrict};
 use super::table::{self, HANDLE, Mount, failed};
 use crate::capability::{Access, flags_of};
 
@@ -75,34 +75,8 @@ impl Source {
     /// Returns a detached bind mount. It has its flags before it is attached, because a later change would not
     /// propagate from the plugin's mount namespace to the kubelet's.
     pub(super) fn bind(&self, access: Access) -> Result<OwnedFd> {
-        let clone =
-            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-        let tree =
-            rustix::mount::open_tree(&self.dir, "", clone).map_err(|it| failed("create a bind mount", it))?;
-        let sets_atime = access.flags & libc::MOUNT_ATTR_NOATIME != 0;
-        let attributes = libc::mount_attr {
-            attr_set: access.flags,
-            attr_clr: if sets_atime { libc::MOUNT_ATTR__ATIME } else { 0 },
-            // A peer of the node's mount would pass a pod's own mounts on to it.
-            propagation: libc::MS_PRIVATE,
-            userns_fd: 0,
-        };
-        // SAFETY: The descriptor is open, the path is a C string, and the size is that of `attributes`.
-        let result = unsafe {
-            let (fd, size) = (tree.as_raw_fd(), size_of_val(&attributes));
-            libc::syscall(
-                libc::SYS_mount_setattr,
-                fd,
-                c"".as_ptr(),
-                libc::AT_EMPTY_PATH,
-                &raw const attributes,
-                size,
-            )
-        };
-        if result != 0 {
-            let errno = Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO);
-            return Err(failed("set the mount options", errno));
-        }
-        Ok(tree)
+        let tree = detach(&self.dir).map_err(|it| failed("create a bind mount", it))?;
+        restrict(tree, flags_of(&self.mount.entry.options), access.flags)
+            .map_err(|it| failed("set the mount options", it))
     }
 }

@@ -49,7 +49,7 @@ fn read(path: &str) -> Result<Vec<u8>> {
 /// Explains the failure of a system call that changes or inspects the node itself.
 pub(super) fn failed(action: &str, errno: rustix::io::Errno) -> Status {
     let advice = match errno {
-        rustix::io::Errno::NOSYS => "; the driver needs Linux 5.12 or later",
+        rustix::io::Errno::NOSYS => "; the driver needs Linux 5.10 or later",
         rustix::io::Errno::PERM => "; the node plugin must be privileged",
         _ => "",
     };

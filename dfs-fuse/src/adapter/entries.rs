@@ -62,6 +62,9 @@ impl Shared {
             // The owner depends on the caller; see `Shared::kernel_attr_for`.
             return Duration::ZERO;
         }
+        if !self.features().may_cache_attrs() {
+            return Duration::ZERO;
+        }
         let left = match self.client.cache_state(ino) {
             CacheState::Granted(left) => left.min(self.client.trust(ino, stamp)),
             CacheState::Unopened => self.client.trust(ino, stamp),

@@ -393,7 +393,7 @@ pub(crate) fn write(
             ticket.turn().await;
         }
         if !mapped {
-            let change = DataChange { appends: append, unprivileged: Some(drops_privileges) };
+            let change = DataChange { appends: append, unprivileged: fs.reported_lack(drops_privileges) };
             fs.before_data_change(ino, caller, change).await?;
         }
         let (len, write) = (data.len(), fs.client.write(&file, offset, data, append));

@@ -1,19 +1,19 @@
 //! Inode flags (`chattr`, `lsattr`): their ioctls.
 //!
-//! The kernel checks CAP_LINUX_IMMUTABLE but does not enforce the flags of a FUSE inode. The master enforces them on
-//! names and attributes. Data does not pass through the master, so the mount checks each open and write with
+//! Since Linux 5.13, the kernel checks who may change the flags of a FUSE inode. It never enforces them. The master enforces
+//! them on names and attributes. Data does not pass through the master, so the mount checks each open and write with
 //! [`dfs_client::fs::common::check_write`].
 
 use std::sync::Arc;
 
-use dfs_client::Caller;
 use dfs_client::fs::common::flags_of;
+use dfs_client::{Caller, Error};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{InodeFlags, SetxattrMode};
 use fuser::{Errno, ReplyIoctl};
 
 use super::Shared;
-use crate::procfs::Capability;
+use crate::procfs::{self, Capability};
 
 /// The size of `struct fsxattr`, whose first field holds the flags.
 const FSXATTR_LEN: usize = 28;
@@ -54,9 +54,12 @@ fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, encode: fn(InodeFlags) -> Vec<u
 }
 
 fn set(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: Option<InodeFlags>, reply: ReplyIoctl) {
-    let Some(value) = flags.map(InodeFlags::to_value) else { return reply.error(Errno::EOPNOTSUPP) };
-    let fs = Arc::clone(shared);
+    let Some(flags) = flags else { return reply.error(Errno::EOPNOTSUPP) };
+    let (fs, value) = (Arc::clone(shared), flags.to_value());
     let operation = async move {
+        if !fs.features().checks_flag_changes() {
+            Box::pin(check_change(&fs, caller, ino, flags)).await?;
+        }
         let set = |by| fs.client.setxattr(ino, InodeFlags::XATTR, &value, SetxattrMode::Any, by);
         fs.as_owner(ino, caller, Capability::Fowner, set).await?;
         fs.inodes.changed(ino);
@@ -68,6 +71,25 @@ fn set(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: Option<InodeFlags>
         Ok(()) => reply.ioctl(0, &[]),
         Err(code) => reply.error(code),
     });
+}
+
+/// Makes the checks of later kernels, with the errors that ext4 gives on the earlier ones.
+async fn check_change(fs: &Shared, caller: Caller, ino: Ino, wanted: InodeFlags) -> Result<(), Error> {
+    if fs.mount_flags.get().read_only {
+        return Err(Error::ReadOnly);
+    }
+    let attr = fs.client.getattr(ino).await?;
+    if fs.meant_owner(caller.uid, caller) != attr.uid
+        && !procfs::capable_for(caller, Capability::Fowner, &attr)
+    {
+        return Err(Error::Access);
+    }
+    let changed = flags_of(&fs.client, ino).await?.bits() ^ wanted.bits();
+    let is_protected = changed & (InodeFlags::IMMUTABLE.bits() | InodeFlags::APPEND.bits()) != 0;
+    if is_protected && !procfs::capable(caller, Capability::LinuxImmutable) {
+        return Err(Error::NotPermitted);
+    }
+    Ok(())
 }
 
 fn to_fsxattr(flags: InodeFlags) -> Vec<u8> {

@@ -8,6 +8,7 @@ use fuser::InitFlags;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 
+use super::features::Features;
 use super::{Adapter, init};
 use crate::device::Device;
 
@@ -36,6 +37,12 @@ fn field(message: &[u8], at: usize) -> u32 {
     message.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_ne_bytes(*bytes))
 }
 
+fn set_field(message: &mut [u8], at: usize, value: u32) {
+    if let Some(bytes) = message.get_mut(at..at + 4) {
+        bytes.copy_from_slice(&value.to_ne_bytes());
+    }
+}
+
 /// Raises the reply's `max_pages` to [`REQUEST_PAGES`]. fuser derives it from the write size, which gives only 16 with
 /// 64 KiB pages. `max_write` still limits the bytes of a write.
 fn raise_max_pages(reply: &mut [u8]) {
@@ -44,15 +51,44 @@ fn raise_max_pages(reply: &mut [u8]) {
     }
 }
 
+fn features(request: &[u8]) -> Features {
+    let flags = u64::from(field(request, FLAGS2.0)) << 32 | u64::from(field(request, FLAGS.0));
+    Features { minor: field(request, MINOR.0), flags: InitFlags::from_bits_retain(flags) }
+}
+
+/// Reads the kernel's INIT. For tests of the fallbacks, `DFS_TEST_FUSE_OFFER=MINOR:FLAGS` reduces it to what an older kernel
+/// offers, with the flags in hexadecimal.
+fn receive_offer(kernel: &mut File) -> io::Result<Vec<u8>> {
+    let mut request = receive(kernel)?;
+    if let Ok(offer) = std::env::var("DFS_TEST_FUSE_OFFER") {
+        let parsed = offer.split_once(':').and_then(|(minor, flags)| {
+            Some([
+                (MINOR.0, minor.parse().ok()?),
+                (FLAGS.0, u32::from_str_radix(flags, 16).ok()?),
+                (FLAGS2.0, 0),
+            ])
+        });
+        for (at, most) in parsed.ok_or_else(|| io::Error::other("DFS_TEST_FUSE_OFFER is not MINOR:FLAGS"))? {
+            let offered = field(&request, at);
+            set_field(&mut request, at, if at == MINOR.0 { offered.min(most) } else { offered & most });
+        }
+    }
+    Ok(request)
+}
+
 impl Handshake {
+    /// Returns what was agreed.
+    pub(super) fn features(&self) -> Features {
+        let mut agreed = features(&self.request);
+        agreed.flags.set(InitFlags::FUSE_HAS_RESEND, self.can_resend);
+        agreed
+    }
+
     fn agreed(mut request: Vec<u8>, reply: &[u8]) -> Handshake {
         let offered = u64::from(field(&request, FLAGS2.0)) << 32;
         let mut reduce = |(at, in_reply), with: fn(u32, u32) -> u32| {
             let value = with(field(&request, at), field(reply, in_reply));
-            request
-                .get_mut(at..at + 4)
-                .into_iter()
-                .for_each(|bytes| bytes.copy_from_slice(&value.to_ne_bytes()));
+            set_field(&mut request, at, value);
         };
         reduce(MINOR, u32::min);
         reduce(FLAGS, |offered, taken| offered & taken);
@@ -68,8 +104,14 @@ pub(super) fn start(
     earlier: Option<Handshake>,
 ) -> io::Result<(fuser::Session<Adapter>, Handshake)> {
     let mut kernel = File::from(device.as_fd().try_clone_to_owned()?);
-    let request =
-        earlier.as_ref().map_or_else(|| receive(&mut kernel), |earlier| Ok(earlier.request.clone()))?;
+    let request = match &earlier {
+        Some(earlier) => earlier.request.clone(),
+        None => {
+            let offer = receive_offer(&mut kernel)?;
+            features(&offer).check(adapter.shared.locks, adapter.shared.default_permissions)?;
+            offer
+        }
+    };
     let (ours, theirs) =
         rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     let mut ours = File::from(ours);

@@ -9,7 +9,7 @@ pub(crate) const THREADS: usize = 2;
 /// The largest write: the kernel's limit of 256 pages, which is also one cluster I/O.
 const MAX_WRITE: u32 = dfs_proto::units::IO_MAX;
 
-/// The capabilities to request. Each is requested separately, because the kernel may lack some.
+/// The capabilities to request. Each is requested separately, because the kernel may lack some; see [`super::features`].
 ///
 /// Without HANDLE_KILLPRIV_V2, the kernel fetches security.capability before every write and the attributes before
 /// every change of owner. With it, the client must clear the setuid and setgid bits, see [`super::privileges`].
@@ -39,13 +39,13 @@ const CAPABILITIES: &[InitFlags] = &[
 const HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 43);
 
 /// Enables cluster-wide locks. Without these flags, the kernel's own locks apply within this mount.
-const LOCKS: &[InitFlags] = &[InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
+pub(super) const LOCKS: InitFlags = InitFlags::FUSE_POSIX_LOCKS.union(InitFlags::FUSE_FLOCK_LOCKS);
 
 /// With POSIX_ACL the kernel checks ACLs as well as modes, and fetches the ACL of each inode that it checks for a user
 /// other than the owner. [`super::xattrs`] replies at once for the many inodes that have none. The cluster computes the
 /// ACL that a new file inherits, and the umask applies only if there is none. DONT_MASK therefore makes the kernel send
 /// the mode and the umask separately.
-const ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FUSE_DONT_MASK);
+pub(super) const ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FUSE_DONT_MASK);
 
 /// Requests the capabilities, and returns whether the kernel enforces ACLs. ACLs would imply `default_permissions`.
 pub(crate) fn negotiate(
@@ -54,7 +54,7 @@ pub(crate) fn negotiate(
     locks: bool,
     default_permissions: bool,
 ) -> bool {
-    for &flag in CAPABILITIES.iter().chain(LOCKS.iter().filter(|_| locks)) {
+    for &flag in CAPABILITIES.iter().chain(locks.then_some(&LOCKS)) {
         if config.add_capabilities(flag).is_err() {
             log::debug!("the kernel does not support {flag:?}");
         }

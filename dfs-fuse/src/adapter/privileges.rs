@@ -2,6 +2,9 @@
 //!
 //! With HANDLE_KILLPRIV_V2 the kernel leaves this to the filesystem. It reports whether the caller lacks CAP_FSETID
 //! with writes and truncations. For other calls the capability is read from `/proc`.
+//!
+//! Before Linux 5.11, the kernel clears the privileges that it has cached, and reports no capability. It misses those that
+//! another client has added, so the same code runs there, and reads the capability from `/proc`.
 
 use dfs_client::fs::common::{SETGID, SETUID, current_attr, prepare_write, without_privileges};
 use dfs_client::{Caller, Error, FileHandle as OpenFile, SetAttrs};
@@ -21,6 +24,11 @@ pub(super) struct DataChange {
 }
 
 impl Shared {
+    /// Interprets a request's flag that its caller lacks CAP_FSETID. Returns `None` if its absence means nothing.
+    pub(super) fn reported_lack(&self, flag: bool) -> Option<bool> {
+        (flag || self.features().reports_privileges()).then_some(flag)
+    }
+
     /// Changes attributes. `kill_suid_gid` is the request's flag.
     pub(super) async fn change_attrs(
         &self,
@@ -34,7 +42,8 @@ impl Shared {
         let mut by = caller;
         if set.size.is_some() && !chowns && set.mode.is_none() {
             // The master clears the bits for every user but root, which is wrong where uid and CAP_FSETID disagree.
-            if !kill_suid_gid {
+            let unprivileged = || !procfs::capable(caller, Capability::Fsetid);
+            if !self.reported_lack(kill_suid_gid).unwrap_or_else(unprivileged) {
                 by = self.as_root(caller);
             } else if caller.uid == 0 {
                 let change = DataChange { appends: false, unprivileged: Some(true) };

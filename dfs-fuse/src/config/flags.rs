@@ -66,6 +66,15 @@ impl Flags {
         true
     }
 
+    /// Fails if the kernel, which now shows `applied`, has ignored a flag. mount(2) does that with those that it does not know.
+    pub(crate) fn check_applied(self, applied: Option<Flags>) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            !self.nosymfollow || applied.is_none_or(|applied| applied.nosymfollow),
+            "the kernel ignores the option nosymfollow, which needs Linux 5.10"
+        );
+        Ok(())
+    }
+
     /// Returns the flags for mount(2).
     pub(crate) fn bits(self) -> MountFlags {
         let mut bits = match self.atime {
@@ -83,5 +92,18 @@ impl Flags {
         bits.set(MountFlags::LAZYTIME, self.lazytime);
         bits.set(MountFlags::NODIRATIME, self.nodiratime);
         bits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ignored_nosymfollow_is_an_error() {
+        let [with, without] = ["rw,nosymfollow", "rw"].map(Flags::from_mount_table);
+        with.check_applied(Some(without)).unwrap_err();
+        with.check_applied(Some(with)).unwrap();
+        without.check_applied(Some(without)).unwrap();
     }
 }

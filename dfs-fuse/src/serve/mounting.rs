@@ -87,6 +87,7 @@ pub(super) fn start(
         }
         let (mount, device) = Mount::new(point, &config.options, config.options.allows_others())?;
         let serve = || {
+            config.options.flags.check_applied(mount.initial_flags)?;
             let device = Device::of(device)?;
             let session =
                 Session::start(&device, &shared, None).context("the handshake with the kernel failed")?;

@@ -51,23 +51,11 @@ impl Meter {
             self.reusable = 0;
         } else if is_due {
             // A quarter more than the heap in use allows for stacks and for gaps that are too small to reuse.
-            self.reusable = heap_in_use().map_or(0, |heap| anonymous.saturating_sub(heap + heap / 4));
+            self.reusable =
+                dfs_daemon::heap::in_use().map_or(0, |heap| anonymous.saturating_sub(heap + heap / 4));
         }
         Some(Memory { used: memory.used.saturating_sub(self.reusable), ..memory })
     }
-}
-
-#[cfg(target_env = "gnu")]
-#[expect(clippy::unnecessary_wraps, reason = "other C libraries cannot tell")]
-fn heap_in_use() -> Option<u64> {
-    // SAFETY: the call takes no arguments, is thread-safe and returns plain numbers.
-    let info = unsafe { libc::mallinfo2() };
-    Some((info.uordblks + info.hblkhd) as u64)
-}
-
-#[cfg(not(target_env = "gnu"))]
-fn heap_in_use() -> Option<u64> {
-    None
 }
 
 #[cfg(test)]

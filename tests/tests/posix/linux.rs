@@ -5,6 +5,7 @@
 
 mod files;
 mod flags;
+mod old_kernels;
 mod permissions;
 mod signals;
 

@@ -19,8 +19,8 @@ pub(super) fn limit_stats(ns: &Namespace, stats: FsStats, ino: Ino) -> SpaceRepo
         }
         if let Some(inodes) = limit.inodes {
             space.free_inodes = space.free_inodes.min(inodes.saturating_sub(used.inodes));
-            space.inodes = used.inodes;
         }
+        space.inodes = used.inodes;
     }
     space
 }

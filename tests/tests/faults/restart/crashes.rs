@@ -185,7 +185,10 @@ fn unanswered_calls_are_repeated_only_if_that_is_safe() {
         rustix::fs::fsetxattr(&dir, "user.a", b"1", rustix::fs::XattrFlags::empty())
     });
     let is_blocked = |task: fs::DirEntry| {
-        fs::read_to_string(task.path().join("wchan")).is_ok_and(|at| at.contains("request_wait"))
+        // `wchan` is always 0 on Debian's Linux 5.10.
+        let shows_wait =
+            |file| fs::read_to_string(task.path().join(file)).is_ok_and(|at| at.contains("request_wait"));
+        shows_wait("wchan") || shows_wait("stack")
     };
     until("three blocked calls", || {
         fs::read_dir("/proc/self/task").unwrap().flatten().map(is_blocked).filter(|is| *is).count() == 3

@@ -8,6 +8,16 @@ use rustix::fs::{AtFlags, CWD};
 
 use super::*;
 
+/// Returns a file without a name. Before Linux 6.1, FUSE has only named ones.
+fn temporary_file(dir: &std::path::Path) -> File {
+    match File::options().read(true).write(true).custom_flags(libc::O_TMPFILE).open(dir) {
+        Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) && !can_resend() => {
+            open(&dir.join("temporary"))
+        }
+        opened => opened.unwrap(),
+    }
+}
+
 #[test]
 fn open_files_locks_mappings_and_listings_continue() {
     let cluster = Cluster::production(&[]);
@@ -27,8 +37,7 @@ fn open_files_locks_mappings_and_listings_continue() {
     lock(&held);
     rustix::fs::fcntl_lock(&buffered, FlockOperation::LockExclusive).unwrap();
     fs::remove_file(mount.path("gone")).unwrap();
-    let unnamed =
-        File::options().read(true).write(true).custom_flags(libc::O_TMPFILE).open(&mount.at).unwrap();
+    let unnamed = temporary_file(&mount.at);
     let mapping = Mapping::of(&open(&mount.path("mapped")));
     let mut listing = fs::read_dir(mount.path("list")).unwrap().map(|entry| entry.unwrap().file_name());
     let mut listed: Vec<_> = listing.by_ref().take(10).collect();

@@ -9,6 +9,13 @@ use super::{python, same_as_local};
 #[test]
 fn tmpfile_is_invisible_until_linked_and_freed_otherwise() {
     let cluster = Cluster::up(&[]);
+    // Earlier kernels refuse O_TMPFILE on FUSE, so that programs fall back to a named file.
+    if !sh(&cluster.mount(), "printf '6.1\n%s\n' $(uname -r) | sort -V").starts_with("6.1\n") {
+        let open = python(
+            "import os\ntry: os.open('.', os.O_TMPFILE | os.O_RDWR)\nexcept OSError as error: print(error.errno)",
+        );
+        return assert_eq!(sh(&cluster.mount(), &open), format!("{}\n", libc::EOPNOTSUPP));
+    }
     cluster.turn_trash_off();
     let program = python("
 import os, time

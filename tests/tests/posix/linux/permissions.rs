@@ -56,16 +56,40 @@ fn root_of_a_user_namespace_controls_only_mapped_ids() {
     );
 }
 
+/// Prints nothing if each change clears a file's capabilities.
+pub(super) const CAPABILITIES_ARE_CLEARED: &str = r#"
+    for owner in 0 4002; do
+        for change in 'echo 1<>f' 'echo >>f' ': >f' 'truncate -s 2 f' 'fallocate -l 9000 f' 'fallocate -p -l 1 f'; do
+            rm -f f; echo data >f; chown $owner f; chmod 666 f; setcap cap_kill+ep f
+            user 4002 '' sh -c "$change"; other getcap f
+        done
+    done
+"#;
+
+/// Changes a file through a descriptor, after another mount has set its setuid and setgid bits or before it was opened.
+/// Root without CAP_FSETID loses the bits, and a user with it keeps them.
+pub(super) const LATE_BITS_ARE_CLEARED: &str = r#"
+    for who in '4002' '4002 +fsetid' '0' '0 +fsetid'; do
+        for change in 'syswrite(STDOUT, "x")' 'truncate(STDOUT, 2)'; do
+            for early in 666 6777; do
+                read -r uid caps <<<"$who"; rm -f f; echo data >f; chmod $early f
+                exec 3<>f; other chmod 6777 f
+                user $uid "$caps" perl -e "$change or die" >&3; exec 3>&-
+                echo "$who $change $early: $(other stat -c %a f)"
+            done
+        done
+    done
+"#;
+
 #[test]
 fn any_writer_clears_file_capabilities() {
-    let script = r#"
-        for owner in 0 4002; do
-            for change in 'echo 1<>f' 'echo >>f' ': >f' 'truncate -s 2 f' 'fallocate -l 9000 f' 'fallocate -p -l 1 f'; do
-                rm -f f; echo data >f; chown $owner f; chmod 666 f; setcap cap_kill+ep f
-                user 4002 '' sh -c "$change"; other getcap f
-            done
-        done"#;
-    assert_eq!(same_as_local(&Cluster::shared(), script), "");
+    assert_eq!(same_as_local(&Cluster::shared(), CAPABILITIES_ARE_CLEARED), "");
+}
+
+#[test]
+fn any_writer_clears_setuid_bits_that_another_mount_has_set() {
+    let output = same_as_local(&Cluster::shared(), LATE_BITS_ARE_CLEARED);
+    assert_eq!([": 777", ": 6777"].map(|mode| output.matches(mode).count()), [8, 8], "{output}");
 }
 
 #[test]
