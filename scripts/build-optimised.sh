@@ -3,7 +3,9 @@
 # counters, run as a cluster on this machine, and built again with what was counted. As root; it takes three release builds' time, and
 # seconds when nothing has changed. What it gains: docs/design/small-files.md.
 . "$(dirname "$0")/lib.sh"
+. "$root/scripts/release/toolchain.sh"
 cd "$root"
+native=$(dpkg --print-architecture)
 out=$root/target/optimised
 programs=(dfs-master dfs-chunkserver dfs-fuse dfs)
 about() { rustc -vV | sed -n "s/^$1: //p"; }
@@ -18,11 +20,13 @@ if [ ! -x "$profdata" ]; then
   profdata=llvm-profdata-$llvm
 fi
 
-# build NAME FLAG: sets $bin. With a target named the flag is not for what runs in the compiler. Packages have no line tables.
+# build NAME FLAG: sets $bin. With a target named the flag is not for what runs in the compiler.
 build() {
+  local command=(build_portable "$native" "$out/$1")
+  # Zig cannot link the counters' runtime. These programs run only here.
+  [ "$1" != counting ] || command=(cargo build --quiet --locked --target "$host" --target-dir "$out/$1")
   say "building dfs, $1"
-  CARGO_PROFILE_RELEASE_DEBUG=false CARGO_ENCODED_RUSTFLAGS=$2 cargo build --release --quiet --locked --target "$host" \
-    --target-dir "$out/$1" -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli
+  CARGO_ENCODED_RUSTFLAGS=$2 "${command[@]}" --release -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli
   bin=$out/$1/$host/release
 }
 
@@ -83,5 +87,5 @@ mkdir -p "$out/bin"
 
 # Without the profile: the training uses neither HTTP nor TLS, so their code would be built for size.
 say "building dfs-gateway"
-CARGO_PROFILE_RELEASE_DEBUG=false cargo build --release --quiet --locked --target-dir "$out/gateway" -p dfs-gateway
-ln -f -t "$out/bin" "$out/gateway/release/dfs-gateway"
+build_portable "$native" "$root/target/portable/$native" --release -p dfs-gateway
+ln -f -t "$out/bin" "$root/target/portable/$native/$host/release/dfs-gateway"

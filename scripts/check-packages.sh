@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# The packages in target/packages: an RPM has the files of the Debian package, byte for byte, with their modes and links, marks
+# The packages in target/packages, or in the given directory: an RPM has the files of the Debian package, byte for byte, with their modes and links, marks
 # the same of them as configuration, and has a scriptlet for each maintainer script, which the shell can read.
 . "$(dirname "$0")/lib.sh"
 need_packages dpkg-dev rpm
-packages=$root/target/packages
+packages=${1:-$root/target/packages}
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-packages.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
@@ -20,7 +20,7 @@ for name in dfs-master dfs-chunkserver dfs-client dfs-gateway dfs-tools; do
   mkdir "$work/$name.rpm"
   # An empty root: what has no shell to run scriptlets with.
   # --force-debian: Debian's rpm warns who might mean this machine's packages.
-  rpm --root "$work/$name.rpm" --dbpath /rpmdb --force-debian --nodeps --noscripts -i "${rpm[0]}"
+  rpm --root "$work/$name.rpm" --dbpath /rpmdb --force-debian --ignorearch --nodeps --noscripts -i "${rpm[0]}"
   [ "$(rpm --root "$work/$name.rpm" --dbpath /rpmdb -q "$name")" = "$(basename "${rpm[0]}" .rpm)" ] || die "$name.rpm is not installed"
   listed=$(rpm -qpl "${rpm[0]}" | LC_ALL=C sort)
   rm -rf "$work/$name.rpm/rpmdb"

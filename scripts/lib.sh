@@ -4,9 +4,27 @@ set -eu
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 tools=$root/target/tools/bin
 bin=${DFS_BIN:-$root/target/release}
+debian_archive=http://deb.debian.org/debian
 
 say() { printf '\n== %s\n' "$*"; }
 die() { echo "${0##*/}: $*" >&2; exit 1; }
+
+# The oldest glibc with which released programs load: that of RHEL 8.
+glibc_floor=2.28
+released_crates=(dfs-master dfs-chunkserver dfs-fuse dfs-cli dfs-gateway dfs-csi)
+
+# machine_of ARCH: converts Debian's name of an architecture to that of uname, rpm and qemu.
+machine_of() {
+  case $1 in amd64) echo x86_64 ;; arm64) echo aarch64 ;; *) die "unsupported architecture $1: use amd64 or arm64" ;; esac
+}
+rust_target() { echo "$(machine_of "$1")-unknown-linux-gnu"; }
+
+# These print what a program of either architecture needs.
+architecture_of() {
+  case $(LC_ALL=C readelf --file-header "$1") in *X86-64*) echo amd64 ;; *AArch64*) echo arm64 ;; *) die "$1 is for neither amd64 nor arm64" ;; esac
+}
+libraries_of() { readelf --dynamic "$1" | sed -n 's/.*(NEEDED).*\[\(.*\)\]/\1/p'; }
+glibc_of() { readelf --wide --version-info "$1" | grep -oP 'GLIBC_\K[0-9.]+' | sort -V | tail -n 1; }
 
 # need_packages PACKAGE...: Debian packages that are not there yet are installed.
 need_packages() {

@@ -1,12 +1,13 @@
 # Sourced after lib.sh: machines that boot real systemd, as containers of systemd-nspawn on a private network.
 # Each has an overlay of one Debian tree, a network namespace and a cgroup of its own. They go away with the script.
 # shellcheck shell=bash
-tree=$root/target/systemd/tree
+# Set `suite` before sourcing this file for another Debian release.
+tree=$root/target/systemd/tree${suite:+-$suite}
 # Mounted at /packages on every machine.
 packages=${DFS_PACKAGES:-$root/target/packages}
 lab=dfs-lab-$$
 net=10.77.0
-declare -A leader
+declare -gA leader
 # Where the kernel has automounts.
 autofs=$([ ! -c /dev/autofs ] || echo /dev/autofs)
 
@@ -23,7 +24,7 @@ make_tree() (
   [ "$(cat "$tree.done" 2>/dev/null)" != "$inside" ] || return 0
   say "a Debian tree, by debootstrap"
   rm -rf "$tree"
-  debootstrap --variant=minbase --include="$inside" bookworm "$tree" "${DEBIAN_MIRROR:-http://deb.debian.org/debian}" >"$tree.log" || die "see $tree.log"
+  debootstrap --variant=minbase --include="$inside" "${suite:-bookworm}" "$tree" "${DEBIAN_MIRROR:-$debian_archive}" >"$tree.log" || die "see $tree.log"
   rm -f "$tree/etc/machine-id"
   # What would wait for hardware or a network manager that is not there.
   chroot "$tree" systemctl mask --quiet systemd-networkd-wait-online.service systemd-udev-trigger.service

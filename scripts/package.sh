@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Debian and RPM packages of the master, the chunk server, the client, the gateway and the tools, in target/packages.
 # Usage: scripts/package.sh [REVISION [DIR]]      (DIR: of target/packages)
-# DFS_BIN: a directory of programs to pack instead of building them.
+# DFS_BIN: a directory of programs to pack instead of building them. The packages then require the glibc that those need.
+# DFS_PAGES_BIN: for programs of another architecture, the same ones for this machine, which write the manual pages.
 # What is in a package is said once, by `package.metadata.deb` of its crate and packaging/deb; both kinds are made of the
 # same directory. The metadata has cargo-deb's form; that program takes longer to compile than all of this to run.
 . "$(dirname "$0")/lib.sh"
@@ -9,6 +10,9 @@ cd "$root"
 umask 022
 need_packages dpkg-dev binutils rpm jq
 build_optimised
+architecture=$(architecture_of "$bin/dfs")
+machine=$(machine_of "$architecture")
+[ "$machine" = "$(uname -m)" ] || need_packages "binutils-${machine/_/-}-linux-gnu"
 revision=${1:-1}
 out=$root/target/packages${2:+/$2}
 stage=$root/target/packages/stage
@@ -17,10 +21,11 @@ mkdir -p "$out" "$stage/bin" "$stage/pages"
 for program in dfs-master dfs-chunkserver dfs-fuse dfs-gateway dfs; do
   install -m 755 "$bin/$program" "$stage/bin/"
   # Names of functions stay, for backtraces; line tables are nine tenths of the file.
-  strip --strip-debug "$stage/bin/$program"
+  "$machine-linux-gnu-strip" --strip-debug "$stage/bin/$program"
   # Manual pages and completions come from the program that they are about.
-  "$stage/bin/$program" --generate-pages "$stage/pages"
+  "${DFS_PAGES_BIN:-$stage/bin}/$program" --generate-pages "$stage/pages"
 done
+[ -n "${DFS_BIN:-}" ] || scripts/check-portable.sh "$stage"/bin/*
 # Pages of dfs's subcommands have names like those of the daemons' pages.
 mkdir "$stage/pages/man-dfs"
 for page in "$stage"/pages/man/dfs-*.8; do
@@ -85,28 +90,28 @@ make_rpm() {
     scriptlet preun prerm 'if [ "$1" = 0 ]; then set -- remove; else set -- upgrade; fi'
     scriptlet postun postrm 'if [ "$1" = 0 ]; then set -- purge; else set -- upgrade; fi'
   } >"$spec"
-  # The files as they are: nothing is stripped or compressed once more, and no links by build id.
-  rpmbuild --quiet -bb --define "_topdir $stage/rpm" --define "_dbpath $stage/rpm/db" --define "_rpmdir $out" \
+  # The files as they are: nothing is stripped or compressed once more, and no links by build id. RHEL 8.0 cannot read zstd.
+  rpmbuild --quiet -bb --target "$machine-linux" --define "_topdir $stage/rpm" --define "_dbpath $stage/rpm/db" --define "_rpmdir $out" \
     --define '_rpmfilename %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' --define '__os_install_post %{nil}' \
-    --define 'debug_package %{nil}' --define '_build_id_links none' --define '_binary_payload w3.zstdio' \
+    --define 'debug_package %{nil}' --define '_build_id_links none' --define '_binary_payload w2.gzdio' \
     "$spec" >"$spec.log" 2>&1 || die "$name: $(cat "$spec.log")"
 }
 
 make_deb() {
   local depends
-  mkdir -p "$stage/shlibs/debian" "$tree/DEBIAN"
-  printf 'Source: dfs\n\nPackage: dfs\nArchitecture: any\n' >"$stage/shlibs/debian/control"
-  depends=$(cd "$stage/shlibs" && dpkg-shlibdeps -O "$tree"/usr/bin/*)
+  mkdir -p "$tree/DEBIAN"
+  depends="libc6 (>= $(glibc_of "$tree"/usr/bin/*))"
+  [[ $(libraries_of "$tree"/usr/bin/*) != *libgcc_s* ]] || depends+=", libgcc-s1"
   (cd "$tree" && find . -path ./DEBIAN -prune -o -type f -printf '%P\0' | LC_ALL=C sort -z | xargs -0 md5sum) >"$stage/md5sums"
   {
     echo "Package: $name"
     echo "Version: $version-$revision"
-    echo "Architecture: $(dpkg --print-architecture)"
+    echo "Architecture: $architecture"
     echo "Maintainer: $(of .metadata.deb.maintainer)"
     echo "Section: $(of .metadata.deb.section)"
     echo "Priority: optional"
     echo "Installed-Size: $(du -sk "$tree" | cut -f 1)"
-    of .metadata.deb.depends | sed -e "s/\\\$auto/${depends#shlibs:Depends=}/" -e 's/^/Depends: /'
+    of .metadata.deb.depends | sed -e "s/\\\$auto/$depends/" -e 's/^/Depends: /'
     of .metadata.deb.recommends | sed 's/^/Recommends: /'
     echo "Description: $(of .description)"
     of '.metadata.deb."extended-description"' | sed 's/^/ /'

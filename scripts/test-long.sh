@@ -46,8 +46,11 @@ scripts/test-compat.sh upgrade
 say "snapshot mirrors: long histories, many kills, and a cluster of 0.3.0"
 test_cargo test --profile dev --workspace --locked --quiet --test protection -- --ignored --test-threads 2 mirror::
 scripts/test-compat.sh mirror
-say "the oldest kernel"
+say "Linux 5.10 and 6.1"
 scripts/test-kernel.sh
+say "the release files on Debian 11 and on arm64"
+scripts/release.sh
+scripts/test-release.sh
 say "stress tools"
 scripts/stress.sh
 say "databases on a group of masters"

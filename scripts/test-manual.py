@@ -27,7 +27,7 @@ DELEGATED = {
     "scripts/test.sh": ".ci/run",
     "scripts/quickstart.sh": "scripts/test.sh",
     "cargo install ": "scripts/test-install.sh",
-    "scripts/package.sh": "scripts/test-systemd.sh",
+    "scripts/release.sh": "scripts/test-long.sh",
     "dpkg -i dfs-gateway_": "scripts/systemd/gateway.sh",
     "dpkg -i ": "scripts/systemd/setup.sh",
     **dict.fromkeys(["helm ", "kubectl ", "podman ", "scripts/build-image.sh", "mkdir /mnt/dfs/app"], "scripts/test-kubernetes.sh"),

@@ -183,6 +183,7 @@ rest_tests() {
   stage tests rust_tests default --filterset "not ($short)"
   beside lints idly scripts/check.sh lints
   beside simulator idly "$bin/simulate" --seed 71 --seeds 130
+  stage oldest-glibc scripts/check-portable.sh --symbols "$bin"/dfs{,-master,-chunkserver,-fuse,-gateway,-csi}
   beside reference scripts/reference.sh --check
   beside quickstart quickstart
   beside compatibility scripts/test-compat.sh

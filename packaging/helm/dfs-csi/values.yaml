@@ -1,4 +1,4 @@
-# The image from scripts/build-image.sh, with its tag.
+# The name and tag under which you have uploaded the release's image.
 image: localhost/dfs-csi:latest
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -13,6 +13,12 @@ kubeletDir: /var/lib/kubelet
 # The nodes that can use volumes. The controller runs on one of them.
 nodeSelector:
   kubernetes.io/os: linux
+
+# On nodes that enforce SELinux, set system_u:object_r:container_file_t:s0. All volumes get this label. It is not tested.
+seLinuxContext: ""
+
+# Liveness and readiness probes. An image of dfs 0.4.0 needs false.
+probes: true
 
 # The mounter joins each node to the dfs cluster, and mounts the export there.
 mounter:
@@ -56,7 +62,7 @@ storageClass:
   name: dfs
   default: false
   reclaimPolicy: Delete
-  # `goal` and `trashRetention`.
+  # `goal`, `trashRetention`, `class`, `cold`, `coldAfter` and `coldClass`.
   parameters: {}
 
 # Created only if the cluster has the VolumeSnapshot API.

@@ -65,4 +65,26 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
+  {{- if .Values.seLinuxContext }}
+  {{- /* A confined container can read no host directory, and no socket of an unconfined one. */}}
+  seLinuxOptions: {type: spc_t}
+  {{- end }}
+{{- end -}}
+
+{{/*
+The probes of a container that serves /csi/csi.sock. Liveness does not depend on the dfs cluster or on the mount, because a restart
+would cure neither. It allows 2.5 minutes, so that a busy node does not lose the descriptors that keep its mount alive.
+*/}}
+{{- define "dfs.probes" -}}
+{{- if .Values.probes -}}
+readinessProbe:
+  exec: {command: [dfs-csi, probe, "--endpoint=unix:///csi/csi.sock", --ready]}
+  periodSeconds: 10
+  timeoutSeconds: 10
+livenessProbe:
+  exec: {command: [dfs-csi, probe, "--endpoint=unix:///csi/csi.sock"]}
+  periodSeconds: 30
+  timeoutSeconds: 10
+  failureThreshold: 5
+{{- end -}}
 {{- end -}}

@@ -37,6 +37,7 @@ spec:
             - --master={{ include "dfs.masters" . }}
             - --credential={{ $credential }}
           {{- include "dfs.unprivileged" . | nindent 10 }}
+          {{- include "dfs.probes" . | nindent 10 }}
           resources: {{ toJson .Values.controller.resources }}
           volumeMounts:
             - {name: socket, mountPath: /csi}

@@ -50,7 +50,20 @@ spec:
             - --credential={{ $credential }}
             - -o
             - {{ prepend .Values.mounter.options "submounts" | join "," | quote }}
+            {{- with .Values.seLinuxContext }}
+            - -o
+            - {{ printf "context=%q" . | quote }}
+            {{- end }}
+            - --pid-file=/tmp/dfs-fuse.pid
             - {{ include "dfs.mount" . }}
+          {{- if .Values.probes }}
+          # The client writes the file once it serves the mount. There is no liveness probe: the supervisor replaces a crashed
+          # client, and any access to the mount blocks while the cluster is down.
+          readinessProbe:
+            exec: {command: [sh, -c, test -s /tmp/dfs-fuse.pid]}
+            periodSeconds: 10
+            timeoutSeconds: 10
+          {{- end }}
           securityContext:
             privileged: true
           resources: {{ toJson .Values.mounter.resources }}

@@ -41,6 +41,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext:
             privileged: true
+          {{- include "dfs.probes" . | nindent 10 }}
           resources: {{ toJson .Values.node.resources }}
           volumeMounts:
             - {name: mount-parent, mountPath: {{ print "/host" (dir $mount) | quote }}, mountPropagation: HostToContainer}

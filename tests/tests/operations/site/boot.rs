@@ -38,3 +38,16 @@ fn generator_lifts_the_timeout_of_entries_that_do_not_block_the_boot() {
                     m /b fuse.dfs retry=5,x-systemd.mount-timeout=9,_netdev\n";
     assert_eq!(table, expected);
 }
+
+#[test]
+fn generator_writes_drop_ins_for_a_systemd_that_reads_only_etc_fstab() {
+    let generator = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/systemd/dfs-fstab-generator");
+    let written = Site::empty().sh(&format!(
+        "printf '%s\\n' 'm /a dfs bg' 'm /b/c dfs _netdev,nofail' 'm /d dfs nofail,x-systemd.mount-timeout=9' > fstab
+        mkdir early; export SYSTEMD_FSTAB=fstab
+        unshare --mount sh -ec 'mount --bind /bin/false /lib/systemd/system-generators/systemd-fstab-generator
+            {generator} early early early'
+        grep -r Timeout early; ls early"
+    ));
+    assert_eq!(written, "early/b-c.mount.d/50-dfs.conf:TimeoutSec=infinity\nb-c.mount.d\n");
+}
