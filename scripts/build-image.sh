@@ -12,7 +12,7 @@ umask 022
 [[ $# -le 1 && ${1:-} != -* ]] || die "usage: scripts/build-image.sh [NAME:TAG]"
 image=${1:-localhost/dfs-csi:latest}
 command -v buildah >/dev/null || need_packages buildah
-need_packages binutils
+command -v readelf >/dev/null || need_packages binutils
 native=$(dpkg --print-architecture)
 
 build_optimised

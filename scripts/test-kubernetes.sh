@@ -20,7 +20,7 @@ unpack() {
 }
 
 install_tools() {
-  need_packages buildah busybox-static containernetworking-plugins iproute2 jq libdevmapper1.02.1 openssl podman procps python3-venv runc
+  need_packages binutils buildah busybox-static containernetworking-plugins iproute2 jq libdevmapper1.02.1 openssl podman procps python3-venv runc
   if [ ! -x "$installed/kubernetes/bin/kubelet" ]; then
     command -v micromamba >/dev/null || die "micromamba was not found; it installs Kubernetes from conda-forge"
     say "installing Kubernetes"
@@ -243,7 +243,7 @@ test_kubernetes() {
   # shellcheck source=tests/kubernetes/pods.sh
   . "$tests/pods.sh"
   trap '[ $? = 0 ] || describe_cluster' EXIT
-  ln -s "$root"/{scripts,packaging,LICENSE*} .
+  ln -s "$root"/{scripts,packaging,Cargo.toml,LICENSE*} .
   # Each YAML block of the page begins with its file name.
   awk '/^```/ { file = "" } /^# [a-z-]+\.yaml$/ { file = $2 } file { print >file }' "$root/docs/guide/kubernetes.md"
   say "starting Kubernetes"
