@@ -59,7 +59,7 @@ remove_role() {
   record=$records/$1.files
   # A first installation that failed has left only its unfinished list.
   [ -e "$record" ] || record=$record.new
-  [ -e "$record" ] || die "$1 was not installed from a tarball"
+  [ -e "$record" ] || { echo "$1 is not installed from a tarball"; return; }
   maintain "$1" prerm remove
   xargs rm -f <"$record"
   rm "$record"
@@ -74,7 +74,7 @@ case ${1:-} in
 esac
 [ $# -gt 0 ] || { usage >&2; exit 2; }
 for role; do
-  case $role in master | chunkserver | client | gateway | tools) ;; *) usage >&2; exit 2 ;; esac
+  case $role in master | chunkserver | client | gateway | tools) ;; *) echo "install.sh: unknown role $role" >&2; usage >&2; exit 2 ;; esac
 done
 [ "$(id -u)" = 0 ] || die "run it as root"
 if [ $action = install_role ]; then
@@ -94,3 +94,9 @@ if [ $action = install_role ]; then
   done
 fi
 for role; do "$action" "$role"; done
+if [ $action = remove_role ]; then
+  for record in "$records"/*.files; do
+    [ ! -e "$record" ] || echo "still installed: $(basename "$record" .files)"
+  done
+  if grep -qs ' fuse\.dfs ' /proc/mounts && [ ! -e $records/client.files ]; then echo "dfs is still mounted; see 'findmnt -t fuse.dfs'"; fi
+fi

@@ -29,5 +29,8 @@ done
 mv "$top"/roles/client/{usr/sbin,sbin}
 for helper in "$top"/roles/client/sbin/*; do ln -sfn /usr/local/bin/dfs-fuse "$helper"; done
 install -m 755 "$root/packaging/tarball/install.sh" "$top/"
-install -m 644 "$root"/LICENSE* "${@:3}" "$top/"
+# The whole manual, so that its links work.
+cp -r "$root/docs" "$top/"
+chmod -R u=rwX,go=rX "$top/docs"
+install -m 644 "$root"/{README.md,CHANGELOG.md} "$root"/LICENSE* "${@:3}" "$top/"
 tar --directory "$work" --sort=name --owner=0 --group=0 --numeric-owner --create --gzip --file "$2" "$name"

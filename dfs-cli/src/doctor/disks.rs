@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dfs_daemon::kernel::Feature;
 use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::port;
 use dfs_proto::ids::ClusterId;
@@ -34,6 +35,8 @@ struct Options {
     #[serde(default)]
     disk: Vec<PathBuf>,
     listen: String,
+    #[serde(default, rename = "trust-syncfs")]
+    trust_syncfs: bool,
 }
 
 /// The part of a disk's label that is checked.
@@ -47,7 +50,7 @@ pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut F
     let user = user(etc);
     for (name, file) in files(&etc.join("dfs")) {
         let subject = file.display().to_string();
-        let Options { disk: disks, listen } = match options("dfs-chunkserver", &file) {
+        let Options { disk: disks, listen, trust_syncfs } = match options("dfs-chunkserver", &file) {
             Ok(options) => options,
             Err(error) => {
                 findings.wrong(
@@ -59,6 +62,9 @@ pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut F
             }
         };
         findings.good(&subject, format!("is valid (disks: {})", disks.len()));
+        if !trust_syncfs {
+            super::kernel::require(Feature::SyncfsErrors, &subject, findings);
+        }
         processes::port("dfs-chunkserver", &file, &listen, port::CHUNK_SERVER, findings);
         let writable = writable(etc, &name);
         let table = std::fs::read(etc.join("fstab")).unwrap_or_default();

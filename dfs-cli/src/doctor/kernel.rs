@@ -18,12 +18,22 @@ pub(super) fn check(kernel: &Kernel, findings: &mut Findings) {
             "use Linux 5.10 or later",
         );
     }
+    // Only a role that is configured here makes this an error.
     for feature in Feature::ALL.into_iter().filter(|feature| !kernel.has(*feature)) {
-        findings.advice(WHAT, format!("{kernel} {}", feature.lack()), feature.remedy());
+        let found = format!("{kernel} {}", feature.lack());
+        findings.advice(WHAT, found, &format!("for that role only, {}", feature.remedy()));
     }
     if !memory::kernel_knows_io_flushers() {
         let found = format!("{kernel} lacks PR_SET_IO_FLUSHER, so a mount beside a chunk server can stall");
         findings.advice(WHAT, found, "run them on separate machines, or use Linux 5.10 or later");
+    }
+}
+
+/// Reports an error if the daemon that `subject` configures would refuse this kernel.
+pub(super) fn require(feature: Feature, subject: &str, findings: &mut Findings) {
+    let kernel = Kernel::running();
+    if !kernel.has(feature) {
+        findings.wrong(subject, format!("cannot start on {kernel}"), feature.remedy());
     }
 }
 

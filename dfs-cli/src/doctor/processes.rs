@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
+use dfs_daemon::kernel::Feature;
 use dfs_daemon::sockets::listeners;
 use dfs_proto::conn::{Endpoint, port};
 use serde::Deserialize;
@@ -39,6 +40,7 @@ pub(super) fn master(etc: &Path, findings: &mut Findings) {
     }
     match super::disks::options::<Master>("dfs-master", &file) {
         Ok(Master { data, listen }) if data.join("cluster.json").exists() => {
+            super::kernel::require(Feature::FsyncErrors, &file.display().to_string(), findings);
             port("dfs-master", &file, &listen, port::MASTER, findings);
         }
         Ok(_) => {}

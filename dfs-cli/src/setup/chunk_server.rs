@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use dfs_daemon::fstab::{self, is_mount_point};
+use dfs_daemon::kernel::{Feature, Kernel};
 use dfs_proto::ids::ClusterId;
 use dfs_proto::security::PrincipalRole;
 
@@ -19,6 +20,7 @@ const TEMPLATE: &str =
     "# Configuration of a chunk server. Keys are the long option names in `dfs-chunkserver --help`.\n";
 /// The directory that is used if no disk is mounted.
 const FALLBACK: &str = "/srv/dfs/data";
+const TRUST_SYNCFS: &str = "trust-syncfs";
 /// The unit cannot see these.
 const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
@@ -36,6 +38,9 @@ pub(super) struct Args {
     /// A label such as rack=a; repeatable. Replicas are spread over racks
     #[arg(long = "label", value_name = "LABEL")]
     labels: Vec<String>,
+    /// Accept a kernel before Linux 5.8. This is safe only if its vendor has backported syncfs's reports of write errors
+    #[arg(long)]
+    trust_syncfs: bool,
 }
 
 pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> anyhow::Result<()> {
@@ -50,6 +55,11 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
 
     let path = PathBuf::from(format!("/etc/dfs/chunkserver-{instance}.toml"));
     let mut config = ConfigFile::open(&path, TEMPLATE)?;
+    if args.trust_syncfs {
+        config.set(TRUST_SYNCFS, true);
+    } else if !config.is_on(TRUST_SYNCFS) {
+        Kernel::running().admit(&[Feature::SyncfsErrors])?;
+    }
     let mut all: Vec<PathBuf> = config.list("disk").iter().map(PathBuf::from).collect();
     let (table, known) = (std::fs::read(fstab::PATH).unwrap_or_default(), all.len());
     let given = args.disks.iter().map(|disk| disk.canonicalize().or_else(|_| std::path::absolute(disk)));

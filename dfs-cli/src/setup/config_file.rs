@@ -109,6 +109,10 @@ impl ConfigFile {
         self.table.get(key)?.as_str()
     }
 
+    pub(super) fn is_on(&self, key: &str) -> bool {
+        self.table.get(key).and_then(Value::as_bool) == Some(true)
+    }
+
     /// Returns a list of strings, which may be written as a single one.
     pub(super) fn list(&self, key: &str) -> Vec<String> {
         let values =

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use dfs_auth::paths::MASTER_DATA;
+use dfs_daemon::kernel::{Feature, Kernel};
 use dfs_proto::conn::{Endpoint, host_name, port};
 use dfs_proto::security::{PrincipalRole, Token};
 
@@ -36,6 +37,7 @@ pub(super) fn plan<'a>(target: &'a Target, args: &'a Args, plan: &mut Plan<'a>) 
     let token = args.enrol.token(PrincipalRole::Master)?;
     args.advertise.iter().try_for_each(|address| super::check_resolves(&address.to_string()))?;
     service::require(PROGRAM, PROGRAM, plan)?;
+    Kernel::running().admit(&[Feature::FsyncErrors])?;
     let mut config = ConfigFile::open(CONFIG, TEMPLATE)?;
     let dir = MasterDir(config.get("data").unwrap_or(MASTER_DATA).into());
     let fstab = std::fs::read(dfs_daemon::fstab::PATH).unwrap_or_default();

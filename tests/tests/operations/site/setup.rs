@@ -13,6 +13,7 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         says 'would  create a secure cluster' dfs setup master --no-start --dry-run; [ -z \"$(ls lib)\" ]; [ ! -e /etc/dfs ]
         exits 1 'cannot resolve mastr1' dfs setup master --no-start --dry-run --advertise mastr1
         exits 1 'add --no-start' dfs setup master
+        exits 1 'so masters refuse' setarch --uname-2.6 dfs setup master --no-start
         exits 1 'no cluster was created' dfs --master m2 setup master --no-start
         says '| ssh root@HOST dfs setup chunkserver --token-file -' dfs setup master --no-start --replicas 1 --advertise m1
         test -e lib/dfs-master/security/bootstrap.json",
@@ -32,7 +33,11 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         exits 1 'is for the role chunkserver' setup client --token-file token
         exits 1 'is not a directory' setup chunkserver --token-file token --disk /dev/null
         exits 1 'expected HOST[:PORT]' setup chunkserver --token-file token --advertise 'a b'
+        old() { setarch --uname-2.6 dfs "$@"; }
+        exits 1 'syncfs(2)' old setup chunkserver --no-start --token-file token
+        says 'would  write' old setup chunkserver --no-start --token-file token --trust-syncfs --dry-run
         says chunkserver dfs token list; setup chunkserver --token-file - < token
+        exits 1 'chunkserver-a.toml: cannot start on Linux 2.6' old doctor
         exits 1 'unknown mount option' setup client /srv/mnt -o bogus
         exits 1 'is not empty' setup client /srv/dfs
         setup client '/srv/my files' -o noexec; setup gateway
