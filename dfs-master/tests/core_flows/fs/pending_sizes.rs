@@ -17,6 +17,8 @@ fn pending(written: Option<u128>) -> (Site, Ino, ChunkPlace) {
     let expect = Change::Expect { ino, chunk: location.chunk(), size: SIZE, digest: [1, 2] };
     assert_eq!(site.apply([create(ino, site.dir, "f", FileKind::File), expect]), None);
     assert_eq!(site.cluster.core.state().ns.getattr(ino).unwrap().size, 0);
+    // The data lies beyond the end of the file, and must not be removed as uncommitted.
+    site.cluster.servers.iter_mut().for_each(|server| server.extent = written.and(SIZE.try_into().ok()));
     written.into_iter().for_each(|digest| site.cluster.write(&location, 1, digest));
     (site, ino, location)
 }

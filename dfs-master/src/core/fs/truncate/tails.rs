@@ -30,10 +30,11 @@ fn trim_of(cx: &Context<'_>, chunk: ChunkId, generation: Generation) -> Option<(
     }
     let has_no_grant =
         !grants.is_in_use(ino) || cx.coherence.abandoned().chunks_of(ino).any(|other| other == chunk);
-    // A commit may be on its way, or queued. After a restore, a newer log may still have one.
+    // A commit may be on its way, queued, or pending on this finalization. After a restore, a newer log may still have one.
     let may_be_committed = grants.is_written(ino)
         || grants.buffering_writer(ino, SessionId(0)).is_some()
         || cx.state.dir_grants.holder(inode.parent).is_some()
+        || cx.state.dir_grants.expects(ino, chunk)
         || cx.engine.may_resize(ino)
         || chunk.generation() < generation;
     let (size, now, by) = (inode.size, cx.now.wall, TruncateBy { caller: By::default(), by_handle: true });
