@@ -528,6 +528,8 @@ impl Core {
 
     /// Handles an applied `FinalizeChunks` record.
     pub(crate) fn finalize_applied(&mut self, chunks: &[FinalizedChunk]) {
+        // All members have responded. A writer reports each finalization as a failure, and those reports must not add up.
+        chunks.iter().for_each(|it| self.replication.suspicions.remove_chunk(it.chunk));
         for done in chunks {
             let meta = self.state.chunks.get(done.chunk);
             if meta.is_some_and(|meta| !meta.open && meta.open_num == done.open_num) {

@@ -2,12 +2,14 @@
 
 use dfs_proto::chunk::Member;
 use dfs_proto::control::ReportTrouble;
-use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
-use dfs_proto::meta::{ChunkPlace, Commit, FailedPlace, MapWrite, SuspectReport, Suspicion};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, ServerNum};
+use dfs_proto::meta::{
+    ChunkPlace, CloseSession, Commit, FailedPlace, MapWrite, Release, SuspectReport, Suspicion,
+};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
-use crate::cluster::{Cluster, commit};
+use crate::cluster::{Cluster, RW, commit};
 
 fn members(location: &ChunkPlace) -> Vec<ServerNum> {
     location.members.iter().map(|member| member.server).collect()
@@ -152,4 +154,29 @@ fn recovery_times_out_a_fenced_member_but_waits_for_an_unfenced_one() {
     assert!(!cluster.meta(chunk).is_active());
     cluster.until(20_000, |cluster| cluster.meta(chunk).is_active());
     assert_eq!(cluster.members(chunk).as_slice(), [stays]);
+}
+
+#[test]
+fn refusals_after_successive_finalizations_exclude_nobody() {
+    let mut cluster = Cluster::with(3, 3, |config| config.close_after_ms = 1_000);
+    let client = cluster.client();
+    let (attr, location) = cluster.written_file(client, "f");
+    let (chunk, version, server) = (location.chunk(), ChunkVersion(1), location.members[0].server);
+    let failed = Some(FailedPlace { chunk, version, server, full: false });
+    let retry =
+        MapWrite { ino: attr.ino, index: ChunkIndex(0), failed, only: None, acked: None, since: None };
+    let release = Release { handles: vec![(attr.ino, Handle(900))], unsettled: Vec::new() };
+    cluster.commit_synced(client, &attr, &location, 100);
+    cluster.call(client.conn, &CloseSession { settled: true }).unwrap();
+    cluster.clients.pop();
+    let client = cluster.client();
+    for _ in 0..10 {
+        cluster.until(4_000, |cluster| !cluster.meta(chunk).open);
+        cluster.run(1_000);
+        cluster.open(client, attr.ino, 900, RW).unwrap();
+        cluster.call(client.conn, &retry).unwrap();
+        cluster.commit_synced(client, &attr, &location, 100);
+        cluster.call(client.conn, &release).unwrap();
+    }
+    assert_eq!((cluster.meta(chunk).version, cluster.members(chunk).len()), (version, 3));
 }
