@@ -72,6 +72,12 @@ impl Cluster {
         Cluster::start(args, None)
     }
 
+    /// Like [`Cluster::up`], for tests that depend on the share of free space.
+    #[must_use]
+    pub fn up_on_empty_disk(args: &[&str]) -> Cluster {
+        Cluster::start(args, Some(16 << 30))
+    }
+
     /// Starts a cluster. With `volume_bytes`, its servers share a new filesystem of that size.
     fn start(args: &[&str], volume_bytes: Option<u64>) -> Cluster {
         let mut cluster = Cluster::empty();

@@ -25,7 +25,7 @@ impl Cluster {
     /// Starts such a cluster on an empty filesystem, for tests of features that depend on the share of free space.
     #[must_use]
     pub fn production_on_empty_disk(args: &[&str]) -> Cluster {
-        Cluster::start(&[PRODUCTION, args].concat(), Some(16 << 30))
+        Cluster::up_on_empty_disk(&[PRODUCTION, args].concat())
     }
 
     /// Returns the admin credential of a cluster that was created secure.

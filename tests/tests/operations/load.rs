@@ -42,7 +42,7 @@ fn replicas(explained: &Value) -> usize {
 
 #[test]
 fn thresholds_are_obeyed_in_their_own_unit() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::up_on_empty_disk(&[]);
     let path = cluster.path("hot");
     File::create(&path).unwrap().write_all_at(&vec![1; 4 << 20], 0).unwrap();
     let shown = cluster.dfs(&["policy", "set", "--max-threshold", "0.5MB/s"]);
@@ -74,7 +74,7 @@ fn thresholds_are_obeyed_in_their_own_unit() {
 
 #[test]
 fn finished_chunk_of_a_growing_file_is_raised_until_it_is_written() {
-    let cluster = Cluster::up(&["--servers", "5"]);
+    let cluster = Cluster::up_on_empty_disk(&["--servers", "5"]);
     _ = cluster.dfs(&["policy", "set", "--max-threshold", "100kB/s"]);
     let path = cluster.path("log");
     let writer = File::create(&path).unwrap();
@@ -92,7 +92,7 @@ fn finished_chunk_of_a_growing_file_is_raised_until_it_is_written() {
 
 #[test]
 fn demo_shows_a_raise_and_restores_the_policy_however_it_ends() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::up_on_empty_disk(&[]);
     let before =
         cluster.json(&["policy", "set", "--max-replicas", "1", "--max-threshold", "900req/s"])["set"].clone();
     let policy = || cluster.json(&["policy", "show"])["set"].clone();

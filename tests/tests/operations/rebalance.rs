@@ -59,11 +59,11 @@ fn points(replicas: &BTreeMap<String, u64>) -> u64 {
     (most - least) * 100 / DISK_MIB as u64
 }
 
-/// Repeatedly rewrites a file, syncs it and reads it back.
+/// Repeatedly overwrites a file, syncs it and reads it back. A truncation would fill the trash faster than replicas move.
 fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
         let expected = pattern(rounds.load(Ordering::Relaxed), 3 * MIB as u64 / 2);
-        let mut file = fs::File::create(path).unwrap();
+        let mut file = fs::File::options().write(true).create(true).truncate(false).open(path).unwrap();
         file.write_all(&expected).unwrap();
         file.sync_all().unwrap();
         drop(file);
