@@ -23,6 +23,7 @@ declare -A tests=(
   [SyncErrorForgotten]="dfs-chunkserver --test store failed_sync_fails_the_replica_permanently"
   [SuspectForgotten]="dfs-chunkserver --test store failed_sync_is_remembered_until_a_reboot"
   [BegunOnTrash]="dfs-chunkserver --lib backfill_starts_only_after_the_old_replica_is_deleted"
+  [MovedUnheld]="dfs-chunkserver --lib write_at_any_step_of_a_move_is_kept"
   [CacheUnsettled]="dfs-master --test core_flows read_grant_follows_finalization_of_abandoned_writes"
   [GoneIsEmpty]="dfs-chunkserver --lib deleted_replica_is_not_reported_as_never_written"
   [DeleteFromInventory]="dfs-master --test core_flows unknown_replica_is_left_alone"

@@ -12,6 +12,7 @@ use dfs_proto::conn::Keyring;
 use tokio::sync::oneshot;
 
 use crate::clock;
+use crate::driver::disks::Ticket;
 use crate::driver::server::Server;
 
 /// The default address, next to the data port.
@@ -60,12 +61,15 @@ impl Daemon for Port {
 
 /// Checks that each disk's threads make progress, and that the disk reports its free space.
 async fn check_disks(server: &Server) -> Result<(), String> {
-    let pending: Vec<_> = server
-        .disks
+    let disks = server.disks();
+    if let Some(disk) = disks.iter().find(|disk| disk.is_stuck()) {
+        return Err(format!("disk {} is unresponsive", disk.path.display()));
+    }
+    let pending: Vec<_> = disks
         .iter()
         .map(|disk| {
             let (on, (sender, receiver)) = (Arc::clone(disk), oneshot::channel());
-            let queued = disk.try_submit(move || {
+            let queued = disk.try_submit(Ticket::UPKEEP, move || {
                 // The receiver is gone after the time limit.
                 let _late = sender.send(on.measure());
             });

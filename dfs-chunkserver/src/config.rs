@@ -40,7 +40,8 @@ pub struct Args {
     /// Also listen on this Unix socket, for clients and servers on the same host
     #[arg(long, value_name = "PATH")]
     pub unix: Option<PathBuf>,
-    /// Storage directory, which must exist and be empty on first use. Repeat for each disk
+    /// Storage directory, which must exist and be empty on first use. Repeat for each disk. SIGHUP adds new and replaced
+    /// disks
     #[arg(long = "disk", value_name = "DIR", required = true)]
     pub disks: Vec<PathBuf>,
     /// Label for replica placement, such as rack=r1. Can be repeated
@@ -52,14 +53,18 @@ pub struct Args {
     /// Write the bound address to this file once the server is ready
     #[arg(long, value_name = "PATH")]
     pub port_file: Option<PathBuf>,
-    /// I/O threads per disk (1 to 64)
+    /// Whether the disks are scheduled for long sequential runs or for many parallel requests. `auto` asks the kernel about
+    /// each disk; virtual disks often claim to rotate
+    #[arg(long, value_name = "TYPE", default_value = "auto")]
+    pub disk_type: DiskType,
+    /// Reads that run at once on each disk, and likewise writes and syncs (1 to 64). Flash gets at least 16
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub io_threads: usize,
     /// Maximum throughput, used to compute utilization: 125MB/s, 10Gbit, or a bare number in MB/s. The default,
     /// `auto`, estimates it from the link speed and the throughput measured under saturation
     #[arg(long, value_name = "RATE", value_parser = capacity)]
     pub capacity: Option<u64>,
-    /// Period in which idle disks verify the checksums of every replica: 36h, 2w, or a bare number of days
+    /// Period in which the disks verify the checksums of every replica: 36h, 2w, or a bare number of days
     #[arg(long = "scrub-days", visible_alias = "scrub-period", value_name = "DURATION", default_value = "14", value_parser = scrub_period_ms)]
     pub scrub_period_ms: u64,
     /// Start on a kernel before Linux 5.8. This is safe only if its vendor has backported syncfs's reports of write errors
@@ -69,6 +74,13 @@ pub struct Args {
     pub admin: AdminArgs,
     #[command(flatten)]
     pub file: FileArgs,
+}
+
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskType {
+    Auto,
+    Rotating,
+    Flash,
 }
 
 /// The validated configuration.
@@ -86,6 +98,7 @@ pub struct Config {
     pub labels: Vec<(String, String)>,
     pub name: String,
     pub port_file: Option<PathBuf>,
+    pub disk_type: DiskType,
     pub io_threads: usize,
     /// `None` if the capacity is to be estimated.
     pub capacity_bytes_per_s: Option<u64>,
@@ -155,6 +168,7 @@ impl Args {
             labels,
             name: self.name.filter(|name| !name.is_empty()).unwrap_or_else(host_name),
             port_file: self.port_file,
+            disk_type: self.disk_type,
             io_threads: self.io_threads,
             capacity_bytes_per_s: self.capacity.filter(|rate| *rate > 0),
             scrub_period_ms: self.scrub_period_ms,

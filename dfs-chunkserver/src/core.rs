@@ -19,6 +19,7 @@
 //! | `integrity` | Scrub, block repair and replica comparison |
 //! | `backfill` | Copying a chunk to a new replica |
 //! | `data` | Client I/O and primary-backup replication |
+//! | `moves` | Moving replicas between the local disks |
 //! | `faults` | Recording failures and reporting them to the master |
 //! | `damage`, `heat` | Tables of corrupt blocks and of busy chunks |
 //! | `replica` | The replica table and per-replica state |
@@ -35,6 +36,7 @@ mod build;
 mod integrity;
 mod backfill;
 mod data;
+mod moves;
 mod faults;
 mod damage;
 mod heat;
@@ -54,8 +56,9 @@ use crate::core::faults::Faults;
 use crate::core::heat::Heat;
 use crate::core::integrity::hashing::HashJob;
 use crate::core::integrity::scrub::Scrubs;
-use crate::core::io::{DiskSetup, FoundReplica, Identity};
+use crate::core::io::{DiskIx, DiskSetup, FoundReplica, Identity};
 use crate::core::membership::Membership;
+use crate::core::moves::Moves;
 use crate::core::node::Node;
 use crate::core::replica::table::Replicas;
 use crate::core::work::Work;
@@ -77,6 +80,7 @@ pub struct Core {
     hash_jobs: Jobs<HashJob>,
     data: DataPath,
     restrictions: Restrictions,
+    moves: Moves,
     faults: Faults,
     damage: Damage,
     heat: Heat,
@@ -95,12 +99,13 @@ impl Core {
         disks: Vec<DiskSetup>,
         found: impl IntoIterator<Item = FoundReplica>,
     ) -> Core {
-        Core {
+        let mut core = Core {
             membership: Membership::default(),
             builds: Builds::default(),
             hash_jobs: Jobs::default(),
             data: DataPath::default(),
             restrictions: Restrictions::default(),
+            moves: Moves::default(),
             faults: Faults::default(),
             damage: Damage::default(),
             heat: Heat::default(),
@@ -110,6 +115,15 @@ impl Core {
             scrubs: Scrubs::new(disks.into_iter().map(|disk| disk.scrub)),
             work: Work::default(),
             timers: Timers::default(),
-        }
+        };
+        core.resume_moves();
+        core
+    }
+
+    /// Puts a disk without replicas into service.
+    pub fn add_disk(&mut self, now: dfs_proto::units::Micros, setup: DiskSetup) -> DiskIx {
+        let disk = self.disks.add(&setup);
+        self.add_scrub(now, disk, setup.scrub);
+        disk
     }
 }

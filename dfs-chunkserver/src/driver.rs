@@ -15,4 +15,6 @@ pub(crate) mod mirror_host;
 pub(crate) mod heap;
 pub(crate) mod peers;
 pub(crate) mod heartbeat;
+pub(crate) mod hotplug;
+pub(crate) mod housekeeping;
 pub(crate) mod load;

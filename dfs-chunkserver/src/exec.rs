@@ -116,6 +116,17 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         DiskOp::Fits { chunk, ranges, min_free } => done(fits(store, *chunk, ranges, *min_free)),
         DiskOp::Trash { chunk, at_once: false } => done(store.trash(*chunk, context.now_s)),
         DiskOp::Trash { chunk, at_once: true } => done(store.discard(*chunk)),
+        DiskOp::Export { chunk } => or_fault(store.export(*chunk).map(|it| DiskDone::Exported(it.into()))),
+        DiskOp::Stage { replica, runs } => {
+            done(store.stage(replica, runs.iter().map(|run| (run.range.offset, &run.data[..]))))
+        }
+        DiskOp::Unstage { chunk } => {
+            store.unstage(*chunk);
+            DiskDone::Done
+        }
+        DiskOp::Import(replica) => done(store.import(replica)),
+        DiskOp::Evict { chunk, to_trash } => done(store.evict(*chunk, to_trash.then_some(context.now_s))),
+        DiskOp::Refuse => DiskDone::Failed(DiskFault::NoSpace),
         DiskOp::HighWater { generation, term, index } => {
             let (max_term, max_meta_index) = (*term, *index);
             done(store.set_mhwm(Mhwm { generation: *generation, max_term, max_meta_index }))

@@ -38,9 +38,10 @@ use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub(crate) use mirror_set::{MirrorSet, is_file, name};
 pub use mirror_set::{files, survey};
-pub(crate) use mirror_set::{is_file, name};
 pub use task::mirroring;
+pub(crate) use task::mirroring_on;
 
 use crate::store::{Mhwm, Store, StoreError};
 

@@ -97,8 +97,10 @@ fn start(config: Config, settings: Settings<Args>) -> anyhow::Result<()> {
         .thread_name(dfs_chunkserver::WORKER_NAME)
         .enable_all()
         .build()?;
-    reload::on_hangup(runtime.handle(), settings, str::to_owned);
-    let result = runtime.block_on(run(config));
+    let (reloaded, paths) = tokio::sync::watch::channel(Vec::new());
+    let take = move |args: Args| drop(reloaded.send_replace(args.disks));
+    reload::on_hangup_with(runtime.handle(), settings, str::to_owned, (&["disk"], take));
+    let result = runtime.block_on(run(config, paths));
     runtime.shutdown_background();
     result
 }

@@ -1,61 +1,53 @@
 //! Starts, runs and stops a chunk server.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Weak};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use dfs_daemon::notify::{self, Startup, Watchdog};
-use dfs_disk::real::{RealDisk, replace_file_at};
+use dfs_disk::real::replace_file_at;
 use dfs_proto::conn::{
-    Acceptor, DURABLE_WRITES, FEATURES, Hello, Listener, Masters, PeerAddr, Role, RoleSet, Welcome,
+    Acceptor, DURABLE_WRITES, FEATURES, Hello, Listener, PeerAddr, Role, RoleSet, Welcome,
 };
 use dfs_proto::control::DiskReport;
-use dfs_proto::ids::ClusterId;
+use dfs_proto::ids::DiskId;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use tokio::time::MissedTickBehavior;
 
 use crate::admin;
 use crate::clock;
 use crate::config::Config;
 use crate::core::Core;
 use crate::core::io::{DiskSetup, Identity, Input};
-use crate::driver::disks::DiskHandle;
+use crate::driver::disks::{DiskHandle, Tuning};
 use crate::driver::heap;
 use crate::driver::heartbeat::{Link, say_goodbye, since};
+use crate::driver::hotplug::Hotplug;
+use crate::driver::housekeeping;
 use crate::driver::load::{At, LoadMeter, probe};
-use crate::driver::maintenance;
 use crate::driver::mirror_host::RealHost;
 use crate::driver::peers::Peers;
 use crate::driver::requests::Public;
-use crate::driver::saved_masters;
 use crate::driver::server::{REPORTS_MAX, Server};
 use crate::driver::startup::{
     Ids, OpenedStore, Ready, StartError, disk_ix, open_disks, open_keyring, public_addr,
 };
 use crate::exec;
-use crate::log_mirror::{MirrorStatus, list, mirroring};
-use crate::store::{Mhwm, SHORT_RESERVES};
+use crate::log_mirror::mirroring_on;
+use crate::store::Mhwm;
 
 /// The time limit of a graceful stop. Init systems kill after 10 s at the earliest.
 const STOP_LIMIT: Duration = Duration::from_secs(9);
 const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
-/// Intervals at which disks are measured, and at which their trash is checked.
-const SPACE_EVERY: Duration = Duration::from_secs(2);
-const TRASH_EVERY: Duration = Duration::from_secs(60);
-/// Minimum time between the extra measurements that follow deletions and refused writes.
-const REMEASURE_PAUSE: Duration = Duration::from_millis(200);
 /// Interval at which a start that waits for the master reports progress.
 const WAITING_EVERY: Duration = Duration::from_secs(5);
-/// Trash checks that a deleted replica survives, which makes one hour (D3).
-const TRASH_CHECKS: usize = 60;
 
-/// Serves until the process is signalled to stop.
+/// Serves until the process is signalled to stop. `paths` delivers the configured disks after each reload.
 ///
 /// # Errors
 /// Fails if the server cannot start. The message names the remedy.
-pub async fn run(config: Config) -> anyhow::Result<()> {
+pub async fn run(config: Config, paths: watch::Receiver<Vec<PathBuf>>) -> anyhow::Result<()> {
     dfs_daemon::heap::configure(heap::SPARE_BYTES);
     let startup = Startup::begin("starting")?;
     let keyring = open_keyring(&config)?;
@@ -77,8 +69,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
     let host = Arc::new(RealHost::new(&server, &config, ids, &masters, hello.clone()));
     server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
-    let copy = MirrorStatus::default();
-    start_background_tasks(&server, cluster, &masters, &copy);
+    server.closed.lock().clone_from(&missing);
+    let hotplug = Hotplug::new(&server, &config, ids.os_boot, &masters)?;
+    let (copy, mirrors) = (hotplug.mirror_status.clone(), Arc::clone(&hotplug.mirrors));
+    let drains = start_background_tasks(hotplug, paths);
     let (is_ready, mut wait_ready) = watch::channel(false);
     let (conn, master) = watch::channel(None);
     tokio::spawn(probe::run(Arc::clone(&server), public_addr(&config, &addr), master.clone()));
@@ -94,10 +88,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         conn,
         cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64),
         copy,
-        missing: missing.clone(),
+        drains,
     };
-    let disks = server.disks.iter().map(|disk| RealDisk::new(&disk.path)).collect::<Result<_, _>>()?;
-    tokio::spawn(mirroring(disks, cluster, master.clone(), link.copy.clone(), host));
+    tokio::spawn(mirroring_on(mirrors, master.clone(), link.copy.clone(), host));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let welcome = Welcome::new(config.name.clone(), cluster, ids.boot);
     let acceptor = Acceptor {
@@ -141,22 +134,19 @@ pub fn needs_credential(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(StartError::BadCredential(_) | StartError::Denied { .. }))
 }
 
+/// Starts the tasks of the server and of its disks. Returns the sender of the master's orders for them.
 fn start_background_tasks(
-    server: &Arc<Server>,
-    cluster: ClusterId,
-    masters: &Masters,
-    mirror: &MirrorStatus,
-) {
-    for (at, disk) in server.disks.iter().enumerate() {
-        tokio::spawn(saved_masters::keep_current(disk.path.clone(), cluster, masters.learned()));
-        tokio::spawn(list::keep_current(disk.path.clone(), mirror.clone()));
-        tokio::spawn(maintenance::run(Arc::clone(server), Arc::clone(disk)));
-        measure(server, at);
-    }
+    mut hotplug: Hotplug,
+    paths: watch::Receiver<Vec<PathBuf>>,
+) -> watch::Sender<Vec<(DiskId, bool)>> {
+    let (server, (drains, orders)) = (Arc::clone(&hotplug.server), watch::channel(Vec::new()));
+    server.disks().iter().for_each(|disk| hotplug.attend(disk));
+    tokio::spawn(hotplug.run(paths, orders));
     server.check_disk_health();
-    tokio::spawn(Arc::clone(server).run_timers());
-    tokio::spawn(housekeeping(Arc::clone(server)));
-    tokio::spawn(watch(Arc::clone(server)));
+    tokio::spawn(Arc::clone(&server).run_timers());
+    tokio::spawn(housekeeping::remeasure(Arc::clone(&server)));
+    tokio::spawn(watch(server));
+    drains
 }
 
 /// Starts the disks' threads, and builds the core from the replicas found on the disks.
@@ -180,14 +170,10 @@ fn build_server(
             scrub: exec::scrub_mark(&store, clock::wall_s()),
         });
         lists.push(opened);
-        let disk = DiskHandle::start(store, path, ids.os_boot, config.io_threads, &runtime)
+        let disk = DiskHandle::start(store, (path, disk_ix(disks.len())), ids.os_boot, Tuning::of(config))
             .context("cannot start the disk I/O threads")?;
         disks.push(Arc::new(disk));
     }
-    let stores: Vec<_> = disks.iter().map(|disk| Arc::downgrade(&disk.store)).collect();
-    dfs_daemon::descriptors::reclaim_with(move || {
-        stores.iter().filter_map(Weak::upgrade).for_each(|store| store.close_synced_files());
-    });
     let Mhwm { generation, max_term, max_meta_index: max_index } = marks;
     let identity = Identity { boot: ids.boot, generation, max_term, max_index };
     let found =
@@ -201,7 +187,15 @@ fn build_server(
         config.capacity_bytes_per_s,
         At { now: clock::now(), cpu: clock::cpu(), worker_busy: clock::worker_busy() },
     );
-    Ok(Arc::new(Server::new(core, disks, load, reports, runtime)))
+    let server = Arc::new(Server::new(core, disks, load, reports, runtime));
+    let weak = Arc::downgrade(&server);
+    dfs_daemon::descriptors::reclaim_with(move || {
+        weak.upgrade()
+            .iter()
+            .flat_map(|server| server.disks())
+            .for_each(|disk| disk.store.close_synced_files());
+    });
+    Ok(server)
 }
 
 /// Reports startup progress forever. A missing master is a reason to wait, not to exit.
@@ -229,7 +223,7 @@ fn announce_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> a
     for DiskReport { path, failed, .. } in missing {
         log::error!(
             "serving without disk {path} ({}); its chunks will be re-replicated. Check the kernel log, fix \
-             or replace the disk, then restart this server",
+             the disk and restart this server, or replace the disk and reload it",
             failed.as_deref().unwrap_or_default()
         );
     }
@@ -237,70 +231,6 @@ fn announce_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> a
     let Some(path) = &config.port_file else { return Ok(()) };
     replace_file_at(path, format!("{addr}\n").as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
-}
-
-/// Measures free space and empties the trash, until the process exits. The trash's hour counts in this process's
-/// running time, so setting the clock forward does not shorten it.
-async fn housekeeping(server: Arc<Server>) {
-    let mut space = tokio::time::interval(SPACE_EVERY);
-    let mut trash = tokio::time::interval(TRASH_EVERY);
-    trash.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The disks' trash marks at each check, oldest first.
-    let mut history: VecDeque<Vec<u64>> = VecDeque::with_capacity(TRASH_CHECKS + 1);
-    loop {
-        tokio::select! {
-            _ = space.tick() => (0..server.disks.len()).for_each(|at| measure_on_thread(&server, at)),
-            () = server.remeasure.notified() => {
-                // Extra jobs must not pile up on a disk that hangs.
-                let responds = |at: &usize| server.disks[*at].overdue_s(clock::now()).is_none();
-                (0..server.disks.len()).filter(responds).for_each(|at| measure_on_thread(&server, at));
-                tokio::time::sleep(REMEASURE_PAUSE).await;
-            }
-            _ = trash.tick() => {
-                history.push_back(server.disks.iter().map(|disk| disk.store.trash_mark()).collect());
-                if history.len() > TRASH_CHECKS && let Some(marks) = history.pop_front() {
-                    empty_old_trash(&server, &marks);
-                }
-            }
-        }
-    }
-}
-
-fn measure_on_thread(server: &Arc<Server>, at: usize) {
-    let (Some(disk), on) = (server.disks.get(at), Arc::clone(server)) else { return };
-    // A disk with a full queue is measured next time.
-    let _queued = disk.try_submit(move || measure(&on, at));
-}
-
-/// Reports a disk's free space to the core. Trash counts as free, so a disk that is short of space empties it at once.
-fn measure(server: &Arc<Server>, at: usize) {
-    let Some(disk) = server.disks.get(at) else { return };
-    let mut space = disk.measure();
-    if space.as_ref().is_ok_and(|space| space.trash > 0 && space.free < SHORT_RESERVES * space.reserve) {
-        empty_trash(disk, u64::MAX);
-        space = disk.measure();
-    }
-    match space {
-        Ok(space) => server.input(Input::DiskSpace {
-            disk: disk_ix(at),
-            total_bytes: space.total,
-            free_bytes: space.free,
-        }),
-        Err(error) => log::warn!(disk:% = disk.path.display(); "{error}"),
-    }
-}
-
-fn empty_old_trash(server: &Server, marks: &[u64]) {
-    for (disk, &mark) in server.disks.iter().zip(marks) {
-        let on = Arc::clone(disk);
-        let _queued = disk.try_submit(move || empty_trash(&on, mark));
-    }
-}
-
-fn empty_trash(disk: &DiskHandle, mark: u64) {
-    if let Err(error) = disk.store.empty_trash(mark) {
-        log::warn!(disk:% = disk.path.display(); "cannot empty the trash: {error}; retrying later");
-    }
 }
 
 /// Releases the lease, waits for operations in flight, and syncs the disks and marks them clean.
@@ -313,11 +243,12 @@ async fn stop(server: &Arc<Server>, master: Option<dfs_proto::conn::Conn>, ids: 
     if let Some(peers) = server.peers() {
         peers.close();
     }
-    while !server.disks.iter().all(|disk| disk.is_idle()) && since(began) < STOP_LIMIT / 2 {
+    let disks = server.disks();
+    while !disks.iter().all(|disk| disk.is_idle()) && since(began) < STOP_LIMIT / 2 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let (done, mut all_done) = mpsc::channel::<()>(1);
-    let mut busy: Vec<&Arc<DiskHandle>> = server.disks.iter().collect();
+    let mut busy: Vec<&Arc<DiskHandle>> = disks.iter().collect();
     loop {
         busy.retain(|disk| !ends_clean(disk, done.clone()));
         if busy.is_empty() || since(began) >= STOP_LIMIT {

@@ -51,14 +51,16 @@ mod scrub;
 mod header_scan;
 mod sync;
 mod table;
+mod transfer;
 mod trash;
 mod syncfs;
 mod write;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use dfs_disk::Disk;
+use dfs_disk::{Disk, DiskFile};
 use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::ChunkSize;
 use parking_lot::Mutex;
@@ -71,8 +73,8 @@ pub use self::evidence::{BadPart, Evidence};
 pub use self::finalize::{Contents, ToFinalize};
 pub use self::header::{Header, HeaderChange};
 pub use self::header_scan::{DiskIdentity, Survey, survey, survey_label};
-pub(crate) use self::layout::LABEL;
 pub use self::layout::chunk_path as chunk_file;
+pub(crate) use self::layout::{DRAINING, LABEL};
 pub use self::metrics::Metrics;
 pub use self::packed::Stored;
 pub use self::pieces::Write;
@@ -84,12 +86,14 @@ pub use self::repair::{RepairData, RepairOutcome};
 pub use self::scan::{ScanOptions, Unfit};
 pub use self::scrub::Scrubbed;
 pub(crate) use self::space::{SHORT_RESERVES, reserve_of};
+pub use self::transfer::Exported;
 pub use self::trash::StoreSpace;
 
 use self::chunk::{Chunk, Lifecycle};
 pub(crate) use self::error::is_resource_exhaustion;
 use self::evidence::Ring;
 use self::fence::Fences;
+use self::file::ChunkFile;
 use self::header::Slots;
 use self::index::Index;
 use self::metrics::Counters;
@@ -150,6 +154,8 @@ pub struct Store<D: Disk> {
     pool: Arc<Pool>,
     counters: Counters,
     trash: Trash,
+    /// The partial copies under `incoming`. A leaf lock.
+    staged: Mutex<BTreeMap<ChunkId, Arc<ChunkFile<D::File>>>>,
     evidence: Mutex<Ring<D::File>>,
     /// A sync has failed, so data that the disk reports as durable may not be.
     suspect: AtomicBool,
@@ -215,6 +221,7 @@ impl<D: Disk> Store<D> {
         record::write_hb_ctr(&self.disk, next).map_err(OpenError::io("cannot write the start counter"))?;
         *hb_ctr = next;
         drop(hb_ctr);
+        transfer::clear_incoming(&self.disk);
         self.fences.lock().preallocate();
         Ok(())
     }
@@ -377,6 +384,33 @@ impl<D: Disk> Store<D> {
         if let Err(error) = record::mark_suspect(&self.disk, self.os_boot) {
             log::error!("cannot record a failed sync: {error}; reboot before restarting this server");
         }
+    }
+
+    /// Returns whether the disk has the mark of a drain.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.disk.exists(DRAINING).unwrap_or(false)
+    }
+
+    /// Sets or removes the mark of a drain, durably.
+    ///
+    /// # Errors
+    /// If the disk's root directory cannot be written.
+    pub fn mark_draining(&self, is_draining: bool) -> std::io::Result<()> {
+        match (self.disk.exists(DRAINING)?, is_draining) {
+            (false, true) => drop(self.disk.open(DRAINING, dfs_disk::Open::OrNew)?),
+            (true, false) => self.disk.remove(DRAINING)?,
+            _ => {}
+        }
+        self.disk.sync_dir("")
+    }
+
+    /// Reads the label past the page cache, so that the caller can time the device.
+    ///
+    /// # Errors
+    /// If the label cannot be read.
+    pub fn probe(&self) -> std::io::Result<()> {
+        self.disk.open_past_cache(LABEL)?.read_at(&mut [0; layout::BLOCK], 0).map(drop)
     }
 
     /// Returns the counters, which start at zero when the disk is opened.

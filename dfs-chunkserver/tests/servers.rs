@@ -95,6 +95,7 @@ impl Handler for StubMaster {
                     key: None,
                     mirror: dfs_proto::control::MirrorOrder::Update,
                     mirror_list: None,
+                    disks: dfs_proto::control::DiskOrders::default(),
                 };
                 reply.send(Outgoing::reply(header, &granted));
             }
@@ -131,7 +132,9 @@ impl Cluster {
             let (disk, port_file) = (disk.display().to_string(), port.display().to_string());
             let args = ["dfs-chunkserver", "--master", &at, "--listen", "127.0.0.1:0", "--disk", &disk];
             let args = Args::try_parse_from(args.into_iter().chain(["--port-file", &port_file])).unwrap();
-            tokio::spawn(async move { run(args.check().unwrap()).await.unwrap() });
+            tokio::spawn(async move {
+                run(args.check().unwrap(), tokio::sync::watch::channel(Vec::new()).1).await.unwrap()
+            });
             let addr = loop {
                 if let Ok(text) = std::fs::read_to_string(&port) {
                     break text.trim().parse::<PeerAddr>().unwrap();

@@ -1,14 +1,16 @@
 //! `dfs server`: lists, drains and removes chunk servers, and puts them in maintenance.
 
+mod disk;
 mod drain;
 mod maintenance;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use dfs_proto::admin::{RemoveServer, ServerList, ServerReport, ServerReports};
-use dfs_proto::control::DiskReport;
+use dfs_proto::control::{DiskReport, DiskState};
 use dfs_proto::values::{self, BadValue};
 use dfs_proto::words::printable;
 
@@ -23,11 +25,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum Command {
     /// List the chunk servers and their disks
     List,
-    /// Move all replicas off a server and place no new ones on it
+    /// Move all replicas off a server or one of its disks, and place no new ones there
     Drain {
         /// Server name or number, as shown by `dfs server list`
         server: String,
-        /// Show progress and wait until the server is empty
+        /// Drain only this disk, which the server then closes so that it can be unmounted
+        #[arg(long, value_name = "DIR")]
+        disk: Option<PathBuf>,
+        /// Show progress and wait until the server or the disk is empty
         #[arg(long)]
         wait: bool,
         /// Drain even if the other servers cannot take every replica; the rest stay on this server
@@ -62,17 +67,24 @@ pub(crate) enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Cancel a drain, so that the server accepts replicas again
+    /// Cancel a drain, so that the server or the disk accepts replicas again
     Undrain {
         /// Server name or number, as shown by `dfs server list`
         server: String,
+        /// Cancel the drain of this disk
+        #[arg(long, value_name = "DIR")]
+        disk: Option<PathBuf>,
     },
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     match command {
         Command::List => list(target),
-        Command::Drain { server, wait, force } => {
+        Command::Drain { server, disk: Some(path), wait, force } => {
+            disk::drain(target, server, path, *force, *wait)
+        }
+        Command::Undrain { server, disk: Some(path) } => disk::undrain(target, server, path),
+        Command::Drain { server, disk: None, wait, force } => {
             let server = match find(&target.call(&ServerList {}, None)?, server) {
                 Err(_) if drain::accept_unlisted(target, server) => return Ok(()),
                 found => found?,
@@ -89,7 +101,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
             }
         }
         Command::Remove { server, force } => remove(target, server, *force),
-        Command::Undrain { server } => {
+        Command::Undrain { server, disk: None } => {
             let server = find(&target.call(&ServerList {}, None)?, server)?;
             drain::end(target, &server)
         }
@@ -245,13 +257,17 @@ fn disk_table(disks: &[(&str, &DiskReport)]) -> Table {
     for (server, disk) in disks {
         let health = match &disk.failed {
             Some(why) => (format!("failed: {why}"), Tone::Bad),
+            None if disk.state == Some(DiskState::Drained) => ("drained".to_owned(), Tone::Plain),
+            None if disk.stalled => ("not responding".to_owned(), Tone::Bad),
+            None if disk.slow => (format!("slow: {} ms per read", disk.latency_us / 1000), Tone::Bad),
             None if disk.errors > 0 => ("had errors".to_owned(), Tone::Bad),
             None => ("good".to_owned(), Tone::Good),
         };
+        let draining = if disk.state == Some(DiskState::Draining) { ", draining" } else { "" };
         table.row(vec![
             ((*server).to_owned(), Tone::Plain),
             (disk.path.clone(), Tone::Plain),
-            health,
+            (health.0 + draining, health.1),
             (disk.errors.to_string(), Tone::Plain),
             (disk.replicas.to_string(), Tone::Plain),
             (bytes(disk.free_bytes), Tone::Plain),

@@ -113,13 +113,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         let text = format!("{now} awaiting repair, {total} since the leader started; see `dfs events`");
         lines.push(("failed replicas", text, if now > 0 { Tone::Bad } else { Tone::Plain }));
     }
-    if report.moving > 0 {
-        lines.push((
-            "rebalancing",
-            format!("{} replicas are moving to emptier servers", report.moving),
-            Tone::Plain,
-        ));
-    }
+    lines.extend(disk_work(&report));
     for entry in &report.maintained {
         let up = if entry.up { "up" } else { "down" };
         lines.push((
@@ -217,6 +211,28 @@ const NAMED: usize = 3;
 const BEHIND_MS: u64 = 60_000;
 
 /// Describes the goals that override the cluster's.
+/// Returns the lines about repair, rebalancing and slow disks.
+fn disk_work(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
+    let mut lines = Vec::new();
+    if let Some(repair) = report.repair {
+        let time = repair
+            .left_ms
+            .map_or_else(|| "no progress yet".to_owned(), |ms| format!("about {} to go", span(ms.max(1000))));
+        lines.push(("repair", format!("{} replicas left, {time}", repair.left), Tone::Plain));
+    }
+    if report.moving > 0 {
+        lines.push((
+            "rebalancing",
+            format!("{} replicas are moving to emptier servers", report.moving),
+            Tone::Plain,
+        ));
+    }
+    if report.disks_slow > 0 {
+        lines.push(("slow disks", format!("{}; see `dfs server list`", report.disks_slow), Tone::Bad));
+    }
+    lines
+}
+
 fn own_goals(count: u64, highest: u8) -> String {
     match count {
         0 => String::new(),

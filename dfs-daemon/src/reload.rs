@@ -8,15 +8,26 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::settings::{Change, Settings};
 use crate::{logging, notify};
 
-/// The only option that takes effect without a restart.
+/// The option that takes effect without a restart in every program.
 const LOG_LEVEL: &str = "log-level";
 
 /// Handles SIGHUP until the process exits. Without a configuration file, the signal is only logged. The handler is
 /// installed when this returns. Before that, the signal would end the process.
 pub fn on_hangup<T: Parser + Send + 'static>(
     runtime: &Handle,
+    settings: Settings<T>,
+    level: impl Fn(&str) -> String + Send + 'static,
+) {
+    on_hangup_with(runtime, settings, level, (&[], drop));
+}
+
+/// Like [`on_hangup`], for a program that applies the options `keys` itself. `take` gets all options after each signal, also
+/// if they are unchanged or there is no file.
+pub fn on_hangup_with<T: Parser + Send + 'static>(
+    runtime: &Handle,
     mut settings: Settings<T>,
     level: impl Fn(&str) -> String + Send + 'static,
+    (keys, take): (&'static [&'static str], impl Fn(T) + Send + 'static),
 ) {
     let _inside = runtime.enter();
     let mut hangup = match signal(SignalKind::hangup()) {
@@ -26,26 +37,33 @@ pub fn on_hangup<T: Parser + Send + 'static>(
     runtime.spawn(async move {
         while hangup.recv().await.is_some() {
             notify::reloading();
-            reload(&mut settings, &level);
+            reload(&mut settings, &level, keys).into_iter().for_each(&take);
             notify::reloaded();
         }
     });
 }
 
-fn reload<T: Parser>(settings: &mut Settings<T>, level: impl Fn(&str) -> String) {
+/// Returns the options, unless they are invalid.
+fn reload<T: Parser>(settings: &mut Settings<T>, level: impl Fn(&str) -> String, own: &[&str]) -> Option<T> {
+    let read = settings.read_again();
+    let (args, changes) =
+        read.inspect_err(|wrong| log::error!("SIGHUP: {wrong}; keeping the current configuration")).ok()?;
     let Some(path) = settings.path().map(|path| path.display().to_string()) else {
-        return log::info!("SIGHUP: no configuration file to reload (see --config)");
-    };
-    let changes = match settings.read_again() {
-        Ok((_, changes)) => changes,
-        Err(wrong) => return log::error!("SIGHUP: {wrong}; keeping the current configuration"),
+        log::info!("SIGHUP: no configuration file to reload (see --config)");
+        return Some(args);
     };
     if changes.is_empty() {
         log::info!("SIGHUP: {path} is unchanged");
     }
     for change in changes {
-        apply(settings, &change, &path, &level);
+        if own.contains(&change.key.as_str()) {
+            log::info!("SIGHUP: {path}: applying {} = {}", change.key, change.to);
+            settings.mark_applied(&change);
+        } else {
+            apply(settings, &change, &path, &level);
+        }
     }
+    Some(args)
 }
 
 fn apply<T: Parser>(settings: &mut Settings<T>, change: &Change, path: &str, level: impl Fn(&str) -> String) {

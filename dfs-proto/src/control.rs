@@ -7,6 +7,7 @@
 mod build;
 mod compare;
 mod copy;
+mod disks;
 mod headers;
 mod look;
 mod probe;
@@ -15,6 +16,7 @@ mod scrub;
 pub use build::*;
 pub use compare::*;
 pub use copy::*;
+pub use disks::*;
 pub use headers::*;
 pub use look::*;
 pub use probe::*;
@@ -86,26 +88,6 @@ impl ServerFeatures {
     pub fn has(self, feature: ServerFeatures) -> bool {
         self.0 & feature.0 == feature.0
     }
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DiskReport {
-    pub disk: DiskId,
-    pub path: String,
-    pub total_bytes: u64,
-    pub free_bytes: u64,
-    pub replicas: u64,
-    /// A description of the failure; `None` if the disk works.
-    pub failed: Option<String>,
-    /// Failed reads, writes and syncs since the server started.
-    #[serde(default)]
-    pub errors: u64,
-    /// The disk has been unresponsive for several seconds.
-    #[serde(default)]
-    pub stalled: bool,
-    /// The `st_dev` of its filesystem. Disks with the same number under one kernel share their space.
-    #[serde(default)]
-    pub device: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -314,6 +296,8 @@ pub struct HeartbeatReply {
     /// server keeps a mirror.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror_list: Option<Vec<String>>,
+    #[serde(default, skip_serializing_if = "DiskOrders::is_empty")]
+    pub disks: DiskOrders,
 }
 
 /// Master to chunk server: pushes events as they occur. The reply has the number of the last applied event.

@@ -103,6 +103,8 @@ mod active {
         SuspectForgotten,
         /// A replica is created while its predecessor's file is being removed (I17).
         BegunOnTrash,
+        /// A replica is written while it moves to another disk (I4).
+        MovedUnheld,
         /// A chunk of only holes is dropped while other sessions may retry a write to it (I23).
         DropBesideOthers,
         /// A learner becomes a member without a backfill.

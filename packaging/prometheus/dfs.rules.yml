@@ -97,6 +97,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A disk on {{ or $labels.server $labels.instance }} has failed"
+      - alert: DfsDiskSlow
+        expr: max without (instance) (dfs_master_server_slow_disks) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk on {{ $labels.server }} is far slower than its peers"
       - alert: DfsDiskErrors
         expr: increase(dfs_chunkserver_disk_errors_total[10m]) > 0
         labels: {severity: warning}

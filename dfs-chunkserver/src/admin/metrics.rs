@@ -21,18 +21,18 @@ struct Snapshot {
 
 /// Collects the current metrics.
 pub(super) fn of(server: Arc<Server>) -> MetricsWriter {
-    let now = clock::now();
+    let (now, disks) = (clock::now(), server.disks());
     let snapshot = server.with_core(|core| Snapshot {
         has_lease: core.has_lease(now),
         scrub: core.scrub_report(now),
-        replicas: core.count_replicas(),
+        replicas: disks.iter().map(|disk| core.replicas_on(disk.ix)).collect(),
     });
     Box::new(move |page| {
         requests(page, &server)?;
         server_state(page, &server, &snapshot)?;
-        disk_times(page, &server.disks)?;
-        disk_counts(page, &server.disks)?;
-        disk_state(page, &server.disks, &snapshot)
+        disk_times(page, &disks)?;
+        disk_counts(page, &disks)?;
+        disk_state(page, &disks, &snapshot)
     })
 }
 
@@ -147,6 +147,11 @@ fn disk_state(page: &mut Page<'_>, disks: &[Arc<DiskHandle>], snapshot: &Snapsho
         "dfs_chunkserver_disk_replicas",
         "Replicas on the disk",
         disks.iter().zip(&snapshot.replicas).map(|(disk, count)| (of_disk(disk), number(*count as u64))),
+    )?;
+    page.gauges(
+        "dfs_chunkserver_disk_latency_seconds",
+        "Median latency of the disk's small reads in the last ten seconds; 0 if unknown",
+        disks.iter().map(|disk| (of_disk(disk), number(disk.latency_us()) / 1e6)),
     )?;
     page.gauges(
         "dfs_chunkserver_disk_failed_state",

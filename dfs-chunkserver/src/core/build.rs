@@ -162,7 +162,8 @@ impl Core {
                         self.disks.charge(build.disk, &piece.data);
                     }
                     build.disk_ops += 1;
-                    self.work.disk(
+                    self.work.disk_as(
+                        !build.is_urgent,
                         build.disk,
                         DiskWork::Build { job, step: Some(step) },
                         DiskOp::Combine(combine),

@@ -19,6 +19,19 @@ use crate::core::work::timers::Timer;
 impl Core {
     /// Handles one input. Appends its effects to `out`, in the order in which the driver must start them.
     pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Effect>) {
+        self.route(now, input, out);
+        let mut released = self.review_moves(now, out);
+        while !released.is_empty() {
+            for (chunk, parked) in released {
+                self.drained(chunk, out);
+                parked.into_iter().for_each(|request| self.route(now, request, out));
+            }
+            released = self.review_moves(now, out);
+        }
+        self.replicas.pack_excess();
+    }
+
+    fn route(&mut self, now: Micros, input: Input, out: &mut Vec<Effect>) {
         match input {
             Input::Write { call, meta, payload, durable } => {
                 self.client_write(now, call, meta, payload, durable, out);
@@ -54,16 +67,17 @@ impl Core {
             Input::LearnerReportReply { report, status } => {
                 self.learner_report_replied(now, &report, status, out);
             }
-            Input::DiskSpace { disk, total_bytes, free_bytes } => {
-                self.disks.record_space(disk, total_bytes, free_bytes)
+            Input::DiskSpace { disk, total_bytes, free_bytes, reclaimable_bytes } => {
+                self.disks.record_space(disk, total_bytes, free_bytes, reclaimable_bytes)
             }
+            Input::DiskSlow { disk, is_slow } => self.disks.set_slow(disk, is_slow),
+            Input::DiskDraining { disk, is_draining } => self.set_draining(now, disk, is_draining),
             Input::DiskHangs { disk } => self.disks.mark_hung(disk),
             Input::DiskReadOnly { disk } => self.disk_is_read_only(now, disk),
             Input::Suspects(chunks) => chunks.into_iter().for_each(|chunk| self.recheck(now, chunk)),
             Input::Tick => self.tick(now, out),
             Input::Stop => self.stop(now, out),
         }
-        self.replicas.pack_excess();
     }
 
     /// Returns when [`Input::Tick`] is due, or `None` if no timer is set.
@@ -86,6 +100,9 @@ impl Core {
                 Timer::HashStall { job } => self.drop_stalled_disks(now, job, out),
                 Timer::Repair { chunk } => self.repair_due(now, chunk, out),
                 Timer::Recheck { disk } => self.next_recheck(now, disk, out),
+                Timer::Moves => self.plan_moves(now),
+                // Every step ends with a review of the moves.
+                Timer::MoveDeadline => {}
                 Timer::Stranded => self.report_stranded(now, out),
             }
         }

@@ -6,6 +6,8 @@
 
 mod combine;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use dfs_proto::chunk::{AskMend, ForwardMeta, ForwardSyncChunk, Member, Range, SyncChunk, WriteMeta};
 use dfs_proto::contents::{BlockData, BlockHash, BlockSet, ContentHash};
@@ -24,6 +26,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 pub use self::combine::{Combine, Output, Piece, WantedPiece};
+use crate::store::Exported;
 
 /// Identifies a request that awaits a reply. The driver assigns it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
@@ -37,7 +40,7 @@ pub struct DiskToken(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct PeerToken(pub u64);
 
-/// A disk of this server, as its index in the list given to `Core::new`.
+/// A disk of this server, as its index in the list given to `Core::new`. `Core::add_disk` extends that list.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct DiskIx(pub u16);
 
@@ -215,6 +218,18 @@ pub enum Input {
         disk: DiskIx,
         total_bytes: u64,
         free_bytes: u64,
+        /// Used space that the trash and compaction will free.
+        reclaimable_bytes: u64,
+    },
+    /// Whether a disk is far slower than the server's other disks.
+    DiskSlow {
+        disk: DiskIx,
+        is_slow: bool,
+    },
+    /// An operator has started or cancelled the drain of a disk.
+    DiskDraining {
+        disk: DiskIx,
+        is_draining: bool,
     },
     /// A disk is unresponsive while another one works. Until its next measurement, it gets new replicas only if no
     /// other disk has space.
@@ -285,6 +300,8 @@ pub struct DiskTask {
     pub disk: DiskIx,
     pub token: DiskToken,
     pub op: DiskOp,
+    /// No client waits for it, so it gives way to the operations of clients.
+    pub is_background: bool,
 }
 
 /// A replica's header, as the core decides it.
@@ -378,12 +395,24 @@ pub enum DiskOp {
     /// Replaces corrupt blocks with a member's, after saving the corrupt bytes as evidence. Result: `Repaired`.
     Repair { chunk: ChunkId, offset: u32, entries: Vec<u32>, data: Bytes, insist: bool },
     /// Verifies a replica, bypassing the page cache: its header and table, or the next blocks starting at `from`.
-    /// Unless forced, it runs only while the disk is idle. Result: `Scrubbed`.
-    Scrub { chunk: ChunkId, from: Option<u32>, forced: bool },
+    /// Result: `Scrubbed`.
+    Scrub { chunk: ChunkId, from: Option<u32> },
     /// Saves the scrub progress. Result: `Done`.
     SaveScrub(ScrubMark),
     /// Moves the file, if there is one, to the trash, or unlinks it at once. Result: `Done`.
     Trash { chunk: ChunkId, at_once: bool },
+    /// Describes a replica for a move to another disk. Result: `Exported`.
+    Export { chunk: ChunkId },
+    /// Adds blocks to the partial copy of a moving replica. Result: `Done`.
+    Stage { replica: Arc<Exported>, runs: Vec<BlockRun> },
+    /// Removes the partial copy. Result: `Done`.
+    Unstage { chunk: ChunkId },
+    /// Turns the copy into a durable replica. Result: `Done`.
+    Import(Arc<Exported>),
+    /// Durably removes a replica that another disk has. Result: `Done`.
+    Evict { chunk: ChunkId, to_trash: bool },
+    /// Changes nothing, and fails with `NoSpace`.
+    Refuse,
     /// Saves the highest term and durable log index seen. Result: `Done`.
     HighWater { generation: Generation, term: Term, index: LogIndex },
 }
@@ -402,6 +431,7 @@ impl DiskOp {
             | DiskOp::Hash { chunk, .. }
             | DiskOp::ReplaceBlocks { chunk, .. }
             | DiskOp::Fits { chunk, .. }
+            | DiskOp::Export { chunk }
             | DiskOp::Clone { from: chunk, .. }
             | DiskOp::ReadRepairData { chunk, .. } => Some(*chunk),
             DiskOp::Write { .. }
@@ -423,7 +453,31 @@ impl DiskOp {
             | DiskOp::Scrub { .. }
             | DiskOp::SaveScrub(_)
             | DiskOp::Trash { .. }
+            | DiskOp::Stage { .. }
+            | DiskOp::Unstage { .. }
+            | DiskOp::Import(_)
+            | DiskOp::Evict { .. }
+            | DiskOp::Refuse
             | DiskOp::HighWater { .. } => None,
+        }
+    }
+
+    /// Returns the one replica that the operation uses, on whichever disk the replica is. Batches have none, nor have
+    /// operations on stale files, saved blocks and partial copies.
+    #[must_use]
+    pub fn replica(&self) -> Option<ChunkId> {
+        match self {
+            DiskOp::Write { chunk, .. }
+            | DiskOp::Punch { chunk, .. }
+            | DiskOp::Zero { chunk, .. }
+            | DiskOp::Reconcile { chunk, .. }
+            | DiskOp::Compare { chunk, .. }
+            | DiskOp::SaveBlocks { chunk, .. }
+            | DiskOp::ReadContents { chunk, saved: None, .. }
+            | DiskOp::Repair { chunk, .. }
+            | DiskOp::Scrub { chunk, .. } => Some(*chunk),
+            DiskOp::Sync { chunks } if chunks.len() == 1 => Some(chunks[0].0),
+            other => other.source(),
         }
     }
 }
@@ -478,6 +532,7 @@ pub enum DiskDone {
     Repaired(RepairDone),
     Scrubbed(ScrubDone),
     FilesPresent(Vec<bool>),
+    Exported(Arc<Exported>),
     Examined {
         synced: Seq,
         good: u32,

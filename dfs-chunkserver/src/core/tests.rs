@@ -15,6 +15,7 @@ mod block_repair;
 mod pipeline;
 mod look;
 mod many_replicas;
+mod moves;
 mod read_only;
 mod reads;
 mod recovery;

@@ -1,11 +1,12 @@
 //! Tracks outstanding disk operations and peer requests by token. Uses only `io`.
 //!
-//! A token is valid once, so a duplicate result is ignored.
+//! A token is valid once, so a duplicate result is ignored. While a replica moves to another disk, its operations are held
+//! here, and then go to the disk that has it.
 
 pub(super) mod jobs;
 pub(super) mod timers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Member, Range, WriteMeta};
@@ -18,9 +19,38 @@ use crate::core::work::jobs::JobId;
 #[derive(Debug, Default)]
 pub(crate) struct Work {
     next: u64,
-    disk: BTreeMap<DiskToken, (DiskWork, Option<ChunkId>)>,
+    disk: BTreeMap<DiskToken, Started>,
     peer: BTreeMap<PeerToken, PeerWork>,
+    held: BTreeMap<ChunkId, Vec<(DiskWork, DiskOp)>>,
+    frozen: BTreeSet<ChunkId>,
 }
+
+/// A disk operation in flight.
+#[derive(Debug)]
+struct Started {
+    work: DiskWork,
+    disk: DiskIx,
+    /// See [`DiskOp::source`].
+    source: Option<ChunkId>,
+    /// The chunk whose replica or stale file it uses.
+    chunk: Option<ChunkId>,
+}
+
+impl Started {
+    fn uses(&self, chunk: ChunkId) -> bool {
+        match &self.work {
+            DiskWork::Sync { chunks, .. }
+            | DiskWork::ForwardSync { chunks, .. }
+            | DiskWork::Fence { chunks, .. }
+            | DiskWork::Finalize { chunks, .. }
+            | DiskWork::CheckFiles { chunks, .. } => chunks.contains(&chunk),
+            _ => self.chunk == Some(chunk),
+        }
+    }
+}
+
+/// The replicas that can share one operation: those on a disk, or else a held one alone.
+pub(crate) type Batch = (DiskIx, Option<ChunkId>);
 
 /// The purpose of a disk operation.
 #[derive(Debug)]
@@ -175,12 +205,15 @@ pub(crate) enum DiskWork {
         disk: DiskIx,
         op: Box<DiskOp>,
     },
+    /// A step of a replica's move to another disk.
+    Move(ChunkId),
     Trash {
         job: JobId,
         chunk: ChunkId,
     },
     CheckFiles {
         job: JobId,
+        disk: DiskIx,
         chunks: Vec<ChunkId>,
     },
     Examine {
@@ -284,9 +317,67 @@ impl Work {
     }
 
     pub(crate) fn disk(&mut self, disk: DiskIx, work: DiskWork, op: DiskOp, out: &mut Vec<Effect>) {
+        self.disk_as(false, disk, work, op, out);
+    }
+
+    /// Like [`Work::disk`], and sets [`DiskTask::is_background`].
+    pub(crate) fn disk_as(
+        &mut self,
+        is_background: bool,
+        disk: DiskIx,
+        work: DiskWork,
+        op: DiskOp,
+        out: &mut Vec<Effect>,
+    ) {
+        let replica = op.replica().filter(|_| !matches!(work, DiskWork::Move(_)));
+        if let Some(held) = replica.and_then(|chunk| self.held.get_mut(&chunk)) {
+            return held.push((work, op));
+        }
+        let chunk = if let DiskOp::Trash { chunk, .. } = op { Some(chunk) } else { replica };
+        let changes_data = matches!(
+            op,
+            DiskOp::Write { .. } | DiskOp::Punch { .. } | DiskOp::Zero { .. } | DiskOp::ReplaceBlocks { .. }
+        );
+        let is_frozen = chunk.is_some_and(|chunk| self.frozen.contains(&chunk));
+        let op = if changes_data && is_frozen { DiskOp::Refuse } else { op };
         let token = DiskToken(self.number());
-        self.disk.insert(token, (work, op.source()));
-        out.push(Effect::Disk(DiskTask { disk, token, op }));
+        self.disk.insert(token, Started { work, disk, source: op.source(), chunk });
+        out.push(Effect::Disk(DiskTask { disk, token, op, is_background }));
+    }
+
+    /// Holds the replica's further operations until [`Work::release`].
+    pub(crate) fn hold(&mut self, chunk: ChunkId) {
+        self.held.entry(chunk).or_default();
+    }
+
+    /// Sets whether the operations that change the replica's data fail, as on a full disk.
+    pub(crate) fn set_frozen(&mut self, chunk: ChunkId, is_frozen: bool) {
+        _ = if is_frozen { self.frozen.insert(chunk) } else { self.frozen.remove(&chunk) };
+    }
+
+    /// Starts the held operations on `disk`.
+    pub(crate) fn release(&mut self, chunk: ChunkId, disk: DiskIx, out: &mut Vec<Effect>) {
+        for (work, op) in self.held.remove(&chunk).unwrap_or_default() {
+            self.disk(disk, work, op, out);
+        }
+    }
+
+    /// Returns whether an operation waits for [`Work::release`].
+    pub(crate) fn has_held(&self, chunk: ChunkId) -> bool {
+        self.held.get(&chunk).is_some_and(|held| !held.is_empty())
+    }
+
+    pub(crate) fn batch_of(&self, disk: DiskIx, chunk: ChunkId) -> Batch {
+        (disk, self.held.contains_key(&chunk).then_some(chunk))
+    }
+
+    /// Returns the operations in flight that use the chunk.
+    pub(crate) fn in_flight(&self, chunk: ChunkId) -> impl Iterator<Item = &DiskWork> {
+        self.disk.values().filter(move |started| started.uses(chunk)).map(|started| &started.work)
+    }
+
+    pub(crate) fn is_idle(&self, disk: DiskIx) -> bool {
+        self.disk.values().all(|started| started.disk != disk)
     }
 
     pub(crate) fn forward(
@@ -319,7 +410,7 @@ impl Work {
 
     /// Returns the operation's purpose and its [source](DiskOp::source).
     pub(crate) fn disk_done(&mut self, token: DiskToken) -> Option<(DiskWork, Option<ChunkId>)> {
-        self.disk.remove(&token)
+        self.disk.remove(&token).map(|started| (started.work, started.source))
     }
 
     pub(crate) fn peer_done(&mut self, token: PeerToken) -> Option<PeerWork> {

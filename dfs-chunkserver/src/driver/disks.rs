@@ -1,31 +1,40 @@
-//! Per-disk worker threads and bounded queues, so that a hung disk stalls nothing else.
+//! Runs operations on a disk and tracks its health. Each disk has its own [`queue`] and threads, so a hung one stalls
+//! nothing else.
 //!
 //! While a disk is fast, short operations run on the caller's thread, because a hand-over costs more than a page cache
 //! write.
 
+mod device;
+mod queue;
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use dfs_admin::{Count, Histogram};
 use dfs_disk::real::RealDisk;
+use dfs_proto::chunk::{RUN_READ_MIN, Range};
 use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
+use self::device::{Latency, Runs};
+pub(crate) use self::queue::Ticket;
+use self::queue::{Class, Queue};
 use crate::clock;
-use crate::core::io::{DiskDone, DiskFault, DiskOp};
-use crate::driver::load::{SlowReads, Waits};
+use crate::config::{Config, DiskType};
+use crate::core::io::{DiskDone, DiskFault, DiskIx, DiskOp};
+use crate::driver::load::SlowReads;
 use crate::exec::{Context, execute};
 use crate::store::{ReadBlocks, ReadMode, Store, StoreError, StoreSpace};
 
-/// Most operations queued per disk. It equals the requests that one connection may have in flight.
-const QUEUE_MAX: usize = 1024;
+/// The operations of each class that run at once on flash, which needs many in flight to reach its speed.
+const FLASH_THREADS: usize = 16;
+/// Reads up to this size are samples of the disk's latency.
+const SAMPLE_BYTES_MAX: u32 = 128 << 10;
 /// The average write latency from which no write runs inline. Two thread switches cost a twentieth of it.
 const QUICK_US: u64 = 1_000;
 /// The same limit during a sync. A write may then wait for the journal, and block a thread that also serves other
@@ -33,19 +42,18 @@ const QUICK_US: u64 = 1_000;
 const QUICK_BESIDE_US: u64 = 200;
 /// No write runs inline once a sync has taken this long.
 const LONG_SYNC_MS: u64 = 100;
-/// A disk is measured every two seconds. If that has not succeeded for this long, all its threads are waiting: it is
+/// A disk is measured every two seconds, unless its operations are stuck. If that has not succeeded for this long, it is
 /// hung, or too busy to get new replicas.
 const OVERDUE_MS: u64 = 10_000;
 /// The newest measurement has a weight of one in this many.
 const EWMA_PARTS: u64 = 8;
 
-/// Work for a disk's thread.
-type Job = Box<dyn FnOnce() + Send>;
-
 /// A disk's store, queue and health.
 pub(crate) struct DiskHandle {
     pub(crate) store: Arc<Store<RealDisk>>,
     pub(crate) path: PathBuf,
+    pub(crate) ix: DiskIx,
+    pub(crate) is_rotating: bool,
     os_boot: OsBootId,
     queue: Arc<Queue>,
     /// An operation is running inline. Only one may at a time.
@@ -66,6 +74,9 @@ pub(crate) struct DiskHandle {
     beside_us: AtomicU64,
     pub(crate) times: Times,
     slow_reads: SlowReads,
+    latency: Mutex<Latency>,
+    is_probing: AtomicBool,
+    runs: Mutex<Runs>,
     /// The result of the last measurement.
     space: Mutex<Result<StoreSpace, String>>,
     /// The time of that measurement.
@@ -94,46 +105,41 @@ pub(crate) enum Inline {
     NotNow(DiskOp),
 }
 
-struct Queue {
-    threads: usize,
-    jobs: Mutex<Jobs>,
-    wake: Condvar,
+/// The options that concern a disk's queue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tuning {
+    pub(crate) disk_type: DiskType,
+    pub(crate) io_threads: usize,
 }
 
-struct Jobs {
-    waiting: VecDeque<Job>,
-    /// Jobs that run only when no other job waits or runs.
-    idle: VecDeque<Job>,
-    running: usize,
-    /// Jobs that wait because all threads are busy.
-    backlog: Waits,
-    /// The last job has been queued. No more are accepted, and the threads exit when the queue is empty.
-    closed: bool,
+impl Tuning {
+    pub(crate) fn of(config: &Config) -> Tuning {
+        Tuning { disk_type: config.disk_type, io_threads: config.io_threads }
+    }
 }
 
 impl DiskHandle {
-    /// Starts the disk's threads, inside the runtime's context.
+    /// Starts the disk's queue. Must be called in the runtime's context.
     pub(crate) fn start(
         store: Arc<Store<RealDisk>>,
-        path: PathBuf,
+        (path, ix): (PathBuf, DiskIx),
         os_boot: OsBootId,
-        threads: usize,
-        runtime: &tokio::runtime::Handle,
+        tuning: Tuning,
     ) -> std::io::Result<DiskHandle> {
-        let queue = Arc::new(Queue::new(threads));
-        for _ in 0..threads {
-            let (queue, runtime) = (Arc::clone(&queue), runtime.clone());
-            std::thread::Builder::new().name("disk".to_owned()).spawn(move || {
-                let _entered = runtime.enter();
-                queue.work();
-            })?;
-        }
+        let device = rustix::fs::stat(&path).ok().map(|stat| stat.st_dev);
+        let is_rotating = match tuning.disk_type {
+            DiskType::Auto => device.is_some_and(device::is_rotating),
+            known => known == DiskType::Rotating,
+        };
+        let threads = tuning.io_threads.max(if is_rotating { 0 } else { FLASH_THREADS });
         Ok(DiskHandle {
-            device: rustix::fs::stat(&path).ok().map(|stat| stat.st_dev),
+            device,
             store,
             path,
+            ix,
+            is_rotating,
             os_boot,
-            queue,
+            queue: Queue::start(threads, is_rotating)?,
             inline_busy: AtomicBool::new(false),
             reported_read_only: AtomicBool::new(false),
             failures: Mutex::default(),
@@ -146,6 +152,9 @@ impl DiskHandle {
             beside_us: AtomicU64::new(QUICK_US),
             times: Times::default(),
             slow_reads: SlowReads::default(),
+            latency: Mutex::default(),
+            is_probing: AtomicBool::new(false),
+            runs: Mutex::default(),
             space: Mutex::new(Ok(StoreSpace::default())),
             measured: AtomicU64::new(clock::now().0),
             hangs_s: AtomicU64::new(0),
@@ -153,8 +162,10 @@ impl DiskHandle {
     }
 
     /// Runs the operation on this thread if it is likely to be quick. Otherwise returns it.
-    pub(crate) fn try_inline(&self, op: DiskOp) -> Inline {
-        let quick = matches!(op, DiskOp::Write { .. }) && self.is_quick();
+    pub(crate) fn try_inline(&self, op: DiskOp, is_background: bool) -> Inline {
+        let quick = matches!(op, DiskOp::Write { .. })
+            && self.is_quick()
+            && !(is_background && self.queue.is_contended());
         if !quick || self.inline_busy.swap(true, Ordering::Acquire) {
             return Inline::NotNow(op);
         }
@@ -192,10 +203,16 @@ impl DiskHandle {
     }
 
     /// Runs the operation on one of the disk's threads, and calls `then` there with the result.
-    pub(crate) fn submit(self: &Arc<Self>, op: DiskOp, then: impl FnOnce(DiskDone) + Send + 'static) {
+    pub(crate) fn submit(
+        self: &Arc<Self>,
+        op: DiskOp,
+        is_background: bool,
+        then: impl FnOnce(DiskDone) + Send + 'static,
+    ) {
         let disk = Arc::clone(self);
         let whom = trace::current();
         self.queue.push(
+            ticket_of(&op, is_background),
             Box::new(move || {
                 let _at = trace::enter(whom);
                 let held_up = disk.held_up_by(&op);
@@ -210,26 +227,18 @@ impl DiskHandle {
                 }
                 then(done);
             }),
-            Bound::Exempt,
         );
-    }
-
-    /// Runs the operation on one of the disk's threads, once no other job waits or runs.
-    pub(crate) fn submit_idle(self: &Arc<Self>, op: DiskOp, then: impl FnOnce(DiskDone) + Send + 'static) {
-        let disk = Arc::clone(self);
-        self.queue.jobs.lock().idle.push_back(Box::new(move || then(disk.run(&op))));
-        self.queue.wake.notify_one();
     }
 
     /// Runs another job on one of the disk's threads. Drops it and returns false if the queue is full or closed.
     #[must_use]
-    pub(crate) fn try_submit(&self, job: impl FnOnce() + Send + 'static) -> bool {
+    pub(crate) fn try_submit(&self, ticket: Ticket, job: impl FnOnce() + Send + 'static) -> bool {
         let whom = trace::current();
         let job = move || {
             let _at = trace::enter(whom);
             job();
         };
-        self.queue.push(Box::new(job), Bound::Enforced)
+        self.queue.push(ticket, Box::new(job))
     }
 
     fn run(&self, op: &DiskOp) -> DiskDone {
@@ -261,17 +270,55 @@ impl DiskHandle {
         }
     }
 
-    /// Reads data that is not in the page cache. Blocks on the disk.
-    pub(crate) fn read(&self, chunk: ChunkId, offset: u32, len: u32) -> Result<ReadBlocks, StoreError> {
+    /// Reads data that is not in the page cache. Blocks on the disk. Also returns whether it was a large read for which a
+    /// rotating disk had to seek.
+    pub(crate) fn read(&self, chunk: ChunkId, range: Range) -> (Result<ReadBlocks, StoreError>, bool) {
         let began = clock::now();
-        let blocks = self.store.read(chunk, offset, len, ReadMode::MayBlock);
+        let blocks = self.store.read(chunk, range.offset, range.len, ReadMode::MayBlock);
         let ended = clock::now();
-        self.times.reads.took_us(ended.0.saturating_sub(began.0));
-        self.slow_reads.record(began, ended);
+        let took_us = ended.0.saturating_sub(began.0);
+        self.times.reads.took_us(took_us);
+        let has_waited = self.slow_reads.record(began, ended);
+        if range.len <= SAMPLE_BYTES_MAX {
+            self.latency.lock().record(took_us);
+        }
         if matches!(blocks, Err(StoreError::Io { .. })) {
             self.times.errors.add(1);
         }
-        blocks
+        (blocks, has_waited && self.is_rotating && range.len >= RUN_READ_MIN)
+    }
+
+    /// Reads the rest of a stream's run, after a read for which the disk had to seek. Blocks on the disk.
+    pub(crate) fn read_ahead(&self, chunk: ChunkId, read: Range) {
+        let rest = self.runs.lock().record(chunk, read);
+        rest.into_iter().for_each(|rest| self.store.read_ahead(chunk, rest));
+    }
+
+    /// Times a small read of the device, unless the last one is still in flight.
+    pub(crate) fn probe(self: &Arc<Self>) {
+        if self.is_probing.swap(true, Ordering::Acquire) {
+            return;
+        }
+        let disk = Arc::clone(self);
+        let job = move || {
+            let began = clock::now();
+            if disk.store.probe().is_ok() {
+                disk.latency.lock().end_period(clock::now().0.saturating_sub(began.0));
+            }
+            disk.is_probing.store(false, Ordering::Release);
+        };
+        self.queue.push(Ticket { is_optional: false, ..Ticket::UPKEEP }, Box::new(job));
+    }
+
+    /// See [`dfs_proto::control::DiskReport::latency_us`].
+    pub(crate) fn latency_us(&self) -> u64 {
+        self.latency.lock().median_us()
+    }
+
+    /// Returns whether several operations have been running for seconds. A measurement would then prove nothing, because
+    /// the kernel answers it from memory.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.queue.is_stuck(clock::now())
     }
 
     /// Makes the disk read-only if several of its replicas fail in a row. Must be called periodically.
@@ -282,7 +329,10 @@ impl DiskHandle {
             log::error!("disk {}: several consecutive replicas have failed", self.path.display());
             let store = Arc::clone(&self.store);
             // Recording this on the disk may block.
-            self.queue.push(Box::new(move || store.mark_suspect()), Bound::Exempt);
+            self.queue.push(
+                Ticket { is_optional: false, ..Ticket::UPKEEP },
+                Box::new(move || store.mark_suspect()),
+            );
         }
     }
 
@@ -302,7 +352,7 @@ impl DiskHandle {
             store.sync_and_evict();
             tidying.store(false, Ordering::Release);
         };
-        self.queue.push(Box::new(job), Bound::Exempt);
+        self.queue.push(Ticket { is_optional: false, ..Ticket::UPKEEP }, Box::new(job));
     }
 
     fn wrote(&self, average: &AtomicU64, now: Micros, began: Micros) {
@@ -362,13 +412,12 @@ impl DiskHandle {
     /// Returns whether no job runs or waits.
     #[must_use]
     pub(crate) fn is_idle(&self) -> bool {
-        let jobs = self.queue.jobs.lock();
-        jobs.running == 0 && jobs.waiting.is_empty() && !self.inline_busy.load(Ordering::Relaxed)
+        self.queue.is_idle() && !self.inline_busy.load(Ordering::Relaxed)
     }
 
     /// Returns the microseconds since the previous call in which requests waited for a thread or for the device.
     pub(crate) fn take_waited(&self, now: Micros) -> u64 {
-        self.queue.jobs.lock().backlog.take(now).max(self.slow_reads.take())
+        self.queue.take_waited(now).max(self.slow_reads.take())
     }
 
     /// Runs `last` on one of the disk's threads, and allows no later operation, queued or inline. Does nothing and
@@ -423,81 +472,28 @@ fn ends_with_sync(op: &DiskOp) -> bool {
     )
 }
 
-/// Whether a job is refused when the queue is full.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Bound {
-    Enforced,
-    /// For the core's operations, whose number is bounded by the requests in flight.
-    Exempt,
-}
-
-impl Queue {
-    fn new(threads: usize) -> Queue {
-        let jobs = Jobs {
-            waiting: VecDeque::new(),
-            idle: VecDeque::new(),
-            running: 0,
-            backlog: Waits::of(1),
-            closed: false,
-        };
-        Queue { threads, jobs: Mutex::new(jobs), wake: Condvar::new() }
-    }
-
-    fn push(&self, job: Job, bound: Bound) -> bool {
-        let mut jobs = self.jobs.lock();
-        if jobs.closed || (bound == Bound::Enforced && jobs.waiting.len() >= QUEUE_MAX) {
-            return false;
+fn ticket_of(op: &DiskOp, is_background: bool) -> Ticket {
+    let class = match op {
+        _ if is_background => Class::Background,
+        DiskOp::Import(_) | DiskOp::Evict { .. } | DiskOp::HighWater { .. } | DiskOp::SaveScrub(_) => {
+            Class::Sync
         }
-        jobs.waiting.push_back(job);
-        jobs.count_backlog(self.threads);
-        drop(jobs);
-        self.wake.notify_one();
-        true
-    }
-
-    fn end_with(&self, last: Job) -> bool {
-        let mut jobs = self.jobs.lock();
-        if jobs.closed || jobs.running > 0 || !jobs.waiting.is_empty() {
-            return false;
-        }
-        jobs.waiting.push_back(last);
-        jobs.closed = true;
-        drop(jobs);
-        self.wake.notify_all();
-        true
-    }
-
-    fn work(&self) {
-        let mut jobs = self.jobs.lock();
-        loop {
-            if let Some(job) = jobs.next() {
-                jobs.running += 1;
-                jobs.count_backlog(self.threads);
-                drop(jobs);
-                job();
-                jobs = self.jobs.lock();
-                // A waiting job starts at once, so the backlog is counted after that job has left the queue.
-                jobs.running -= 1;
-            } else if jobs.closed {
-                return;
-            } else {
-                self.wake.wait(&mut jobs);
-            }
-        }
-    }
-}
-
-impl Jobs {
-    fn count_backlog(&mut self, threads: usize) {
-        let backlog = if self.running < threads { 0 } else { self.waiting.len() };
-        self.backlog.set(backlog, clock::now);
-    }
-
-    /// Dequeues a thread's next job. The thread that finishes the last running job calls this again, so no idle job is
-    /// missed.
-    fn next(&mut self) -> Option<Job> {
-        let waiting = self.waiting.pop_front();
-        if waiting.is_none() && self.running == 0 && !self.closed { self.idle.pop_front() } else { waiting }
+        DiskOp::Stage { runs, .. } if runs.is_empty() => Class::Sync,
+        op if ends_with_sync(op) => Class::Sync,
+        _ => Class::Write,
+    };
+    let written_bytes = match op {
+        DiskOp::Write { payload, .. } => payload.len(),
+        DiskOp::Stage { runs, .. } => runs.iter().map(|run| run.data.len()).sum(),
+        _ => 0,
+    };
+    let is_for_client = !is_background && matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. });
+    Ticket {
+        class,
+        is_for_client,
+        is_optional: false,
+        chunk: op.replica(),
+        written_bytes: written_bytes as u64,
     }
 }
 

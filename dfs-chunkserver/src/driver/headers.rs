@@ -19,7 +19,7 @@ use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 
 use crate::clock;
-use crate::driver::disks::DiskHandle;
+use crate::driver::disks::{DiskHandle, Ticket};
 use crate::driver::server::Server;
 use crate::headers::{last_written, listed, listed_disk};
 use crate::log_mirror;
@@ -62,9 +62,9 @@ fn on_disk<R: Request>(
         Ok((body, payload)) => reply.send(Outgoing::reply(&header, &body).with_payload(payload)),
         Err((status, why)) => reply.fail(status, &why),
     };
-    let Some(disk) = server.disks.get(usize::from(number)) else { return send(server, None) };
-    let (server, on) = (Arc::clone(server), Arc::clone(disk));
-    if !disk.try_submit(move || send(&server, Some(&on))) {
+    let Some(disk) = server.disks().get(usize::from(number)).cloned() else { return send(server, None) };
+    let (server, on) = (Arc::clone(server), Arc::clone(&disk));
+    if !disk.try_submit(Ticket::UPKEEP, move || send(&server, Some(&on))) {
         log::warn!(disk:% = disk.path.display(); "cannot list replicas: the disk's I/O queue is full");
     }
 }

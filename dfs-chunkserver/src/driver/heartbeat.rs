@@ -13,7 +13,7 @@ use dfs_proto::control::{
     COMMAND_BATCH, DiskReport, GracefulStop, Heartbeat, Inventory, LearnerReady, PACED_INVENTORY_PART,
     Register, Registered, ServerFeatures, ServerLoad,
 };
-use dfs_proto::ids::{ChunkId, ClusterId, Generation};
+use dfs_proto::ids::{ChunkId, ClusterId, DiskId, Generation};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::{mpsc, watch};
@@ -68,8 +68,8 @@ pub(crate) struct Link {
     pub(crate) conn: watch::Sender<Option<Conn>>,
     pub(crate) cores: u64,
     pub(crate) copy: MirrorStatus,
-    /// Disks that were excluded at startup.
-    pub(crate) missing: Vec<DiskReport>,
+    /// The drains that the last heartbeat's reply has ordered or cancelled.
+    pub(crate) drains: watch::Sender<Vec<(DiskId, bool)>>,
 }
 
 impl Link {
@@ -150,7 +150,7 @@ impl Link {
             server: self.ids.server,
             boot: self.ids.boot,
             os_boot: self.ids.os_boot,
-            hb_ctr: self.server.disks.iter().map(|disk| disk.store.hb_ctr()).max().unwrap_or(0),
+            hb_ctr: self.server.disks().iter().map(|disk| disk.store.hb_ctr()).max().unwrap_or(0),
             name: self.config.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             tcp: public_addr(&self.config, &self.addr),
@@ -161,7 +161,7 @@ impl Link {
             max_meta_index: index,
             max_chunk: self.server.with_core(|core| core.newest_chunk()),
             features: ServerFeatures::ALL,
-            stopped_cleanly: self.server.disks.iter().all(|disk| disk.store.was_clean()),
+            stopped_cleanly: self.server.disks().iter().all(|disk| disk.store.was_clean()),
         };
         let registered = conn.call(&register, CALL_LIMIT).await?.body;
         log::info!("registered as {} in term {}", registered.num, registered.term);
@@ -284,6 +284,7 @@ impl Link {
         match conn.call(&heartbeat, BEAT_LIMIT).await {
             Ok(mut reply) => {
                 self.copy.obey(&mut reply.body, generation);
+                self.drains.send_replace(std::mem::take(&mut reply.body.disks.drains));
                 let is_full = reply.body.events.len() >= COMMAND_BATCH;
                 self.server.input(Input::Heartbeat(reply.body));
                 // A stopping server applies no events, and would receive the same ones again.
@@ -298,16 +299,18 @@ impl Link {
 
     /// Returns the load since the previous heartbeat.
     fn load(&self, now: Micros) -> ServerLoad {
-        let worst_disk_us = self.server.disks.iter().map(|disk| disk.take_waited(now)).max().unwrap_or(0);
+        let worst_disk_us = self.server.disks().iter().map(|disk| disk.take_waited(now)).max().unwrap_or(0);
         let at = At { now, cpu: clock::cpu(), worker_busy: clock::worker_busy() };
         self.server.load.sample(at, Environment { cores: self.cores, worst_disk_us })
     }
 
     fn disk_reports(&self) -> Vec<DiskReport> {
-        let counts = self.server.with_core(|core| core.count_replicas());
-        let disks = self.server.disks.iter().zip(counts);
-        let reports = disks.map(|(disk, replicas)| disk_report(disk, replicas));
-        reports.chain(self.missing.iter().cloned()).collect()
+        // Held so that a disk that opens or closes is in exactly one of the two lists.
+        let closed = self.server.closed.lock();
+        let disks = self.server.disks();
+        let open: Vec<_> =
+            self.server.with_core(|core| disks.iter().map(|disk| disk_report(disk, core)).collect());
+        open.into_iter().chain(closed.iter().cloned()).collect()
     }
 
     async fn fetch_servers(&self, conn: &Conn) -> Result<(), CallError> {

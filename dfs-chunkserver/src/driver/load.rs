@@ -29,6 +29,8 @@ use self::sockets::Activity;
 
 /// Requests in flight at which the server counts as saturated. More would only wait for one another.
 const QUEUE_FULL: u64 = 64;
+/// The same for each disk, on a server with many.
+const QUEUE_FULL_PER_DISK: u64 = 8;
 /// Buckets of the service time histogram, one per power of two of microseconds.
 const BUCKETS: usize = 32;
 
@@ -47,6 +49,7 @@ const PERIOD_MIN_US: u64 = 200_000;
 #[derive(Debug)]
 pub(crate) struct LoadMeter {
     in_flight: AtomicU64,
+    disks: AtomicU64,
     requests: AtomicU64,
     bytes_in: AtomicU64,
     /// Bytes that sockets have accepted. Bytes still queued for a socket do not count.
@@ -118,6 +121,7 @@ impl LoadMeter {
     pub(crate) fn new(capacity_bytes_per_s: Option<u64>, at: At) -> LoadMeter {
         LoadMeter {
             in_flight: AtomicU64::new(0),
+            disks: AtomicU64::new(0),
             requests: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             sent: Arc::default(),
@@ -227,11 +231,19 @@ impl LoadMeter {
         self.link.read_delay(now, conn_id, bytes, self.capacity.load(Ordering::Relaxed))
     }
 
+    pub(crate) fn set_disks(&self, disks: usize) {
+        self.disks.store(disks as u64, Ordering::Relaxed);
+    }
+
+    fn queue_full(&self) -> u64 {
+        QUEUE_FULL.max(QUEUE_FULL_PER_DISK * self.disks.load(Ordering::Relaxed))
+    }
+
     /// Returns the load fields for a reply header.
     #[must_use]
     pub(crate) fn header(&self) -> Load {
         let queue = self.in_flight.load(Ordering::Relaxed);
-        let queued = permille(queue, QUEUE_FULL);
+        let queued = permille(queue, self.queue_full());
         Load {
             utilisation: self.utilisation.load(Ordering::Relaxed).max(queued),
             queue: u16::try_from(queue).unwrap_or(u16::MAX),
@@ -265,7 +277,7 @@ impl LoadMeter {
         let workers = permille(at.worker_busy.0.saturating_sub(last.worker_busy.0), us);
         let machine = process.max(workers).max(permille(environment.worst_disk_us, us));
         let queue = self.in_flight.load(Ordering::Relaxed);
-        let utilisation = machine.max(link.unwrap_or(0)).max(permille(queue, QUEUE_FULL));
+        let utilisation = machine.max(link.unwrap_or(0)).max(permille(queue, self.queue_full()));
         let capacity = samples.link.bytes_per_s();
         self.utilisation.store(utilisation, Ordering::Relaxed);
         self.capacity.store(capacity.unwrap_or(0), Ordering::Relaxed);

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use crate::clock;
 use crate::core::io::Input;
-use crate::driver::disks::DiskHandle;
+use crate::driver::disks::{DiskHandle, Ticket};
 use crate::driver::heap::Peak;
 use crate::driver::server::Server;
 
@@ -16,7 +16,7 @@ const IDLE_PAUSE: Duration = Duration::from_secs(1);
 /// The pause between the steps of a backlog. A stopping server needs such a gap to mark the disk clean.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Maintains the disk for as long as the process lives. One step runs at a time, so none pile up on a disk that hangs.
+/// Maintains the disk for as long as it is open. One step runs at a time, so none pile up on a disk that hangs.
 pub(crate) async fn run(server: Arc<Server>, disk: Arc<DiskHandle>) {
     let mut logged = None;
     // The start held a header for every replica.
@@ -25,7 +25,7 @@ pub(crate) async fn run(server: Arc<Server>, disk: Arc<DiskHandle>) {
         let (done, result) = oneshot::channel();
         let (server, on) = (Arc::clone(&server), Arc::clone(&disk));
         // A full or closed queue drops the job, and with it the sender.
-        let _queued = disk.try_submit(move || {
+        let _queued = disk.try_submit(Ticket::UPKEEP, move || {
             let maintained = on.store.maintain(clock::wall_s());
             let suspects = on.store.take_suspects();
             if !suspects.is_empty() {

@@ -11,7 +11,7 @@ use dfs_proto::units::Micros;
 use tokio::sync::watch;
 
 use super::server::Server;
-use super::startup::Ids;
+use super::startup::{Ids, disk_ix};
 use crate::clock;
 use crate::config::Config;
 use crate::log_mirror::{MirrorHost, raise_mark};
@@ -85,11 +85,11 @@ impl MirrorHost for RealHost {
     }
 
     fn is_idle(&self, disk_index: usize) -> bool {
-        self.server.disks.get(disk_index).is_some_and(|disk| disk.is_idle())
+        self.server.disk(disk_ix(disk_index)).is_some_and(|disk| disk.is_idle())
     }
 
     fn record_durable(&self, disk_index: usize, mirrored: Mhwm) {
-        let Some(disk) = self.server.disks.get(disk_index) else { return };
+        let Some(disk) = self.server.disk(disk_ix(disk_index)) else { return };
         if let Err(error) = raise_mark(&disk.store, self.server.with_core(|core| core.high_water()), mirrored)
         {
             log::warn!(disk:% = disk.path.display(); "{error}");

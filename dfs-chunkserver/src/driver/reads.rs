@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::chunk::{Capability, Range, ReadRequest, Stamp};
+use dfs_proto::chunk::{Capability, Range, ReadRequest, SEEKED, Stamp};
 use dfs_proto::conn::{Conn, Responder};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{Header, Load};
@@ -14,6 +14,7 @@ use dfs_proto::units::Micros;
 use crate::clock;
 use crate::core::io::{Input, Reply};
 use crate::core::{ReadEnd, ReadStart, ReadTicket, relay};
+use crate::driver::disks::Ticket;
 use crate::driver::load::ReadId;
 use crate::driver::server::Server;
 use crate::exec::{fault_of, wire_crcs};
@@ -33,6 +34,8 @@ pub(crate) struct ReadCall {
     conn_id: u64,
     /// Clients that are streaming the chunk.
     readers: u16,
+    /// See [`SEEKED`].
+    has_seeked: bool,
 }
 
 impl Server {
@@ -59,6 +62,7 @@ impl Server {
             tries: 0,
             conn_id,
             readers: 0,
+            has_seeked: false,
         });
     }
 
@@ -77,17 +81,21 @@ impl Server {
             Ok((stamp, None)) => return reply.send(Outgoing::reply_to(&header).with_words(words(stamp))),
             Ok((_, Some(on))) => on,
         };
-        let Some(disk) = self.disks.get(usize::from(on.0)) else {
-            return reply.send(Outgoing::error(&header, Status::NoChunk, ""));
+        let Some(disk) = self.disk(on) else {
+            return reply.send(Outgoing::error(&header, Status::Overloaded, ""));
         };
-        let (server, at) = (Arc::clone(self), Arc::clone(disk));
+        let (server, at) = (Arc::clone(self), Arc::clone(&disk));
         // A full queue drops the job, and dropping its responder fails the request.
-        let _ = disk.try_submit(move || {
+        let _ = disk.try_submit(Ticket::READ, move || {
             let bits = at.store.data_map(cap.chunk);
             if bits.is_err() {
                 server.input(Input::Suspects(vec![cap.chunk]));
             }
             let out = match (check(&server), bits) {
+                // The replica has moved to another disk.
+                (Ok((_, now_on)), _) if now_on != Some(on) => {
+                    Outgoing::error(&header, Status::Overloaded, "")
+                }
                 (Ok((stamp, _)), Ok(bits)) => {
                     Outgoing::reply_to(&header).with_words(words(stamp)).with_meta(Bytes::from(bits))
                 }
@@ -114,21 +122,24 @@ impl Server {
     }
 
     fn read_disk(self: &Arc<Self>, read: ReadCall, ticket: ReadTicket) {
-        let Some(disk) = self.disks.get(usize::from(ticket.disk.0)) else {
-            return self.end_read_with(read, Status::NoChunk);
+        let Some(disk) = self.disk(ticket.disk) else {
+            return self.end_read_with(read, Status::Overloaded);
         };
         let Range { offset, len } = ticket.range;
         let cached = disk.store.read(ticket.chunk, offset, len, ReadMode::CachedOnly);
         if !matches!(cached, Err(StoreError::WouldBlock)) {
             return self.finish_read(read, &ticket, cached);
         }
-        let (server, waits) = (Arc::clone(self), Arc::clone(disk));
+        let (server, waits) = (Arc::clone(self), Arc::clone(&disk));
         // A full queue drops the job, and dropping `held` refuses the request.
         let mut held = HeldRead { server: Arc::clone(self), read: Some(read) };
-        let queued = disk.try_submit(move || {
+        let queued = disk.try_submit(Ticket::READ, move || {
             if let Some(read) = held.read.take() {
-                let blocks = waits.read(ticket.chunk, offset, len);
-                server.finish_read(read, &ticket, blocks);
+                let (blocks, has_seeked) = waits.read(ticket.chunk, ticket.range);
+                server.finish_read(ReadCall { has_seeked, ..read }, &ticket, blocks);
+                if has_seeked {
+                    waits.read_ahead(ticket.chunk, ticket.range);
+                }
             }
         });
         if !queued {
@@ -179,7 +190,10 @@ impl Server {
         self.load.end(Op::Read, Micros(clock::now().0.saturating_sub(read.began.0)), true);
         let words = stamp.to_words(read.request.capability.chunk);
         let load = Load { queue: read.readers, ..self.load.header() };
-        let out = Outgoing::reply_to(&read.header).with_words(words).with_load(load);
+        let mut out = Outgoing::reply_to(&read.header).with_words(words).with_load(load);
+        if read.has_seeked {
+            out.flags = out.flags.with(SEEKED);
+        }
         read.reply.send(out.with_meta(Bytes::from(meta)).with_payload(data));
     }
 

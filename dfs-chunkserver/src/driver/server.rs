@@ -3,7 +3,7 @@
 //! The core's lock is held for one step, never across I/O or a send. Effects run in order on the thread that delivered
 //! the input, so a FORWARD is sent before the local disk is written.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,23 +12,24 @@ use std::task::{Context, Poll, Waker};
 
 use dfs_proto::chunk::{Capability, Committed};
 use dfs_proto::conn::Responder;
-use dfs_proto::control::{LearnerReady, ReportTrouble};
+use dfs_proto::control::{DiskReport, LearnerReady, ReportTrouble, is_slow, usual_latency_us};
 use dfs_proto::header::Header;
 use dfs_proto::ids::PrincipalId;
 use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc};
 
 use crate::clock;
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskOp, DiskTask, Effect, Input, PeerReply, PeerToken, Reply};
+use crate::core::io::{
+    CallToken, DiskDone, DiskFault, DiskIx, DiskTask, Effect, Input, PeerReply, PeerToken, Reply,
+};
 use crate::driver::disks::{DiskHandle, Inline};
 use crate::driver::load::LoadMeter;
 use crate::driver::peers::Peers;
 use crate::driver::reads::ReadCall;
-use crate::driver::startup::disk_ix;
 
 /// Most reports queued for the master. The core repeats unresolved ones.
 pub(crate) const REPORTS_MAX: usize = 1024;
@@ -36,7 +37,10 @@ pub(crate) const REPORTS_MAX: usize = 1024;
 /// One chunk server process.
 pub(crate) struct Server {
     state: Mutex<State>,
-    pub(crate) disks: Vec<Arc<DiskHandle>>,
+    /// The open disks. A drained one leaves, and its index is not used again.
+    disks: RwLock<BTreeMap<DiskIx, Arc<DiskHandle>>>,
+    /// The configured disks that are not open, because they are drained or have failed at startup.
+    pub(crate) closed: Mutex<Vec<DiskReport>>,
     /// Set once, before anything is served: the pool's handler is the server itself.
     peers: OnceLock<Peers>,
     pub(crate) load: LoadMeter,
@@ -85,9 +89,11 @@ impl Server {
         reports: mpsc::Sender<Report>,
         runtime: tokio::runtime::Handle,
     ) -> Server {
+        load.set_disks(disks.len());
         Server {
             state: Mutex::new(State { core, next_call: 0, calls: HashMap::new() }),
-            disks,
+            disks: RwLock::new(disks.into_iter().map(|disk| (disk.ix, disk)).collect()),
+            closed: Mutex::default(),
             peers: OnceLock::new(),
             load,
             reports,
@@ -97,6 +103,24 @@ impl Server {
             rearm: Notify::new(),
             remeasure: Notify::new(),
         }
+    }
+
+    pub(crate) fn disks(&self) -> Vec<Arc<DiskHandle>> {
+        self.disks.read().values().cloned().collect()
+    }
+
+    pub(crate) fn disk(&self, ix: DiskIx) -> Option<Arc<DiskHandle>> {
+        self.disks.read().get(&ix).cloned()
+    }
+
+    /// Adds a disk, or with `None` removes it.
+    pub(crate) fn set_disk(&self, ix: DiskIx, disk: Option<Arc<DiskHandle>>) {
+        let mut disks = self.disks.write();
+        match disk {
+            Some(disk) => disks.insert(ix, disk),
+            None => disks.remove(&ix),
+        };
+        self.load.set_disks(disks.len());
     }
 
     pub(crate) fn set_peers(&self, peers: Peers) {
@@ -165,7 +189,7 @@ impl Server {
         let mut pending = pending.into_iter();
         for effect in effects {
             match effect {
-                Effect::Disk(task) => inputs.extend(self.disk(task)),
+                Effect::Disk(task) => inputs.extend(self.run_on_disk(task)),
                 Effect::Forward { to, token, meta, payload, durable } => {
                     if !payload.is_empty() {
                         self.load.write_queued(clock::now);
@@ -224,28 +248,33 @@ impl Server {
         }
     }
 
-    /// Notifies the core of hung disks, and of disks that became read-only outside its own operations: while closing
-    /// files, or after repeated failures.
+    /// Notifies the core of hung and slow disks, and of disks that became read-only outside its own operations: while
+    /// closing files, or after repeated failures.
     pub(crate) fn check_disk_health(self: &Arc<Self>) {
-        let now = clock::now();
-        let one_works = self.disks.iter().any(|disk| disk.works(now));
-        for (at, disk) in self.disks.iter().enumerate() {
+        let (now, disks) = (clock::now(), self.disks());
+        let one_works = disks.iter().any(|disk| disk.works(now));
+        for disk in &disks {
             disk.check_failures();
             if disk.turned_read_only() {
-                self.input(Input::DiskReadOnly { disk: disk_ix(at) });
+                self.input(Input::DiskReadOnly { disk: disk.ix });
             }
             if disk.is_excluded(now, one_works) {
-                self.input(Input::DiskHangs { disk: disk_ix(at) });
+                self.input(Input::DiskHangs { disk: disk.ix });
             }
+            let peers = disks.iter().filter(|other| other.is_rotating == disk.is_rotating);
+            let usual_us = usual_latency_us(peers.map(|other| other.latency_us()));
+            self.input(Input::DiskSlow { disk: disk.ix, is_slow: is_slow(disk.latency_us(), usual_us) });
         }
     }
 
     /// Runs the operation inline if it is quick, and otherwise on the disk's threads.
-    fn disk(self: &Arc<Self>, task: DiskTask) -> Option<Input> {
-        let DiskTask { disk: at, token, op } = task;
-        let disk = self.disks.get(usize::from(at.0))?;
+    fn run_on_disk(self: &Arc<Self>, task: DiskTask) -> Option<Input> {
+        let DiskTask { disk: at, token, op, is_background } = task;
+        let Some(disk) = self.disk(at) else {
+            return Some(Input::Disk { token, done: DiskDone::Failed(DiskFault::Missing) });
+        };
         let then = {
-            let (server, handle) = (Arc::clone(self), Arc::clone(disk));
+            let (server, handle) = (Arc::clone(self), Arc::clone(&disk));
             move |done| {
                 // The core must learn this before the result of the operation that caused it.
                 if handle.turned_read_only() {
@@ -254,14 +283,10 @@ impl Server {
                 server.input(Input::Disk { token, done });
             }
         };
-        if matches!(op, DiskOp::Scrub { forced: false, .. }) {
-            disk.submit_idle(op, then);
-            return None;
-        }
-        match disk.try_inline(op) {
+        match disk.try_inline(op, is_background) {
             Inline::Done(done) => Some(Input::Disk { token, done }),
             Inline::NotNow(op) => {
-                disk.submit(op, then);
+                disk.submit(op, is_background, then);
                 None
             }
         }

@@ -16,17 +16,19 @@ use dfs_disk::real::RealDisk;
 use dfs_proto::conn::{
     CallError, Conn, ConnError, DialError, Endpoint, Hello, Keyring, LeaderDial, Masters, PeerAddr, Role,
 };
-use dfs_proto::control::{DiskReport, Register, Registered};
+use dfs_proto::control::{DiskReport, DiskState, Register, Registered};
 use dfs_proto::ids::{BootId, ClusterId, DiskId, Generation, LogIndex, OsBootId, ServerId, Term};
 use dfs_proto::status::Status;
 
 use crate::config::Config;
+use crate::core::Core;
 use crate::core::io::DiskIx;
 use crate::driver::disks::DiskHandle;
 use crate::store::{Label, OpenError, Opened, Store, is_resource_exhaustion};
 
 pub(crate) use self::credential::open_keyring;
 use self::credential::{denied, is_denial};
+pub(crate) use self::disks::open_added;
 use self::disks::{DISK_MIN, check_directories};
 
 /// The pause between attempts to reach the master.
@@ -70,6 +72,10 @@ pub(crate) enum StartError {
     ForeignServer { path: PathBuf, found: ServerId, expected: ServerId },
     #[error("disk {path} is not a dfs disk and not empty (it contains {found}): use an empty directory")]
     NotEmpty { path: PathBuf, found: String },
+    #[error(
+        "disk {0} has replicas, so it cannot join a running server: restart the server, or use an empty disk"
+    )]
+    HasReplicas(PathBuf),
     #[error("disk {path}: {source}")]
     Disk { path: PathBuf, source: OpenError },
     #[error("cannot register with the master at {master}: {reason}")]
@@ -101,6 +107,7 @@ impl StartError {
             | StartError::ForeignCluster { .. }
             | StartError::ForeignServer { .. }
             | StartError::NotEmpty { .. }
+            | StartError::HasReplicas(_)
             | StartError::Refused { .. }
             | StartError::BadCredential(_)
             | StartError::Denied { .. }
@@ -309,7 +316,7 @@ pub(crate) fn public_addr(config: &Config, bound: &PeerAddr) -> String {
 }
 
 /// Builds a disk's report from its last measurement, so that a hung disk cannot delay heartbeats.
-pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
+pub(crate) fn disk_report(disk: &DiskHandle, core: &Core) -> DiskReport {
     let space = disk.last_space();
     let failed = match &space {
         Err(error) => Some(error.clone()),
@@ -322,27 +329,27 @@ pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
         path: disk.path.display().to_string(),
         total_bytes: space.total,
         free_bytes: (space.free + space.trash).saturating_sub(space.reserve),
-        replicas: replicas as u64,
+        replicas: core.replicas_on(disk.ix) as u64,
         failed,
         errors: disk.times.errors.get(),
         stalled: disk.overdue_s(crate::clock::now()).is_some(),
         device: disk.device,
+        // It counts as drained once its files are closed.
+        state: Some(match core.disk_state(disk.ix) {
+            DiskState::InService => DiskState::InService,
+            DiskState::Draining | DiskState::Drained => DiskState::Draining,
+        }),
+        rotating: disk.is_rotating,
+        latency_us: disk.latency_us(),
+        slow: false,
+        garbage_bytes: space.garbage,
+        wants_budget: core.wants_budget(disk.ix),
     }
 }
 
 /// Builds the report of a disk that was excluded at startup, which shows as failed.
 fn missing_report(path: &Path, why: &StartError) -> DiskReport {
-    DiskReport {
-        disk: DiskId(0),
-        path: path.display().to_string(),
-        total_bytes: 0,
-        free_bytes: 0,
-        replicas: 0,
-        failed: Some(why.to_string()),
-        errors: 0,
-        stalled: false,
-        device: None,
-    }
+    DiskReport { path: path.display().to_string(), failed: Some(why.to_string()), ..DiskReport::default() }
 }
 
 /// Converts a position in the disk list to the core's index.

@@ -8,6 +8,7 @@
 //! first, so a master that repeatedly returns with the wrong log never displaces the right one. A complete mirror of
 //! another member does displace an earlier one, since it has more of the same history.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
 
@@ -54,9 +55,8 @@ pub(crate) enum Next {
 
 /// The mirrors on all of a server's disks.
 pub(crate) struct MirrorSet<D: Disk> {
-    disks: Vec<D>,
-    /// Disks that failed since the server started.
-    failed: Vec<bool>,
+    /// The disks that are open and have not failed, by index.
+    disks: BTreeMap<usize, D>,
     cluster: ClusterId,
     slots: Vec<Slot<D>>,
     /// The index of the current mirror. `None` before the first listing.
@@ -120,8 +120,8 @@ pub(crate) fn name(path: String) -> io::Result<CopyName> {
 impl<D: Disk> MirrorSet<D> {
     /// Opens the mirrors on these disks.
     pub(crate) fn open(disks: Vec<D>, cluster: ClusterId) -> MirrorSet<D> {
-        let failed = vec![false; disks.len()];
-        let mut mirrors = MirrorSet { disks, failed, cluster, slots: Vec::new(), current: None, fetch: None };
+        let disks = disks.into_iter().enumerate().collect();
+        let mut mirrors = MirrorSet { disks, cluster, slots: Vec::new(), current: None, fetch: None };
         mirrors.reopen();
         mirrors
     }
@@ -129,9 +129,7 @@ impl<D: Disk> MirrorSet<D> {
     /// Reloads the mirrors from the disks, after an error.
     pub(crate) fn reopen(&mut self) {
         (self.slots, self.current, self.fetch) = (Vec::new(), None, None);
-        for (disk_index, disk) in
-            self.disks.iter().enumerate().filter(|(disk_index, _)| !self.failed[*disk_index])
-        {
+        for (&disk_index, disk) in &self.disks {
             for dir in SLOT_NAMES.map(dir_of) {
                 match Slot::open(disk, disk_index, &dir) {
                     Ok(slot) => self.slots.extend(slot.filter(|slot| slot.about.cluster == self.cluster)),
@@ -229,7 +227,7 @@ impl<D: Disk> MirrorSet<D> {
     /// Deletes the mirrors of these generations, and the remains of an interrupted deletion.
     pub(super) fn delete(&mut self, generations: &RangeInclusive<Generation>) -> io::Result<()> {
         let mut result = Ok(());
-        for (disk, _) in self.disks.iter().zip(&self.failed).filter(|(_, has_failed)| !**has_failed) {
+        for disk in self.disks.values() {
             for dir in SLOT_NAMES.map(dir_of) {
                 let about = match read_about(disk, &dir) {
                     // It may be of a generation that stays.
@@ -254,9 +252,15 @@ impl<D: Disk> MirrorSet<D> {
         result
     }
 
-    /// Stops using a failed disk until the server restarts.
+    /// Starts using a disk that was added to the running server.
+    pub(crate) fn add_disk(&mut self, disk_index: usize, disk: D) {
+        self.disks.insert(disk_index, disk);
+        self.reopen();
+    }
+
+    /// Stops using a failed or drained disk.
     pub(crate) fn abandon_disk(&mut self, disk_index: usize) {
-        self.failed[disk_index] = true;
+        self.disks.remove(&disk_index);
         self.reopen();
     }
 
@@ -304,10 +308,8 @@ impl<D: Disk> MirrorSet<D> {
     fn begin(&mut self, listing: &LogListing, excluded: Option<usize>) -> Result<usize, MirrorError> {
         let lens = listing.snapshots.iter().map(|s| s.len).chain(listing.segments.iter().map(|s| s.len));
         let need = lens.sum();
-        let usable = (0..self.disks.len())
-            .filter(|disk_index| !self.failed[*disk_index] && Some(*disk_index) != excluded);
-        let free_space =
-            usable.filter_map(|disk_index| Some((free_space(&self.disks[disk_index])?, disk_index))).max();
+        let usable = self.disks.iter().filter(|(disk_index, _)| Some(**disk_index) != excluded);
+        let free_space = usable.filter_map(|(disk_index, disk)| Some((free_space(disk)?, *disk_index))).max();
         let (free_space, disk_index) = free_space.ok_or(MirrorError::NoDisk)?;
         if free_space < need {
             return Err(MirrorError::Full(need));
@@ -325,7 +327,7 @@ impl<D: Disk> MirrorSet<D> {
             began: listing.durable,
             whole: false,
         };
-        let slot = Slot::begin(&self.disks[disk_index], disk_index, &dir, about, source_of(listing))
+        let slot = Slot::begin(&self.disks[&disk_index], disk_index, &dir, about, source_of(listing))
             .map_err(|source| MirrorError::Io { disk_index, dir, source })?;
         self.slots.push(slot);
         self.current = Some(self.slots.len() - 1);
@@ -356,14 +358,14 @@ impl<D: Disk> MirrorSet<D> {
 
     fn remove(&self, slot: &Slot<D>) -> Result<(), MirrorError> {
         log::info!("removing the metadata log mirror in {} (generation {})", slot.dir, slot.about.generation);
-        clear(&self.disks[slot.disk_index], &slot.dir).map_err(|source| io_error(slot, source))
+        clear(&self.disks[&slot.disk_index], &slot.dir).map_err(|source| io_error(slot, source))
     }
 
     /// Returns a mirror with space for `fetch`: the one at `at`, or a new one on another disk.
     fn with_space(&mut self, at: usize, fetch: &Fetch, listing: &LogListing) -> Result<usize, MirrorError> {
         let slot = &self.slots[at];
         let need = fetch.file_len.saturating_sub(fetch.offset);
-        if free_space(&self.disks[slot.disk_index]).is_some_and(|free_space| free_space >= need) {
+        if free_space(&self.disks[&slot.disk_index]).is_some_and(|free_space| free_space >= need) {
             return Ok(at);
         }
         let (disk_index, full) = (slot.disk_index, MirrorError::Full(need));

@@ -62,7 +62,16 @@ pub fn mirroring<D: Disk, H: MirrorHost>(
     status: MirrorStatus,
     host: Arc<H>,
 ) -> impl Future<Output = ()> + Send {
-    let mirrors = Arc::new(Mutex::new(MirrorSet::open(disks, cluster)));
+    mirroring_on(Arc::new(Mutex::new(MirrorSet::open(disks, cluster))), master, status, host)
+}
+
+/// Like [`mirroring`], for a caller that adds and removes disks meanwhile.
+pub(crate) fn mirroring_on<D: Disk, H: MirrorHost>(
+    mirrors: Arc<Mutex<MirrorSet<D>>>,
+    master: watch::Receiver<Option<H::Conn>>,
+    status: MirrorStatus,
+    host: Arc<H>,
+) -> impl Future<Output = ()> + Send {
     let pass = Pass::new(host.scrub_period_ms(), host.now());
     Task { mirrors, sources: Sources::new(Arc::clone(&host)), status, host, pass }.run(master)
 }

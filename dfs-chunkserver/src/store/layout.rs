@@ -43,6 +43,10 @@ pub(super) const PACKS: &str = "packs";
 /// An empty file with preallocated space, which a full disk uses for deletions and compaction.
 pub(super) const PACK_RESERVE: &str = "packs/reserve";
 pub(super) const INDEX: &str = "index";
+/// Partial copies of replicas that are moving from another disk.
+pub(super) const INCOMING: &str = "incoming";
+/// Exists while an operator wants the disk emptied.
+pub(crate) const DRAINING: &str = "draining";
 pub(super) const TRASH: &str = "trash";
 /// Not `lost+found`, which mkfs creates for root and which other users cannot write to.
 pub(super) const STRAYS: &str = "strays";

@@ -12,6 +12,7 @@ mod seal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
 use std::ops::RangeInclusive;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
 use dfs_disk::{Disk, DiskFile, Open};
@@ -45,6 +46,8 @@ pub(super) struct Packs<D: Disk> {
     log: Mutex<Log<D::File>>,
     /// The label's format. Older servers refuse a higher one than they know.
     format: Mutex<u32>,
+    /// The dead bytes in packs that will be compacted, as of the last round.
+    pub(super) garbage: AtomicU64,
 }
 
 struct Log<F> {

@@ -299,7 +299,7 @@ impl<D: Disk> Store<D> {
 }
 
 /// Writes the blocks of `bytes` that are not holes.
-fn write_blocks<F: DiskFile>(file: &F, table: &Table, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn write_blocks<F: DiskFile>(file: &F, table: &Table, bytes: &[u8]) -> io::Result<()> {
     let mut first = 0;
     for run in table.used().chunk_by(|left, right| (*left == HOLE) == (*right == HOLE)) {
         if run[0] != HOLE {

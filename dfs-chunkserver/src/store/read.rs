@@ -107,6 +107,16 @@ impl<D: Disk> Store<D> {
         Ok(ReadBlocks { data: buffer.freeze().slice(used), crcs, ..empty })
     }
 
+    /// Brings a range into the page cache with one large read. Errors are left to the reads that follow.
+    pub fn read_ahead(&self, id: ChunkId, range: Range) {
+        let Ok(chunk) = self.find(id) else { return };
+        let Ok(state) = self.with_body(&chunk, ReadMode::MayBlock) else { return };
+        let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return };
+        // Writers need not wait, because the bytes are discarded.
+        drop(state);
+        let _ = file.read_at(&mut vec![0; index(range.len)], data_at(range.offset / BLOCK_SIZE));
+    }
+
     /// Returns a buffer and the range of `len` bytes in it to read into. A large range starts on a cache line.
     ///
     /// The allocator places large buffers 16 bytes after a page boundary. At that distance from the page cache's

@@ -184,6 +184,7 @@ pub(super) fn load<D: Disk>(
         pool: Default::default(),
         counters: Counters::default(),
         trash: Default::default(),
+        staged: Mutex::default(),
         evidence: Mutex::default(),
         suspect: AtomicBool::new(suspect),
         suspect_at_start: suspect,

@@ -44,7 +44,7 @@ pub struct ScanOptions<'a> {
 
 impl ScanOptions<'_> {
     /// Scans the directories in order on one thread.
-    pub(super) const SERIAL: ScanOptions<'static> = ScanOptions { threads: 1, step: &|| {} };
+    pub(crate) const SERIAL: ScanOptions<'static> = ScanOptions { threads: 1, step: &|| {} };
 }
 
 impl std::fmt::Debug for ScanOptions<'_> {

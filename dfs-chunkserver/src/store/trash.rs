@@ -23,6 +23,8 @@ pub struct StoreSpace {
     pub free: u64,
     /// The space that emptying the trash would free.
     pub trash: u64,
+    /// The space that the compactions which are due would free.
+    pub garbage: u64,
     /// Reserved for headers and repairs. Writes stop when `free` falls to this.
     pub reserve: u64,
 }
@@ -189,6 +191,7 @@ impl<D: Disk> Store<D> {
             total,
             free,
             trash: self.trash.bytes.load(Ordering::Relaxed),
+            garbage: self.packs.garbage.load(Ordering::Relaxed),
             reserve: reserve_of(space),
         })
     }

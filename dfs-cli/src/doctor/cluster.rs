@@ -130,7 +130,14 @@ fn evaluate(status: &ClusterReport, servers: &ServerReports, findings: &mut Find
                 format!("disk {path} failed: {why}"),
                 "replace the disk; see docs/guide/operations.md",
             ),
-            None => findings.good(&subject, "is up with no failed disks"),
+            None => match server.disks.iter().find(|disk| disk.slow) {
+                Some(disk) => findings.advice(
+                    &subject,
+                    format!("disk {} is slow: a read takes {} ms", disk.path, disk.latency_us / 1000),
+                    "check its SMART data, and replace it if this lasts; see docs/guide/operations.md",
+                ),
+                None => findings.good(&subject, "is up with no failed disks"),
+            },
         }
     }
     // Servers cannot report their replicas during a hold.

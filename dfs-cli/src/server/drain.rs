@@ -27,7 +27,7 @@ pub(super) fn begin(target: &Target, server: &ServerReport, force: bool) -> anyh
 /// 0.2.0 drain the old number after replacing a server.
 pub(super) fn accept_unlisted(target: &Target, number: &str) -> bool {
     let Ok(server) = number.strip_prefix('s').unwrap_or(number).parse().map(ServerNum) else { return false };
-    let reply = target.call(&DrainServer { server, drain: true, force: true }, None);
+    let reply = target.call(&DrainServer { server, drain: true, force: true, disk: None }, None);
     let accepted = reply.is_ok_and(|report| report.refused.is_none());
     if accepted {
         println!("{server} is drained: it is safe to remove");
@@ -44,7 +44,7 @@ pub(super) fn end(target: &Target, server: &ServerReport) -> anyhow::Result<()> 
 fn send(target: &Target, server: &ServerReport, drain: bool, force: bool) -> anyhow::Result<()> {
     let verb = if drain { "drain" } else { "undrain" };
     let report = target
-        .call(&DrainServer { server: server.addr.num, drain, force }, None)
+        .call(&DrainServer { server: server.addr.num, drain, force, disk: None }, None)
         .with_context(|| format!("cannot {verb} {}", server.name))?;
     match report.refused {
         Some(why) => bail!("cannot {verb} {}: {why}", server.name),
@@ -101,7 +101,7 @@ pub(super) fn follow(target: &Target, server: &ServerReport) -> anyhow::Result<(
 }
 
 /// Estimates the remaining time from the average rate so far.
-fn estimate(first: u64, now: u64, took: Duration) -> Option<Duration> {
+pub(super) fn estimate(first: u64, now: u64, took: Duration) -> Option<Duration> {
     let done = u32::try_from(first.checked_sub(now)?).ok().filter(|done| *done > 0)?;
     let left = u32::try_from(now).ok()?;
     (took >= ESTIMATE_AFTER).then(|| took / done * left)

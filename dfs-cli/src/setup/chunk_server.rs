@@ -11,6 +11,7 @@ use dfs_proto::security::PrincipalRole;
 
 use super::config_file::{self, ConfigFile, create_dirs};
 use super::{Plan, enrol, service};
+use crate::clock::Deadline;
 use crate::connect::Target;
 use crate::doctor::disks::{self, DEFAULT_DISK_DIR};
 use crate::output::shown;
@@ -76,12 +77,6 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
         plan_disk(disk, is_new, user, &table, plan);
     }
     membership.configure(target, &mut config);
-    if all.len() > known {
-        let texts = all
-            .iter()
-            .map(|disk| disk.to_str().with_context(|| format!("{} is not valid UTF-8", shown(disk))));
-        config.set("disk", texts.collect::<anyhow::Result<Vec<_>>>()?);
-    }
     // Containers share a kernel, and a server would take its own socket for that of a neighbour with the same path.
     let host = dfs_proto::checksum::crc32c(dfs_proto::conn::host_name().as_bytes()).0;
     config.set_default("unix", format!("/run/{PROGRAM}/{instance}/socket-{host:08x}"));
@@ -90,10 +85,49 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     if !args.labels.is_empty() {
         config.set("label", args.labels.clone());
     }
+    let needs_restart = config.is_changed();
+    if all.len() > known {
+        let texts = all
+            .iter()
+            .map(|disk| disk.to_str().with_context(|| format!("{} is not valid UTF-8", shown(disk))));
+        config.set("disk", texts.collect::<anyhow::Result<Vec<_>>>()?);
+    }
     config.check(PROGRAM)?;
-    let is_changed = config.plan(plan)? | plan_access(&instance, &all, plan)?;
-    service::plan_start(unit, (&path, is_changed), plan);
+    let is_changed = config.plan(plan)?;
+    let has_new_access = plan_access(&instance, &all, plan)?;
+    if needs_restart || has_new_access || !plan_reload(&unit, &all, known, plan) {
+        service::plan_start(unit, (&path, is_changed || has_new_access), plan);
+    }
     Ok(())
+}
+
+/// Plans a reload, if the running server can take the new and replaced disks that way. Returns whether it can.
+///
+/// It cannot take a disk with data, nor a mount outside the directory that its unit may write to from the start.
+fn plan_reload(unit: &str, all: &[PathBuf], known: usize, plan: &mut Plan<'_>) -> bool {
+    let (empty, labelled): (Vec<_>, Vec<_>) =
+        all.iter().cloned().partition(|disk| disks::label(disk).is_none());
+    // A configured directory that is no mount point is a missing disk, not a new one.
+    let new: Vec<_> =
+        empty.into_iter().filter(|disk| is_mount_point(disk) || all[known..].contains(disk)).collect();
+    let is_possible = !new.is_empty()
+        && !labelled.is_empty()
+        && new.iter().all(|disk| disk.starts_with(DEFAULT_DISK_DIR))
+        && labelled.iter().all(|disk| all[..known].contains(disk))
+        && plan.starts
+        && service::systemctl(&["is-active", unit]).is_ok();
+    if is_possible {
+        let unit = unit.to_owned();
+        plan.step(format!("reload {unit}, which adds the disks without a restart"), move || {
+            service::systemctl(&["reload", &unit])?;
+            let is_added = || Ok(new.iter().all(|disk| disks::label(disk).is_some()).then_some(()));
+            let added = Deadline::after(service::READY_WITHIN).poll(is_added)?;
+            added.with_context(|| {
+                format!("the server has not taken the disks; see `journalctl -u {unit}`, or restart it")
+            })
+        });
+    }
+    is_possible
 }
 
 /// Returns the name of the instance that this machine has, or else that of a new one.

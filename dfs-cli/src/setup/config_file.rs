@@ -109,6 +109,10 @@ impl ConfigFile {
         self.table.get(key)?.as_str()
     }
 
+    pub(super) fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
     pub(super) fn is_on(&self, key: &str) -> bool {
         self.table.get(key).and_then(Value::as_bool) == Some(true)
     }

@@ -1,5 +1,5 @@
 //! Reads an erasure-coded chunk. A range comes from its data fragment or a replica for read load, and is
-//! [reconstructed](super::reconstruct) if those fail or are unresponsive.
+//! [reconstructed](super::reconstruct) if those fail or are slow.
 //!
 //! A fragment that cannot be read never counts as zeros (E4).
 
@@ -97,9 +97,12 @@ impl<N: Net> ChunkOps<N> {
             }
         };
         let reconstruct = || Box::pin(self.reconstruct(stripe, part, until));
-        // Otherwise each read would wait for a server that hangs.
+        // Without replicas, only a reconstruction can hedge the read.
+        let (sole, others) = (fragment.filter(|_| members.len() == 1), stripe.shape.code.data);
+        // Otherwise each read would wait for a server that hangs, or lengthen the queue of a slow disk.
         if !members.is_empty()
-            && members.iter().all(|member| self.rpc.has_failed_lately(member.server))
+            && (members.iter().all(|member| self.rpc.has_failed_lately(member.server))
+                || sole.is_some_and(|fragment| self.rpc.skips(fragment)))
             && let Ok(bytes) = reconstruct().await?
         {
             return Ok(Ok(bytes));
@@ -118,16 +121,25 @@ impl<N: Net> ChunkOps<N> {
             let (from, reply) = {
                 let either = (place.chunk(), &members[..], &tried[..]);
                 let mut direct = pin!(self.rpc.call_either(either, first, part.range.len, message, deadline));
-                let when_overdue = async {
-                    self.rpc.becomes_overdue(first.server, deadline).await;
-                    reconstruct().await
+                let when_late = async {
+                    let Some(fragment) = sole else {
+                        self.rpc.becomes_overdue(first.server, deadline).await;
+                        return reconstruct().await;
+                    };
+                    let is_paid = Box::pin(self.rpc.lags(fragment, (part.range.len, others), deadline)).await;
+                    let attempt = reconstruct().await;
+                    if is_paid && matches!(attempt, Ok(Ok(_))) {
+                        self.rpc.note_outrun(fragment, others);
+                    }
+                    attempt
                 };
                 tokio::select! {
                     biased;
                     reply = &mut direct => reply,
-                    Ok(Ok(bytes)) = when_overdue => return Ok(Ok(bytes)),
+                    Ok(Ok(bytes)) = when_late => return Ok(Ok(bytes)),
                 }
             };
+            sole.into_iter().for_each(|fragment| self.rpc.note_in_time(fragment));
             admission.release(reply.is_ok().then_some(from.server));
             match self.data_of(from, request(from.server), reply, until).await? {
                 Ok(bytes) => return Ok(Ok(bytes)),

@@ -147,6 +147,7 @@ impl<N: Net> ChunkOps<N> {
                 self.relocate(inode, &place, &mut source, &mut backoff, until).await?;
                 continue;
             }
+            admission.note_position(place.chunk(), piece.range.offset);
             admission.note_crowd(|| !place.lanes.is_empty() || inode.lock().crowd.is_large());
             if uses_lanes && let Some(lane) = self.lane_of(inode, &place, piece.range) {
                 let read = self.read_lane(

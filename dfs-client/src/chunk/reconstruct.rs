@@ -26,7 +26,8 @@ impl<N: Net> ChunkOps<N> {
             (0..).zip(&stripe.fragments).filter_map(|(number, fragment)| Some((number, (*fragment)?)));
         let mut others: Vec<(u8, FragmentPlace)> =
             present.filter(|(number, _)| *number != part.number).collect();
-        others.sort_by_key(|(_, fragment)| self.rpc.has_failed_lately(fragment.member.server));
+        others
+            .sort_by_key(|(_, it)| (self.rpc.has_failed_lately(it.member.server), self.rpc.is_lagging(*it)));
         let (mut others, needed) = (others.into_iter(), usize::from(code.data));
         let (mut running, mut awaited) = (FuturesUnordered::new(), Vec::new());
         let (mut pieces, mut entries, mut worst) = (Vec::new(), None, Miss::Unavailable);
@@ -37,7 +38,7 @@ impl<N: Net> ChunkOps<N> {
             for (number, fragment) in
                 others.by_ref().take(needed.saturating_sub(pieces.len() + awaited.len()))
             {
-                awaited.push(fragment.member.server);
+                awaited.push(fragment);
                 running.push(async move {
                     let fetched = self.fetch_piece(
                         stripe.shape,
@@ -50,13 +51,13 @@ impl<N: Net> ChunkOps<N> {
             }
             let oldest = awaited.first().copied().filter(|_| others.len() > 0);
             let overdue = async {
-                self.rpc.becomes_overdue(oldest?, until.cap(self.env.config.chunk_deadline)).await;
+                self.rpc.lags(oldest?, (blocks.len, 1), until.cap(self.env.config.chunk_deadline)).await;
                 Some(())
             };
             tokio::select! {
                 biased;
                 Some((number, server, fetched)) = running.next() => {
-                    awaited.retain(|other| *other != server);
+                    awaited.retain(|other| other.member.server != server);
                     match fetched? {
                         Ok((bytes, table)) => {
                             pieces.push((number, bytes));

@@ -5,8 +5,8 @@ pub(super) mod window;
 use std::pin::pin;
 use std::time::Duration;
 
-use dfs_proto::chunk::Member;
-use dfs_proto::ids::ServerNum;
+use dfs_proto::chunk::{Member, RUN_BYTES, RUN_READ_MIN};
+use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
 use crate::net::Net;
@@ -41,11 +41,13 @@ pub(crate) struct Admission<'a, N: Net> {
     is_queued: bool,
     sent: Option<Sent>,
     patience: u32,
+    /// Identifies the aligned run that a large read belongs to.
+    run: Option<u64>,
 }
 
 impl<'a, N: Net> Admission<'a, N> {
     pub(crate) fn new(rpc: &'a Rpc<N>, bytes: u32) -> Admission<'a, N> {
-        Admission { rpc, bytes, ticket: None, is_queued: false, sent: None, patience: 1 }
+        Admission { rpc, bytes, ticket: None, is_queued: false, sent: None, patience: 1, run: None }
     }
 
     /// Returns whether the read counts against a server's window.
@@ -58,6 +60,11 @@ impl<'a, N: Net> Admission<'a, N> {
         if self.has_window() && is_crowded() {
             self.patience = CROWD_PATIENCE;
         }
+    }
+
+    /// Keeps a large read with the others of its run, so that a rotating disk seeks once for all of them.
+    pub(crate) fn note_position(&mut self, chunk: ChunkId, offset: u32) {
+        self.run = (self.bytes >= RUN_READ_MIN).then_some(chunk.0 << 8 | u64::from(offset / RUN_BYTES));
     }
 
     /// Returns the time limit of one attempt.
@@ -89,7 +96,12 @@ impl<'a, N: Net> Admission<'a, N> {
         let (ticket, since) = *self.ticket.get_or_insert_with(|| (rpc.env.number(), now));
         let mut rng = Rng::new(rpc.env.rng.lock().next());
         let directory = &mut *rpc.servers.lock();
-        let good = directory.routes.acceptable(members, tried, now);
+        // A crowd needs every replica at once. Other machines take a run from different replicas.
+        let run = self.run.filter(|_| tried.is_empty() && self.patience == 1);
+        let salt = u64::try_from(directory.os_boot.0 >> 64).unwrap_or(0);
+        let of_run = run.and_then(|run| directory.routes.for_run(members, run ^ salt, now));
+        let good =
+            of_run.map_or_else(|| directory.routes.acceptable(members, tried, now), |member| vec![member]);
         let is_overdue = now.ms_since(since) >= WAIT_MAX_MS * u64::from(self.patience);
         let is_full = |server: &ServerNum| !is_overdue && !directory.windows.admits(*server, ticket);
         let full: Vec<ServerNum> = good.iter().map(|member| member.server).filter(is_full).collect();

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::chunk::Member;
+use dfs_proto::chunk::{Member, SEEKED};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{BootId, ChunkId, OsBootId, ServerNum};
 use dfs_proto::meta::{GetServers, ServerAddr, Servers, Suspect, SuspectReport, Suspicion};
+use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -18,6 +19,7 @@ use crate::rng::Rng;
 use crate::rpc::Rpc;
 use crate::rpc::admission::window::ReadWindows;
 use crate::rpc::hedge::budget::Hedges;
+use crate::rpc::hedge::coded::Lagging;
 use crate::rpc::route::Routes;
 
 /// The minimum interval between two equal reports about a server.
@@ -34,8 +36,9 @@ pub(super) struct Directory {
     list: BTreeMap<ServerNum, Arc<ServerAddr>>,
     pub(super) routes: Routes,
     pub(super) hedges: Hedges,
+    pub(super) lagging: Lagging,
     pub(super) windows: ReadWindows,
-    os_boot: OsBootId,
+    pub(super) os_boot: OsBootId,
     /// The last report to the master about each server, and its time.
     reported: BTreeMap<ServerNum, (BootId, Suspicion, Micros)>,
 
@@ -51,6 +54,7 @@ impl Directory {
             list: BTreeMap::new(),
             routes: Routes::default(),
             hedges: Hedges::new(hedging),
+            lagging: Lagging::default(),
             windows: ReadWindows::default(),
             os_boot,
             reported: BTreeMap::new(),
@@ -161,7 +165,7 @@ impl<N: Net> Rpc<N> {
         deadline: Duration,
     ) -> Result<Frame, NetError> {
         let addr = self.server_addr(num).await.ok_or(NetError::Unreachable { dead: false })?;
-        let sent_bytes = out.payload.len();
+        let (sent_bytes, is_read) = (out.payload.len(), out.op == Op::Read);
         self.servers.lock().routes.started(num);
         let mut running = Running { rpc: self, server: num, ended: false };
         let sent = self.env.now();
@@ -178,6 +182,9 @@ impl<N: Net> Rpc<N> {
             Ok(frame) => {
                 let bytes = u64::try_from(sent_bytes + frame.payload.len()).unwrap_or(u64::MAX);
                 routes.note_reply(num, took, bytes, frame.header.load, now);
+                if is_read && frame.header.flags.contains(SEEKED) {
+                    routes.note_seek(num, now);
+                }
             }
             Err(NetError::Status(Status::Overloaded, _)) => routes.overloaded(num, now),
             // The server replied, so it is neither slow nor down. One that is not serving counts as failed, so that it

@@ -8,6 +8,7 @@
 //! server keeps its request and may still reply; only the master declares it dead.
 
 pub(super) mod budget;
+pub(super) mod coded;
 
 use std::convert::Infallible;
 use std::pin::pin;

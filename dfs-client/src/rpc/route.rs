@@ -29,6 +29,8 @@ const AVOID_MS: u64 = 1_000;
 const ACCEPTABLE_FACTOR: u64 = 4;
 /// Utilisation at which a server has no capacity for hedged reads.
 const SATURATED_PERMILLE: u16 = 950;
+/// Streams are read in runs for this long after a member has reported a seek.
+const SEEKS_MS: u64 = 10_000;
 
 /// This client's observations of each server.
 #[derive(Clone, Debug, Default)]
@@ -47,6 +49,8 @@ struct Seen {
     avoid_until: Micros,
     /// The last failure, unless a reply has followed it.
     failed: Option<Micros>,
+    /// Until this time, its reads count as coming from rotating disks.
+    seeks_until: Micros,
 }
 
 impl Seen {
@@ -146,6 +150,25 @@ impl Routes {
         recent.is_some_and(|seen| seen.load.utilisation >= SATURATED_PERMILLE)
     }
 
+    pub(crate) fn note_seek(&mut self, server: ServerNum, now: Micros) {
+        self.servers.entry(server).or_default().seeks_until = now.plus_ms(SEEKS_MS);
+    }
+
+    /// Returns the member that serves all reads of the run with this key, if the members' disks rotate. The requests in flight
+    /// do not count, because they are what the run consists of.
+    pub(crate) fn for_run(&self, members: &[Member], run: u64, now: Micros) -> Option<Member> {
+        let seen = |member: &Member| self.servers.get(&member.server).copied().unwrap_or_default();
+        if members.iter().all(|member| now >= seen(member).seeks_until) {
+            return None;
+        }
+        let best = members.iter().map(|member| seen(member).peak(now)).filter(|peak| *peak > 0).min()?;
+        let is_fit =
+            |seen: Seen| now >= seen.avoid_until && seen.peak(now) <= best.saturating_mul(ACCEPTABLE_FACTOR);
+        let fit = members.iter().copied().filter(|member| is_fit(seen(member)));
+        let mix = |value: u64| Rng::new(value).next();
+        fit.max_by_key(|member| mix(mix(run) ^ mix(member.server.0.into())))
+    }
+
     /// Returns the members outside `tried` that are not much worse than the best measured one.
     pub(crate) fn acceptable(&self, members: &[Member], tried: &[ServerNum], now: Micros) -> Vec<Member> {
         let cost = |member: &Member| self.servers.get(&member.server).map_or(0, |seen| seen.cost(0, now));
@@ -220,6 +243,24 @@ mod tests {
             again += usize::from(chosen.server == ServerNum(1));
         }
         assert_eq!(again, 0);
+    }
+
+    #[test]
+    fn runs_spread_over_rotating_members_except_a_slow_one() {
+        let (mut routes, now) = (Routes::default(), Micros(1));
+        for (num, us) in [(0, 10_000), (1, 20_000), (2, 300_000)] {
+            routes.note_reply(ServerNum(num), us, 0, Load::default(), now);
+        }
+        assert_eq!(routes.for_run(&members(3), 1, now), None);
+        routes.note_seek(ServerNum(0), now);
+        let chosen = |routes: &Routes| {
+            (0..100).map(|run| routes.for_run(&members(3), run, now).unwrap().server.0).collect()
+        };
+        let before: Vec<u16> = chosen(&routes);
+        assert!((30..70).contains(&before.iter().filter(|num| **num == 0).count()) && !before.contains(&2));
+        (0..8).for_each(|_| routes.started(ServerNum(0)));
+        assert_eq!(chosen(&routes), before);
+        assert_eq!(routes.for_run(&members(3), 1, now.plus_ms(SEEKS_MS)), None);
     }
 
     #[test]

@@ -34,7 +34,7 @@ fn disks(id: u64) -> Vec<DiskReport> {
         failed: None,
         errors: 0,
         stalled: false,
-        device: None,
+        ..DiskReport::default()
     }]
 }
 

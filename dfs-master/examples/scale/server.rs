@@ -70,6 +70,7 @@ impl Server {
             errors: 0,
             stalled: false,
             device: Some(at),
+            ..DiskReport::default()
         };
         (0..DISKS).map(disk).collect()
     }

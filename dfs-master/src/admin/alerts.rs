@@ -218,6 +218,18 @@ fn check_server(server: &ServerReport, emit: &mut impl FnMut(Level, String, &str
         } else if disk.stalled && server.up {
             let what = format!("Disk {} of {} is not responding", disk.path, server.name);
             emit(Level::Warning, what, "Check the kernel log, and replace the disk if this lasts.");
+        } else if disk.slow && server.up {
+            let what = format!(
+                "Disk {} of {} is slow: a read takes {} ms",
+                disk.path,
+                server.name,
+                disk.latency_us / 1000
+            );
+            emit(
+                Level::Warning,
+                what,
+                "Check its SMART data. If this lasts, empty it with `dfs server drain --disk`.",
+            );
         }
     }
     if server.removable {
@@ -288,6 +300,8 @@ mod tests {
             protection: None,
             storage: None,
             mirrors: Vec::new(),
+            disks_slow: 0,
+            repair: None,
             master_resources: Vec::new(),
         }
     }
@@ -299,10 +313,7 @@ mod tests {
             total_bytes: 1000,
             free_bytes: 500,
             replicas: 3,
-            failed: None,
-            errors: 0,
-            stalled: false,
-            device: None,
+            ..DiskReport::default()
         };
         let server = ServerReport {
             addr: ServerAddr {

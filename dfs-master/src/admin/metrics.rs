@@ -258,6 +258,11 @@ fn servers(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
         failed,
         each(|s| number(s.disks.iter().filter(|disk| disk.failed.is_some()).count() as u64)),
     )?;
+    page.gauges(
+        "dfs_master_server_slow_disks",
+        "Disks of the server that are far slower than their peers",
+        each(|s| number(s.disks.iter().filter(|disk| disk.slow && s.up).count() as u64)),
+    )?;
     let total = "Total capacity of the server's disks";
     page.gauges(
         "dfs_master_server_size_bytes",

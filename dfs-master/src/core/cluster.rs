@@ -12,6 +12,7 @@ mod removal;
 pub(crate) mod calls;
 mod status;
 pub(crate) mod census;
+mod disks;
 mod latency;
 mod log_mirrors;
 mod session_ends;
@@ -25,6 +26,7 @@ use dfs_proto::ids::{LogIndex, ServerNum, Term};
 use dfs_proto::units::Micros;
 
 use self::census::Census;
+use self::disks::UsualLatency;
 use self::liveness::{LiveServers, Liveness};
 use self::log_mirrors::LogMirrors;
 use self::maintenance::Until;
@@ -65,6 +67,7 @@ pub(crate) struct Cluster {
     /// Servers whose replacement or readmission is proposed and not applied.
     removals: BTreeSet<ServerNum>,
     latency: BTreeMap<ServerNum, Baseline>,
+    usual_latency: UsualLatency,
     census: Census,
     log_mirrors: LogMirrors,
 }
@@ -81,6 +84,7 @@ impl Cluster {
             large_above: config.large_above,
             sample_draws_max: config.sample_draws_max,
             large_paths: Default::default(),
+            usual_latency: UsualLatency::default(),
             candidates: Vec::new(),
             topology: Topology::default(),
             labels_epoch: None,

@@ -32,6 +32,8 @@ pub struct Candidate {
     pub utilisation_permille: u16,
     /// All of its disks are stalled, so writes to it would wait.
     pub stalled: bool,
+    /// All of its disks with space are far slower than their peers.
+    pub slow: bool,
 }
 
 /// A server gets no new replicas when less than 1/`FULL_PARTS` of it is free. It also refuses writes from that point.
@@ -97,9 +99,9 @@ impl Candidate {
         class.is_some() && self.class.as_deref() != class
     }
 
-    /// Ranks the server for another replica, lowest first. Failure domains come before the class.
-    fn rank(&self, taken: &[&Candidate], class: Option<&str>) -> (u8, bool) {
-        (self.shares(taken), self.is_outside(class))
+    /// Ranks the server for another replica, lowest first. Failure domains come before the class, and that before speed.
+    fn rank(&self, taken: &[&Candidate], class: Option<&str>) -> (u8, bool, bool) {
+        (self.shares(taken), self.is_outside(class), self.slow)
     }
 
     /// Returns whether it has the space for work that can wait, and for taking over from a full server.
@@ -361,6 +363,7 @@ mod tests {
             free_bytes: 500,
             utilisation_permille: 100,
             stalled: false,
+            slow: false,
         }
     }
 
@@ -378,6 +381,18 @@ mod tests {
         for seed in 0..50 {
             let racks: Vec<bool> = chosen(&cluster, &[], 2, seed).iter().map(|num| *num <= 2).collect();
             assert_eq!(racks, [true, false], "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn slow_server_is_used_only_where_the_goal_needs_it() {
+        let mut cluster = [server(1, "", "h1"), server(2, "", "h2"), server(3, "", "h3")];
+        cluster[0].slow = true;
+        for seed in 0..50 {
+            assert_eq!(
+                (chosen(&cluster, &[], 2, seed), chosen(&cluster, &[], 3, seed)),
+                (vec![2, 3], vec![1, 2, 3])
+            );
         }
     }
 

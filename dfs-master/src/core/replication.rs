@@ -8,6 +8,7 @@ mod confirmations;
 pub(crate) mod recovery;
 pub(crate) mod backfills;
 mod repair_events;
+mod repair_progress;
 mod remove_member;
 pub(crate) mod finalize;
 mod failure_detector;
@@ -99,6 +100,7 @@ pub(crate) struct Replication {
     recovery: Recovery,
     backfills: Backfills,
     repair_run: RepairRun,
+    backlogs: repair_progress::Backlogs,
     removals: Removals,
     intents: Intents,
     maintenance: AwaitedReturns,

@@ -224,7 +224,6 @@ impl Core {
         let bytes = self.state.chunk_bytes(meta);
         self.note_impacts(chunk, meta, bytes, serving.as_slice(), scan);
         let stored = self.count_chunk(chunk, meta, bytes, &mut scan.counts);
-        self.note_space(chunk, meta, bytes, &mut scan.offers);
         self.count_layout(meta, stored, (meta.layout.replicas().len() - gone).checked_sub(1), scan);
         let serving = serving.len();
         scan.counts.below_goal += u64::from(meta.layout.replicas().len() - gone < goal);

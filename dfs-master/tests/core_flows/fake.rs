@@ -131,8 +131,13 @@ pub(crate) struct FakeServer {
     /// It was started without one of its disks.
     pub(crate) lacks_a_disk: bool,
     pub(crate) total_bytes: u64,
+    /// The space that each replica takes. If it is set, the free space follows the replicas.
+    pub(crate) replica_bytes: Option<u64>,
     /// Defaults to half of `total_bytes`.
     pub(crate) free_bytes: Option<u64>,
+    pub(crate) latency_us: u64,
+    /// The disks after its first.
+    pub(crate) more_disks: Vec<DiskReport>,
     pub(crate) labels: Vec<(String, String)>,
     /// The load that its heartbeats report.
     pub(crate) load: ServerLoad,
@@ -195,7 +200,10 @@ impl FakeServer {
             read_only: false,
             lacks_a_disk: false,
             total_bytes: 1 << 40,
+            replica_bytes: None,
             free_bytes: None,
+            latency_us: 0,
+            more_disks: Vec::new(),
             labels: Vec::new(),
             load: ServerLoad::default(),
             hot: Vec::new(),
@@ -239,18 +247,27 @@ impl FakeServer {
         }
     }
 
+    /// Gives the server a disk for this many full chunks.
+    pub(crate) fn hold_chunks(&mut self, chunks: u64, chunk_bytes: u64) {
+        (self.total_bytes, self.replica_bytes) = (chunks * chunk_bytes, Some(chunk_bytes));
+    }
+
     pub(crate) fn disks(&self) -> Vec<DiskReport> {
-        vec![DiskReport {
+        let used = self.replica_bytes.map(|bytes| bytes * self.replicas.len() as u64);
+        let free = used.map(|used| (self.total_bytes - self.total_bytes / 20).saturating_sub(used));
+        let first = DiskReport {
             disk: DiskId(self.id.0),
             path: "/d".into(),
             total_bytes: self.total_bytes,
-            free_bytes: self.free_bytes.unwrap_or(self.total_bytes / 2),
+            free_bytes: self.free_bytes.or(free).unwrap_or(self.total_bytes / 2),
             replicas: self.replicas.len() as u64,
             failed: self.read_only.then(|| "a sync failed".to_owned()),
-            errors: 0,
             stalled: self.stalled,
-            device: None,
-        }]
+            latency_us: self.latency_us,
+            state: Some(dfs_proto::control::DiskState::InService),
+            ..DiskReport::default()
+        };
+        [vec![first], self.more_disks.clone()].concat()
     }
 
     pub(crate) fn inventory(&self) -> Vec<ReplicaInfo> {
@@ -408,7 +425,7 @@ impl FakeServer {
                 CloseAnswer::Closed {
                     digest: replica.digest,
                     seq: replica.applied,
-                    blocks: Some(1),
+                    blocks: Some(self.replica_bytes.map_or(1, |bytes| u32::try_from(bytes / 4096).unwrap())),
                     extent: self.extent,
                 }
             }

@@ -23,6 +23,7 @@ mod scale {
     mod servers;
 }
 mod control {
+    mod disks;
     mod inventory;
     mod maintenance;
     mod routine;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::DiskReport;
 use crate::ids::{
-    ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, OpenNum, ServerNum, Term,
+    ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, ServerNum, Term,
 };
 use crate::meta::{Attr, ServerAddr, request};
 use crate::request::{Op, Request};
@@ -111,6 +111,21 @@ pub struct ClusterReport {
     /// The targets of snapshot mirrors.
     #[serde(default)]
     pub mirrors: Vec<crate::protect::MirrorReport>,
+    /// Disks that are far slower than their peers.
+    #[serde(default)]
+    pub disks_slow: u64,
+    /// `None` unless replicas or fragments await repair.
+    #[serde(default)]
+    pub repair: Option<RepairProgress>,
+}
+
+/// The progress of re-replication.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RepairProgress {
+    /// The replicas and fragments that are known to need a new copy.
+    pub left: u64,
+    /// The time that they take at the rate of the last minute; `None` if nothing was repaired in it.
+    pub left_ms: Option<u64>,
 }
 
 /// Estimates of the data in the cluster. The stored sizes come from the last chunk scan.
@@ -313,6 +328,9 @@ pub struct Traffic {
 }
 
 /// Starts or cancels the draining of a server. The reply is sent once the change is durable.
+///
+/// The drain of one disk is stored on that disk instead. It has begun once [`DiskReport::state`] says so, and the caller
+/// repeats the request until then.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DrainServer {
     pub server: ServerNum,
@@ -320,6 +338,9 @@ pub struct DrainServer {
     /// Proceed even if some replicas cannot be placed properly elsewhere.
     #[serde(default)]
     pub force: bool,
+    /// Only for a disk that reports a state. An earlier master would ignore this field, and drain the server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskId>,
 }
 request!(DrainServer => OrderReport);
 

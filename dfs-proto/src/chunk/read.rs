@@ -57,6 +57,14 @@ impl ReadRequest {
     }
 }
 
+/// In the reply to a large READ: a rotating disk had to seek for it. The reader should then take each aligned run of
+/// [`RUN_BYTES`] from one replica, whose server reads that run ahead.
+pub const SEEKED: crate::header::Flags = crate::header::Flags(1 << 8);
+/// A rotating disk takes about five times as long to read this much as to seek.
+pub const RUN_BYTES: u32 = 8 << 20;
+/// Smaller reads are not part of a run.
+pub const RUN_READ_MIN: u32 = 512 << 10;
+
 /// The basis of a read reply. The receiver must check it before using the data (R4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {

@@ -194,9 +194,9 @@ impl Run {
             }
             _ => {
                 let server = ServerNum(1 + u16::try_from(self.below(SERVERS.into()))?);
-                self.request(&DrainServer { server, drain: true, force: false }).await?;
+                self.request(&DrainServer { server, drain: true, force: false, disk: None }).await?;
                 self.shared.sleep_us(SETTLE_US).await;
-                self.request(&DrainServer { server, drain: false, force: false }).await.map(drop)
+                self.request(&DrainServer { server, drain: false, force: false, disk: None }).await.map(drop)
             }
         }
     }

@@ -431,7 +431,12 @@ impl Running {
         if let Ok(space) = self.store.space() {
             self.step(
                 fabric,
-                Input::DiskSpace { disk: DiskIx(0), total_bytes: space.total, free_bytes: space.free },
+                Input::DiskSpace {
+                    disk: DiskIx(0),
+                    total_bytes: space.total,
+                    free_bytes: space.free,
+                    reclaimable_bytes: 0,
+                },
             );
         }
     }

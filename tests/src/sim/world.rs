@@ -324,7 +324,7 @@ impl World {
         let mut fabric = Fabric::new(seed, Trace::new(options.text, options.echo));
         let shape = shape_of(seed, &mut fabric, options).for_scenario(&mut fabric, options);
         fabric.heat = shape.heat;
-        fabric.disks_of = shape.small_disks.then_some(16 * u64::from(shape.geometry.chunk_size.bytes()));
+        fabric.disks_of = shape.small_disks.then_some(128 * u64::from(shape.geometry.chunk_size.bytes()));
         let config = shape.scale.apply(core_config(&mut fabric, shape));
         let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
         let first =

@@ -72,7 +72,8 @@ impl Core {
                 self.disks.charge(replica.disk, &payload);
                 let create = (!replica.has_file).then(|| replica.header());
                 let op = DiskOp::Write { chunk, create, ranges, crcs, payload };
-                self.work.disk(replica.disk, DiskWork::Pulled(pulled), op, out);
+                let disk = replica.disk;
+                self.work.disk_as(self.is_idle_backfill(chunk), disk, DiskWork::Pulled(pulled), op, out);
             }
         }
         self.send_fetches(chunk, out);

@@ -50,7 +50,7 @@ pub struct ReadTicket {
 pub enum ReadEnd {
     /// Send the data with this stamp.
     Send(Stamp),
-    /// A write overtook the read: discard the data and start again.
+    /// A write overtook the read, or the replica has moved to another disk: discard the data and start again.
     Retry,
     Refused(Status),
 }
@@ -187,7 +187,8 @@ impl Core {
         if let Err(status) = serves {
             return ReadEnd::Refused(status);
         }
-        if replica.begun.since(ticket.begun, &ticket.blocks) && !planted!(OvertakenRead) {
+        let is_overtaken = replica.begun.since(ticket.begun, &ticket.blocks) && !planted!(OvertakenRead);
+        if is_overtaken || replica.disk != ticket.disk {
             return ReadEnd::Retry;
         }
         match read {

@@ -76,6 +76,11 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let chunk = meta.chunk;
+        let has_reserve = self.replicas.get(&chunk).is_none_or(|it| self.disks.has_reserve(it.disk));
+        if meta.kind == ForwardKind::Write && !has_reserve {
+            // The write's disk operation then waits for the move. Without one, it takes what space is left.
+            _ = self.make_room(now, chunk);
+        }
         self.heat.record(now, chunk, Access::Write, u32::try_from(payload.len()).unwrap_or(u32::MAX));
         let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
         if replica.is_epoch_ended(meta.open_num) {

@@ -18,7 +18,7 @@ use crate::core::replica::pull::LearnerState;
 use crate::core::replica::{MemberState, check_serving};
 use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
-use crate::core::work::{DiskWork, PeerWork};
+use crate::core::work::{Batch, DiskWork, PeerWork};
 
 /// How long requests to members are retried. A client waits five seconds.
 const SYNC_LIMIT_MS: u64 = 4_500;
@@ -68,7 +68,7 @@ impl Core {
             return refuse(call, Status::TooLarge, out);
         }
         let mut parts = Vec::with_capacity(chunks.len());
-        let mut local: BTreeMap<DiskIx, Vec<(ChunkId, Seq)>> = BTreeMap::new();
+        let mut local: BTreeMap<Batch, Vec<(ChunkId, Seq)>> = BTreeMap::new();
         let mut remote: BTreeMap<Member, Vec<ForwardSyncChunk>> = BTreeMap::new();
         for requested in chunks {
             let mut part = SyncPart { chunk: requested.capability.chunk, waits: 0, status: Status::Ok };
@@ -81,7 +81,10 @@ impl Core {
                     }
                     if let Some(disk) = disk {
                         part.waits += 1;
-                        local.entry(disk).or_default().push((request.chunk, request.seq));
+                        local
+                            .entry(self.work.batch_of(disk, request.chunk))
+                            .or_default()
+                            .push((request.chunk, request.seq));
                     }
                 }
             }
@@ -95,7 +98,7 @@ impl Core {
             let work = PeerWork::Sync { job, to, chunks: chunks.clone() };
             self.work.sync(to, work, chunks, false, out);
         }
-        for (disk, chunks) in local {
+        for ((disk, _), chunks) in local {
             let ids = chunks.iter().map(|(chunk, _)| *chunk).collect();
             self.work.disk(disk, DiskWork::Sync { job, chunks: ids }, DiskOp::Sync { chunks }, out);
         }
@@ -281,7 +284,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let mut results = Vec::with_capacity(chunks.len());
-        let mut local: BTreeMap<DiskIx, Vec<(ChunkId, Seq)>> = BTreeMap::new();
+        let mut local: BTreeMap<Batch, Vec<(ChunkId, Seq)>> = BTreeMap::new();
         for request in chunks {
             let status = match self.admit_sync(request) {
                 Err(status) => status,
@@ -290,7 +293,10 @@ impl Core {
                     if let Some(learner_state) = self.replicas.learner_state(request.chunk) {
                         learner_state.sync_started();
                     }
-                    local.entry(disk).or_default().push((request.chunk, request.seq));
+                    local
+                        .entry(self.work.batch_of(disk, request.chunk))
+                        .or_default()
+                        .push((request.chunk, request.seq));
                     Status::Ok
                 }
             };
@@ -302,9 +308,11 @@ impl Core {
         };
         let waits = u32::try_from(local.len()).unwrap_or(u32::MAX) + u32::from(wants_digest.is_some());
         let job = self.data.forward_syncs.add(ForwardSyncJob { calls, results, digest: None, waits });
-        for (disk, chunks) in local {
+        for ((disk, _), chunks) in local {
             let ids = chunks.iter().map(|(chunk, _)| *chunk).collect();
-            self.work.disk(disk, DiskWork::ForwardSync { job, chunks: ids }, DiskOp::Sync { chunks }, out);
+            let is_background = chunks.iter().all(|(chunk, _)| self.is_idle_backfill(*chunk));
+            let work = DiskWork::ForwardSync { job, chunks: ids };
+            self.work.disk_as(is_background, disk, work, DiskOp::Sync { chunks }, out);
         }
         if let Some(chunk) = wants_digest
             && let Some(replica) = self.replicas.get_mut(&chunk)

@@ -11,7 +11,7 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::data::primary::NewWrite;
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, ReplicaHeader, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, Input, ReplicaHeader, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::dedup::{Done, OpSeen};
 use crate::core::replica::primary_state::{IN_FLIGHT_MAX, PrimaryState, Waiting};
@@ -79,7 +79,7 @@ impl Core {
         }
         if !fits && let Err(status) = self.disks.check_space(replica.disk) {
             if !self.disks.has_reserve(replica.disk) {
-                return refuse(call, status, out);
+                return self.move_or_refuse(now, (call, meta, payload), status, out);
             }
             // `Overloaded` rests on an estimate that also counts overwrites and preallocated blocks. Without a fresh
             // measurement, a disk just above its limit would admit only one write per periodic measurement.
@@ -118,7 +118,25 @@ impl Core {
         self.data.checking_bytes -= payload.len() as u64;
         match done {
             DiskDone::Done => self.take_write(now, (call, meta, payload), None, true, out),
-            _ => refuse(call, status, out),
+            _ => self.move_or_refuse(now, (call, meta, payload), status, out),
+        }
+    }
+
+    /// Handles a write that does not fit on its replica's disk. It waits if the replica can move to another.
+    fn move_or_refuse(
+        &mut self,
+        now: Micros,
+        (call, meta, payload): (CallToken, WriteMeta, Bytes),
+        status: Status,
+        out: &mut Vec<Effect>,
+    ) {
+        let chunk = meta.capability.chunk;
+        // A move may have ended while the disk checked the write.
+        let has_space = self.replicas.get(&chunk).is_some_and(|it| self.disks.check_space(it.disk).is_ok());
+        match self.make_room(now, chunk) {
+            Ok(true) => self.park_for_move(chunk, Input::Write { call, meta, payload, durable: None }),
+            Ok(false) => refuse(call, if has_space { Status::Overloaded } else { status }, out),
+            Err(status) => refuse(call, status, out),
         }
     }
 

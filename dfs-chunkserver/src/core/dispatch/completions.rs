@@ -95,8 +95,11 @@ impl Core {
             DiskWork::SavedBlocks { call, disk, op } => {
                 self.saved_blocks_searched(call, (disk, *op), done, out)
             }
-            DiskWork::CheckFiles { job, chunks } => self.files_checked(now, job, &chunks, &done, out),
+            DiskWork::CheckFiles { job, disk, chunks } => {
+                self.files_checked(now, job, (disk, &chunks), &done, out)
+            }
             DiskWork::Examine { call, chunk } => self.examined_on_disk(call, chunk, done, out),
+            DiskWork::Move(chunk) => self.moved_on_disk(now, chunk, done, out),
             DiskWork::Trash { job, chunk } => self.trashed(job, chunk, &done, out),
         }
     }

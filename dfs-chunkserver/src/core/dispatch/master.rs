@@ -53,6 +53,7 @@ impl Core {
         if self.node.raise_durable_index(body.durable) {
             self.timers.add(now.plus_ms(HIGH_WATER_MS), Timer::HighWater);
         }
+        self.add_budget(now, body.disks.budget_bytes);
         self.replicas.pack_idle();
         self.evict_expired(now);
     }

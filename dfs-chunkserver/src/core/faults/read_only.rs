@@ -3,7 +3,7 @@
 //! Their replicas without unsynced data are intact, and can still be read, fenced and copied. A write is refused before
 //! any member applies it. The master is told, so that it can continue the chunk on writable members.
 
-use dfs_proto::control::ReportTrouble;
+use dfs_proto::control::{DiskState, ReportTrouble};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::meta::{SuspectReport, Suspicion};
 use dfs_proto::status::Status;
@@ -25,22 +25,40 @@ const STRANDED_REPEAT_MS: u64 = 30_000;
 impl Core {
     /// Handles a disk whose sync failed. It gets no new replicas.
     pub(crate) fn disk_is_read_only(&mut self, now: Micros, disk: DiskIx) {
-        if self.disks.mark_read_only(disk) {
-            self.timers.add(now.plus_ms(REPORT_EVERY_MS), Timer::Stranded);
+        self.disks.mark_read_only(disk);
+        self.report_stranded_soon(now);
+    }
+
+    /// Starts the passes of [`Core::report_stranded`], unless they are running.
+    pub(crate) fn report_stranded_soon(&mut self, now: Micros) {
+        self.timers.add_unless_pending(now.plus_ms(REPORT_EVERY_MS), Timer::Stranded);
+    }
+
+    /// Returns whether the disk's replicas must move to other servers: it is read-only, or it is being drained and no other
+    /// disk has room for a chunk.
+    pub(crate) fn is_stranded(&self, disk: DiskIx) -> bool {
+        let has_room = |other| self.disks.has_room(other, self.node.chunk_size().into());
+        match self.disks.state(disk) {
+            DiskState::InService => self.disks.has_failed(disk),
+            DiskState::Draining => self.disks.has_failed(disk) || !self.disks.all().any(has_room),
+            DiskState::Drained => false,
         }
     }
 
-    /// Reports the next batch of replicas on read-only disks, so that the master re-replicates them. If no disk is
+    /// Reports the next batch of replicas on stranded disks, so that the master re-replicates them. If no disk is
     /// writable, the master already knows, and at worst counts these twice.
     pub(crate) fn report_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
+        let disks: Vec<DiskIx> = self.disks.all().filter(|disk| self.is_stranded(*disk)).collect();
+        if disks.is_empty() {
+            return;
+        }
         let scanned: Vec<(ChunkId, DiskIx)> = self
             .replicas
             .ascending(self.faults.stranded_cursor)
             .take(STRANDED_SCAN)
             .map(|replica| (replica.chunk, replica.disk))
             .collect();
-        let stranded =
-            scanned.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
+        let stranded = scanned.iter().filter(|(_, disk)| disks.contains(disk)).map(|(chunk, _)| *chunk);
         let stranded: Vec<ChunkId> = stranded.take(STRANDED_BATCH).collect();
         let last = if stranded.len() == STRANDED_BATCH {
             stranded.last()

@@ -207,12 +207,7 @@ impl Core {
             && let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk)
         {
             // Damage to many blocks may have reached the header and the table, which reads take from memory.
-            self.work.disk(
-                disk,
-                DiskWork::ScrubHead { disk },
-                DiskOp::Scrub { chunk, from: None, forced: true },
-                out,
-            );
+            self.work.disk(disk, DiskWork::ScrubHead { disk }, DiskOp::Scrub { chunk, from: None }, out);
         }
         let stage = Stage::Repairing { first: *bad.first()?, count: bad.len() };
         let known = self.damage.count(chunk);

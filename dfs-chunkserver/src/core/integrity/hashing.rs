@@ -129,7 +129,9 @@ impl Core {
         {
             Some(((chunk, _), offset)) => {
                 let op = DiskOp::Hash { chunk, range: Range { offset, len: IO_MAX }, past_cache: true };
-                self.work.disk(disk, DiskWork::Hash { job: id, disk }, op, out);
+                // The replica may have moved since the job began.
+                let on = self.replicas.get(&chunk).map_or(disk, |replica| replica.disk);
+                self.work.disk_as(true, on, DiskWork::Hash { job: id, disk }, op, out);
             }
             None => {
                 job.disks.remove(&disk);

@@ -23,7 +23,9 @@ impl Core {
         };
         let work =
             DiskWork::ServeFetch { chunk, range, call, is_background: meta.op == OpId::BACKGROUND_FETCH };
-        self.work.disk(replica.disk, work, DiskOp::ReadRepairData { chunk, range }, out);
+        // Writers may wait for the copy of an open chunk, and that of a hot chunk relieves this disk.
+        let gives_way = replica.digest.is_some() && !self.heat.is_read_hot(chunk);
+        self.work.disk_as(gives_way, replica.disk, work, DiskOp::ReadRepairData { chunk, range }, out);
     }
 
     pub(crate) fn fetch_on_disk(

@@ -1,14 +1,14 @@
 //! The scrub: verifies every serving replica on its disk once per period.
 //!
-//! Each disk's replicas are read in id order, spread over the period. The driver runs the 1 MiB steps when the disk is
-//! idle. Corrupt blocks are repaired as if a read had found them.
+//! Each disk's replicas are read in id order, spread over the period. The 1 MiB steps give way to clients, but keep a
+//! share of a busy disk. Corrupt blocks are repaired as if a read had found them.
 //!
 //! A forced pass runs at the disk's full speed. A pass that falls behind its period logs a warning. A replica that is
 //! not serving at its turn, for example during a recovery, is retried at the end of the pass.
 
 use std::collections::BTreeSet;
 
-use dfs_proto::control::{BLOCKS_REPORTED, DiskScrub, ScrubReport, StartScrub};
+use dfs_proto::control::{BLOCKS_REPORTED, DiskScrub, DiskState, ScrubReport, StartScrub};
 use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::units::Micros;
 
@@ -80,7 +80,18 @@ struct Pass {
 
 impl Scrubs {
     pub(crate) fn new(progress: impl Iterator<Item = ScrubMark>) -> Scrubs {
-        let pass = |saved| Pass {
+        Scrubs { period_ms: PERIOD_MS, disks: progress.map(Pass::new).collect(), started: false, diverged: 0 }
+    }
+
+    /// Counts a chunk whose replicas differ.
+    pub(super) fn count_diverged(&mut self) {
+        self.diverged += 1;
+    }
+}
+
+impl Pass {
+    fn new(saved: ScrubMark) -> Pass {
+        Pass {
             saved,
             since: Micros(0),
             busy: false,
@@ -94,17 +105,9 @@ impl Scrubs {
             saved_at: Micros(0),
             bytes: 0,
             rewritten: 0,
-        };
-        Scrubs { period_ms: PERIOD_MS, disks: progress.map(pass).collect(), started: false, diverged: 0 }
+        }
     }
 
-    /// Counts a chunk whose replicas differ.
-    pub(super) fn count_diverged(&mut self) {
-        self.diverged += 1;
-    }
-}
-
-impl Pass {
     fn elapsed_ms(&self, now: Micros) -> u64 {
         self.saved.elapsed_ms.saturating_add(now.ms_since(self.since))
     }
@@ -160,6 +163,14 @@ impl Core {
         let damaged: Vec<ChunkId> =
             self.damage.first(DAMAGED_SAVED).into_iter().map(|(chunk, _)| chunk).collect();
         damaged.into_iter().for_each(|chunk| self.schedule_repair(now, chunk, 0));
+    }
+
+    /// Starts scrubbing a disk that was added to the running server.
+    pub(crate) fn add_scrub(&mut self, now: Micros, disk: DiskIx, saved: ScrubMark) {
+        self.scrubs.disks.push(Pass { since: now, saved_at: now, ..Pass::new(saved) });
+        if self.scrubs.started {
+            self.timers.add(now.plus_ms(PAUSE_MS), Timer::Scrub { disk });
+        }
     }
 
     /// Starts a forced pass on every disk.
@@ -223,8 +234,13 @@ impl Core {
         let Some(pass) = self.scrubs.disks.get_mut(ix) else { return };
         pass.at = Some((chunk, from));
         pass.busy = true;
-        let op = DiskOp::Scrub { chunk, from, forced: pass.forced };
-        self.work.disk(disk, DiskWork::Scrub { disk, chunk, from }, op, out);
+        self.work.disk_as(
+            true,
+            disk,
+            DiskWork::Scrub { disk, chunk, from },
+            DiskOp::Scrub { chunk, from },
+            out,
+        );
     }
 
     fn replicas_of_pass(&mut self, now: Micros, disk: DiskIx) -> u64 {
@@ -430,7 +446,8 @@ impl Core {
     }
 
     fn disk_scrub(&self, now: Micros, disk: DiskIx) -> Option<DiskScrub> {
-        let pass = self.scrubs.disks.get(usize::from(disk.0))?;
+        let is_open = self.disks.state(disk) != DiskState::Drained;
+        let pass = self.scrubs.disks.get(usize::from(disk.0)).filter(|_| is_open)?;
         let total = pass.total.max(pass.saved.done);
         let elapsed_ms = pass.elapsed_ms(now);
         let all = pass.saved.passes > 0;

@@ -1,4 +1,5 @@
-//! Clones the replica of a finalized chunk into a new chunk on the same disk, for copy-on-write.
+//! Clones the replica of a finalized chunk into a new chunk on the same disk, for copy-on-write. If that disk is full, the
+//! replica first moves to another.
 //!
 //! The master asks the members that it chose, and then puts the clone into the file. Until then, no capability names it. A failed
 //! clone leaves a replica that serves nothing, and the master deletes its chunk.
@@ -13,7 +14,9 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
+use crate::core::io::{
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Input, Reply, refuse, send_reply,
+};
 use crate::core::replica::dedup::Done;
 use crate::core::replica::{MemberState, Replica, check_serving};
 use crate::core::work::DiskWork;
@@ -27,7 +30,8 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let disk = match self.begin_clone(now, &body) {
-            Ok(disk) => disk,
+            Ok(Some(disk)) => disk,
+            Ok(None) => return self.park_for_move(body.from, Input::CloneChunk { call, body }),
             Err(status) => return self.refuse_write(now, call, body.from, status, out),
         };
         let CloneChunk { from, digest, to, note, .. } = body;
@@ -56,7 +60,8 @@ impl Core {
         self.work.disk(disk, DiskWork::Clone { call, from, digest, to: to.chunk }, op, out);
     }
 
-    fn begin_clone(&mut self, now: Micros, body: &CloneChunk) -> Result<DiskIx, Status> {
+    /// Returns the disk for the clone, or `None` while the source moves to another disk.
+    fn begin_clone(&mut self, now: Micros, body: &CloneChunk) -> Result<Option<DiskIx>, Status> {
         self.node.obey_while_serving(now, body.term)?;
         self.check_writable(body.from)?;
         if self.awaits_block_repair(body.from) {
@@ -74,11 +79,14 @@ impl Core {
             return Err(Status::Recovering);
         }
         let disk = source.disk;
+        if self.make_room(now, body.from)? || self.is_moving(body.from) {
+            return Ok(None);
+        }
         self.disks.check_space(disk)?;
         if let Some(source) = self.replicas.get_mut(&body.from) {
             source.disk_ops += 1;
         }
-        Ok(disk)
+        Ok(Some(disk))
     }
 
     /// Returns whether the replica has corrupt blocks that another member may still repair. Unrecoverable blocks keep their

@@ -5,7 +5,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum};
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::io::{DiskIx, DiskOp, Effect, ReplicaHeader};
+use crate::core::io::{DiskOp, Effect, ReplicaHeader};
 use crate::core::replica::MemberState;
 use crate::core::replica::backfill::Backfill;
 use crate::core::work::DiskWork;
@@ -26,7 +26,8 @@ impl Core {
         if config.coded && self.lacks_built_data(config, out) {
             return false;
         }
-        let disk = self.disks.choose_for_new().unwrap_or(DiskIx(0));
+        let known = self.replicas.get(&chunk).map(|replica| replica.disk);
+        let disk = known.unwrap_or_else(|| self.disks.choose_anyway());
         let replica = self.replicas.get_or_insert_empty(chunk, disk);
         let older = (config.version, config.config) < (replica.version, replica.config)
             || (config.version == replica.version && config.config < replica.withdrawn);

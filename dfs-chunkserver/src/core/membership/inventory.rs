@@ -100,7 +100,7 @@ impl Core {
         drop(list);
         let job = self.membership.holdings_jobs.add(HoldingsJob { call, held, waits: on_disk.len() });
         for (disk, chunks) in on_disk {
-            let work = DiskWork::CheckFiles { job, chunks: chunks.clone() };
+            let work = DiskWork::CheckFiles { job, disk, chunks: chunks.clone() };
             self.work.disk(disk, work, DiskOp::CheckFiles { chunks }, out);
         }
         self.complete_holdings(job, out);
@@ -110,7 +110,7 @@ impl Core {
         &mut self,
         now: Micros,
         id: JobId,
-        chunks: &[ChunkId],
+        (disk, chunks): (DiskIx, &[ChunkId]),
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
@@ -118,7 +118,9 @@ impl Core {
         job.waits -= 1;
         let mut gone = Vec::new();
         for (at, chunk) in chunks.iter().enumerate() {
-            let there = matches!(done, DiskDone::FilesPresent(there) if there.get(at) == Some(&true));
+            let has_moved = self.replicas.get(chunk).is_some_and(|replica| replica.disk != disk);
+            let there =
+                has_moved || matches!(done, DiskDone::FilesPresent(there) if there.get(at) == Some(&true));
             gone.extend((!there).then_some(*chunk));
             // A replica that was deleted meanwhile is not missing, because the master knows of the deletion.
             let replica = self.replicas.get(chunk);

@@ -116,6 +116,7 @@ mod tests {
             key: None,
             mirror: dfs_proto::control::MirrorOrder::Update,
             mirror_list: None,
+            disks: dfs_proto::control::DiskOrders::default(),
         }
     }
 

@@ -27,6 +27,8 @@ pub(crate) struct Replicas {
     /// Stale files of chunks that have a newer replica on another disk. They are deleted with that replica at the
     /// latest.
     older: BTreeSet<(ChunkId, DiskIx)>,
+    /// Files that an interrupted move has left beside an equal or newer replica on another disk.
+    duplicates: BTreeMap<ChunkId, DiskIx>,
     /// A disk is missing, so there may be replicas that this process cannot see.
     incomplete: bool,
     /// Versions below which a chunk is refused, whether or not it has a replica here.
@@ -55,18 +57,54 @@ impl Replicas {
 
     /// Keeps the newest replica of a chunk, and lists the stale files. A disk that failed and came back has stale files
     /// if another disk took its place. A failed replica still wins over an older one, which lacks the writes synced since.
+    ///
+    /// A move changes neither the version nor the configuration, so the writes since then decide between its two files.
     fn add_found(&mut self, found: Replica) {
-        let age = |replica: &Replica| (replica.version, replica.config, replica.state != MemberState::Failed);
-        match self.replicas.get(found.chunk).map(|existing| (existing.disk, age(&existing))) {
-            None => self.replicas.insert_packed(&found),
-            Some((disk, _)) if disk == found.disk => {}
-            Some((disk, existing)) if age(&found) > existing => {
-                self.older.insert((found.chunk, disk));
-                self.replicas.insert(found);
-                self.replicas.pack_queued(0);
-            }
-            Some(_) => drop(self.older.insert((found.chunk, found.disk))),
+        let age = |it: &Replica| {
+            let writes = (it.open_num, it.size_epoch, it.applied.highest());
+            ((it.version, it.config, !it.learner), writes, it.state != MemberState::Failed)
+        };
+        let chunk = found.chunk;
+        let Some(existing) = self.replicas.get(chunk).map(|existing| (existing.disk, age(&existing))) else {
+            return self.replicas.insert_packed(&found);
+        };
+        if existing.0 == found.disk {
+            return;
         }
+        let is_duplicate = age(&found).0 == existing.1.0 && !self.duplicates.contains_key(&chunk);
+        let mut stale = found.disk;
+        if age(&found) > existing.1 {
+            stale = existing.0;
+            self.replicas.insert(found);
+            self.replicas.pack_queued(0);
+        }
+        if is_duplicate {
+            self.duplicates.insert(chunk, stale);
+        } else {
+            self.add_older(chunk, stale);
+        }
+    }
+
+    /// Returns the duplicates that the start has found. The caller must remove them before their replicas change.
+    pub(crate) fn take_duplicates(&mut self) -> BTreeMap<ChunkId, DiskIx> {
+        std::mem::take(&mut self.duplicates)
+    }
+
+    pub(crate) fn add_older(&mut self, chunk: ChunkId, disk: DiskIx) {
+        self.older.insert((chunk, disk));
+    }
+
+    pub(crate) fn remove_older(&mut self, chunk: ChunkId, disk: DiskIx) {
+        self.older.remove(&(chunk, disk));
+    }
+
+    /// Returns whether the disk has a stale file that may be the last copy of some data.
+    pub(crate) fn keeps_older_on(&self, disk: DiskIx) -> bool {
+        self.older.iter().any(|(chunk, on)| *on == disk && self.get(chunk).is_some_and(|it| it.learner))
+    }
+
+    pub(crate) fn has_older(&self, chunk: ChunkId) -> bool {
+        self.older.range((chunk, DiskIx(0))..=(chunk, DiskIx(u16::MAX))).next().is_some()
     }
 
     pub(crate) fn get(&self, chunk: &ChunkId) -> Option<ReplicaRef<'_>> {
@@ -267,6 +305,13 @@ impl Core {
     pub fn serves(&self, chunk: ChunkId) -> Option<ChunkVersion> {
         let replica = self.replicas.get(&chunk).filter(|_| !self.node.is_stopped())?;
         (replica.state == MemberState::Active).then_some(replica.version)
+    }
+
+    /// Returns whether the replica is the learner of a finalized chunk, so that no write waits for its backfill.
+    pub(crate) fn is_idle_backfill(&self, chunk: ChunkId) -> bool {
+        let replica = self.replicas.get(&chunk);
+        replica
+            .is_some_and(|replica| replica.learner_state.as_ref().is_some_and(|state| state.copied.is_some()))
     }
 
     /// Records that a disk, or part of one, was missing at startup. An unknown chunk may then have had a replica here.

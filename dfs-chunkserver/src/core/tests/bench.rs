@@ -37,9 +37,17 @@ pub(crate) struct Node {
     pub(crate) core: Core,
     pub(crate) store: Store<SimDisk>,
     pub(crate) disk: SimDisk,
+    /// The store on its disk in [`Bench::second_disks`].
+    pub(crate) second: Option<Store<SimDisk>>,
     pub(crate) boot: BootId,
     events: u64,
     reported_read_only: bool,
+}
+
+impl Node {
+    fn store_on(&self, disk: DiskIx) -> &Store<SimDisk> {
+        self.second.as_ref().filter(|_| disk == DiskIx(1)).unwrap_or(&self.store)
+    }
 }
 
 /// A message or disk operation in flight.
@@ -72,6 +80,7 @@ pub(crate) struct Bench {
     pack_limit: u32,
     pub(crate) now: Micros,
     pub(crate) nodes: BTreeMap<ServerNum, Node>,
+    pub(crate) second_disks: BTreeMap<ServerNum, SimDisk>,
     queue: VecDeque<Packet>,
     pub(crate) held: Vec<Packet>,
     hold: Option<fn(&Packet) -> bool>,
@@ -150,6 +159,7 @@ impl Bench {
             chunk_size: ChunkSize::try_from(chunk_size).unwrap(),
             now: Micros(1_000_000),
             nodes: BTreeMap::new(),
+            second_disks: BTreeMap::new(),
             queue: VecDeque::new(),
             held: Vec::new(),
             hold: None,
@@ -190,22 +200,40 @@ impl Bench {
         };
         let expect = Expect { cluster: CLUSTER, server: None, os_boot: CONTEXT.os_boot };
         let (store, opened) = Store::open(disk.clone(), expect, config).unwrap();
-        let found = exec::found(&opened, DiskIx(0), CONTEXT.os_boot);
+        let mut found = exec::found(&opened, DiskIx(0), CONTEXT.os_boot);
+        let second = self.second_disks.get(&server).map(|disk| {
+            let (store, opened) = Store::open(disk.reopen(), expect, config).unwrap();
+            found.extend(exec::found(&opened, DiskIx(1), CONTEXT.os_boot));
+            store
+        });
         let identity =
             Identity { boot, generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
         let scrub = exec::scrub_mark(&store, CONTEXT.now_s);
         let setup = DiskSetup { id: label.disk, free_bytes: 1 << 30, scrub };
-        let mut core = Core::new(identity, vec![setup], found);
+        let mut core = Core::new(identity, vec![setup; 1 + second.iter().len()], found);
         core.set_recent_max(0);
-        self.nodes.insert(server, Node { core, store, disk, boot, events: 0, reported_read_only: false });
+        self.nodes
+            .insert(server, Node { core, store, disk, second, boot, events: 0, reported_read_only: false });
         self.register(server);
         self.beat(server);
     }
 
-    /// Kills the process and starts another on the same disk.
+    /// Restarts every server with a second, empty disk.
+    pub(crate) fn with_second_disks(mut self) -> Bench {
+        for server in self.nodes.keys().copied().collect::<Vec<_>>() {
+            let disk = SimDisk::new(100 + u64::from(server.0), 1 << 30);
+            Store::init(&disk, &Label { disk: DiskId(100), ..*self.nodes[&server].store.label() }).unwrap();
+            self.second_disks.insert(server, disk);
+            self.restart(server);
+        }
+        self
+    }
+
+    /// Kills the process and starts another on the same disks.
     pub(crate) fn restart(&mut self, server: ServerNum) {
         let old = self.nodes.remove(&server).unwrap();
         old.disk.crash_process();
+        self.second_disks.get(&server).into_iter().for_each(SimDisk::crash_process);
         let (disk, boot) = (old.disk.reopen(), BootId(old.boot.0 + 1));
         drop(old);
         self.queue.retain(|packet| !matches!(packet, Packet::Disk { on, .. } if *on == server));
@@ -241,6 +269,7 @@ impl Bench {
             key: None,
             mirror: dfs_proto::control::MirrorOrder::Update,
             mirror_list: None,
+            disks: dfs_proto::control::DiskOrders::default(),
         };
         self.step(server, Input::Heartbeat(body));
     }
@@ -424,7 +453,7 @@ impl Bench {
             ReadStart::Wait => Err(Status::Busy),
             ReadStart::Go(ticket) => {
                 let Range { offset, len } = ticket.range;
-                let blocks = node.store.read(ticket.chunk, offset, len, ReadMode::MayBlock);
+                let blocks = node.store_on(ticket.disk).read(ticket.chunk, offset, len, ReadMode::MayBlock);
                 let result = blocks.as_ref().map(|_| ()).map_err(exec::fault_of);
                 let mut effects = Vec::new();
                 let end = node.core.end_read(now, &ticket, result, &mut effects);
@@ -449,6 +478,15 @@ impl Bench {
         let held = std::mem::take(&mut self.held);
         self.queue.extend(held);
         self.run();
+    }
+
+    /// Delivers the packets that are held now, and holds the next ones. Returns whether there were any.
+    pub(crate) fn advance(&mut self) -> bool {
+        let held = std::mem::take(&mut self.held);
+        let has_any = !held.is_empty();
+        held.into_iter().for_each(|packet| self.deliver(packet));
+        self.run();
+        has_any
     }
 
     /// Advances time until the secondaries have received their commit notices.
@@ -556,7 +594,7 @@ impl Bench {
         match packet {
             Packet::Disk { on, task } => {
                 let node = self.nodes.get_mut(&on).unwrap();
-                let done = exec::execute(&node.store, CONTEXT, &task.op);
+                let done = exec::execute(node.store_on(task.disk), CONTEXT, &task.op);
                 if node.store.suspect() && !std::mem::replace(&mut node.reported_read_only, true) {
                     self.step(on, Input::DiskReadOnly { disk: DiskIx(0) });
                 }

@@ -11,10 +11,10 @@ use super::bench::{Bench, CHUNK, CHUNK_SIZE, TERM, active, num};
 use crate::core::io::{Input, Reply};
 use crate::store::ReadMode;
 
-const OWN: ChunkId = ChunkId(8);
+pub(super) const OWN: ChunkId = ChunkId(8);
 
 /// Finalizes the chunk on both servers, and returns its digest.
-fn finalize_all(bench: &mut Bench) -> u128 {
+pub(super) fn finalize_all(bench: &mut Bench) -> u128 {
     let (version, open_num) = (ChunkVersion(1), OpenNum(1));
     let request = CloseChunk { chunk: CHUNK, version, open_num, seq: None, note: None, anew: false };
     let mut digests = [1, 2].map(|at| {
@@ -33,7 +33,7 @@ fn finalize_all(bench: &mut Bench) -> u128 {
     digests[0]
 }
 
-fn clone_of(bench: &Bench, digest: u128) -> CloneChunk {
+pub(super) fn clone_of(bench: &Bench, digest: u128) -> CloneChunk {
     let members = bench.members(&[1, 2]);
     let to = ActiveConfig {
         chunk: OWN,
@@ -46,7 +46,7 @@ fn clone_of(bench: &Bench, digest: u128) -> CloneChunk {
     CloneChunk { term: TERM, from: CHUNK, version: ChunkVersion(1), digest, to, note: None }
 }
 
-fn clone_at(bench: &mut Bench, at: u16, body: CloneChunk) -> Reply {
+pub(super) fn clone_at(bench: &mut Bench, at: u16, body: CloneChunk) -> Reply {
     let call = bench.request(at, |call| Input::CloneChunk { call, body });
     bench.replies[&call].clone()
 }

@@ -140,5 +140,5 @@ fn scrub_finds_its_disks_replica_behind_many_others() {
         }));
         now = now.plus_ms(20);
     }
-    assert_eq!(scrubbed, [(DiskIx(1), DiskOp::Scrub { chunk: chunk(4_999), from: None, forced: true })]);
+    assert_eq!(scrubbed, [(DiskIx(1), DiskOp::Scrub { chunk: chunk(4_999), from: None })]);
 }

@@ -100,8 +100,18 @@ fn stale_replica_on_a_full_disk_is_rebuilt_on_another() {
             given_since: MasterMs(0),
             continued: false,
         }));
-        step(Input::DiskSpace { disk: DiskIx(0), total_bytes: TOTAL, free_bytes: TOTAL / 1000 * free });
-        step(Input::DiskSpace { disk: DiskIx(1), total_bytes: TOTAL, free_bytes: TOTAL / 2 });
+        step(Input::DiskSpace {
+            disk: DiskIx(0),
+            total_bytes: TOTAL,
+            free_bytes: TOTAL / 1000 * free,
+            reclaimable_bytes: 0,
+        });
+        step(Input::DiskSpace {
+            disk: DiskIx(1),
+            total_bytes: TOTAL,
+            free_bytes: TOTAL / 2,
+            reclaimable_bytes: 0,
+        });
         let effects = step(Input::Forward {
             call: CallToken(1),
             meta: base_forward,

@@ -32,6 +32,10 @@ pub(crate) enum Timer {
     Repair { chunk: ChunkId },
     /// Report the replicas on read-only disks to the master.
     Stranded,
+    /// Start moves between disks.
+    Moves,
+    /// Abandon the moves that have kept operations waiting for too long.
+    MoveDeadline,
     /// Start the disk's next recheck.
     Recheck { disk: DiskIx },
 }
@@ -44,6 +48,13 @@ pub(crate) struct Timers {
 impl Timers {
     pub(crate) fn add(&mut self, at: Micros, timer: Timer) {
         self.due.insert((at, timer));
+    }
+
+    /// Adds a timer, unless an equal one is set for any time.
+    pub(crate) fn add_unless_pending(&mut self, at: Micros, timer: Timer) {
+        if self.due.iter().all(|(_, other)| *other != timer) {
+            self.add(at, timer);
+        }
     }
 
     pub(crate) fn next(&self) -> Option<Micros> {

@@ -20,15 +20,17 @@ use crate::store::{Expect, Header, Label, StoreConfig};
 const OS_BOOT: OsBootId = OsBootId(7);
 const CHUNK: ChunkId = ChunkId(1);
 
-fn disk(id: u128) -> (tempfile::TempDir, Arc<DiskHandle>) {
+fn disk(id: u16) -> (tempfile::TempDir, Arc<DiskHandle>) {
     let (cluster, server) = (ClusterId(1), ServerId(1));
     let dir = tempfile::tempdir().unwrap();
     let real = RealDisk::new(dir.path()).unwrap();
-    Store::init(&real, &Label { cluster, generation: Generation(1), disk: DiskId(id), server }).unwrap();
+    Store::init(&real, &Label { cluster, generation: Generation(1), disk: DiskId(id.into()), server })
+        .unwrap();
     let expect = Expect { cluster, server: None, os_boot: OS_BOOT };
     let (store, _) = Store::open(real, expect, StoreConfig::default()).unwrap();
     let path = dir.path().to_owned();
-    (dir, Arc::new(DiskHandle::start(Arc::new(store), path, OS_BOOT, 1, &Handle::current()).unwrap()))
+    let tuning = Tuning { disk_type: DiskType::Rotating, io_threads: 1 };
+    (dir, Arc::new(DiskHandle::start(Arc::new(store), (path, DiskIx(id - 1)), OS_BOOT, tuning).unwrap()))
 }
 
 #[tokio::test]
@@ -42,7 +44,7 @@ async fn write_during_sync_runs_inline_only_if_such_writes_are_quick() {
         crcs: vec![Crc::of_zero_block().0],
         payload: vec![0; 4096].into(),
     };
-    let at_once = || matches!(disk.try_inline(write()), Inline::Done(DiskDone::Done));
+    let at_once = || matches!(disk.try_inline(write(), false), Inline::Done(DiskDone::Done));
     assert!(at_once());
     let alone_us = disk.write_us.load(Ordering::Relaxed);
     disk.syncs.store(1, Ordering::Relaxed);
@@ -77,21 +79,22 @@ async fn hung_disk_is_excluded_while_another_works_until_it_responds() {
     let (reports, _reports) = tokio::sync::mpsc::channel(1);
     let core = Core::new(identity, vec![setup(1), setup(2)], []);
     let server = Arc::new(Server::new(core, disks.clone(), load, reports, Handle::current()));
+    let report = |at: usize| server.with_core(|core| disk_report(&disks[at], core));
     let failed = || {
         server.check_disk_health();
-        [0, 1].map(|at: usize| disk_report(&disks[at], 0).failed.is_some())
+        [0, 1].map(|at: usize| report(at).failed.is_some())
     };
     let hang = |at: usize| disks[at].measured.store(clock::now().0 - OVERDUE_MS * 1000, Ordering::Relaxed);
     assert_eq!(failed(), [false, false]);
     hang(0);
     assert_eq!(failed(), [true, false]);
-    assert_eq!(disk_report(&disks[0], 0).failed.as_deref(), Some("unresponsive for 10 s"));
+    assert_eq!(report(0).failed.as_deref(), Some("unresponsive for 10 s"));
     // A server without a writable disk would be drained, and its writers would get errors.
     hang(1);
     assert_eq!(failed(), [false, false]);
-    assert!(disk_report(&disks[1], 0).stalled);
+    assert!(report(1).stalled);
     disks[1].measure().unwrap();
-    assert!(!disk_report(&disks[1], 0).stalled);
+    assert!(!report(1).stalled);
     assert_eq!(failed(), [true, false]);
     disks[0].measure().unwrap();
     assert_eq!(failed(), [false, false]);
@@ -109,50 +112,16 @@ fn second_replica_failure_within_ten_minutes_fails_the_disk() {
     assert!(Failures::default().record(2, ms(1)));
 }
 
-#[test]
-fn backlog_counts_only_jobs_that_wait_for_a_thread() {
-    let queue = Arc::new(Queue::new(1));
-    let (go, wait) = channel::<()>();
-    let (running, runs) = channel::<()>();
-    let began = clock::now();
-    let job = move || {
-        running.send(()).unwrap();
-        wait.recv().unwrap();
-    };
-    assert!(queue.push(Box::new(job), Bound::Enforced));
-    let worker = Arc::clone(&queue);
-    let thread = std::thread::spawn(move || worker.work());
-    runs.recv().unwrap();
-    assert_eq!(queue.jobs.lock().backlog.take(clock::now()), 0, "one that runs does not wait");
-    let (last, ended) = channel::<()>();
-    assert!(queue.push(Box::new(move || last.send(()).unwrap()), Bound::Enforced));
-    std::thread::sleep(std::time::Duration::from_millis(20));
-    go.send(()).unwrap();
-    ended.recv().unwrap();
-    let waited = queue.jobs.lock().backlog.take(clock::now());
-    let in_all = clock::now().0 - began.0;
-    assert!((20_000..=in_all).contains(&waited), "{waited} us of {in_all}");
-    std::thread::sleep(std::time::Duration::from_millis(5));
-    assert_eq!(queue.jobs.lock().backlog.take(clock::now()), 0);
-    while !queue.end_with(Box::new(|| {})) {}
-    thread.join().unwrap();
-}
-
-#[test]
-fn last_job_needs_an_idle_queue_and_closes_it() {
-    let queue = Arc::new(Queue::new(2));
+#[tokio::test]
+async fn last_job_needs_an_idle_queue_and_closes_it() {
+    let queue = Queue::start(2, true).unwrap();
     let (go, wait) = channel::<()>();
     let (running, runs) = channel::<()>();
     let busy = move || {
         running.send(()).unwrap();
         wait.recv().unwrap();
     };
-    assert!(queue.push(Box::new(busy), Bound::Exempt));
-    assert!(!queue.end_with(Box::new(|| unreachable!())), "one waits");
-    let threads = [0, 1].map(|_| {
-        let queue = Arc::clone(&queue);
-        std::thread::spawn(move || queue.work())
-    });
+    assert!(queue.push(Ticket::READ, Box::new(busy)));
     runs.recv().unwrap();
     assert!(!queue.end_with(Box::new(|| unreachable!())), "one runs, though a thread is free");
     go.send(()).unwrap();
@@ -161,9 +130,6 @@ fn last_job_needs_an_idle_queue_and_closes_it() {
         let last = last.clone();
         move || last.send(()).unwrap()
     })) {}
-    for bound in [Bound::Enforced, Bound::Exempt] {
-        assert!(!queue.push(Box::new(|| unreachable!()), bound));
-    }
+    assert!(!queue.push(Ticket { is_optional: false, ..Ticket::READ }, Box::new(|| unreachable!())));
     ended.recv().unwrap();
-    threads.into_iter().for_each(|thread| thread.join().unwrap());
 }

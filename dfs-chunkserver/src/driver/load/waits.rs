@@ -55,11 +55,14 @@ pub(crate) struct SlowReads {
 }
 
 impl SlowReads {
-    pub(crate) fn record(&self, began: Micros, ended: Micros) {
-        if ended.0.saturating_sub(began.0) >= SLOW_READ_US {
+    /// Returns whether the read was slow.
+    pub(crate) fn record(&self, began: Micros, ended: Micros) -> bool {
+        let is_slow = ended.0.saturating_sub(began.0) >= SLOW_READ_US;
+        if is_slow {
             let from = self.counted_until.fetch_max(ended.0, Ordering::Relaxed).max(began.0);
             self.us.fetch_add(ended.0.saturating_sub(from), Ordering::Relaxed);
         }
+        is_slow
     }
 
     /// Returns the microseconds counted since the previous call.

@@ -200,6 +200,33 @@ impl Disks<'_> {
     }
 }
 
+/// Opens a disk for a running server, and labels it if it is new. `starts` is the start counter of the other disks.
+pub(crate) fn open_added(
+    config: &Config,
+    path: &Path,
+    (label, os_boot): (Label, OsBootId),
+    starts: u64,
+) -> Result<Store<RealDisk>, StartError> {
+    let disk = check_directory(path)?;
+    let disks = Disks { config, paths: vec![path.to_owned()], disks: vec![disk], missing: Vec::new() };
+    let expect = Expect { cluster: label.cluster, server: Some(label.server), os_boot };
+    let (store, opened) =
+        match Store::load(disks.disks[0].clone(), expect, store_config(config), ScanOptions::SERIAL) {
+            Err(OpenError::NoLabel) => {
+                check_empty(path, &disks.disks[0])?;
+                disks.init_disk(0, &Label { disk: DiskId(random()?), ..label }, os_boot)?
+            }
+            loaded => loaded.map_err(|error| disks.named(0, error))?,
+        };
+    if !opened.replicas.is_empty() || opened.unlisted {
+        return Err(StartError::HasReplicas(path.to_owned()));
+    }
+    store.begin(starts).map_err(|error| disks.named(0, error))?;
+    log_found(path, &opened);
+    mounts::remember(path);
+    Ok(store)
+}
+
 fn log_found(path: &Path, opened: &Opened) {
     for (file, why) in &opened.quarantined {
         log::warn!(disk:% = path.display(), file:%; "moved an unrecognized file to strays: {why}");

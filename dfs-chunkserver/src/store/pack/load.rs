@@ -128,8 +128,15 @@ impl<D: Disk> Packs<D> {
         let share = disk.space().ok().and_then(|space| u32::try_from(space.total / DISK_PARTS).ok());
         let size = share.filter(|share| *share > 0).map_or(size, |share| share.min(size));
         let (size, format) = (size.clamp(SIZE_MIN, SIZE_MAX), Mutex::new(format));
-        let packs =
-            Packs { disk: disk.clone(), label, size, syncing: Mutex::new(()), log: Mutex::new(log), format };
+        let packs = Packs {
+            disk: disk.clone(),
+            label,
+            size,
+            syncing: Mutex::new(()),
+            log: Mutex::new(log),
+            format,
+            garbage: 0.into(),
+        };
         let (mut listed, mut torn) = (Vec::new(), BTreeMap::new());
         for number in numbers {
             match packs.load_one(number, &mut listed, &mut torn) {

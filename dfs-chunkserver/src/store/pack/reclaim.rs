@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::atomic::Ordering;
 
 use dfs_disk::{Disk, DiskFile, Space};
 use dfs_proto::ids::ChunkId;
@@ -64,6 +65,8 @@ impl<D: Disk> Packs<D> {
         let mut guard = self.log.lock();
         let log: &mut Log<_> = &mut guard;
         let count = log.packs.len() as u64;
+        let wasteful = log.packs.values().filter(|pack| pack.dead() * 5 >= u64::from(pack.len));
+        self.garbage.store(wasteful.map(Pack::dead).sum(), Ordering::Relaxed);
         for (number, pack) in &mut log.packs {
             pack.quiet = pack.quiet.saturating_add(1);
             pack.stuck &= pack.quiet < IDLE_ROUNDS;

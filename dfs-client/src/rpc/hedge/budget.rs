@@ -26,6 +26,12 @@ const PERCENT: u32 = 95;
 const LEAST_US: u64 = 1_000;
 /// The burst size of the token bucket, because a stalled server has several reads in flight.
 const SAVED: u32 = 8;
+/// A coded read is slow after this many times the median at the latest. No other replica can take the reads of a slow disk,
+/// so they may be more than the percentile leaves out.
+const MEDIAN_FACTOR: u64 = 4;
+/// The median needs this many samples. Until then, a coded read is slow after [`UNKNOWN_US`].
+const MEDIAN_AFTER: u32 = 8;
+const UNKNOWN_US: u64 = 100_000;
 
 /// The read latency histograms and the hedge budget.
 #[derive(Clone, Debug)]
@@ -34,6 +40,8 @@ pub(crate) struct Hedges {
     classes: [Times; CLASSES],
     /// The budget in reads. A hedge costs [`Hedging::one_in`] of them.
     credit: u32,
+    /// The coded reads that must pass until the reconstructions that lost are paid for.
+    coded_debt: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -48,7 +56,7 @@ struct Times {
 
 impl Hedges {
     pub(crate) fn new(hedging: Hedging) -> Hedges {
-        Hedges { hedging, classes: Default::default(), credit: 0 }
+        Hedges { hedging, classes: Default::default(), credit: 0, coded_debt: 0 }
     }
 
     /// Records the start of a read that another member could serve. Returns its hedge threshold, or `None` until there
@@ -67,6 +75,29 @@ impl Hedges {
             }
             None => false,
         }
+    }
+
+    /// Records the start of a read of a fragment. Returns the delay after which it is also reconstructed.
+    pub(crate) fn begin_coded_read(&mut self, bytes: u32) -> Duration {
+        self.coded_debt = self.coded_debt.saturating_sub(1);
+        let times = &self.classes[class(bytes)];
+        let by_median =
+            if times.sum < MEDIAN_AFTER { UNKNOWN_US } else { MEDIAN_FACTOR * times.percentile(50) };
+        Duration::from_micros(by_median.min(times.slow_us.unwrap_or(u64::MAX)).max(LEAST_US))
+    }
+
+    /// Takes a reconstruction from `fragments` others from the budget, if it allows one.
+    pub(crate) fn take_coded(&mut self, fragments: u8) -> bool {
+        let cost = self.hedging.one_in.saturating_mul(fragments.into());
+        let is_allowed = self.coded_debt <= cost.saturating_mul(SAVED - 1);
+        self.coded_debt = self.coded_debt.saturating_add(if is_allowed { cost } else { 0 });
+        is_allowed
+    }
+
+    /// Returns a reconstruction that won to the budget. One rarely wins where all servers are slow.
+    pub(crate) fn refund_coded(&mut self, fragments: u8) {
+        self.coded_debt =
+            self.coded_debt.saturating_sub(self.hedging.one_in.saturating_mul(fragments.into()));
     }
 
     /// Records a read's latency.
@@ -96,13 +127,13 @@ impl Times {
         }
         if self.sum >= known_after && (self.fresh >= RECOMPUTE_EVERY || self.slow_us.is_none()) {
             self.fresh = 0;
-            self.slow_us = Some(self.percentile());
+            self.slow_us = Some(self.percentile(PERCENT));
         }
     }
 
     /// Returns the upper edge of the percentile's bucket, so that at most the remaining share of reads is slower.
-    fn percentile(&self) -> u64 {
-        let wanted = (self.sum * PERCENT).div_ceil(100);
+    fn percentile(&self, percent: u32) -> u64 {
+        let wanted = (self.sum * percent).div_ceil(100);
         let mut seen = 0;
         let at = self.counts.iter().position(|count| {
             seen += count;
@@ -172,6 +203,21 @@ mod tests {
         assert_eq!(slow_ms(&mut hedges, SMALL), Some(20));
         (0..6000).for_each(|_| hedges.took(SMALL, 2_000));
         assert_eq!(slow_ms(&mut hedges, SMALL), Some(2));
+    }
+
+    #[test]
+    fn coded_threshold_ignores_a_slow_quarter_and_only_lost_hedges_cost() {
+        let mut hedges = Hedges::new(Hedging::default());
+        assert_eq!(hedges.begin_coded_read(SMALL), Duration::from_micros(UNKNOWN_US));
+        (0..200).for_each(|at| hedges.took(SMALL, if at % 4 == 0 { 300_000 } else { 1_000 }));
+        assert_eq!(hedges.begin_coded_read(SMALL).as_millis(), 4);
+        for _ in 0..100 {
+            assert!(hedges.take_coded(4));
+            hedges.refund_coded(4);
+        }
+        assert_eq!((0..100).filter(|_| hedges.take_coded(4)).count(), 8);
+        (0..80).for_each(|_| _ = hedges.begin_coded_read(SMALL));
+        assert_eq!((0..100).filter(|_| hedges.take_coded(4)).count(), 1);
     }
 
     #[test]

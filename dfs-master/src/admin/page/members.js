@@ -5,7 +5,8 @@ import { bytes, count, duration, latency, plural, rate } from "./format.js";
 import { Table, numberColumn } from "./table.js";
 
 /**
- * @typedef {{path: string, total_bytes: number, free_bytes: number, failed: string | null, stalled: boolean}} Disk
+ * @typedef {{path: string, total_bytes: number, free_bytes: number, failed: string | null, stalled: boolean,
+ *   slow: boolean, state: string | null}} Disk
  *
  * @typedef {object} Server
  * @property {string} name
@@ -215,6 +216,7 @@ export function serverState(server, onHold) {
   const activity = server.draining ? server.removable ? "drained" : "draining" : "up";
   if (server.disks.some((disk) => disk.failed !== null)) return state("disk failed", "warn", activity);
   if (server.disks.some((disk) => disk.stalled)) return state("disk stalled", "warn", activity);
+  if (server.disks.some((disk) => disk.slow)) return state("disk slow", "warn", activity);
   return state(activity, server.draining ? "" : "good");
 }
 
@@ -230,7 +232,9 @@ const diskSum = (server, field) => server.disks.reduce((sum, disk) => sum + (dis
 /** @param {Disk} disk */
 function diskFault(disk) {
   if (disk.failed !== null) return [prose(`${disk.path} failed: ${disk.failed}`, "bad")];
-  return disk.stalled ? [prose(`${disk.path} is not responding`, "warn")] : [];
+  if (disk.stalled) return [prose(`${disk.path} is not responding`, "warn")];
+  if (disk.state === "draining" || disk.state === "drained") return [prose(`${disk.path} is ${disk.state}`, "faint")];
+  return disk.slow ? [prose(`${disk.path} is slow`, "warn")] : [];
 }
 
 /** @param {Server} server */

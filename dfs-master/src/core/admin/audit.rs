@@ -6,6 +6,7 @@ use dfs_proto::admin::{
     SetStorage, Severity,
 };
 use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
+use dfs_proto::ids::{DiskId, ServerNum};
 use dfs_proto::request::CommandOp;
 use dfs_proto::status::Status;
 
@@ -42,13 +43,19 @@ impl Core {
         }
     }
 
+    fn disk_option(&self, server: ServerNum, id: Option<DiskId>) -> Option<String> {
+        let disk = self.cluster.servers().get(server)?.disks.iter().find(|disk| Some(disk.disk) == id)?;
+        Some(format!(" --disk {}", disk.path))
+    }
+
     fn describe(&mut self, caller: Caller, body: &[u8]) -> Option<String> {
         let forced = |force| if force { " --force" } else { "" };
         Some(match CommandOp::of(caller.op)? {
             CommandOp::DrainServer => {
-                let DrainServer { server, drain, force } = decode(body).ok()?;
+                let DrainServer { server, drain, force, disk } = decode(body).ok()?;
                 let verb = if drain { "drain" } else { "undrain" };
-                format!("server {verb} {}{}", self.server_label(server), forced(force))
+                let disk = self.disk_option(server, disk).unwrap_or_default();
+                format!("server {verb} {}{disk}{}", self.server_label(server), forced(force))
             }
             CommandOp::MaintainServer => {
                 let MaintainServer { server, for_ms, force } = decode(body).ok()?;

@@ -1,25 +1,35 @@
 //! Validates and logs an order to drain a server. The chunk scan, re-replication and graceful removal then
-//! empty it.
+//! empty it. A server empties a single disk by itself, so that order is only validated and passed on.
 
 use std::collections::BTreeSet;
 
 use dfs_proto::admin::{DrainServer, OrderReport};
-use dfs_proto::ids::ServerNum;
+use dfs_proto::control::DiskReport;
+use dfs_proto::ids::{DiskId, ServerNum};
 use dfs_proto::status::Status;
+use dfs_proto::units::RESERVE_PARTS;
 
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::labels::others_accept;
 use crate::core::engine::request::Caller;
-use crate::core::placement::Candidate;
+use crate::core::placement::{Candidate, FULL_PARTS};
 use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
 
 impl Core {
     /// Starts or cancels the drain of a server.
     pub(crate) fn drain_server(&mut self, caller: Caller, order: DrainServer) -> Result<(), Status> {
-        let DrainServer { server, drain, force } = order;
+        let DrainServer { server, drain, force, disk } = order;
         self.state.servers.get(server).ok_or(Status::NotFound)?;
+        if let Some(disk) = disk {
+            let refused = self.why_disk_stays(order, disk);
+            if refused.is_none() {
+                self.cluster.order_disk_drain(server, disk, drain);
+            }
+            self.reply(caller, &OrderReport { refused, notes: Vec::new() });
+            return Ok(());
+        }
         let refused = drain.then(|| self.why_not_drained(server, force)).flatten();
         if refused.is_some() {
             self.reply(caller, &OrderReport { refused, notes: Vec::new() });
@@ -27,6 +37,51 @@ impl Core {
         }
         self.propose(None, Command::DrainServer { server, drain }, Then::Ordered(caller, Vec::new()))?;
         Ok(())
+    }
+
+    /// Returns why the order for a disk is refused, and a remedy.
+    fn why_disk_stays(&self, order: DrainServer, id: DiskId) -> Option<String> {
+        let server = order.server;
+        let Some(live) = self
+            .cluster
+            .servers()
+            .get(server)
+            .filter(|_| self.cluster.servers().is_up(server, self.now.mono))
+        else {
+            return Some("the server is down; start it first".to_owned());
+        };
+        let Some(disk) = live.disks.iter().find(|disk| disk.disk == id && disk.state.is_some()) else {
+            return Some("the server does not report the disk; see `dfs server list`".to_owned());
+        };
+        if !order.drain || disk.is_leaving() {
+            return None;
+        }
+        let others = live
+            .usable_disks()
+            .filter(|other| other.disk != id && live.drains.get(&other.disk) != Some(&true));
+        if others.clone().next().is_none() {
+            return Some(
+                "the server has no other usable disk; add one first, or drain the whole server".to_owned(),
+            );
+        }
+        // Other programs' data stays, but only the server could tell how much that is.
+        let stake = self.cluster.census().impact(server).map_or(u64::MAX, |stake| stake.bytes);
+        let leaving = live.disks.iter().filter(|other| other.disk == id || other.is_leaving());
+        let used =
+            |it: &DiskReport| (it.total_bytes - it.total_bytes / RESERVE_PARTS).saturating_sub(it.free_bytes);
+        let bytes = leaving.map(used).sum::<u64>().min(stake);
+        let room: u64 = others.map(|it| it.free_bytes.saturating_sub(2 * it.total_bytes / FULL_PARTS)).sum();
+        let elsewhere = self.cluster.candidates().iter().filter(|other| other.server != server);
+        let elsewhere: u64 = elsewhere.map(Candidate::usable_bytes).sum();
+        let can_spill = self.other_targets(server) >= self.state.highest_goal() && bytes <= room + elsewhere;
+        (bytes > room && !can_spill && !order.force && disk.failed.is_none()).then(|| {
+            format!(
+                "it stores {} MiB, but the server's other disks have only {} MiB free, and the other servers cannot take the \
+                 rest; add a disk first, or use --force to move as many replicas as possible",
+                bytes >> 20,
+                room >> 20
+            )
+        })
     }
 
     /// Returns why the cluster cannot spare the server, and a remedy.

@@ -76,6 +76,8 @@ impl Core {
             master_resources: self.master_resources(),
             storage: Some(self.storage_report()),
             mirrors: self.mirror_reports(),
+            disks_slow: count(self.cluster.disks_up(self.now.mono).filter(|disk| disk.slow).count()),
+            repair: self.repair_progress(),
         }
     }
 
@@ -104,7 +106,9 @@ impl Core {
                 removed: self.state.servers.is_removed(server.num),
                 maintenance_ms: self.maintenance_left_ms(server.num),
                 stake: self.cluster.census().impact(server.num).map(|stake| ServerStake {
-                    conflicts: if server.draining {
+                    conflicts: if server.draining
+                        || live.is_some_and(|live| live.disks.iter().any(|disk| disk.is_leaving()))
+                    {
                         self.state.unresolved_versions_on(server.num)
                     } else {
                         0

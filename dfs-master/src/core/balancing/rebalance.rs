@@ -4,8 +4,9 @@
 //! A move adds a learner on the new server, which the primary backfills. The old member then leaves as in a
 //! drain: the replica is copied, verified and committed before it is removed.
 //!
-//! Usage is computed from the chunk map, not from the disks. It excludes replicas that await deletion, the
-//! trash, and replicas whose move is already decided.
+//! Usage is what the servers' filesystems report, so sparse files and other programs' data count as what they occupy.
+//! It is corrected for pending deletions and for the moves that are decided. Each server evens out its own disks, with
+//! bytes from the same budget.
 //!
 //! Rebalancing has the lowest priority: no move begins during a backfill for a repair, a drain or a hot
 //! chunk. Chunks that are being written or are not intact are never moved.
@@ -15,14 +16,15 @@
 
 mod plan;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::units::Micros;
+use dfs_proto::units::{Micros, RESERVE_PARTS};
 
 use self::plan::{END_PERMILLE, Movable, ServerUsage, by_class, plan, spread};
 pub(crate) use self::plan::{Move, MoveReason};
 use crate::core::Core;
+use crate::core::placement::Candidate;
 use crate::core::policy::{COPIES_IN, COPIES_OUT};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::LearnerChange;
@@ -39,6 +41,11 @@ const BEGIN_MS: u64 = 60_000;
 const LEAVE_MS: u64 = 60_000;
 /// No move begins on a server above this utilisation, because applications come first.
 const BUSY_PERMILLE: u16 = 600;
+/// The longest time until a heartbeat shows the space that a new replica takes.
+const REPORT_LAG_MS: u64 = 4_000;
+/// A heartbeat grants up to this many portions of the budget for each disk that waits for it.
+const PORTIONS_PER_DISK: usize = 4;
+const PORTION_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Debug)]
 enum Stage {
@@ -63,29 +70,17 @@ pub(crate) struct Rebalancer {
     moves: BTreeMap<ChunkId, Moving>,
     /// Servers that are too much fuller than the emptiest. The scan collects movable chunks from them.
     sources: BTreeSet<ServerNum>,
+    /// The moves whose copies ended within [`REPORT_LAG_MS`], oldest first.
+    arrived: VecDeque<(Micros, Move)>,
 }
 
-/// The usage and the movable chunks that one pass of the scan collects.
+/// The movable chunks that one pass of the scan collects.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Offers {
-    /// Bytes on each server, indexed by server number.
-    used: Vec<u64>,
     movable: BTreeMap<ServerNum, (u64, Vec<Movable>)>,
 }
 
 impl Offers {
-    fn use_more(&mut self, server: ServerNum, bytes: u64) {
-        let at = usize::from(server.0);
-        if self.used.len() <= at {
-            self.used.resize(at + 1, 0);
-        }
-        self.used[at] += bytes;
-    }
-
-    fn used(&self, server: ServerNum) -> u64 {
-        self.used.get(usize::from(server.0)).copied().unwrap_or(0)
-    }
-
     /// Keeps a uniform sample of each server's chunks, because the first ones found may have no valid target.
     fn offer(&mut self, movable: Movable) {
         let (seen, kept) = self.movable.entry(movable.from).or_default();
@@ -116,6 +111,13 @@ impl Rebalancer {
         self.active
     }
 
+    /// Returns the bytes that are moving to a server, and that its report may not show yet.
+    fn incoming(&self, server: ServerNum) -> u64 {
+        let unfinished = self.moves.values().filter(|moving| !matches!(moving.stage, Stage::Leaving(_)));
+        let steps = unfinished.map(|moving| &moving.step).chain(self.arrived.iter().map(|(_, step)| step));
+        steps.filter(|step| step.to == server).map(|step| step.bytes).sum()
+    }
+
     fn copying(&self) -> impl Iterator<Item = (&Moving, ServerNum)> {
         self.moves.values().filter_map(|moving| match moving.stage {
             Stage::Copying(source) => Some((moving, source)),
@@ -125,22 +127,19 @@ impl Rebalancer {
 }
 
 impl Core {
-    /// Adds a scanned chunk to its servers' usage, as it will be after its move.
-    pub(crate) fn note_space(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
-        let moving = self.balancing.rebalance.moves.get(&chunk).map(|moving| &moving.step);
-        let stays = |server: &ServerNum| moving.is_none_or(|step| step.from != *server);
-        meta.layout
-            .pieces(bytes)
-            .filter(|(server, _)| stays(server))
-            .for_each(|(server, bytes)| offers.use_more(server, bytes));
-        let bytes = moving.map_or(bytes, |step| step.bytes);
-        let coming = moving.map(|step| step.to).filter(|to| !meta.layout.is_held_by(*to));
-        let learners = meta.learners.iter().copied().filter(|learner| Some(*learner) != coming);
-        learners.chain(coming).for_each(|server| offers.use_more(server, bytes));
+    /// Takes bytes from the budget for the moves among a server's own disks, unless a repair needs the disks.
+    pub(crate) fn grant_disk_budget(&mut self, server: ServerNum) -> u64 {
+        let disks = self.cluster.servers().get(server).into_iter().flat_map(|live| &live.disks);
+        let portions = PORTIONS_PER_DISK * disks.filter(|disk| disk.wants_budget).count();
+        if self.replication.backfills().is_repairing() {
+            return 0;
+        }
+        (0..portions).take_while(|_| self.balancing.load.try_spend(PORTION_BYTES)).count() as u64
+            * PORTION_BYTES
     }
 
     /// Offers a scanned chunk for a move. The chunk must be intact and need no other action.
-    pub(crate) fn offer_to_move(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
+    pub(crate) fn offer_to_move(&self, chunk: ChunkId, meta: &ChunkMeta, offers: &mut Offers) {
         let rebalancer = &self.balancing.rebalance;
         if rebalancer.sources.is_empty()
             || rebalancer.moves.contains_key(&chunk)
@@ -148,9 +147,8 @@ impl Core {
         {
             return;
         }
-        for (from, bytes) in
-            meta.layout.pieces(bytes).filter(|(server, _)| rebalancer.sources.contains(server))
-        {
+        let pieces = meta.layout.pieces(self.state.replica_bytes(meta));
+        for (from, bytes) in pieces.filter(|(server, _)| rebalancer.sources.contains(server)) {
             let read_milli = self.balancing.load.read_milli(chunk);
             offers.offer(Movable {
                 chunk,
@@ -186,9 +184,16 @@ impl Core {
 
     /// Plans moves from the results of a finished pass.
     pub(crate) fn plan_moves(&mut self, offers: &Offers) {
-        let usages = self.usages(offers);
+        let now = self.now.mono;
+        self.balancing.rebalance.arrived.retain(|(at, _)| now.ms_since(*at) < REPORT_LAG_MS);
+        let usages = self.usages();
         let capacity = MOVES_MAX.saturating_sub(self.balancing.rebalance.moves.len());
-        let movable: Vec<Movable> = offers.movable.values().flat_map(|(_, of)| of.iter().cloned()).collect();
+        // A target's usage is overestimated until its report has settled.
+        let rebalancer = &self.balancing.rebalance;
+        let settled = offers.movable.iter().filter(|(server, _)| rebalancer.incoming(**server) == 0);
+        let movable: Vec<Movable> = settled.flat_map(|(_, (_, of))| of.iter().cloned()).collect();
+        let is_unsettled =
+            rebalancer.active && !(rebalancer.moves.is_empty() && rebalancer.arrived.is_empty());
         let full = |class: Vec<&ServerUsage>| {
             let emptiest = class.first().map_or(0, |usage| usage.permille());
             class
@@ -199,12 +204,12 @@ impl Core {
         };
         let sources = by_class(&usages).into_iter().flat_map(full).collect();
         let before = spread(&usages);
-        let next = plan(usages, &movable, self.balancing.rebalance.active, capacity);
+        let mut next = plan(usages, &movable, self.balancing.rebalance.active, capacity);
+        next.active |= is_unsettled;
         if next.active != self.balancing.rebalance.active {
             let change = if next.active { "started" } else { "finished" };
             log::info!("rebalancing {change}: disk usage differs by {before} permille between servers");
         }
-        let now = self.now.mono;
         let rebalancer = &mut self.balancing.rebalance;
         rebalancer.sources = if next.active { sources } else { BTreeSet::new() };
         rebalancer.active = next.active;
@@ -213,21 +218,30 @@ impl Core {
         }
     }
 
-    fn usages(&self, offers: &Offers) -> Vec<ServerUsage> {
-        let coming = |server: ServerNum| -> u64 {
-            let planned = |moving: &&Moving| matches!(moving.stage, Stage::Planned(_) | Stage::Copying(_));
-            let to = self.balancing.rebalance.moves.values().filter(planned).filter(|m| m.step.to == server);
-            to.map(|moving| moving.step.bytes).sum()
-        };
-        let usage = |candidate: &crate::core::placement::Candidate| ServerUsage {
-            server: candidate.server,
-            rack: candidate.rack.clone(),
-            host: candidate.host.clone(),
-            class: candidate.class.clone(),
-            used: offers.used(candidate.server),
-            total: candidate.total_bytes,
-            free: candidate.free_bytes.saturating_sub(coming(candidate.server)),
-            utilisation_permille: candidate.utilisation_permille,
+    fn usages(&self) -> Vec<ServerUsage> {
+        let (rebalancer, now) = (&self.balancing.rebalance, self.now.mono);
+        let usage = |candidate: &Candidate| {
+            let Candidate { server, total_bytes: total, free_bytes, .. } = *candidate;
+            let disks = self.cluster.servers().get(server).into_iter().flat_map(|live| live.usable_disks());
+            let free = self.replication.gc().free_after_deletions(server, free_bytes, now)
+                + disks.map(|disk| disk.garbage_bytes).sum::<u64>();
+            let steps =
+                rebalancer.moves.values().map(|moving| &moving.step).filter(|step| step.from == server);
+            let is_there = |step: &&Move| {
+                self.state.chunks.get(step.chunk).is_some_and(|it| it.layout.is_held_by(server))
+            };
+            let (incoming, outgoing) =
+                (rebalancer.incoming(server), steps.filter(is_there).map(|step| step.bytes).sum::<u64>());
+            ServerUsage {
+                server,
+                rack: candidate.rack.clone(),
+                host: candidate.host.clone(),
+                class: candidate.class.clone(),
+                used: (total - total / RESERVE_PARTS + incoming).saturating_sub(free + outgoing),
+                total,
+                free: if candidate.slow { 0 } else { free_bytes.saturating_sub(incoming) },
+                utilisation_permille: candidate.utilisation_permille,
+            }
         };
         self.cluster.candidates().iter().map(usage).collect()
     }
@@ -236,6 +250,8 @@ impl Core {
         if self.balancing.rebalance.moves.is_empty() {
             return;
         }
+        let now = self.now.mono;
+        self.balancing.rebalance.arrived.retain(|(at, _)| now.ms_since(*at) < REPORT_LAG_MS);
         self.follow_moves();
         self.begin_moves();
     }
@@ -254,7 +270,10 @@ impl Core {
             match stage {
                 Stage::Planned(since) if now.ms_since(since) > BEGIN_MS => self.remove_move(chunk),
                 Stage::Planned(_) => {}
-                Stage::Copying(_) if has_new => self.enter_stage(chunk, Stage::Leaving(now)),
+                Stage::Copying(_) if has_new => {
+                    self.balancing.rebalance.arrived.push_back((now, step));
+                    self.enter_stage(chunk, Stage::Leaving(now));
+                }
                 Stage::Copying(_)
                     if self.replication.backfills().is_running(chunk) || self.coding.is_running(chunk) => {}
                 Stage::Copying(_) => self.finish_move(chunk, "move abandoned: the copy failed"),
@@ -344,7 +363,9 @@ impl Core {
 
     /// Returns whether the target can still take the replica, and the source still has it.
     fn is_move_valid(&self, step: &Move, meta: &ChunkMeta) -> bool {
-        self.replicas().can_accept_replica(step.to, step.chunk, meta)
+        // Other writers may have filled the target since the move was planned.
+        self.cluster.candidate(step.to).is_some_and(|target| target.usable_bytes() > step.bytes)
+            && self.replicas().can_accept_replica(step.to, step.chunk, meta)
             && meta.layout.is_held_by(step.from)
             && meta.layout.stripe().is_none_or(|stripe| self.may_move_fragment(stripe, step.from, step.to))
     }

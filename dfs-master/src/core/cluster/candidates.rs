@@ -64,7 +64,7 @@ impl Cluster {
         // Some callers exclude servers by listing them as holders.
         if self.is_large() && holders.len() <= placement::MEMBERS_MAX {
             let is_good = |it: &&Candidate| {
-                it.has_space() && !it.stalled && !holders.contains(&it.server) && is_fit(it)
+                it.has_space() && !it.stalled && !it.slow && !holders.contains(&it.server) && is_fit(it)
             };
             let fit = |server| {
                 self.visits.update(|visits| visits + 1);
@@ -169,6 +169,7 @@ impl Core {
 
     /// Recomputes the servers that accept new replicas.
     pub(crate) fn refresh_candidates(&mut self) {
+        self.cluster.update_usual_latency(self.now.mono);
         let (registry, count) = (&self.state.servers, self.cluster.candidates.len());
         if self.cluster.labels_epoch.replace(registry.epoch()) != Some(registry.epoch()) {
             self.cluster.candidates.clear();
@@ -198,7 +199,8 @@ impl Core {
                 total_bytes,
                 free_bytes,
                 utilisation_permille: live.load.utilisation_permille,
-                stalled: live.disks.iter().filter(|disk| disk.failed.is_none()).all(|disk| disk.stalled),
+                stalled: live.usable_disks().all(|disk| disk.stalled),
+                slow: live.is_slow(),
             });
         }
         if candidates.len() != count {

@@ -3,7 +3,7 @@
 
 use std::mem::take;
 
-use dfs_proto::control::{DiskReport, Heartbeat, HeartbeatReply, ServerFeatures};
+use dfs_proto::control::{DiskOrders, DiskReport, Heartbeat, HeartbeatReply, ServerFeatures};
 use dfs_proto::ids::{BootId, KeyId, LogIndex, ServerNum};
 use dfs_proto::key::{IssuedKey, KEY_TURN_BITS};
 use dfs_proto::status::Status;
@@ -96,6 +96,7 @@ impl Core {
             key: None,
             mirror,
             mirror_list,
+            disks: DiskOrders::default(),
         };
         let (mut index, mut came_up) = (LogIndex(0), false);
         if granted {
@@ -107,6 +108,8 @@ impl Core {
             (live.load, live.disks, live.scrub) =
                 (request.load, take(&mut request.disks), take(&mut request.scrub));
             live.copy = take(&mut request.copy);
+            self.cluster.usual_latency.judge(&mut live.disks);
+            reply.disks.drains = live.open_drain_orders();
             // Placement must see freed space as soon as writers stop waiting for it, not only at the next tick.
             if let Some(candidate) = candidate.map(|at| &mut self.cluster.candidates[at]) {
                 (candidate.total_bytes, candidate.free_bytes) = live.space();

@@ -1,17 +1,18 @@
 //! The leader's record of each chunk server: incarnation, lease, load and undelivered events.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::control::{
-    CopyReport, DiskReport, PACED_INVENTORY_PART, ScrubReport, ServerFeatures, ServerLoad,
+    CopyReport, DiskReport, DiskState, PACED_INVENTORY_PART, ScrubReport, ServerFeatures, ServerLoad,
 };
-use dfs_proto::ids::{BootId, LogIndex, ServerNum};
+use dfs_proto::ids::{BootId, DiskId, LogIndex, ServerNum};
 use dfs_proto::key::IssuedKey;
 use dfs_proto::units::Micros;
 
 use super::event_queue::EventQueue;
 use crate::core::engine::lease::Lease;
 use crate::core::io::ConnId;
+use crate::core::placement::FULL_PARTS;
 
 /// The progress of a registered server's inventory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,6 +50,8 @@ pub(crate) struct LiveServer {
     pub(crate) has_heartbeat: bool,
     pub(crate) load: ServerLoad,
     pub(crate) disks: Vec<DiskReport>,
+    /// The drains of single disks that are ordered (true) or cancelled, until its report agrees.
+    pub(crate) drains: BTreeMap<DiskId, bool>,
     /// From its last heartbeat.
     pub(crate) scrub: ScrubReport,
     pub(crate) copy: CopyReport,
@@ -101,6 +104,7 @@ impl LiveServer {
             has_heartbeat: false,
             load: ServerLoad::default(),
             disks: Vec::new(),
+            drains: BTreeMap::new(),
             scrub: ScrubReport::default(),
             copy: CopyReport::default(),
             features: ServerFeatures::default(),
@@ -175,15 +179,26 @@ impl LiveServer {
     /// Returns whether none of the server's disks accepts writes.
     #[must_use]
     pub(crate) fn is_read_only(&self) -> bool {
-        let failed = !self.disks.is_empty() && self.disks.iter().all(|disk| disk.failed.is_some());
+        let is_out = |disk: &DiskReport| disk.failed.is_some() || disk.state == Some(DiskState::Drained);
+        let failed = !self.disks.is_empty() && self.disks.iter().all(is_out);
         self.boot.is_some() && failed
     }
 
-    /// Returns the total and free bytes of the working disks.
+    /// Returns the disks that accept new replicas while they have space.
+    pub(crate) fn usable_disks(&self) -> impl Iterator<Item = &DiskReport> + Clone {
+        self.disks.iter().filter(|disk| disk.is_usable())
+    }
+
+    /// Returns the total and free bytes of the usable disks.
+    ///
+    /// Writes stop where the last hundredth of a disk is free. While one disk is above that, the others count as if they
+    /// were at it, so that disks which another program has filled do not hide its space.
     #[must_use]
     pub(crate) fn space(&self) -> (u64, u64) {
-        let good = self.disks.iter().filter(|disk| disk.failed.is_none());
-        good.fold((0, 0), |(total, free), disk| (total + disk.total_bytes, free + disk.free_bytes))
+        let limit = |disk: &DiskReport| disk.total_bytes / FULL_PARTS;
+        let has_space = self.usable_disks().any(|disk| disk.free_bytes > limit(disk));
+        let free = |disk: &DiskReport| disk.free_bytes.max(if has_space { limit(disk) } else { 0 });
+        self.usable_disks().fold((0, 0), |sum, disk| (sum.0 + disk.total_bytes, sum.1 + free(disk)))
     }
 }
 

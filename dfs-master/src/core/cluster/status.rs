@@ -109,7 +109,7 @@ impl Core {
                 .servers
                 .get(server.num)
                 .filter(|live| live.liveness(self.now.mono) == Liveness::Up);
-            for disk in live.iter().flat_map(|live| &live.disks).filter(|disk| disk.failed.is_none()) {
+            for disk in live.iter().flat_map(|live| live.usable_disks()) {
                 // Directories with project quotas have one device but report their own sizes.
                 if disk
                     .device

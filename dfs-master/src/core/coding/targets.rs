@@ -13,7 +13,7 @@ use super::jobs::{Kind, Piece};
 use super::{Start, Task};
 use crate::core::Core;
 use crate::core::placement::{self, Candidate, FragmentRule, Rng, Site};
-use crate::core::replication::backfills::BACKFILLS_PER_SERVER;
+use crate::core::replication::backfills::BACKFILLS_PER_DISK;
 use crate::core::replication::comparison::Compared;
 use crate::core::replication::context;
 use crate::core::state::chunks::{ChunkMeta, Stripe};
@@ -57,7 +57,7 @@ impl Core {
 
     fn has_slot(&self, candidate: &Candidate, kind: Kind) -> bool {
         let most = match kind {
-            Kind::Repair => BACKFILLS_PER_SERVER,
+            Kind::Repair => BACKFILLS_PER_DISK * self.cluster.disk_count(candidate.server),
             Kind::Encode | Kind::Decode
                 if self.replication.backfills().defers_conversions(context!(self), candidate.server) =>
             {

@@ -15,10 +15,11 @@ impl Core {
         server: ServerNum,
         mut request: Heartbeat,
     ) -> Result<(), Status> {
-        let Renewal { reply, index, came_up } = self.renew_server_lease(caller, server, &mut request)?;
+        let Renewal { mut reply, index, came_up } = self.renew_server_lease(caller, server, &mut request)?;
         if reply.granted {
             self.engine.end_registration_attempts(server);
             self.observe_heartbeat(server);
+            reply.disks.budget_bytes = self.grant_disk_budget(server);
         }
         if came_up {
             self.cluster.request_scan();

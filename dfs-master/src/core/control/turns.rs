@@ -57,7 +57,10 @@ impl Core {
     pub(crate) fn pass_inventory_turns(&mut self) {
         let now = self.now.mono;
         self.control.turns.active.retain(|_, heard| now.ms_since(*heard) < SILENCE_MAX_MS);
-        while self.control.turns.active.len() < TURNS
+        // Repairs come first. They ask for the replicas that they need.
+        let turns =
+            if self.cluster.is_large() && self.replication.backfills().is_repairing() { 1 } else { TURNS };
+        while self.control.turns.active.len() < turns
             && let Some(((_, server), caller)) = self.control.turns.waiting.pop_first()
         {
             if self.engine.link(caller.conn).is_some() {

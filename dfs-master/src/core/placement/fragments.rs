@@ -61,6 +61,7 @@ pub fn choose_fragments<'a>(
                 c.stalled,
                 rule.crowds_rack(c.site(), &taken),
                 c.is_outside(rule.class),
+                c.slow,
                 in_rack(c.site(), &taken),
             )
         };
@@ -88,6 +89,7 @@ mod tests {
             free_bytes: 500,
             utilisation_permille: 0,
             stalled: false,
+            slow: false,
         };
         (0..).zip(servers).map(candidate).collect()
     }

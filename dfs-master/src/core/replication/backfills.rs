@@ -23,8 +23,8 @@ use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 
-/// Most concurrent backfills to and from a server that is not busy.
-pub(crate) const BACKFILLS_PER_SERVER: usize = 4;
+/// Most concurrent backfills to and from a server that is not busy, for each of its disks.
+pub(crate) const BACKFILLS_PER_DISK: usize = 4;
 /// On a server that applications use, such a backfill is followed by a pause of this many times its duration. It takes
 /// half of a saturated link for a third of the time, which costs applications a sixth of their throughput.
 const DRAIN_PAUSE_FACTOR: u64 = 2;
@@ -233,6 +233,11 @@ impl Backfills {
     /// Returns the rank of the most urgent chunk that waits for a backfill.
     pub(crate) fn first_rank(&self) -> Option<usize> {
         self.wanted.first_rank()
+    }
+
+    /// Counts the chunks that wait for a backfill or have one, except those of raises.
+    pub(super) fn pending(&self) -> usize {
+        self.wanted.len() + self.counts.values().sum::<usize>() / 2
     }
 
     /// Returns whether backfills are running while further chunks wait for one.

@@ -118,7 +118,12 @@ impl Core {
         } else if !meta.learners.contains(&server) {
             let (version, config) = (meta.version, meta.config);
             self.cluster.queue_event(server, applied, ServerEvent::NotMember { chunk, version, config });
-            self.replication.gc.stale(server, chunk, applied, self.now.mono);
+            self.replication.gc.stale_of_size(
+                server,
+                (chunk, self.state.replica_bytes(meta)),
+                applied,
+                self.now.mono,
+            );
             // A conversion is no sign of trouble, so the hourly limit does not apply.
             if meta.is_coded() && !self.replication.gc.is_surplus(server, chunk) {
                 self.replication.gc.converted(&self.state, server, (chunk, meta), applied, self.now.mono);

@@ -159,9 +159,29 @@ impl Gc {
     }
 
     /// Records a stale replica that a graceful removal has left.
-    pub(super) fn left(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
-        self.stale(server, chunk, index, now);
+    pub(super) fn left(
+        &mut self,
+        server: ServerNum,
+        (chunk, bytes): (ChunkId, u64),
+        index: LogIndex,
+        now: Micros,
+    ) {
+        self.stale_of_size(server, (chunk, bytes), index, now);
         self.set_stale_reason(server, chunk, StaleReason::Left);
+    }
+
+    /// Like [`Self::stale`], and lets the rebalancer count the replica's space as free.
+    pub(super) fn stale_of_size(
+        &mut self,
+        server: ServerNum,
+        (chunk, bytes): (ChunkId, u64),
+        index: LogIndex,
+        now: Micros,
+    ) {
+        self.stale(server, chunk, index, now);
+        if self.stale.contains_key(&(chunk, server)) {
+            self.reclaim.set_left(server, chunk, bytes.try_into().ok());
+        }
     }
 
     /// Exempts a stale replica from the deletion delay, because it was above the goal.
@@ -192,7 +212,9 @@ impl Gc {
 
     /// Records that a stale replica is a member again.
     pub(crate) fn not_stale(&mut self, server: ServerNum, chunk: ChunkId) {
-        self.remove_stale(server, chunk);
+        if self.remove_stale(server, chunk).is_some() {
+            self.reclaim.set_left(server, chunk, None);
+        }
     }
 
     fn remove_stale(&mut self, server: ServerNum, chunk: ChunkId) -> Option<Stale> {
@@ -211,7 +233,7 @@ impl Gc {
         index: LogIndex,
         now: Micros,
     ) {
-        self.left(server, chunk, index, now);
+        self.left(server, (chunk, state.replica_bytes(meta)), index, now);
         if let Some(stale) = self.stale.get_mut(&(chunk, server)).filter(|stale| stale.former_bytes == 0) {
             stale.former_bytes =
                 state.stored_bytes(meta, state.chunk_bytes(meta)).try_into().unwrap_or(u32::MAX);

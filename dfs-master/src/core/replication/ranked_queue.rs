@@ -35,6 +35,10 @@ impl RankedQueue {
         }
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
     pub(crate) fn first_rank(&self) -> Option<usize> {
         self.keys.first().map(|(rank, _)| *rank)
     }

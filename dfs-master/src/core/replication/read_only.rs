@@ -35,6 +35,8 @@ enum Refusal {
     Writes,
     /// Writes that need more space. Holds the time of a writer's latest report.
     Growth(Micros),
+    /// None, but the disk is being drained and its server has no other with room.
+    Draining,
 }
 
 /// Members whose disks are read-only or full, with the incarnation that refused a write.
@@ -118,9 +120,13 @@ impl ReplicaView<'_> {
 
     fn disk_refusal(&self, chunk: ChunkId, server: ServerNum) -> Option<Refusal> {
         let (then, refusal) = self.replication.read_only.refusals.get(&(chunk, server))?;
-        let is_over =
-            matches!(refusal, Refusal::Growth(at) if self.now.mono.ms_since(*at) > GROWTH_EXPIRY_MS);
-        (self.cluster.servers().get(server)?.is_of_boot(*then) && !is_over).then_some(*refusal)
+        let live = self.cluster.servers().get(server)?;
+        let is_over = match refusal {
+            Refusal::Writes => false,
+            Refusal::Growth(at) => self.now.mono.ms_since(*at) > GROWTH_EXPIRY_MS,
+            Refusal::Draining => !live.is_draining_a_disk(),
+        };
+        (live.is_of_boot(*then) && !is_over).then_some(*refusal)
     }
 
     /// Returns whether the server has reported the replica's disk, or all of its disks, as read-only.
@@ -189,22 +195,24 @@ impl Core {
         }
     }
 
-    /// Moves a replica off a read-only disk although the chunk has no writer.
+    /// Moves a replica off a read-only or draining disk although the chunk has no writer.
     pub(super) fn stranded(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
         let Some(live) = self.cluster.servers().get(server).filter(|live| live.boot == Some(boot)) else {
             return;
         };
+        let has_failed = live.disks.iter().any(|disk| disk.failed.is_some());
+        let refusal =
+            if live.is_draining_a_disk() && !has_failed { Refusal::Draining } else { Refusal::Writes };
         let incarnation = live.incarnation;
+        if refusal == Refusal::Draining {
+            // The drain also waits for stale replicas, and the disk is about to go with them.
+            self.replication.gc.surplus(server, chunk);
+        }
         if self.piece_failed(chunk, server, PieceFault::Stranded) {
             return;
         }
         if self.state.is_member(chunk, server)
-            && self.replication.read_only.record_refusal(
-                &self.state,
-                chunk,
-                server,
-                (incarnation, Refusal::Writes),
-            )
+            && self.replication.read_only.record_refusal(&self.state, chunk, server, (incarnation, refusal))
         {
             self.cluster.request_scan();
             // The copy does not wait for the scan to reach the chunk.

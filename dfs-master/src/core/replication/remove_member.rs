@@ -322,7 +322,7 @@ impl Core {
             self.notify_confirmed(index, &active, meta.layout.replicas(), None);
             let (chunk, version, config) = (*chunk, meta.version, meta.config);
             self.cluster.queue_event(*server, index, ServerEvent::NotMember { chunk, version, config });
-            self.replication.gc.left(*server, chunk, index, self.now.mono);
+            self.replication.gc.left(*server, (chunk, self.state.replica_bytes(&meta)), index, self.now.mono);
             self.replication.suspicions.remove_chunk(chunk);
             self.replica_event(chunk, ReplicaEvent::Removed { meta: &meta, server: *server });
         }

@@ -20,7 +20,6 @@ impl Core {
         let (health, bytes) = (self.replicas().health(chunk, meta, stripe), self.state.chunk_bytes(meta));
         let stored = self.count_chunk(chunk, meta, bytes, &mut scan.counts);
         self.count_layout(meta, stored, health.redundancy(), scan);
-        self.note_space(chunk, meta, bytes, &mut scan.offers);
         self.note_fragment_impacts(meta, stripe, &health, bytes, scan);
         scan.counts.below_goal += u64::from(health.is_degraded());
         scan.layouts.degraded += u64::from(health.is_degraded());
@@ -67,14 +66,14 @@ impl Core {
         scan: &mut FullPass,
     ) -> Option<Need> {
         match self.class_move(chunk, meta, bytes) {
-            None => self.offer_to_move(chunk, meta, bytes, &mut scan.offers),
+            None => self.offer_to_move(chunk, meta, &mut scan.offers),
             Some(Ok(step)) => {
                 scan.layouts.misplaced += 1;
                 return Some(Need::Move(Box::new(step)));
             }
             Some(Err(class)) => {
                 *scan.layouts.spilled.entry(class.to_owned()).or_default() += 1;
-                self.offer_to_move(chunk, meta, bytes, &mut scan.offers);
+                self.offer_to_move(chunk, meta, &mut scan.offers);
             }
         }
         None

@@ -31,6 +31,11 @@ impl State {
         blocks.map_or(bytes, |blocks| bytes.min(u64::from(blocks) * u64::from(BLOCK_SIZE)))
     }
 
+    /// Estimates the disk usage of one replica of a chunk.
+    pub(crate) fn replica_bytes(&self, meta: &ChunkMeta) -> u64 {
+        self.stored_bytes(meta, self.chunk_bytes(meta)) + u64::from(OVERHEAD_BLOCKS * BLOCK_SIZE)
+    }
+
     /// Estimates the disk usage of one replica of the chunk in a slot.
     pub(crate) fn replica_size(&self, slot: ChunkSlot) -> u64 {
         self.replica_sizes(slot.ino, slot.index).next().map_or(0, |(_, bytes)| bytes.into())

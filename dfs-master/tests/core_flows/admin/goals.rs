@@ -214,7 +214,7 @@ fn drain_moves_chunks_with_their_own_goal() {
     run_with_backfills(&mut cluster, SOON_MS, chunk, 1);
     let server = cluster.members(chunk).primary().unwrap();
     let tool = cluster.connect(Role::Tool);
-    cluster.call(tool, &DrainServer { server, drain: true, force: false }).unwrap();
+    cluster.call(tool, &DrainServer { server, drain: true, force: false, disk: None }).unwrap();
     run_with_backfills(&mut cluster, 20_000, chunk, 1);
     let meta = cluster.meta(chunk);
     assert!(meta.layout.replicas().len() == 1 && !meta.layout.replicas().contains(server), "{meta:?}");
@@ -233,7 +233,7 @@ fn stale_replica_stays_until_the_file_goal_is_met() {
     assert_eq!(members(&cluster, chunk), 2, "repaired around");
     // The server returns, but is drained, so it gets no replica again.
     let tool = cluster.connect(Role::Tool);
-    cluster.call(tool, &DrainServer { server: gone, drain: true, force: false }).unwrap();
+    cluster.call(tool, &DrainServer { server: gone, drain: true, force: false, disk: None }).unwrap();
     cluster.revive(gone, false);
     run_with_backfills(&mut cluster, 90_000, chunk, 2);
     assert!(!cluster.meta(chunk).open, "all members have all of it on their disks");
@@ -333,7 +333,7 @@ fn invalid_goal_is_refused_with_the_valid_range() {
     let inside = SetGoal { ino: attr.ino, below: Some(0), ..unknown };
     assert_eq!(cluster.call(tool, &inside).err(), Some(Status::NotDir));
     // A drained server accepts no replicas.
-    cluster.call(tool, &DrainServer { server: ServerNum(1), drain: true, force: false }).unwrap();
+    cluster.call(tool, &DrainServer { server: ServerNum(1), drain: true, force: false, disk: None }).unwrap();
     assert!(why(&mut cluster, Some(3), None).contains("2 of 3 accept replicas; use 1 to 2"));
 }
 

@@ -21,7 +21,7 @@ struct Full {
 fn full(servers: usize) -> Full {
     let mut cluster = Cluster::new(servers, 2);
     for server in &mut cluster.servers {
-        server.total_bytes = FILES * CHUNK;
+        server.hold_chunks(FILES, CHUNK);
     }
     cluster.run(2_000);
     let client = cluster.client();
@@ -42,7 +42,7 @@ fn full(servers: usize) -> Full {
 impl Full {
     fn add_empty(&mut self, labels: &[(&str, &str)]) -> ServerNum {
         let server = self.cluster.add_server(99, labels);
-        self.cluster.server_mut(server).total_bytes = FILES * CHUNK;
+        self.cluster.server_mut(server).hold_chunks(FILES, CHUNK);
         server
     }
 
@@ -125,7 +125,7 @@ fn move_removes_its_source_replica() {
         full.cluster.call(tool, &Policy { max_replicas: Some(2), ..Policy::default() }).unwrap();
         full.run(10_000 + 100 * phase);
         let new = full.add_empty(&[]);
-        for _ in 0..600 {
+        for _ in 0..1_200 {
             full.read_a_little();
             full.run(100);
         }
@@ -180,4 +180,13 @@ fn busy_server_is_not_a_move_target() {
     full.cluster.server_mut(new).load.utilisation_permille = 0;
     full.run(60_000);
     assert!(full.on(new) > 10);
+}
+
+#[test]
+fn server_that_another_program_has_filled_gets_only_its_real_share() {
+    let mut full = full(3);
+    let new = full.add_empty(&[]);
+    full.cluster.server_mut(new).free_bytes = Some(2 * CHUNK);
+    full.run(60_000);
+    assert_eq!(full.on(new), 0);
 }

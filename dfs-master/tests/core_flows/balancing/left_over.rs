@@ -66,12 +66,12 @@ fn failover_in_any_phase_of_a_move_leaves_no_surplus() {
     for phase in 0..12 {
         let mut cluster = Cluster::new(3, 2);
         let client = cluster.client();
-        cluster.servers.iter_mut().for_each(|server| server.total_bytes = 40 * CHUNK);
+        cluster.servers.iter_mut().for_each(|server| server.hold_chunks(40, CHUNK));
         let chunks: Vec<ChunkId> =
             (0..40).map(|n| file(&mut cluster, client, &format!("f{n}"), n + 1).1).collect();
         (0..100).for_each(|_| backfill(&mut cluster));
         let new = cluster.add_server(99, &[]);
-        cluster.server_mut(new).total_bytes = 40 * CHUNK;
+        cluster.server_mut(new).hold_chunks(40, CHUNK);
         let moves = |cluster: &Cluster| chunks.iter().any(|chunk| !cluster.meta(*chunk).learners.is_empty());
         cluster.until(60_000, |cluster| moves(cluster));
         // The phases cover backfills in flight, new replicas beside their sources, replica removals, and primary

@@ -196,7 +196,7 @@ fn drained_holder_of_a_hot_chunk_is_replaced() {
     hot.read(800, RAISED_MS);
     let server = hot.cluster.members(hot.chunk).iter().last().unwrap();
     let tool = hot.cluster.connect(Role::Tool);
-    hot.cluster.call(tool, &DrainServer { server, drain: true, force: true }).unwrap();
+    hot.cluster.call(tool, &DrainServer { server, drain: true, force: true, disk: None }).unwrap();
     hot.read(800, 10_000);
     let meta = hot.cluster.meta(hot.chunk);
     assert!(!meta.layout.replicas().contains(server) && meta.layout.replicas().len() >= 3, "{meta:?}");

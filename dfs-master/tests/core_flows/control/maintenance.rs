@@ -222,7 +222,7 @@ fn invalid_maintenance_requests_are_refused_with_a_reason() {
     assert_eq!(cluster.call(tool, &unknown), Err(Status::NotFound));
     order(&mut cluster, offline, Some(MAINTENANCE_MS), false);
     // The server will not return after all.
-    cluster.call(tool, &DrainServer { server: offline, drain: true, force: true }).unwrap();
+    cluster.call(tool, &DrainServer { server: offline, drain: true, force: true, disk: None }).unwrap();
     assert_eq!(report(&mut cluster, offline).maintenance_ms, None);
     assert!(refused(&mut cluster, Some(1000)).contains("is being drained"));
 }

@@ -202,7 +202,7 @@ fn upgrade_compares_each_chunk_once_and_a_drain_waits_for_it() {
     site.cluster.servers.iter_mut().for_each(|server| server.features = ServerFeatures::LANES);
     site.cluster.config.record_version = VERSION;
     site.restart();
-    site.order(&DrainServer { server: site.servers[1], drain: true, force: false }).unwrap();
+    site.order(&DrainServer { server: site.servers[1], drain: true, force: false, disk: None }).unwrap();
     site.run(120);
     assert_eq!(site.cluster.members(site.chunk).as_slice(), site.servers);
     assert_eq!(
@@ -350,7 +350,7 @@ fn drain_does_not_copy_an_uncompared_replica_while_the_other_is_away() {
     let mut site = Site::of_format(COMPARISON_VERSION - 1, &[[1, 7, 3], [1, 2, 3]]);
     let [stale, current] = site.servers.clone().try_into().unwrap();
     site.cluster.kill(current);
-    site.order(&DrainServer { server: stale, drain: true, force: true }).unwrap();
+    site.order(&DrainServer { server: stale, drain: true, force: true, disk: None }).unwrap();
     site.run(120);
     assert_eq!(site.cluster.members(site.chunk).as_slice(), site.servers);
 }

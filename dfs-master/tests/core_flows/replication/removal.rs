@@ -12,14 +12,14 @@ use crate::cluster::{Client, Cluster};
 
 fn drain(cluster: &mut Cluster, server: ServerNum, drain: bool) -> Result<(), Status> {
     let tool = cluster.connect(Role::Tool);
-    let report = cluster.call(tool, &DrainServer { server, drain, force: true })?;
+    let report = cluster.call(tool, &DrainServer { server, drain, force: true, disk: None })?;
     report.refused.map_or(Ok(()), |_why| Err(Status::NoServers))
 }
 
 /// Tries a drain without `force`, and returns the refusal, if any.
 fn refused(cluster: &mut Cluster, server: ServerNum) -> Option<String> {
     let tool = cluster.connect(Role::Tool);
-    cluster.call(tool, &DrainServer { server, drain: true, force: false }).unwrap().refused
+    cluster.call(tool, &DrainServer { server, drain: true, force: false, disk: None }).unwrap().refused
 }
 
 fn report(cluster: &mut Cluster, server: ServerNum) -> ServerReport {

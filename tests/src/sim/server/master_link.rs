@@ -170,14 +170,18 @@ impl Running {
             path: "sim".into(),
             total_bytes: reported_bytes.or(space.as_ref().map(|space| space.total)).unwrap_or(0),
             free_bytes: reported_bytes
-                .map(|bytes| bytes / 2)
+                // Other programs leave the servers unequal, and each replica counts as the smallest chunk file.
+                .map(|bytes| {
+                    let left = bytes / 100 * if self.node_is_odd() { 80 } else { 72 };
+                    left.saturating_sub(self.store.count() * (16 << 10)).max(bytes / 5)
+                })
                 .or(space.as_ref().map(|space| space.free.saturating_sub(space.reserve)))
                 .unwrap_or(0),
             replicas: self.store.count(),
             failed: self.store.suspect().then(|| "a sync failed".to_owned()),
             errors: 0,
             stalled: fabric.now_us() < self.hangs_until,
-            device: None,
+            ..DiskReport::default()
         }
     }
 

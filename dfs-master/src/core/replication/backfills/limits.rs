@@ -2,24 +2,27 @@
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
-use super::{BACKFILLS_PER_SERVER, Backfills};
+use super::{BACKFILLS_PER_DISK, Backfills};
 use crate::core::replication::{Context, ReplicaView};
 use crate::core::state::chunks::ChunkMeta;
 
-/// A server above this utilisation, or slower than usual, is limited to `BACKFILLS_WHILE_BUSY`. Applications come first,
-/// but the repair still finishes.
+/// A server above this utilisation, or slower than usual, is limited to `BACKFILLS_WHILE_BUSY`, or to one for each disk.
+/// Applications come first, but the repair still finishes.
 const BUSY_PERMILLE: u16 = 700;
 const BACKFILLS_WHILE_BUSY: usize = 2;
 /// The limit for chunks that have all their replicas, one of them on a draining server. They can wait, and one backfill
 /// disturbs writers on the same link less than four. It reads from all members, so it fills a link alone.
 const BACKFILLS_FOR_DRAIN: usize = 1;
+/// Most backfills of one server, however many disks it has. Each buffers a few MiB, and this many fill any link.
+const BACKFILLS_MAX: usize = 128;
 
 impl Backfills {
     pub(crate) fn is_at_backfill_limit(&self, cx: &Context<'_>, server: ServerNum, most: usize) -> bool {
         let load = cx.cluster.servers().get(server).map_or(0, |live| live.load.utilisation_permille);
         let is_busy = load > BUSY_PERMILLE || cx.cluster.is_slower_than_usual(server);
-        let most = if is_busy { most.min(BACKFILLS_WHILE_BUSY) } else { most };
-        self.count_on(server) >= most
+        let most =
+            if is_busy { most.min(BACKFILLS_WHILE_BUSY.max(cx.cluster.disk_count(server))) } else { most };
+        self.count_on(server) >= most.min(BACKFILLS_MAX)
     }
 
     /// Returns whether a conversion must wait: a server that applications keep busy takes one at a time, with pauses.
@@ -41,11 +44,13 @@ impl Backfills {
         server: ServerNum,
         is_drain_only: bool,
     ) -> bool {
+        let disks = cx.cluster.disk_count(server);
         if !is_drain_only {
-            return self.is_at_backfill_limit(cx, server, BACKFILLS_PER_SERVER);
+            return self.is_at_backfill_limit(cx, server, BACKFILLS_PER_DISK * disks);
         }
         // Conversions must not keep a drain from starting. They pause once it runs.
-        let most = BACKFILLS_FOR_DRAIN + self.builds_on(server);
+        let lanes = if cx.cluster.is_used_by_applications(server) { 1 } else { disks };
+        let most = BACKFILLS_FOR_DRAIN * lanes + self.builds_on(server);
         self.is_at_backfill_limit(cx, server, most) || self.pauses_for_applications(cx, server)
     }
 }

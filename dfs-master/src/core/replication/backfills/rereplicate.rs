@@ -12,9 +12,9 @@ use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::LearnerChange;
 
 /// Most backfills started per tick, all in one record.
-const BATCH: usize = 64;
+const BATCH: usize = 256;
 /// Queued chunks examined per tick, at the head of the queue and again behind it.
-const EXAMINED: usize = 4 * BATCH;
+const EXAMINED: usize = 256;
 
 /// The next step of a chunk's repair.
 enum Step {
@@ -95,6 +95,7 @@ impl Core {
 
     pub(crate) fn repair_tick(&mut self) {
         self.backfills_tick();
+        self.sample_repair_progress();
         let mut learners = Vec::new();
         if let Some(next) = self.examine_wanted(Key::default(), &mut learners)
             && learners.len() < BATCH

@@ -58,6 +58,8 @@ fn extend(streak: &mut Option<Streak>, now: Micros, gap_ms: u64) -> u64 {
 #[derive(Clone, Debug, Default)]
 struct ServerState {
     backlog: Backlog,
+    /// Its stale replicas of live chunks.
+    left: Backlog,
     expedited_until: Micros,
     /// Requests that have waited since the last deletion.
     waiting: Option<Streak>,
@@ -86,12 +88,23 @@ impl Reclaim {
 
     pub(super) fn add(&mut self, server: ServerNum, chunk: ChunkId, bytes: Option<u32>) {
         self.server(server).backlog.add(chunk, bytes);
+        self.set_left(server, chunk, None);
+    }
+
+    /// Sets the size of a replica that has left its chunk, or with `None` drops it.
+    pub(super) fn set_left(&mut self, server: ServerNum, chunk: ChunkId, bytes: Option<u32>) {
+        let left = &mut self.server(server).left;
+        match bytes {
+            Some(_) => left.add(chunk, bytes),
+            None => _ = left.remove(chunk),
+        }
     }
 
     pub(super) fn deleted(&mut self, server: ServerNum, chunks: &[ChunkId], now: Micros, free_before: u64) {
         if !chunks.is_empty() {
             let state = self.server(server);
             state.backlog.deleted(chunks, now, free_before);
+            state.left.deleted(chunks, now, free_before);
             (state.waiting, state.mismatch) = (None, None);
         }
     }
@@ -201,6 +214,12 @@ impl Gc {
             deleting_bytes: pending.bytes,
             deleting_unsized: pending.unknown,
         }
+    }
+
+    /// Returns the free space that a server will report once its pending deletions are done, given that it reports `free` now.
+    pub(crate) fn free_after_deletions(&self, server: ServerNum, free: u64, now: Micros) -> u64 {
+        let Some(ServerState { backlog, left, .. }) = self.reclaim.servers.get(&server) else { return free };
+        backlog.free(free, now).max(left.free(free, now)) + backlog.pending().bytes + left.pending().bytes
     }
 
     /// Adds the reclaimable bytes to the cluster's free space.
@@ -352,7 +371,8 @@ impl Gc {
 impl Context<'_> {
     /// Returns the smallest deficit among the server's working disks that lack space, or `None` if none does.
     pub(in crate::core::replication) fn disk_deficit(&self, server: ServerNum) -> Option<u64> {
-        let disks = self.cluster.servers().get(server)?.disks.iter().filter(|disk| disk.failed.is_none());
+        let disks = self.cluster.servers().get(server)?.disks.iter();
+        let disks = disks.filter(|disk| disk.failed.is_none() && disk.total_bytes > 0);
         disks
             .map(|disk| Need::Write.deficit((disk.total_bytes, disk.free_bytes)))
             .filter(|deficit| *deficit > 0)

@@ -212,7 +212,7 @@ impl Core {
                 continue;
             }
             self.cluster.queue_event(*server, index, ServerEvent::NotMember { chunk, version, config });
-            self.replication.gc.stale(*server, chunk, index, now);
+            self.replication.gc.stale_of_size(*server, (chunk, self.state.replica_bytes(meta)), index, now);
         }
     }
 }

@@ -1,0 +1,358 @@
+//! Schedules one disk's jobs on its threads.
+//!
+//! Each [`Class`] has its own queue and limit, so slow syncs never take the threads of reads. Background jobs run freely on
+//! a disk that clients do not use. Otherwise they run one at a time, with pauses that leave them a minimum share.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::ids::ChunkId;
+use dfs_proto::units::Micros;
+use parking_lot::{Condvar, Mutex};
+
+use crate::clock;
+use crate::driver::load::Waits;
+
+/// Most jobs of one class that are queued per disk. It equals the requests that one connection may have in flight.
+const QUEUE_MAX: usize = 1024;
+/// Clients count as using the disk for this long after one of their jobs.
+const CONTENDED_MS: u64 = 100;
+/// Meanwhile, a background job is followed by a pause of this many times its cost. That leaves it a fifth of the time.
+const PAUSE_FACTOR: u64 = 4;
+/// A background job that has waited this long no longer gives way, because a peer may be about to give up on it.
+const BACKGROUND_WAIT_MAX_MS: u64 = 1_000;
+/// A rotating disk's sequential speed. It gives the cost of a write that only reaches the page cache.
+const ROTATING_BYTES_PER_US: u64 = 200;
+/// On a rotating disk, this many background jobs of one chunk may overtake others, which saves their seeks.
+const RUN_MAX: u32 = 16;
+/// A disk counts as stuck while this many of its jobs, or all of one class, have been running for this long.
+const STUCK_JOBS: usize = 3;
+const STUCK_MS: u64 = 2_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Class {
+    Read,
+    /// Writes, and other operations that do not sync.
+    Write,
+    Sync,
+    /// Measurements, compaction and the like.
+    Upkeep,
+    Background,
+}
+
+const CLASSES: [Class; 5] = [Class::Read, Class::Write, Class::Sync, Class::Upkeep, Class::Background];
+
+/// How a job is scheduled.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ticket {
+    pub(crate) class: Class,
+    /// Background jobs give way to it.
+    pub(crate) is_for_client: bool,
+    /// It is refused when its queue is full. The core's operations are not: the requests in flight bound their number.
+    pub(crate) is_optional: bool,
+    pub(crate) chunk: Option<ChunkId>,
+    pub(crate) written_bytes: u64,
+}
+
+impl Ticket {
+    pub(crate) const UPKEEP: Ticket = Ticket {
+        class: Class::Upkeep,
+        is_for_client: false,
+        is_optional: true,
+        chunk: None,
+        written_bytes: 0,
+    };
+    pub(crate) const READ: Ticket = Ticket { class: Class::Read, is_for_client: true, ..Ticket::UPKEEP };
+}
+
+type Work = Box<dyn FnOnce() + Send>;
+
+struct Job {
+    work: Work,
+    ticket: Ticket,
+    queued: Micros,
+}
+
+pub(super) struct Queue {
+    jobs: Mutex<Jobs>,
+    wake: Condvar,
+    runtime: tokio::runtime::Handle,
+}
+
+/// The queues and the policy, without threads or a clock.
+struct Jobs {
+    /// Most running jobs of each class.
+    limit: usize,
+    is_rotating: bool,
+    waiting: [VecDeque<Job>; CLASSES.len()],
+    /// When each running job began.
+    running: [Vec<Micros>; CLASSES.len()],
+    /// The running jobs of clients, and until when the disk counts as theirs after the last one.
+    for_clients: usize,
+    contended_until: Micros,
+    paused_until: Micros,
+    /// The chunk of the last background job, and the length of that run.
+    run: (Option<ChunkId>, u32),
+    threads: usize,
+    idle_threads: usize,
+    /// Jobs that wait because all threads of their class are busy.
+    backlog: Waits,
+    /// The last job has been queued. No more are accepted, and the threads exit when the queue is empty.
+    closed: bool,
+}
+
+impl Jobs {
+    fn new(limit: usize, is_rotating: bool) -> Jobs {
+        Jobs {
+            limit,
+            is_rotating,
+            waiting: Default::default(),
+            running: Default::default(),
+            for_clients: 0,
+            contended_until: Micros(0),
+            paused_until: Micros(0),
+            run: (None, 0),
+            threads: 0,
+            idle_threads: 0,
+            backlog: Waits::of(1),
+            closed: false,
+        }
+    }
+
+    fn is_contended(&self, now: Micros) -> bool {
+        self.for_clients > 0 || now < self.contended_until
+    }
+
+    fn is_idle(&self) -> bool {
+        self.running.iter().all(Vec::is_empty) && self.waiting.iter().all(VecDeque::is_empty)
+    }
+
+    /// Returns when the first job of a class may start, or `None` if it has none or another must end first.
+    fn due(&self, class: Class, now: Micros) -> Option<Micros> {
+        let running = self.running[class as usize].len();
+        let first = self.waiting[class as usize].front().filter(|_| running < self.limit)?;
+        if class != Class::Background || !self.is_contended(now) {
+            return Some(now);
+        }
+        let turn = if running == 0 { self.paused_until } else { Micros(u64::MAX) };
+        let quiet =
+            self.contended_until.max(now.plus_ms(if self.for_clients > 0 { CONTENDED_MS } else { 0 }));
+        Some(turn.min(quiet).min(first.queued.plus_ms(BACKGROUND_WAIT_MAX_MS)))
+    }
+
+    fn next_due(&self, now: Micros) -> Option<Micros> {
+        CLASSES.iter().filter_map(|class| self.due(*class, now)).min()
+    }
+
+    /// Dequeues a job that may start now.
+    fn start(&mut self, now: Micros) -> Option<Job> {
+        let class = CLASSES.into_iter().find(|class| self.due(*class, now).is_some_and(|due| due <= now))?;
+        let waiting = &mut self.waiting[class as usize];
+        let mut at = 0;
+        if class == Class::Background && self.is_rotating {
+            let continues = |job: &Job| self.run.0.is_some() && job.ticket.chunk == self.run.0;
+            let next = waiting.iter().position(continues).filter(|_| self.run.1 < RUN_MAX);
+            at = next.unwrap_or(0);
+            self.run = (waiting[at].ticket.chunk, next.map_or(0, |_| self.run.1) + 1);
+        }
+        let job = waiting.remove(at)?;
+        self.running[class as usize].push(now);
+        self.for_clients += usize::from(job.ticket.is_for_client);
+        self.count_backlog(now);
+        Some(job)
+    }
+
+    fn finish(&mut self, ticket: Ticket, began: Micros, now: Micros) {
+        let running = &mut self.running[ticket.class as usize];
+        running.iter().position(|at| *at == began).into_iter().for_each(|at| _ = running.swap_remove(at));
+        if ticket.is_for_client {
+            self.for_clients -= 1;
+            self.contended_until = now.plus_ms(CONTENDED_MS);
+        }
+        if ticket.class == Class::Background {
+            let writeback_us =
+                if self.is_rotating { ticket.written_bytes / ROTATING_BYTES_PER_US } else { 0 };
+            self.paused_until =
+                Micros(now.0 + PAUSE_FACTOR * now.0.saturating_sub(began.0).max(writeback_us));
+        }
+    }
+
+    fn count_backlog(&mut self, now: Micros) {
+        let full = [Class::Read, Class::Write, Class::Sync].into_iter().map(|class| class as usize);
+        let full = full.filter(|class| self.running[*class].len() >= self.limit);
+        self.backlog.set(full.map(|class| self.waiting[class].len()).sum(), || now);
+    }
+}
+
+impl Queue {
+    /// Creates a queue that runs up to `limit` jobs of each class at once. It starts further threads as they are needed.
+    pub(super) fn start(limit: usize, is_rotating: bool) -> std::io::Result<Arc<Queue>> {
+        let jobs = Mutex::new(Jobs::new(limit, is_rotating));
+        let queue =
+            Arc::new(Queue { jobs, wake: Condvar::new(), runtime: tokio::runtime::Handle::current() });
+        queue.add_thread(&mut queue.jobs.lock())?;
+        Ok(queue)
+    }
+
+    fn add_thread(self: &Arc<Self>, jobs: &mut Jobs) -> std::io::Result<()> {
+        let queue = Arc::clone(self);
+        std::thread::Builder::new().name("disk".to_owned()).spawn(move || queue.work())?;
+        (jobs.threads, jobs.idle_threads) = (jobs.threads + 1, jobs.idle_threads + 1);
+        Ok(())
+    }
+
+    /// Makes sure that a thread attends to the jobs that are due, now or later.
+    fn rouse(self: &Arc<Self>, jobs: &mut Jobs, now: Micros) {
+        if jobs.next_due(now).is_none() {
+            return;
+        }
+        if jobs.idle_threads > 0 {
+            self.wake.notify_one();
+        } else if let Err(error) = self.add_thread(jobs) {
+            log::debug!("cannot start another disk thread, so {} do the work: {error}", jobs.threads);
+        }
+    }
+
+    /// Queues a job. Drops it and returns false if the queue is closed, or full for an optional job.
+    pub(super) fn push(self: &Arc<Self>, ticket: Ticket, work: Work) -> bool {
+        let (now, mut jobs) = (clock::now(), self.jobs.lock());
+        if jobs.closed || (ticket.is_optional && jobs.waiting[ticket.class as usize].len() >= QUEUE_MAX) {
+            drop(jobs);
+            return false;
+        }
+        jobs.waiting[ticket.class as usize].push_back(Job { work, ticket, queued: now });
+        jobs.count_backlog(now);
+        self.rouse(&mut jobs, now);
+        true
+    }
+
+    /// Queues the last job, unless another runs or waits.
+    pub(super) fn end_with(&self, work: Work) -> bool {
+        let mut jobs = self.jobs.lock();
+        if jobs.closed || !jobs.is_idle() {
+            return false;
+        }
+        let ticket = Ticket::UPKEEP;
+        jobs.waiting[ticket.class as usize].push_back(Job { work, ticket, queued: clock::now() });
+        jobs.closed = true;
+        self.wake.notify_all();
+        true
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.jobs.lock().is_idle()
+    }
+
+    pub(super) fn is_contended(&self) -> bool {
+        self.jobs.lock().is_contended(clock::now())
+    }
+
+    pub(super) fn is_stuck(&self, now: Micros) -> bool {
+        let jobs = self.jobs.lock();
+        let stuck = jobs.running.iter().flatten().filter(|began| now.ms_since(**began) >= STUCK_MS);
+        stuck.count() >= STUCK_JOBS.min(jobs.limit)
+    }
+
+    /// Returns the microseconds since the previous call in which a job waited for a thread.
+    pub(super) fn take_waited(&self, now: Micros) -> u64 {
+        self.jobs.lock().backlog.take(now)
+    }
+
+    fn work(self: Arc<Self>) {
+        let _entered = self.runtime.enter();
+        let mut jobs = self.jobs.lock();
+        loop {
+            let now = clock::now();
+            if let Some(Job { work, ticket, .. }) = jobs.start(now) {
+                jobs.idle_threads -= 1;
+                self.rouse(&mut jobs, now);
+                drop(jobs);
+                work();
+                jobs = self.jobs.lock();
+                jobs.idle_threads += 1;
+                jobs.finish(ticket, now, clock::now());
+            } else if jobs.closed {
+                return;
+            } else if let Some(due) = jobs.next_due(now) {
+                self.wake.wait_for(&mut jobs, Duration::from_micros(due.0.saturating_sub(now.0)));
+            } else {
+                self.wake.wait(&mut jobs);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SYNC: Ticket = Ticket { class: Class::Sync, ..Ticket::READ };
+    const BACKGROUND: Ticket = Ticket { class: Class::Background, ..Ticket::UPKEEP };
+
+    fn ms(ms: u64) -> Micros {
+        Micros(ms * 1000)
+    }
+
+    fn add(jobs: &mut Jobs, ticket: Ticket, count: usize, queued: Micros) {
+        (0..count).for_each(|_| {
+            jobs.waiting[ticket.class as usize].push_back(Job { work: Box::new(|| {}), ticket, queued })
+        });
+    }
+
+    fn start_all(jobs: &mut Jobs, now: Micros) -> Vec<Class> {
+        std::iter::from_fn(|| jobs.start(now)).map(|job| job.ticket.class).collect()
+    }
+
+    #[test]
+    fn syncs_leave_the_threads_of_reads_free() {
+        let mut jobs = Jobs::new(2, true);
+        add(&mut jobs, SYNC, 5, ms(0));
+        assert_eq!(start_all(&mut jobs, ms(0)), [Class::Sync; 2]);
+        add(&mut jobs, Ticket::READ, 3, ms(1));
+        assert_eq!(start_all(&mut jobs, ms(1)), [Class::Read; 2]);
+        assert_eq!(jobs.backlog.take(ms(5)), 5_000);
+    }
+
+    #[test]
+    fn background_jobs_get_a_fifth_of_a_disk_that_clients_never_leave() {
+        let mut jobs = Jobs::new(3, false);
+        add(&mut jobs, Ticket::READ, 1, ms(0));
+        assert_eq!(start_all(&mut jobs, ms(0)), [Class::Read]);
+        add(&mut jobs, BACKGROUND, 100, ms(0));
+        let mut now = ms(0);
+        for _ in 0..10 {
+            now = jobs.next_due(now).unwrap().max(now);
+            assert_eq!(start_all(&mut jobs, now), [Class::Background]);
+            jobs.finish(BACKGROUND, now, now.plus_ms(10));
+            now = now.plus_ms(10);
+        }
+        assert_eq!(now, ms(9 * 50 + 10));
+        assert_eq!(jobs.backlog.take(now), 0, "they do not count as load");
+        assert_eq!(start_all(&mut jobs, ms(BACKGROUND_WAIT_MAX_MS)).len(), 3, "overdue jobs stop giving way");
+    }
+
+    #[test]
+    fn background_jobs_run_freely_once_clients_have_left() {
+        let mut jobs = Jobs::new(3, false);
+        add(&mut jobs, Ticket::READ, 1, ms(0));
+        add(&mut jobs, BACKGROUND, 5, ms(0));
+        assert_eq!(start_all(&mut jobs, ms(0)), [Class::Read, Class::Background]);
+        jobs.finish(Ticket::READ, ms(0), ms(5));
+        assert_eq!(jobs.next_due(ms(5)), Some(ms(5 + CONTENDED_MS)));
+        assert_eq!(start_all(&mut jobs, ms(5 + CONTENDED_MS)).len(), 2);
+    }
+
+    #[test]
+    fn rotating_disk_keeps_to_one_chunk_for_a_bounded_run() {
+        let mut jobs = Jobs::new(100, true);
+        for chunk in [1, 2].repeat(20) {
+            add(&mut jobs, Ticket { chunk: Some(ChunkId(chunk)), ..BACKGROUND }, 1, ms(0));
+        }
+        let order: Vec<_> = std::iter::from_fn(|| jobs.start(ms(0))).map(|job| job.ticket.chunk).collect();
+        assert_eq!(
+            order.chunk_by(|left, right| left == right).map(<[_]>::len).collect::<Vec<_>>(),
+            [16, 16, 4, 4]
+        );
+    }
+}
