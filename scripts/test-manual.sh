@@ -41,6 +41,8 @@ for host in chunk{1..4}; do
   on "$host" sh -ec 'umount /srv/dfs/disk1; mount /dev/sdb1 /srv/dfs/disk1; echo "/dev/sdb1 /srv/dfs/disk1 ext4 nofail 0 0" >>/etc/fstab'
 done
 add_disk chunk2 /dev/sdc1
+add_disk chunk4 /dev/sdc1
+add_disk chunk4 /dev/sdd1
 add_disk laptop /dev/sdb1
 on laptop mount /dev/sdb1 /var/tmp
 install -t "$work/laptop/root/usr/bin" "$bin"/dfs{,-master,-chunkserver,-fuse,-gateway}

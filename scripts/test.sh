@@ -200,6 +200,7 @@ system_tests() {
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
   stage long-tests rust_tests system
   beside applications scripts/test-applications.sh
+  beside disks scripts/test-disks.sh
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: it asserts how soon a killed client is back.
