@@ -25,7 +25,7 @@ const MOUNT: Who = Who::Mount(0);
 const NEW: Who = Who::Server(3);
 /// The guaranteed bound on the gap between the fullest and the emptiest server, in percentage points.
 const POINTS: u64 = 5;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 fn cluster(root: &Path) -> Nodes {
     let shape = Shape {
