@@ -133,6 +133,12 @@ pub struct Timespec {
 #[serde(transparent)]
 pub struct MasterMs(pub u64);
 
+/// Returns `part` in thousandths of `whole`, rounded down. A `whole` of 0 counts as 1.
+#[must_use]
+pub fn permille(part: u64, whole: u64) -> u64 {
+    u64::try_from(u128::from(part) * 1000 / u128::from(whole.max(1))).unwrap_or(u64::MAX)
+}
+
 /// A time on a process's monotonic clock (CLOCK_BOOTTIME if available), in microseconds from an arbitrary origin. Cores
 /// receive it as an argument and never read a clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dfs_proto::control::DiskState;
 use dfs_proto::ids::DiskId;
 use dfs_proto::status::Status;
-use dfs_proto::units::RESERVE_PARTS;
+use dfs_proto::units::{RESERVE_PARTS, permille};
 
 use crate::core::io::{DiskIx, DiskSetup};
 
@@ -50,7 +50,7 @@ impl Disk {
     }
 
     fn free_permille(&self) -> u64 {
-        permille(self.left(), self.total_bytes)
+        permille(self.left(), self.total_bytes).min(1000)
     }
 
     fn takes_new(&self) -> bool {
@@ -64,10 +64,6 @@ impl Disk {
         let has_spare = self.left() >= 2 * self.total_bytes / RESERVE_PARTS;
         [!self.hangs, self.left() >= self.write_limit(), !self.is_slow, has_spare]
     }
-}
-
-fn permille(part: u64, total: u64) -> u64 {
-    u64::try_from(u128::from(part) * 1000 / u128::from(total.max(1))).unwrap_or(u64::MAX).min(1000)
 }
 
 impl Disks {
@@ -173,7 +169,7 @@ impl Disks {
     pub(crate) fn usage(&self, disk: DiskIx, change: i64) -> Option<u64> {
         let disk = self.get(disk).filter(|disk| disk.total_bytes > 0 && !disk.read_only && !disk.hangs)?;
         let used = disk.total_bytes.saturating_sub(disk.left() + disk.reclaimable_bytes);
-        Some(permille(used.saturating_add_signed(change), disk.total_bytes))
+        Some(permille(used.saturating_add_signed(change), disk.total_bytes).min(1000))
     }
 
     /// Returns whether the disk can take `bytes` from another disk, and stay clear of the limit at which writes stop.

@@ -37,6 +37,9 @@ use crate::core::placement::{Candidate, Rng, Topology};
 use crate::core::policy::Baseline;
 use crate::core::state::State;
 
+/// Longest time until a heartbeat shows a change of free space: 2 s to the next measurement, 1 s to the heartbeat, and a margin.
+pub(crate) const REPORT_LAG_MS: u64 = 5_000;
+
 /// The code that only a large cluster runs. The simulator checks that it reaches each path.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LargePath {

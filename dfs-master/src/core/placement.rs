@@ -82,7 +82,7 @@ impl Candidate {
     }
 
     fn free_permille(&self) -> u64 {
-        u64::try_from(u128::from(self.free_bytes) * 1000 / u128::from(self.total_bytes.max(1))).unwrap_or(0)
+        dfs_proto::units::permille(self.free_bytes, self.total_bytes)
     }
 
     #[must_use]

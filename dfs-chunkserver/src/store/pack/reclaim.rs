@@ -50,11 +50,16 @@ impl<F> Pack<F> {
         u64::from(self.len).saturating_sub(self.live + self.pinned)
     }
 
+    /// Returns whether a fifth of it is dead, so that it will be compacted sooner or later.
+    fn is_wasteful(&self) -> bool {
+        self.dead() * 5 >= u64::from(self.len)
+    }
+
     fn is_due(&self, pressure: Pressure) -> bool {
         let (dead, len) = (self.dead(), u64::from(self.len));
         (dead * 2 >= len && self.quiet >= SETTLED_ROUNDS)
             || dead * 4 >= len * 3
-            || (dead * 5 >= len && (pressure >= Pressure::Short || self.quiet >= IDLE_ROUNDS))
+            || (self.is_wasteful() && (pressure >= Pressure::Short || self.quiet >= IDLE_ROUNDS))
             || (dead * 16 >= len && dead >= u64::from(GAIN_MIN) && pressure == Pressure::Full)
     }
 }
@@ -65,7 +70,7 @@ impl<D: Disk> Packs<D> {
         let mut guard = self.log.lock();
         let log: &mut Log<_> = &mut guard;
         let count = log.packs.len() as u64;
-        let wasteful = log.packs.values().filter(|pack| pack.dead() * 5 >= u64::from(pack.len));
+        let wasteful = log.packs.values().filter(|pack| pack.is_wasteful());
         self.garbage.store(wasteful.map(Pack::dead).sum(), Ordering::Relaxed);
         for (number, pack) in &mut log.packs {
             pack.quiet = pack.quiet.saturating_add(1);

@@ -24,6 +24,7 @@ use dfs_proto::units::{Micros, RESERVE_PARTS};
 use self::plan::{END_PERMILLE, Movable, ServerUsage, by_class, plan, spread};
 pub(crate) use self::plan::{Move, MoveReason};
 use crate::core::Core;
+use crate::core::cluster::REPORT_LAG_MS;
 use crate::core::placement::Candidate;
 use crate::core::policy::{COPIES_IN, COPIES_OUT};
 use crate::core::state::chunks::ChunkMeta;
@@ -41,8 +42,6 @@ const BEGIN_MS: u64 = 60_000;
 const LEAVE_MS: u64 = 60_000;
 /// No move begins on a server above this utilisation, because applications come first.
 const BUSY_PERMILLE: u16 = 600;
-/// The longest time until a heartbeat shows the space that a new replica takes.
-const REPORT_LAG_MS: u64 = 4_000;
 /// A heartbeat grants up to this many portions of the budget for each disk that waits for it.
 const PORTIONS_PER_DISK: usize = 4;
 const PORTION_BYTES: u64 = 16 << 20;

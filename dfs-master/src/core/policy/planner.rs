@@ -92,8 +92,7 @@ impl<'a> ServerPlan<'a> {
 
     /// Returns a load as a share of the server's capacity.
     fn permille_of_load(&self, load: CostRate) -> u64 {
-        let capacity = CostRate::of_capacity(self.view.capacity_bytes_per_s).0.max(1);
-        u64::try_from(u128::from(load.0) * 1000 / u128::from(capacity)).unwrap_or(u64::MAX)
+        dfs_proto::units::permille(load.0, CostRate::of_capacity(self.view.capacity_bytes_per_s).0)
     }
 }
 

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::units::permille;
 
 use crate::core::placement::Site;
 
@@ -94,7 +95,7 @@ pub(super) struct Plan {
 
 impl ServerUsage {
     pub(super) fn permille(&self) -> u64 {
-        share(self.used, self.total)
+        permille(self.used, self.total)
     }
 
     fn has_space(&self, bytes: u64) -> bool {
@@ -108,10 +109,6 @@ impl ServerUsage {
     fn shares(&self, others: &[&ServerUsage]) -> u8 {
         self.site().shares(others.iter().map(|other| other.site()))
     }
-}
-
-fn share(used: u64, total: u64) -> u64 {
-    u64::try_from(u128::from(used) * 1000 / u128::from(total.max(1))).unwrap_or(u64::MAX)
 }
 
 /// Returns the servers of each class, emptiest first. Those without a class count as one.
@@ -210,8 +207,10 @@ fn is_better(usages: &[ServerUsage], chunk: &Movable, from: &ServerUsage, to: &S
         chunk.members.iter().filter(|it| **it != from.server).filter_map(find).collect();
     // An unknown member may share any failure domain with the target.
     let known = others.len() + 1 == chunk.members.len();
-    let after =
-        (share(from.used.saturating_sub(chunk.bytes), from.total), share(to.used + chunk.bytes, to.total));
+    let after = (
+        permille(from.used.saturating_sub(chunk.bytes), from.total),
+        permille(to.used + chunk.bytes, to.total),
+    );
     known && to.shares(&others) <= from.shares(&others) && after.0 >= after.1
 }
 

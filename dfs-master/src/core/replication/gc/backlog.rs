@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;
 
-/// Longest time until a heartbeat shows a deletion: 2 s to the next measurement, 1 s to the heartbeat, and a margin.
-const REPORT_LAG_MS: u64 = 5_000;
+use crate::core::cluster::REPORT_LAG_MS;
 
 /// Replicas that one DELETE removed.
 #[derive(Clone, Copy, Debug)]
