@@ -120,6 +120,10 @@ pub trait DiskFile: Send + Sync + 'static {
     fn punch(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Starts writeback of the range without waiting for it (sync_file_range). This is only a hint.
     fn start_writeback(&self, offset: u64, len: u64) -> io::Result<()>;
+    /// Starts reading exactly this range into the cache, so that a read of it triggers no read-ahead. This is only a hint.
+    fn start_reading(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
     /// Copies a range to the same offset in another file of the disk. Stops at the end of this file.
     fn copy_to(&self, to: &Self, offset: u64, len: u64) -> io::Result<()>
     where

@@ -376,6 +376,12 @@ impl DiskFile for RealFile {
         if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
+    fn start_reading(&self, offset: u64, len: u64) -> io::Result<()> {
+        // To the kernel, a length of 0 means the rest of the file.
+        let Some(len) = std::num::NonZeroU64::new(len) else { return Ok(()) };
+        Ok(rustix::fs::fadvise(&self.file, offset, Some(len), rustix::fs::Advice::WillNeed)?)
+    }
+
     /// Copies inside the kernel. On filesystems with reflinks (XFS, btrfs), the files share the range until one is
     /// written.
     fn copy_to(&self, to: &RealFile, offset: u64, len: u64) -> io::Result<()> {

@@ -221,6 +221,13 @@ impl DiskHandle {
                 {
                     disk.syncing_since.store(clock::now().0, Ordering::Relaxed);
                 }
+                // The kernel's read-ahead would occupy the disk during the job's pause.
+                if let DiskOp::ReadRepairData { chunk, range } | DiskOp::ReadBlocks { chunk, range } = op
+                    && is_background
+                    && disk.queue.is_contended()
+                {
+                    disk.store.confine_read(chunk, range);
+                }
                 let done = disk.run(&op);
                 if let Some(count) = held_up {
                     count.fetch_sub(1, Ordering::Relaxed);
@@ -307,7 +314,7 @@ impl DiskHandle {
             }
             disk.is_probing.store(false, Ordering::Release);
         };
-        self.queue.push(Ticket { is_optional: false, ..Ticket::UPKEEP }, Box::new(job));
+        self.queue.push(Ticket::REQUIRED_UPKEEP, Box::new(job));
     }
 
     /// See [`dfs_proto::control::DiskReport::latency_us`].
@@ -329,10 +336,7 @@ impl DiskHandle {
             log::error!("disk {}: several consecutive replicas have failed", self.path.display());
             let store = Arc::clone(&self.store);
             // Recording this on the disk may block.
-            self.queue.push(
-                Ticket { is_optional: false, ..Ticket::UPKEEP },
-                Box::new(move || store.mark_suspect()),
-            );
+            self.queue.push(Ticket::REQUIRED_UPKEEP, Box::new(move || store.mark_suspect()));
         }
     }
 
@@ -352,7 +356,7 @@ impl DiskHandle {
             store.sync_and_evict();
             tidying.store(false, Ordering::Release);
         };
-        self.queue.push(Ticket { is_optional: false, ..Ticket::UPKEEP }, Box::new(job));
+        self.queue.push(Ticket::REQUIRED_UPKEEP, Box::new(job));
     }
 
     fn wrote(&self, average: &AtomicU64, now: Micros, began: Micros) {

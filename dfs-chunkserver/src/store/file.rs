@@ -159,6 +159,10 @@ impl<F: DiskFile> DiskFile for ChunkFile<F> {
         self.if_own(|file| file.start_writeback(offset, len))
     }
 
+    fn start_reading(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.if_own(|file| file.start_reading(offset, len))
+    }
+
     fn copy_to(&self, to: &Self, offset: u64, len: u64) -> io::Result<()> {
         if let (ChunkFile::Own(from), ChunkFile::Own(to)) = (self, to) {
             return from.copy_to(to, offset, len);

@@ -1,6 +1,7 @@
 //! The read path. Every returned block has matched its stored checksum (I12), or is a hole.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use super::Store;
 use super::chunk::{Body, Lifecycle, Shared, State};
 use super::error::{Damage, StoreError};
+use super::file::ChunkFile;
 use super::layout::{BLOCK, data_at, index, small};
 use super::pool::Buffer;
 use super::table::{HOLE, Table, entry_of};
@@ -109,12 +111,23 @@ impl<D: Disk> Store<D> {
 
     /// Brings a range into the page cache with one large read. Errors are left to the reads that follow.
     pub fn read_ahead(&self, id: ChunkId, range: Range) {
-        let Ok(chunk) = self.find(id) else { return };
-        let Ok(state) = self.with_body(&chunk, ReadMode::MayBlock) else { return };
-        let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return };
-        // Writers need not wait, because the bytes are discarded.
-        drop(state);
-        let _ = file.read_at(&mut vec![0; index(range.len)], data_at(range.offset / BLOCK_SIZE));
+        if let Some(file) = self.unlocked_file(id) {
+            let _ = file.read_at(&mut vec![0; index(range.len)], data_at(range.offset / BLOCK_SIZE));
+        }
+    }
+
+    /// Keeps the kernel from reading ahead of the read of `range` that follows. Errors are left to that read.
+    pub fn confine_read(&self, id: ChunkId, range: Range) {
+        if let Some(file) = self.unlocked_file(id) {
+            let _ = file.start_reading(data_at(range.offset / BLOCK_SIZE), range.len.into());
+        }
+    }
+
+    /// Returns a replica's file for a read whose bytes are discarded, so that writers need not wait for it.
+    fn unlocked_file(&self, id: ChunkId) -> Option<Arc<ChunkFile<D::File>>> {
+        let chunk = self.find(id).ok()?;
+        let state = self.with_body(&chunk, ReadMode::MayBlock).ok()?;
+        state.body.as_ref().map(|body| Arc::clone(&body.file))
     }
 
     /// Returns a buffer and the range of `len` bytes in it to read into. A large range starts on a cache line.

@@ -20,8 +20,10 @@ const QUEUE_MAX: usize = 1024;
 const CONTENDED_MS: u64 = 100;
 /// Meanwhile, a background job is followed by a pause of this many times its cost. That leaves it a fifth of the time.
 const PAUSE_FACTOR: u64 = 4;
-/// A background job that has waited this long no longer gives way, because a peer may be about to give up on it.
-const BACKGROUND_WAIT_MAX_MS: u64 = 1_000;
+/// A background job that has waited for the first time skips the pause. After the second it runs beside others, because a peer
+/// gives up on it after 5 s.
+const PAUSE_WAIT_MAX_MS: u64 = 1_000;
+const BACKGROUND_WAIT_MAX_MS: u64 = 3_000;
 /// A rotating disk's sequential speed. It gives the cost of a write that only reaches the page cache.
 const ROTATING_BYTES_PER_US: u64 = 200;
 /// On a rotating disk, this many background jobs of one chunk may overtake others, which saves their seeks.
@@ -63,6 +65,7 @@ impl Ticket {
         chunk: None,
         written_bytes: 0,
     };
+    pub(crate) const REQUIRED_UPKEEP: Ticket = Ticket { is_optional: false, ..Ticket::UPKEEP };
     pub(crate) const READ: Ticket = Ticket { class: Class::Read, is_for_client: true, ..Ticket::UPKEEP };
 }
 
@@ -135,7 +138,8 @@ impl Jobs {
         if class != Class::Background || !self.is_contended(now) {
             return Some(now);
         }
-        let turn = if running == 0 { self.paused_until } else { Micros(u64::MAX) };
+        let after_pause = self.paused_until.min(first.queued.plus_ms(PAUSE_WAIT_MAX_MS));
+        let turn = if running == 0 { after_pause } else { Micros(u64::MAX) };
         let quiet =
             self.contended_until.max(now.plus_ms(if self.for_clients > 0 { CONTENDED_MS } else { 0 }));
         Some(turn.min(quiet).min(first.queued.plus_ms(BACKGROUND_WAIT_MAX_MS)))
@@ -329,7 +333,16 @@ mod tests {
         }
         assert_eq!(now, ms(9 * 50 + 10));
         assert_eq!(jobs.backlog.take(now), 0, "they do not count as load");
-        assert_eq!(start_all(&mut jobs, ms(BACKGROUND_WAIT_MAX_MS)).len(), 3, "overdue jobs stop giving way");
+    }
+
+    #[test]
+    fn waiting_background_jobs_first_skip_their_pauses_and_then_run_together() {
+        let mut jobs = Jobs::new(3, false);
+        add(&mut jobs, Ticket::READ, 1, ms(0));
+        add(&mut jobs, BACKGROUND, 10, ms(0));
+        assert_eq!(start_all(&mut jobs, ms(0)), [Class::Read, Class::Background]);
+        jobs.finish(BACKGROUND, ms(0), ms(900));
+        assert_eq!([999, 1_000, 2_999, 3_000].map(|now| start_all(&mut jobs, ms(now)).len()), [0, 1, 0, 2]);
     }
 
     #[test]
