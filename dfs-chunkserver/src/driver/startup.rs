@@ -73,6 +73,10 @@ pub(crate) enum StartError {
     #[error("disk {path} is not a dfs disk and not empty (it contains {found}): use an empty directory")]
     NotEmpty { path: PathBuf, found: String },
     #[error(
+        "disk {path} is inside disk {outer}, which could then not be removed: use a directory outside it"
+    )]
+    Nested { path: PathBuf, outer: PathBuf },
+    #[error(
         "disk {0} has replicas, so it cannot join a running server: restart the server, or use an empty disk"
     )]
     HasReplicas(PathBuf),
@@ -107,6 +111,7 @@ impl StartError {
             | StartError::ForeignCluster { .. }
             | StartError::ForeignServer { .. }
             | StartError::NotEmpty { .. }
+            | StartError::Nested { .. }
             | StartError::HasReplicas(_)
             | StartError::Refused { .. }
             | StartError::BadCredential(_)
