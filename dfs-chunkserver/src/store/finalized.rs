@@ -33,6 +33,14 @@ pub(super) fn may_be_torn<F>(state: &State<F>) -> bool {
     digest == NO_DIGEST || (body.table.digest() != digest && !has_lost_entries(&body.table))
 }
 
+/// Prepares a packed replica's header for a file of its own. In a pack, the digest outlives changes to the data. A file with that
+/// digest and a punched end would seem truncated.
+pub(super) fn erase_outdated_digest(header: &mut Header, table: &Table) {
+    if header.digest != NO_DIGEST && header.digest != table.digest() && !has_lost_entries(table) {
+        (header.digest, header.open) = (NO_DIGEST, true);
+    }
+}
+
 /// Reads the table of a file whose length covers `blocks`. Returns its bytes and the blocks that it describes.
 ///
 /// The length decides how much of the table exists, so a truncated file would pass for a shorter chunk. If the digest

@@ -15,6 +15,7 @@ use super::Store;
 use super::chunk::{Body, Holes, Lifecycle, Packed, State, Stream};
 use super::error::{Damage, StoreError, is_resource_exhaustion};
 use super::file::{ChunkFile, View};
+use super::finalized::erase_outdated_digest;
 use super::header::{Header, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, chunk_dir, chunk_path, data_at, index, pack_path, small};
 use super::pack::{ChunkRecord, DATA_MAX, Location, Reserve};
@@ -255,6 +256,7 @@ impl<D: Disk> Store<D> {
         };
         let id = state.header.chunk;
         let bytes = image(id, body, Cause::Write)?;
+        erase_outdated_digest(&mut state.header, &body.table);
         let durable = state.named || sync_begun;
         let path = if durable { format!("{}.tmp", chunk_path(id)) } else { chunk_path(id) };
         let cannot = StoreError::full_or_io("cannot move a chunk out of its pack");

@@ -15,6 +15,7 @@ use super::Store;
 use super::chunk::{Body, Chunk, Lifecycle, Stream};
 use super::error::StoreError;
 use super::file::ChunkFile;
+use super::finalized::erase_outdated_digest;
 use super::header::{Header, Slots};
 use super::layout::{BLOCK, INCOMING, chunk_dir, chunk_path, data_at, index, small};
 use super::packed::{Cause, write_blocks};
@@ -90,7 +91,10 @@ impl<D: Disk> Store<D> {
         let table = &state.body.as_ref().ok_or(StoreError::NoChunk(id))?.table;
         let entries = (0..state.blocks.max(table.extent())).map(|block| table.get(block)).collect();
         let len = table.extent() * BLOCK_SIZE;
-        let (header, is_packed) = (state.header.clone(), state.packed.is_some() && len > 0);
+        let (mut header, is_packed) = (state.header.clone(), state.packed.is_some() && len > 0);
+        if state.packed.is_some() && !is_packed {
+            erase_outdated_digest(&mut header, table);
+        }
         drop(state);
         self.limit_open_files();
         let packed = is_packed.then(|| self.read(id, 0, len, ReadMode::MayBlock)).transpose()?;

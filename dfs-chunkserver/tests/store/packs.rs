@@ -5,6 +5,7 @@ use std::io::IoSlice;
 use dfs_chunkserver::store::{Damage, Header, Store, StoreConfig, StoreError, survey};
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
+use dfs_proto::chunk::Range;
 use dfs_proto::ids::{ChunkId, Seq, SizeEpoch};
 
 use super::support::*;
@@ -56,6 +57,31 @@ fn replica_is_packed_up_to_the_limit_and_moves_out_above_it() {
             assert_eq!(read(&store, id(n), 0, config.pack_limit + 2).unwrap().data[..=len], expected);
         }
     }
+}
+
+#[test]
+fn punched_end_stays_a_hole_if_a_crash_follows_the_move_out_of_the_pack() {
+    let mut unpacked = 0;
+    for (kept, operations) in [0, 4096].into_iter().flat_map(|kept| (0..12).map(move |ops| (kept, ops))) {
+        let disk = sim(1);
+        let (store, _) = open(&disk, packing());
+        put(&store, 0, 3 * 4096);
+        finalize(&store, &[id(0)]);
+        store.punch(id(0), &[Range { offset: kept, len: 3 * 4096 - kept }]).unwrap();
+        store.sync(id(0), Seq(2)).unwrap();
+        disk.stop_after(operations);
+        let is_written = write(&store, id(0), LIMIT, &[9]).is_ok();
+        let store = restart(&disk, store);
+        unpacked += usize::from(!is_written && !store.stored(id(0)).unwrap().packed);
+        let mut expected = pattern(0, 3 * 4096);
+        expected[kept as usize..].fill(0);
+        // The power cut may have torn the new block, which lies behind these.
+        assert!(
+            read_whole(&store, id(0), 3 * 4096).unwrap() == expected,
+            "{kept} bytes, operation {operations}"
+        );
+    }
+    assert!(unpacked > 0);
 }
 
 #[test]

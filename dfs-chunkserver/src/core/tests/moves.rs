@@ -3,8 +3,10 @@
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{DiskState, FenceAnswer};
-use dfs_proto::ids::OpenNum;
+use dfs_proto::ids::{ChunkId, OpenNum};
 use dfs_proto::meta::Suspicion;
+use dfs_proto::status::Status;
+use dfs_proto::units::CHUNK_SIZE_MAX;
 
 use super::bench::{Bench, CHUNK, CHUNK_SIZE, Packet, num, read_of};
 use super::clones::{OWN, clone_at, clone_of, finalize_all};
@@ -87,6 +89,17 @@ fn drain_keeps_bytes_and_header_and_ends_with_an_unused_disk() {
         let store = bench.nodes[&num(1)].second.as_ref().unwrap();
         assert_eq!(store.header(CHUNK).unwrap(), before);
         assert_eq!(store.stored(CHUNK).unwrap().packed, is_packed);
+    }
+}
+
+#[test]
+fn holes_punched_after_the_finalization_stay_holes() {
+    for (is_packed, kept) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+        let (mut bench, bytes) = written(is_packed);
+        finalize_all(&mut bench);
+        bench.punch(1, reopened(&bench), 3, Range { offset: kept * 4096, len: (3 - kept) * 4096 });
+        drain(&mut bench);
+        assert!(copies(&bench, 1) == [None, Some(bytes[..kept as usize * BLOCK].to_vec())]);
     }
 }
 
@@ -190,6 +203,70 @@ fn write_and_clone_on_full_disks_move_the_replicas() {
     let request = clone_of(&bench, digest);
     assert_eq!(clone_at(&mut bench, 1, request), Reply::Done);
     assert!(bench.nodes[&num(1)].store.read(OWN, 0, CHUNK_SIZE, ReadMode::MayBlock).unwrap().data == bytes);
+}
+
+#[test]
+fn chunk_of_the_default_size_moves_whole_in_long_and_in_short_steps() {
+    // The blocks lie on both sides of a step's end, after a hole of several steps, and at the chunk's end.
+    let blocks = [0, 255, 256, 2047, 2048, 2049, 9000, CHUNK_SIZE_MAX / 4096 - 1];
+    for is_finalized in [false, true] {
+        let mut bench = Bench::with_chunks_of(CHUNK_SIZE_MAX, 2).with_second_disks();
+        for (op, number) in (1..).zip(blocks) {
+            let create = if op == 1 { bench.members(&[1, 2]) } else { Vec::new() };
+            bench.write_new(1, bench.cap(1, 1), op.into(), block(number), op, create);
+        }
+        bench.sync(1, bench.cap(1, 1));
+        is_finalized.then(|| finalize_all(&mut bench));
+        set_free(&mut bench, 1, [50, 50]);
+        drain(&mut bench);
+        disks(&bench).iter().for_each(SimDisk::power_cut);
+        bench.restart(num(1));
+        let node = &bench.nodes[&num(1)];
+        let moved = node.second.as_ref().unwrap().read(CHUNK, 0, CHUNK_SIZE_MAX, ReadMode::MayBlock).unwrap();
+        let mut bytes = vec![0; CHUNK_SIZE_MAX as usize];
+        (1..).zip(blocks).for_each(|(op, number)| bytes[number as usize * BLOCK..][..BLOCK].fill(op));
+        assert!(moved.data == bytes && !node.store.contains(CHUNK));
+    }
+}
+
+/// Returns a server whose first disk is full and has `count` open chunks of one block, and their capabilities. Moves are held.
+fn full_with_chunks(count: u64) -> (Bench, Vec<Capability>) {
+    let mut bench = Bench::new(1).with_second_disks();
+    let caps: Vec<_> =
+        (0..count).map(|at| Capability { chunk: ChunkId(CHUNK.0 + at), ..bench.cap(1, 1) }).collect();
+    set_free(&mut bench, 1, [90, 0]);
+    for cap in &caps {
+        bench.write_new(1, *cap, 1, block(0), 1, bench.members(&[1]));
+    }
+    set_free(&mut bench, 1, [2, 90]);
+    bench.hold(is_step);
+    (bench, caps)
+}
+
+#[test]
+fn fifth_writer_of_a_full_disk_retries_until_a_move_has_ended() {
+    let (mut bench, caps) = full_with_chunks(5);
+    let writes: Vec<_> = caps.iter().map(|cap| bench.write(1, *cap, 2, block(1), 2)).collect();
+    assert!(writes[..4].iter().all(|write| !bench.replies.contains_key(write)));
+    assert_eq!(bench.replies[&writes[4]], Reply::Failed(Status::Overloaded));
+    bench.release();
+    bench.write(1, caps[4], 2, block(1), 2);
+    assert!(caps.iter().all(|cap| [0, 1].map(|at| bench.read(1, *cap, at)) == [Ok(1), Ok(2)]));
+}
+
+#[test]
+fn writer_waits_twenty_seconds_for_a_hung_move_and_loses_nothing() {
+    let (mut bench, caps) = full_with_chunks(1);
+    let write = bench.write(1, caps[0], 2, block(1), 2);
+    bench.pass(19_900, &[1]);
+    assert!(!bench.replies.contains_key(&write));
+    bench.pass(200, &[1]);
+    assert_eq!(bench.replies[&write], Reply::Failed(Status::NoSpace));
+    bench.release();
+    assert!(copies(&bench, 1) == [Some(vec![1; BLOCK]), None]);
+    bench.pass(5_000, &[1]);
+    bench.write(1, bench.cap(1, 1), 3, block(1), 3);
+    assert!(copies(&bench, 1) == [None, Some([[1; BLOCK], [3; BLOCK]].concat())]);
 }
 
 #[test]
