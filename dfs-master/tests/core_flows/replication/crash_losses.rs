@@ -120,6 +120,34 @@ fn closed_files_are_finalized_on_request_and_their_losses_are_reported() {
 }
 
 #[test]
+fn write_of_a_new_chunk_waits_for_the_server_whose_return_lets_it_start_empty() {
+    let mut cluster = Cluster::new(3, 3);
+    let (client, tool) = (cluster.client(), cluster.connect(Role::Tool));
+    let ino = cluster.create(client, "new", 1).unwrap().opened.attr.ino;
+    let place = cluster.map_write(client, ino, 0).unwrap();
+    let [removed, second, third] = [0, 1, 2].map(|at| place.members[at].server);
+    let waits = |cluster: &mut Cluster, ms| {
+        for _ in 0..ms / 500 {
+            let placed = cluster.map_write(client, ino, 0);
+            assert!(matches!(placed, Err(Status::Recovering | Status::NoServers)), "{placed:?}");
+            cluster.run(500);
+        }
+    };
+    [removed, second, third].into_iter().for_each(|server| cluster.kill(server));
+    cluster.revive(second, false);
+    waits(&mut cluster, 10_000);
+    cluster.kill(second);
+    assert_eq!(cluster.call(tool, &RemoveServer { server: removed, force: true }).unwrap().refused, None);
+    cluster.revive(third, false);
+    waits(&mut cluster, 10_000);
+    cluster.revive(second, false);
+    cluster.until(120_000, |cluster| match cluster.map_write(client, ino, 0) {
+        Err(Status::Recovering | Status::NoServers) => false,
+        placed => placed.unwrap().members.len() == 2,
+    });
+}
+
+#[test]
 fn calls_fail_once_every_server_of_their_chunk_is_removed() {
     let (mut cluster, client, attr, location) = cluster_with_file();
     cluster.commit_synced(client, &attr, &location, 4096);

@@ -335,10 +335,13 @@ impl ReplicaView<'_> {
         // Only a chunk that was never synced may restart empty. Its writes may have been lost with every member's page
         // cache, but wait for an offline member that may still have them.
         let is_written = meta.written || self.state.dir_grants.expects(meta.ino, chunk);
-        let may_be_elsewhere = (is_written && tally.absent > 0) || (tally.may_return && !tally.untouched);
-        if meta.synced || may_be_elsewhere || self.may_have_moved(chunk, meta, generation) {
+        if meta.synced || (is_written && tally.absent > 0) || self.may_have_moved(chunk, meta, generation) {
             log::debug!("chunk {chunk}: no reachable server has its replica; waiting for the other servers");
             return Verdict::Park;
+        }
+        // This wait ends by itself, so the chunk must not count as lost meanwhile.
+        if tally.may_return && !tally.untouched {
+            return Verdict::Wait;
         }
         self.put_drained_last(chunk, meta, &mut members);
         Verdict::Activate(Plan {
