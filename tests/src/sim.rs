@@ -91,6 +91,8 @@ pub struct Outcome {
     pub successors: Successors,
     /// Changes of replicas that were packed.
     pub unpackings: u64,
+    /// Replicas that moved between the disks of a server.
+    pub disk_moves: u64,
     /// Heartbeats between the parts of an inventory, not counting those after failovers.
     pub beats_during_inventory: u64,
     /// Changes of the serving master.

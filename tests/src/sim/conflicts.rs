@@ -77,7 +77,7 @@ fn change_some(world: &mut World) -> Vec<Changed> {
 
 /// Changes the first block of a replica, and returns its former bytes.
 fn change(server: &Server, chunk: ChunkId) -> Option<Replica> {
-    let (original, stored) = (equal::read(server, chunk)?, server.store()?.stored(chunk).ok()?);
+    let (original, stored) = (equal::read(server, chunk)?, server.stored(chunk)?.ok()?);
     if stored.data.end - stored.data.start <= POLYNOMIAL.len() as u64 {
         return None;
     }

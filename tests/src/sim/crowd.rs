@@ -80,6 +80,7 @@ impl Crowd {
             crowded: false,
             heat: false,
             small_disks: false,
+            two_disks: false,
             secure: false,
             wrong_clocks: false,
             coding: None,

@@ -83,7 +83,7 @@ impl Comparisons {
 
 /// Reads a replica, unless a fault of its disk prevents that.
 pub(super) fn read(server: &Server, chunk: ChunkId) -> Option<Replica> {
-    let stored = match server.store().filter(|_| !server.is_failing())?.stored(chunk) {
+    let stored = match server.stored(chunk).filter(|_| !server.is_failing())? {
         Err(StoreError::NoChunk(_)) => return Some(Replica::default()),
         stored => stored.ok()?,
     };

@@ -156,11 +156,14 @@ pub struct Fabric {
     pub reported_tail_loss: bool,
     /// Servers report a high load.
     pub heat: bool,
+    /// Servers with two disks drain and fill them in turn.
+    pub moves_replicas: bool,
     /// The disk size that servers report; every other server reports twice as much. The files fill a large part of it,
     /// so replicas are rebalanced.
     pub disks_of: Option<u64>,
     /// Counters for the run's [`Outcome`](super::Outcome), which outlive the servers' processes.
     pub unpackings: u64,
+    pub disk_moves: u64,
     /// The labels of each server that has any.
     pub labels: BTreeMap<Node, Vec<(String, String)>>,
     /// The replicas whose deletion a master has ordered since the oracles last ran.
@@ -193,8 +196,10 @@ impl Fabric {
             leaders: Vec::new(),
             reported_tail_loss: false,
             heat: false,
+            moves_replicas: true,
             disks_of: None,
             unpackings: 0,
+            disk_moves: 0,
             labels: BTreeMap::new(),
             ordered_deletions: Vec::new(),
             beats_during_inventory: 0,

@@ -29,6 +29,8 @@ pub struct Options {
     pub twins: Option<bool>,
     /// Whether the master takes the paths for large clusters; `None` leaves it to the seed.
     pub large: Option<bool>,
+    /// Whether chunk servers have two disks; `None` leaves it to the seed.
+    pub two_disks: Option<bool>,
     /// Whether chunk servers mirror the log.
     pub log_mirrors: bool,
     /// Restore a disk from an older image instead of injecting the usual faults, whatever the seed.
@@ -55,6 +57,7 @@ impl Default for Options {
             degraded: None,
             twins: None,
             large: None,
+            two_disks: None,
             log_mirrors: true,
             restore: false,
             restore_metadata: false,

@@ -47,6 +47,7 @@ pub(super) fn shape(drawn: Shape) -> Shape {
         goal: 2,
         heat: false,
         small_disks: false,
+        two_disks: false,
         secure: false,
         wrong_clocks: false,
         coding: None,

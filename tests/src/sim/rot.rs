@@ -35,11 +35,11 @@ fn flip_one(world: &mut World, chunk: &ChunkReport) {
     let Some(&(id, server)) = pieces.get(which) else { return };
     let Some(Node::Server(num)) = world.fabric.server_of(server) else { return };
     let server = &world.servers[usize::from(num)];
-    let extent = server.store().and_then(|store| store.extent(id).ok()).unwrap_or(0);
+    let extent = server.store_of(id).and_then(|store| store.extent(id).ok()).unwrap_or(0);
     if extent == 0 {
         return;
     }
-    let Some(stored) = server.store().and_then(|store| store.stored(id).ok()) else { return };
+    let Some(Ok(stored)) = server.stored(id) else { return };
     let rng = &mut world.fabric.rng;
     let data_len = (stored.data.end - stored.data.start).min(extent.into());
     let (path, at) = match rng.below(4) {
@@ -61,7 +61,7 @@ fn flip_one(world: &mut World, chunk: &ChunkReport) {
 /// Checks that a replica's headers, checksums and data are intact on disk.
 pub(super) fn check_intact(world: &World, num: usize, chunk: ChunkId) -> Result<(), String> {
     use dfs_chunkserver::store::StoreError;
-    let store = world.servers[num].store().ok_or_else(|| format!("server {num} is down"))?;
+    let store = world.servers[num].store_of(chunk).ok_or_else(|| format!("server {num} is down"))?;
     let require_clean = |scrubbed: Scrubbed| match scrubbed {
         Scrubbed { rewritten: 0, bad, next, .. } if bad.is_empty() => Ok(next),
         other => Err(format!("server {num}: {other:?}")),

@@ -1,6 +1,7 @@
 //! A chunk server's process: the production core and store on a simulated disk. This module replaces the binary's
 //! driver. Disk operations take effect at random times and in any order, as they do on a disk's threads.
 
+mod disks;
 mod master_link;
 mod mirror;
 mod oracle;
@@ -15,7 +16,7 @@ use dfs_chunkserver::core::io::{
 };
 use dfs_chunkserver::core::{Core, ReadTicket};
 use dfs_chunkserver::exec::{self, Context};
-use dfs_chunkserver::store::{Expect, Label, ReadBlocks, Store, StoreConfig};
+use dfs_chunkserver::store::{Expect, Label, Mhwm, ReadBlocks, Store, StoreConfig, StoreError, Stored};
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::chunk::{
@@ -37,6 +38,7 @@ use dfs_proto::units::Micros;
 use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::geometry::Geometry;
 use super::world::DISK_BYTES;
+use disks::{OpenDisk, Partition};
 use master_link::MasterLink;
 use mirror::{Answer, Awaited, Mirror};
 use oracle::Oracle;
@@ -56,6 +58,7 @@ pub struct Setup {
     pub geometry: Geometry,
     /// It mirrors the log when the master orders that.
     pub mirrors: bool,
+    pub two_disks: bool,
 }
 
 /// A chunk server's machine, which outlives its processes.
@@ -74,14 +77,12 @@ struct Running {
     node: Node,
     origin: Origin,
     core: Core,
-    store: Store<SimDisk>,
+    disks: Vec<OpenDisk>,
     /// Syncs of its disk fail.
     failing: bool,
     /// Its disk hangs until this time.
     hangs_until: u64,
-    reported_read_only: bool,
     context: Context,
-    disk_id: DiskId,
     server: ServerId,
     cluster: ClusterId,
     boot: BootId,
@@ -114,6 +115,7 @@ enum Todo {
     Heartbeat,
     Redial,
     Maintain,
+    Unsettle,
     /// The next part for this registration.
     Inventory(u64),
     Mirror(Awaited),
@@ -132,25 +134,20 @@ impl Server {
     /// When the disk cannot be initialized.
     pub fn init(setup: Setup, disk: SimDisk, fabric: &mut Fabric) -> Result<Server, String> {
         let id = ServerId(u128::from(setup.num) + 1);
-        let label = Label {
-            cluster: setup.cluster,
-            generation: Generation(1),
-            disk: DiskId(0x1000 + u128::from(setup.num)),
-            server: id,
-        };
-        Store::init(&disk, &label).map_err(|error| error.to_string())?;
+        if setup.two_disks {
+            disk.create_dir_all(disks::SECOND)
+                .and_then(|()| disk.sync_dir(""))
+                .map_err(|error| error.to_string())?;
+        }
+        for (at, partition) in (1..).zip(Partition::all(setup, &disk)) {
+            let disk = DiskId(0x1000 * at + u128::from(setup.num));
+            let label = Label { cluster: setup.cluster, generation: Generation(1), disk, server: id };
+            Store::init(&partition, &label).map_err(|error| error.to_string())?;
+        }
         // End the initializing process, which releases its lock.
         disk.crash_process();
         let os_boot = OsBootId(u128::from(fabric.rng.bits()));
         Ok(Server { setup, node: Node::Server(setup.num), id, disk, os_boot, running: None })
-    }
-
-    /// Creates a server on a disk that was just initialized with the same setup.
-    #[must_use]
-    pub fn with_disk(setup: Setup, disk: SimDisk, fabric: &mut Fabric) -> Server {
-        let os_boot = OsBootId(u128::from(fabric.rng.bits()));
-        let id = ServerId(u128::from(setup.num) + 1);
-        Server { setup, node: Node::Server(setup.num), id, disk, os_boot, running: None }
     }
 
     #[must_use]
@@ -168,10 +165,21 @@ impl Server {
         &self.disk
     }
 
-    /// Returns the store of the running process, for oracles.
+    /// Returns the store in which the running process has a chunk, for oracles.
     #[must_use]
-    pub fn store(&self) -> Option<&Store<SimDisk>> {
-        self.running.as_ref().map(|running| &running.store)
+    pub fn store_of(&self, chunk: ChunkId) -> Option<&Store<Partition>> {
+        self.running.as_ref().map(|running| &running.disk_of(chunk).store)
+    }
+
+    /// Returns where the running process has a replica's bytes, with paths on [`Server::disk`].
+    #[must_use]
+    pub fn stored(&self, chunk: ChunkId) -> Option<Result<Stored, StoreError>> {
+        let OpenDisk { store, partition, .. } = self.running.as_ref()?.disk_of(chunk);
+        Some(store.stored(chunk).map(|stored| Stored {
+            head_file: partition.locate(&stored.head_file),
+            data_file: partition.locate(&stored.data_file),
+            ..stored
+        }))
     }
 
     #[must_use]
@@ -219,7 +227,7 @@ impl Server {
     /// Returns whether the disk has failed replicas or a sync since the last call, which loses unsynced data.
     pub fn lost_replicas(&mut self) -> bool {
         let Some(running) = self.running.as_mut() else { return false };
-        let failed = running.store.metrics().failed;
+        let failed = running.stores().map(|store| store.metrics().failed).sum();
         let sync_failed = std::mem::take(&mut running.oracle.sync_failed);
         std::mem::replace(&mut running.oracle.failed, failed) < failed || sync_failed
     }
@@ -245,6 +253,11 @@ impl Server {
         self.disk.reopen().space().is_ok_and(|space| space.total < DISK_BYTES)
     }
 
+    /// Returns a disk that was drained or filled to service.
+    pub fn settle_disks(&mut self, fabric: &mut Fabric) {
+        self.running.iter_mut().for_each(|running| running.settle(fabric));
+    }
+
     /// Restores the disk's full capacity.
     pub fn restore_capacity(&self) {
         self.disk.set_capacity(DISK_BYTES);
@@ -253,7 +266,7 @@ impl Server {
     /// Returns whether syncs are set to fail, or one has failed for any process since the machine booted.
     #[must_use]
     pub fn is_failing(&self) -> bool {
-        self.running.as_ref().is_some_and(|running| running.failing || running.store.suspect())
+        self.running.as_ref().is_some_and(|running| running.failing || running.stores().any(Store::suspect))
     }
 
     /// Returns whether an injected crash has stopped the disk under the running process.
@@ -274,18 +287,22 @@ impl Server {
         let expect = Expect { cluster: self.setup.cluster, server: Some(self.id), os_boot: self.os_boot };
         let Geometry { chunk_size, pack_limit, pack_size, .. } = self.setup.geometry;
         let config = StoreConfig { chunk_size, pack_limit, pack_size, ..StoreConfig::default() };
-        let (store, opened) = Store::open(self.disk.reopen(), expect, config)
-            .map_err(|error| format!("{}: {error}", self.num()))?;
+        let (mut disks, mut setups, mut found) = (Vec::new(), Vec::new(), Vec::new());
+        for (ix, partition) in (0..).map(DiskIx).zip(Partition::all(self.setup, &self.disk.reopen())) {
+            let (store, opened) = Store::open(partition.clone(), expect, config)
+                .map_err(|error| format!("{}: {error}", self.num()))?;
+            let free_bytes = store.space().map_err(|error| error.to_string())?.free;
+            let scrub = exec::scrub_mark(&store, fabric.now_us() / 1_000_000);
+            setups.push(DiskSetup { id: store.label().disk, free_bytes, scrub });
+            found.extend(exec::found(&opened, ix, self.os_boot));
+            disks.push(OpenDisk::new(ix, partition, store));
+        }
         fabric.start(self.node, clock);
-        let marks = store.mhwm();
+        let marks = disks.iter().map(|disk| disk.store.mhwm()).fold(Mhwm::default(), Mhwm::raised_to);
         let boot = BootId(fabric.rng.bits());
         let (generation, max_term, max_index) = (marks.generation, marks.max_term, marks.max_meta_index);
         let identity = Identity { boot, generation, max_term, max_index };
-        let disk_id = store.label().disk;
-        let space = store.space().map_err(|error| error.to_string())?;
-        let scrub = exec::scrub_mark(&store, fabric.now_us() / 1_000_000);
-        let disks = vec![DiskSetup { id: disk_id, free_bytes: space.free, scrub }];
-        let mut core = Core::new(identity, disks, exec::found(&opened, DiskIx(0), self.os_boot));
+        let mut core = Core::new(identity, setups, found);
         core.set_recent_max(self.setup.geometry.recent_replicas);
         let origin = Origin {
             node: self.node,
@@ -298,12 +315,10 @@ impl Server {
             node: self.node,
             origin,
             core,
-            store,
+            disks,
             failing: false,
             hangs_until: 0,
-            reported_read_only: false,
             context: Context { os_boot: self.os_boot, now_s: fabric.now_us() / 1_000_000 },
-            disk_id,
             server: self.id,
             cluster: self.setup.cluster,
             boot,
@@ -321,10 +336,11 @@ impl Server {
             oracle: Oracle::default(),
         }));
         if let Some(running) = &mut self.running {
-            running.check_disk(fabric);
+            running.check_disks(fabric);
             running.measure(fabric);
             running.maintain(fabric);
             running.dial_master(fabric);
+            running.unsettle(fabric);
         }
         Ok(())
     }
@@ -421,35 +437,16 @@ impl Running {
         }
     }
 
-    fn check_disk(&mut self, fabric: &mut Fabric) {
-        if self.store.suspect() && !std::mem::replace(&mut self.reported_read_only, true) {
-            self.step(fabric, Input::DiskReadOnly { disk: DiskIx(0) });
-        }
-    }
-
-    fn measure(&mut self, fabric: &mut Fabric) {
-        if let Ok(space) = self.store.space() {
-            self.step(
-                fabric,
-                Input::DiskSpace {
-                    disk: DiskIx(0),
-                    total_bytes: space.total,
-                    free_bytes: space.free,
-                    reclaimable_bytes: 0,
-                },
-            );
-        }
-    }
-
     /// Runs a step of the store's background work. Its clock runs fast, so that packs age and compact within a run.
     fn maintain(&mut self, fabric: &mut Fabric) {
         // As in the real server, a failed step is retried.
-        let has_more = self.store.maintain(fabric.now_us() / MAINTENANCE_ROUND_US).unwrap_or(false);
-        let suspects = self.store.take_suspects();
+        let round = fabric.now_us() / MAINTENANCE_ROUND_US;
+        let has_more = self.stores().filter(|store| store.maintain(round).unwrap_or(false)).count() > 0;
+        let suspects: Vec<_> = self.stores().flat_map(Store::take_suspects).collect();
         if !suspects.is_empty() {
             self.step(fabric, Input::Suspects(suspects));
         }
-        self.check_disk(fabric);
+        self.check_disks(fabric);
         let delay = fabric.between(1_000, if has_more { 20_000 } else { 2 * MAINTENANCE_ROUND_US });
         self.later(fabric, delay, Todo::Maintain);
     }
@@ -464,8 +461,14 @@ impl Running {
         }
         match todo {
             Todo::Disk(task) => {
-                let done = exec::execute(&self.store, self.context, &task.op);
-                if let (DiskOp::Trash { chunk, .. }, DiskDone::Done) = (&task.op, &done) {
+                let execute = |store| exec::execute(store, self.context, &task.op);
+                let done = self.store(task.disk).map_or(DiskDone::Failed(DiskFault::Missing), execute);
+                fabric.disk_moves +=
+                    u64::from(matches!((&task.op, &done), (DiskOp::Import(_), DiskDone::Done)));
+                // A stale file on the other disk is deleted when a backfill has replaced it.
+                if let (DiskOp::Trash { chunk, .. }, DiskDone::Done) = (&task.op, &done)
+                    && self.core.disk_of(*chunk).is_none_or(|disk| disk == task.disk)
+                {
                     self.oracle.trashed.push(*chunk);
                 }
                 if let DiskDone::Synced(results) = &done {
@@ -475,7 +478,7 @@ impl Running {
                 self.later(fabric, delay, Todo::DiskDone(task.token, done));
             }
             Todo::DiskDone(token, done) => {
-                self.check_disk(fabric);
+                self.check_disks(fabric);
                 self.step(fabric, Input::Disk { token, done });
             }
             Todo::Read(call, ticket) => self.read_disk(fabric, call, ticket),
@@ -487,6 +490,7 @@ impl Running {
             Todo::Heartbeat => self.heartbeat(fabric),
             Todo::Inventory(registration) => self.send_inventory_part(fabric, registration),
             Todo::Maintain => self.maintain(fabric),
+            Todo::Unsettle => self.unsettle(fabric),
             Todo::Mirror(event) => self.answer_mirror(fabric, event, Answer::Due),
             Todo::Redial => self.dial_master(fabric),
         }

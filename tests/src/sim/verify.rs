@@ -15,7 +15,7 @@ use dfs_proto::admin::{
 };
 use dfs_proto::checksum::digest_of;
 use dfs_proto::conn::Role;
-use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::ids::{ChunkId, DiskId, Ino, ServerNum};
 use tokio::sync::mpsc;
 
 use super::Shared;
@@ -181,8 +181,9 @@ async fn corrupt(shared: &Arc<Shared>, net: &SimNet) -> Option<LinkId> {
 /// Starts a scrub on all servers. Convergence then requires that each has finished it.
 async fn scrub(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<(), NetError> {
     let before = net.request(link, &ScrubStatus {}).await?;
-    let passes = |server: &ServerScrub| server.scrub.disks.first().map_or(0, |disk| disk.passes);
-    let due = before.servers.iter().map(|server| (server.server, passes(server) + 1)).collect();
+    let passes =
+        |server: &ServerScrub| server.scrub.disks.iter().map(|disk| (disk.disk, disk.passes + 1)).collect();
+    let due = before.servers.iter().map(|server| (server.server, passes(server))).collect();
     net.request(link, &ScrubNow { server: None }).await?;
     shared.act(|world| world.scrubs_due = due);
     Ok(())
@@ -370,8 +371,11 @@ async fn replicas_converged(shared: &Arc<Shared>, net: &SimNet, link: LinkId) ->
         Ok(reports) => {
             let due = shared.act(|world| world.scrubs_due.clone());
             let is_due = |server: &ServerScrub| {
-                let passes = server.scrub.disks.iter().map(|disk| disk.passes).min();
-                due.get(&server.server).is_some_and(|due| passes.is_none_or(|passes| passes < *due))
+                let has_ended = |(id, due): (&DiskId, &u64)| {
+                    server.scrub.disks.iter().any(|disk| disk.disk == *id && disk.passes >= *due)
+                };
+                due.get(&server.server)
+                    .is_some_and(|due| server.scrub.disks.is_empty() || !due.iter().all(has_ended))
             };
             if let Some(server) = reports.servers.iter().find(|server| is_due(server)) {
                 shared.act(|world| world.pending_work = format!("still scrubbing: {server:?}"));
@@ -497,7 +501,7 @@ fn check_finalized(world: &mut World) {
         }
         for server in meta.layout.replicas().iter() {
             let Some(Node::Server(num)) = world.fabric.server_of(server) else { continue };
-            let Some(store) = world.servers[usize::from(num)].store() else { continue };
+            let Some(store) = world.servers[usize::from(num)].store_of(chunk) else { continue };
             let logged = store.header(chunk).map(|header| (header.open, header.open_num, header.digest.0));
             let computed = store.table(chunk).map(|table| table.digest.0);
             // A chunk that was lost entirely before its first sync has no file, or an empty one.
@@ -568,7 +572,7 @@ fn equal(world: &World, chunk: &ChunkReport, scrubbed: bool) -> Result<(), Strin
 /// Reads a replica, which verifies its checksums, and strips trailing zeros.
 fn stored(world: &World, num: usize, chunk: ChunkId) -> Result<Bytes, String> {
     use dfs_chunkserver::store::{ReadMode, StoreError};
-    let store = world.servers[num].store().ok_or_else(|| format!("server {num} is down"))?;
+    let store = world.servers[num].store_of(chunk).ok_or_else(|| format!("server {num} is down"))?;
     let read = store.read(chunk, 0, world.shape.geometry.chunk_size.bytes(), ReadMode::MayBlock);
     let mut bytes = match read {
         Ok(blocks) => blocks.data,

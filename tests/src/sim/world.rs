@@ -7,7 +7,7 @@ use dfs_disk::sim::SimDisk;
 use dfs_master::core::{CoreConfig, MetadataSync};
 use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::Role;
-use dfs_proto::ids::{ClusterId, Ino, LogIndex, NodeId, OsBootId, ServerNum};
+use dfs_proto::ids::{ClusterId, DiskId, Ino, LogIndex, NodeId, OsBootId, ServerNum};
 use dfs_proto::security::PrincipalRole;
 use tokio::sync::oneshot;
 
@@ -73,6 +73,8 @@ pub struct Shape {
     pub heat: bool,
     /// Disks are so small that replicas move between them.
     pub small_disks: bool,
+    /// Each server has two disks, and moves its replicas between them.
+    pub two_disks: bool,
     /// The operator puts servers in maintenance, and stops them.
     pub maintains: bool,
     /// The operator changes the goals of files and of the root directory.
@@ -158,8 +160,8 @@ pub struct World {
     pub pending_work: String,
     /// The number of polls since the last one that saw a replica move.
     pub stable_polls: u32,
-    /// The number of scrub passes that each server must reach.
-    pub scrubs_due: BTreeMap<ServerNum, u64>,
+    /// The number of scrub passes that each disk of each server must reach.
+    pub scrubs_due: BTreeMap<ServerNum, BTreeMap<DiskId, u64>>,
     pub history: History,
     /// The model of each actor's own directory.
     pub directories: BTreeMap<Actor, Directory>,
@@ -254,6 +256,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         bad_disks: seed % 64 == 41,
         heat,
         small_disks: seed % 4 == 2,
+        two_disks: options.two_disks.unwrap_or(seed % 43 % 4 == 1),
         maintains: seed % 5 == 3,
         goals: seed % 5 == 2,
         evicts: seed % 7 == 4,
@@ -308,8 +311,8 @@ fn init_servers(fabric: &mut Fabric, shape: Shape, cluster: ClusterId) -> (Vec<S
     for num in 0..shape.servers {
         let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
         fabric.labels.extend(shape.coding.map(|it| (Node::Server(num), it.labels(num, shape.servers))));
-        let setup =
-            Setup { num, cluster, geometry: shape.geometry, mirrors: shape.scale.log_mirrors.is_some() };
+        let Shape { geometry, two_disks, scale, .. } = shape;
+        let setup = Setup { num, cluster, geometry, mirrors: scale.log_mirrors.is_some(), two_disks };
         match Server::init(setup, disk, fabric) {
             Ok(server) => servers.push(server),
             Err(why) => violations.push(Violation::new("start", None, why)),
@@ -686,6 +689,8 @@ impl World {
     pub fn heal(&mut self) {
         // Servers stop reporting a high load.
         self.fabric.heat = false;
+        self.fabric.moves_replicas = false;
+        self.servers.iter_mut().for_each(|server| server.settle_disks(&mut self.fabric));
         self.note([26, 0, 0], || "HEAL".to_owned());
         self.plan.clear();
         for (from, to) in self.fabric.cuts.all() {
@@ -785,6 +790,7 @@ impl World {
             calls_after_reopen: self.calls_after_reopen,
             successors: self.successors,
             unpackings: self.fabric.unpackings,
+            disk_moves: self.fabric.disk_moves,
             beats_during_inventory: self.fabric.beats_during_inventory,
             failovers: self.masters.failovers,
             revoked_calls: self.revocations.late_calls,

@@ -67,6 +67,7 @@ fn seeds_violate_no_guarantee() {
     let (mut conversions, mut mirroring, mut large_paths) =
         (Conversions::default(), Mirroring::default(), [false; 5]);
     let (mut unpackings, mut beats_during_inventory, mut handovers, mut takeovers) = (0, 0, 0, 0);
+    let mut disk_moves = 0;
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
         let replay = format!("cargo run --release -p dfs-tests --bin simulate -- --seed {seed}");
@@ -80,6 +81,7 @@ fn seeds_violate_no_guarantee() {
         handovers += outcome.successors.handovers;
         takeovers += outcome.successors.takeovers;
         unpackings += outcome.unpackings;
+        disk_moves += outcome.disk_moves;
         beats_during_inventory += outcome.beats_during_inventory;
         failovers += outcome.failovers;
         revoked_calls += outcome.revoked_calls;
@@ -108,6 +110,7 @@ fn seeds_violate_no_guarantee() {
     assert_eq!(large_paths, [true; 5], "a path for large clusters was not taken");
     assert!(handovers > 0, "no seed restarted a client");
     assert!(takeovers > 0, "no seed replaced a crashed client");
+    assert!(disk_moves > 0, "no seed moved a replica between two disks");
     assert!(unpackings > 0, "no seed changed a packed replica");
     assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");
     assert!(failovers > 0, "no seed changed its leader");

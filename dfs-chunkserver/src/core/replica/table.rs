@@ -307,6 +307,12 @@ impl Core {
         (replica.state == MemberState::Active).then_some(replica.version)
     }
 
+    /// Returns the disk that has a replica. For test oracles.
+    #[must_use]
+    pub fn disk_of(&self, chunk: ChunkId) -> Option<DiskIx> {
+        self.replicas.get(&chunk).map(|replica| replica.disk)
+    }
+
     /// Returns whether the replica is the learner of a finalized chunk, so that no write waits for its backfill.
     pub(crate) fn is_idle_backfill(&self, chunk: ChunkId) -> bool {
         let replica = self.replicas.get(&chunk);

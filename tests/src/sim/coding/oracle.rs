@@ -83,19 +83,18 @@ impl World {
             Some(stripe) if kept == 0 => self.check_stripe(chunk, meta, stripe).err().map(|why| ("E1", why)),
             Some(_) => None,
             None => new.replicas().iter().find_map(|server| {
-                let digest = self.store_of(server)?.table(chunk).map(|table| table.digest.0);
+                let digest =
+                    self.working_server(server)?.store_of(chunk)?.table(chunk).map(|table| table.digest.0);
                 (digest.as_ref().ok() != Some(&meta.digest))
                     .then(|| ("E1", format!("{server} has {digest:?}")))
             }),
         }
     }
 
-    /// Returns the store of a running server whose disk works.
-    fn store_of(&self, server: ServerNum) -> Option<&dfs_chunkserver::store::Store<dfs_disk::sim::SimDisk>> {
+    /// Returns a server whose disk works.
+    fn working_server(&self, server: ServerNum) -> Option<&crate::sim::server::Server> {
         let Node::Server(num) = self.fabric.server_of(server)? else { return None };
-        Some(&self.servers[usize::from(num)])
-            .filter(|server| !server.is_failing() && !server.has_crashed())?
-            .store()
+        Some(&self.servers[usize::from(num)]).filter(|server| !server.is_failing() && !server.has_crashed())
     }
 
     /// Checks that the stored fragments hold the chunk's data and its parity. Passes if one of their servers is down.
@@ -108,7 +107,9 @@ impl World {
         let shape = stripe.shape;
         let (span, mut stored) = ((shape.span() * BLOCK_SIZE) as usize, Vec::new());
         for (number, Fragment { id, server, .. }) in stripe.numbered() {
-            let Some(store) = self.store_of(server) else { return Ok(()) };
+            let Some(store) = self.working_server(server).and_then(|it| it.store_of(id)) else {
+                return Ok(());
+            };
             let len = shape.fragment_blocks(number) * BLOCK_SIZE;
             let read = if len == 0 {
                 Ok(Bytes::new())

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use dfs_chunkserver::core::io::Input;
+use dfs_chunkserver::store::Store;
 use dfs_proto::control::{
-    ChunkHeat, DiskReport, Heartbeat, HeartbeatReply, HeatDetail, Inventory, LearnerReady, Register,
-    Registered, ServerLoad,
+    ChunkHeat, Heartbeat, HeartbeatReply, HeatDetail, Inventory, LearnerReady, Register, Registered,
+    ServerLoad,
 };
 use dfs_proto::frame::Outgoing;
 use dfs_proto::group::FindLeader;
@@ -146,47 +147,20 @@ impl Running {
             server: self.server,
             boot: self.boot,
             os_boot: self.context.os_boot,
-            hb_ctr: self.store.hb_ctr(),
-            stopped_cleanly: self.store.was_clean(),
+            hb_ctr: self.stores().map(Store::hb_ctr).max().unwrap_or(0),
+            stopped_cleanly: self.stores().all(Store::was_clean),
             name: self.origin.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             tcp: super::super::address_of(self.node),
             unix: None,
             labels: fabric.labels.get(&self.node).cloned().unwrap_or_default(),
-            disks: vec![self.disk_report(fabric)],
+            disks: self.disk_reports(fabric),
             max_term,
             max_meta_index,
             max_chunk: self.core.newest_chunk(),
             features: dfs_proto::control::ServerFeatures::ALL,
         };
         self.call_master(fabric, encoded(&register), MasterCall::Register);
-    }
-
-    fn disk_report(&self, fabric: &Fabric) -> DiskReport {
-        let space = self.store.space().ok();
-        let reported_bytes = fabric.disks_of.map(|bytes| bytes * if self.node_is_odd() { 2 } else { 1 });
-        DiskReport {
-            disk: self.disk_id,
-            path: "sim".into(),
-            total_bytes: reported_bytes.or(space.as_ref().map(|space| space.total)).unwrap_or(0),
-            free_bytes: reported_bytes
-                // Other programs leave the servers unequal, and each replica counts as the smallest chunk file.
-                .map(|bytes| {
-                    let left = bytes / 100 * if self.node_is_odd() { 80 } else { 72 };
-                    left.saturating_sub(self.store.count() * (16 << 10)).max(bytes / 5)
-                })
-                .or(space.as_ref().map(|space| space.free.saturating_sub(space.reserve)))
-                .unwrap_or(0),
-            replicas: self.store.count(),
-            failed: self.store.suspect().then(|| "a sync failed".to_owned()),
-            errors: 0,
-            stalled: fabric.now_us() < self.hangs_until,
-            ..DiskReport::default()
-        }
-    }
-
-    fn node_is_odd(&self) -> bool {
-        matches!(self.node, Node::Server(index) if index % 2 == 1)
     }
 
     pub(super) fn on_master_reply(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
@@ -305,7 +279,8 @@ impl Running {
         }
         if !fabric.heat {
             // Rebalancing is paced by a share of the capacity.
-            let capacity_bytes_per_s = if fabric.disks_of.is_some() { 100_000_000 } else { 0 };
+            let rebalances = fabric.disks_of.is_some() || self.disks.len() > 1;
+            let capacity_bytes_per_s = if rebalances { 100_000_000 } else { 0 };
             return ServerLoad { capacity_bytes_per_s, ..ServerLoad::default() };
         }
         let turn = fabric.now_us() / IDLE_TURN_US;
@@ -345,7 +320,7 @@ impl Running {
             t_send,
             applied: self.core.applied_events(),
             load: self.load(fabric),
-            disks: vec![self.disk_report(fabric)],
+            disks: self.disk_reports(fabric),
             hot,
             hot_detail,
             lost: self.core.lost(t_send),

@@ -258,7 +258,7 @@ impl Running {
         mailbox.closed.drain(..).for_each(|conn| fabric.close(self.node, conn));
         if let Some(mirrored) = mailbox.mirrored.take() {
             // As in the real server, the next round tries again after a failure.
-            _ = raise_mark(&self.store, self.core.high_water(), mirrored);
+            _ = raise_mark(&self.disks[0].store, self.core.high_water(), mirrored);
         }
         let awaited = match mailbox.ask.take() {
             None => return,

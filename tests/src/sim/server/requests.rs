@@ -101,7 +101,8 @@ impl Running {
         let (capability, _) = Capability::from_bytes(&frame.meta).ok_or(Status::Malformed)?;
         let capability = self.core.unbind(capability, peer.principal());
         let (stamp, disk) = self.core.check_data_map(self.now(fabric), &capability)?;
-        let bits = disk.map(|_| self.store.data_map(capability.chunk)).transpose();
+        let bits =
+            disk.and_then(|disk| self.store(disk)).map(|store| store.data_map(capability.chunk)).transpose();
         let bits = bits.map_err(|error| error.status())?.unwrap_or_default();
         Ok(Outgoing::reply_to(&frame.header)
             .with_words(stamp.to_words(capability.chunk))
@@ -238,8 +239,9 @@ impl Running {
 
     pub(super) fn read_disk(&mut self, fabric: &mut Fabric, call: CallToken, ticket: ReadTicket) {
         let Range { offset, len } = ticket.range;
-        let read = self.store.read(ticket.chunk, offset, len, ReadMode::MayBlock);
-        let read = read.map_err(|error| exec::fault_of(&error));
+        let read = self.store(ticket.disk).ok_or(DiskFault::Missing).and_then(|store| {
+            store.read(ticket.chunk, offset, len, ReadMode::MayBlock).map_err(|error| exec::fault_of(&error))
+        });
         let delay = if fabric.rng.coin() { 0 } else { fabric.between(1, 500) };
         self.later(fabric, delay, Todo::ReadEnd(call, ticket, read));
     }

@@ -114,7 +114,7 @@ impl BadServer {
                 Kind::CorruptData | Kind::CorruptHeaders | Kind::UnreadableData | Kind::UnreadableHeaders => {
                     let locate = |(chunk, needed): (&ChunkId, &u64)| {
                         // A fragment beyond the chunk's data is empty.
-                        Some((server.store()?.stored(*chunk).ok().filter(|it| !it.data.is_empty())?, *needed))
+                        Some((server.stored(*chunk)?.ok().filter(|it| !it.data.is_empty())?, *needed))
                     };
                     let replicas: Vec<_> = self.chunks.iter().filter_map(locate).collect();
                     replicas.iter().for_each(|(stored, needed)| self.damage(server.disk(), stored, *needed));
