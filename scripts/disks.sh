@@ -111,7 +111,7 @@ delay_disk() {
 }
 
 # Drops the servers' chunk files from the page cache.
-forget_chunks() { find "$work"/cs*/[0-9]/chunks -type f -exec "$root/scripts/disk-reads.py" --forget {} +; }
+forget_chunks() { find "$work"/cs*/[0-9]/chunks -ignore_readdir_race -type f -exec "$root/scripts/disk-reads.py" --forget {} +; }
 
 # Prints the widest gap between the used shares of one server's disks, in points, as their filesystems report them.
 spread() {

@@ -2,7 +2,7 @@
 # Tests chunk servers with several disks, on loop devices and in the production configuration. As root.
 # Usage: scripts/test-disks.sh [change | slow]
 #   change   disks are added beside full ones, balanced, drained through a crash and a failover, and replaced
-#   slow     one disk is delayed: it is reported and avoided, and a lost server's repair gets an estimate
+#   slow     one disk is delayed: it is reported and avoided; a scrub ends beside readers, and a lost server's repair gets an estimate
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 # shellcheck source=scripts/disks.sh
@@ -22,17 +22,32 @@ compare() {
 }
 disk_is() { servers_are ".[] | select(.name == \"$1\") | .disks[] | select(.path == \"$work/$1/$2\") | $3"; }
 
+# Lets another program take all that the servers' first disks have beyond their reserves, including what a deletion has just freed.
+fill_first_disks() {
+  local at more
+  for at in "$work"/cs*/1; do
+    touch "$at/filler"
+    more=$(stat -f -c '%a %b %S' "$at" | awk '{ printf "%d", ($1 - $2 * 0.04) * $3 }')
+    [ "$more" -le 0 ] || fallocate -o "$(stat -c %s "$at/filler")" -l "$more" "$at/filler"
+  done
+  servers_are 'all(.disks[0].free_bytes == 0)'
+}
+has_members() { dfs --json file show "$team/$1" | jq -e ".chunks[0].members | length == $2"; }
+
 add_beside_full_disks() {
   local n
   say "disks are added beside full ones"
   put log 1; put image 8; put only 8
   echo small | tee "$work/copy/notes" | as_user tee "$team/notes" >/dev/null
   for n in $(seq 10); do put "file$n" 6; done
+  put coded 8
   dfs goal set "$team/only" 1 >/dev/null
+  dfs goal set "$team/coded" 2 --cold 2+1 --cold-after 0 >/dev/null
+  within 120 "the file is coded" is_coded "$team/coded"
+  within 120 "the file has one replica" has_members only 1
   dfs snapshot create "$team" before >/dev/null
   cp "$work/copy/image" "$work/image.before"
-  for n in 1 2 3; do fallocate -l "$(stat -f -c '%a %b %S' "$work/cs$n/1" | awk '{ printf "%d", ($1 - $2 * 0.04) * $3 }')" "$work/cs$n/1/filler"; done
-  within 30 "the disks are full" servers_are 'all(.disks[0].free_bytes == 0)'
+  within 60 "the disks are full" fill_first_disks
   for n in 1 2 3; do make_disk "cs$n" 2 400; configure "cs$n" 1 2; signal_server "cs$n" HUP; done
   within 30 "the disks are added" servers_are 'all(.disks[1].free_bytes > 0)'
   put log 6 oflag=append; put notes 6 oflag=append; put image 1; put new 20
@@ -70,7 +85,14 @@ drain() {
   wait $writer
   dfs events | grep -F "server drain cs1 (s1) --disk $work/cs1/1"
 
-  say "it is replaced, and another returns to service"
+  say "a disk inside another is refused"
+  mkdir "$work/cs1/2/inner"
+  configure cs1 1 2 3 2/inner
+  signal_server cs1 HUP
+  within 30 "the refusal is logged" grep -F "is inside disk $(realpath "$work/cs1/2")" "$work/cs1/log"
+  configure cs1 1 2 3
+
+  say "the drained disk is replaced, and another returns to service"
   umount "$work/cs1/1"
   make_disk cs1 1 300
   signal_server cs1 HUP
@@ -83,11 +105,15 @@ drain() {
 
   say "the server whose disks changed has all data by itself"
   dfs goal set "$team/only" 3 >/dev/null
-  within 120 "the file has three replicas" eval "dfs --json file show '$team/only' | jq -e '.chunks[0].members | length == 3'"
+  within 120 "the file has three replicas" has_members only 3
   within 120 "all chunks are finalized" status_is '.chunks_open == 0 and .chunks_below_goal == 0'
   kill_server cs1; start_server cs1
   within 120 "fsck is clean" dfs fsck
-  kill_server cs2; kill_server cs3
+  # The coded file now needs the fragment that has moved.
+  kill_server cs2
+  compare
+  rm "$work/copy/coded"
+  kill_server cs3
   compare
   cmp "$team/.snapshots/before/image" "$work/image.before"
 }
@@ -103,7 +129,7 @@ change() {
 }
 
 slow() {
-  local n
+  local n reader
   start_disk_cluster 4 400 --replicas 2 --chunk-size 8M -- master --close-after 2s --repair-delay 15s
   mkdir "$work/copy"
   put plain 32; put coded 32
@@ -127,6 +153,15 @@ slow() {
   kill $delayer
   throttle cs1 1 riops 0
   within 120 "the disk counts as good again" status_is '.disks_slow == 0'
+
+  say "a scrub ends on a disk that readers never leave"
+  throttle cs2 1 riops 60
+  (until [ -e "$work/stop" ]; do forget_chunks; "$root/scripts/disk-reads.py" "$team/coded" "$work/copy/coded" 200 >/dev/null; done) &
+  reader=$!
+  timeout 180 "$bin/dfs" scrub start cs2 --wait
+  touch "$work/stop"
+  wait $reader
+  throttle cs2 1 riops 0
 
   say "the repair of a lost server shows its progress"
   put more 128

@@ -83,9 +83,9 @@ fn drain_order_is_validated_and_repeated_until_the_server_reports_it() {
 
 #[test]
 fn concurrent_repairs_grow_with_the_disks_and_hold_back_balancing() {
-    for (disks, backfills) in [(1, 4), (8, 32)] {
+    for (disks, backfills) in [(1, 4), (8, 32), (36, 128)] {
         let mut cluster = Cluster::new(1, 2);
-        let chunks = cluster.finalized_files("f", 80);
+        let chunks = cluster.finalized_files("f", 300);
         cluster.servers[0].more_disks = (1..disks).map(disk).collect();
         cluster.run(5_000);
         let target = cluster.add_server(9, &[]);
@@ -98,7 +98,7 @@ fn concurrent_repairs_grow_with_the_disks_and_hold_back_balancing() {
         cluster.complete_backfills(source);
         cluster.run(2_000);
         let repair = status(&mut cluster).repair.unwrap();
-        assert!(repair.left < 80 && repair.left_ms.is_some(), "{repair:?}");
+        assert!(repair.left < 300 && repair.left_ms.is_some(), "{repair:?}");
         cluster.until(60_000, |cluster| {
             cluster.complete_backfills(source);
             status(cluster).repair.is_none()
