@@ -123,11 +123,7 @@ impl ReplicaView<'_> {
     pub(crate) fn is_lost(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let is_final = |server, fault| match fault {
             ReplicaFault::Failed => true,
-            // A chunk that was never synced restarts empty once all members reply.
-            ReplicaFault::Missing if !meta.synced && !self.cluster.servers().is_up(server, self.now.mono) => {
-                self.state.servers.is_removed(server)
-            }
-            ReplicaFault::Missing => self.is_parked(chunk, meta),
+            ReplicaFault::Missing => self.is_parked(chunk, meta) && !self.will_restart_empty(chunk, meta),
             ReplicaFault::Away { .. } => self.state.servers.is_removed(server),
             ReplicaFault::Corrupt { .. } => false,
         };

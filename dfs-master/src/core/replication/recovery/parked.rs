@@ -54,12 +54,13 @@ impl Parked {
 }
 
 impl Context<'_> {
-    /// Returns a number that changes when a member registers again.
+    /// Returns a number that changes when a member registers again, or its absence stops delaying a recovery.
     fn members_stamp(&self, meta: &ChunkMeta) -> u64 {
         let servers = self.cluster.servers();
         meta.layout.replicas().iter().fold(u64::from(meta.config.0), |stamp, server| {
             let incarnation = servers.get(server).map_or(0, |live| u64::from(live.incarnation.0));
-            stamp.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ incarnation
+            let is_absent = servers.is_absent_for(server, self.config.lossy_wait_ms, self.now.mono);
+            stamp.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (incarnation << 1 | u64::from(is_absent))
         })
     }
 }

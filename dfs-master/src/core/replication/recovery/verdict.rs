@@ -312,6 +312,19 @@ impl ReplicaView<'_> {
         self.put_maintained_last(chunk, members, |process| process.server);
     }
 
+    fn is_written(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        meta.written || self.state.dir_grants.expects(meta.ino, chunk)
+    }
+
+    /// Returns whether a recovery that finds no file ends once the members that are not removed reply.
+    pub(in crate::core::replication) fn will_restart_empty(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let generation = self.state.cluster.map_or(self.config.generation, |cluster| cluster.generation);
+        let lacks_one = meta.layout.replicas().iter().any(|server| self.state.servers.is_removed(server));
+        !(meta.synced
+            || (lacks_one && self.is_written(chunk, meta))
+            || self.may_have_moved(chunk, meta, generation))
+    }
+
     /// Decides a recovery in which no member that replied has a file.
     fn verdict_without_file(
         &self,
@@ -334,14 +347,11 @@ impl ReplicaView<'_> {
         }
         // Only a chunk that was never synced may restart empty. Its writes may have been lost with every member's page
         // cache, but wait for an offline member that may still have them.
-        let is_written = meta.written || self.state.dir_grants.expects(meta.ino, chunk);
-        if meta.synced || (is_written && tally.absent > 0) || self.may_have_moved(chunk, meta, generation) {
+        let may_be_elsewhere =
+            (self.is_written(chunk, meta) && tally.absent > 0) || (tally.may_return && !tally.untouched);
+        if meta.synced || may_be_elsewhere || self.may_have_moved(chunk, meta, generation) {
             log::debug!("chunk {chunk}: no reachable server has its replica; waiting for the other servers");
             return Verdict::Park;
-        }
-        // This wait ends by itself, so the chunk must not count as lost meanwhile.
-        if tally.may_return && !tally.untouched {
-            return Verdict::Wait;
         }
         self.put_drained_last(chunk, meta, &mut members);
         Verdict::Activate(Plan {
