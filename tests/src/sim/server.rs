@@ -111,7 +111,7 @@ enum Todo {
     DiskDone(DiskToken, DiskDone),
     Read(CallToken, ReadTicket),
     ReadEnd(CallToken, ReadTicket, Result<ReadBlocks, dfs_chunkserver::core::io::DiskFault>),
-    Wake,
+    Wake(Micros),
     Heartbeat,
     Redial,
     Maintain,
@@ -433,7 +433,7 @@ impl Running {
         {
             self.wake = Some(at);
             let delay = fabric.clock(self.node).until(at, fabric.now_us());
-            self.later(fabric, delay, Todo::Wake);
+            self.later(fabric, delay, Todo::Wake(at));
         }
     }
 
@@ -483,7 +483,9 @@ impl Running {
             }
             Todo::Read(call, ticket) => self.read_disk(fabric, call, ticket),
             Todo::ReadEnd(call, ticket, read) => self.end_read(fabric, call, &ticket, read),
-            Todo::Wake => {
+            // An earlier wakeup has replaced this one. Acting on both would multiply the timers.
+            Todo::Wake(at) if self.wake != Some(at) => {}
+            Todo::Wake(_) => {
                 self.wake = None;
                 self.step(fabric, Input::Tick);
             }
