@@ -65,11 +65,16 @@ balance() {
   compare
 }
 
+# Fails if balancing has moved the chosen replica meanwhile.
+corrupt_replica() {
+  dd if=/dev/urandom of="$(find "$work/cs1/1/chunks" -type f -size +6M -size -8M | sed -n 1p)" bs=4k seek=100 count=1 conv=notrunc,nocreat status=none
+}
+kill_leader() { dev kill "$(dfs --json master list | jq -r '.masters[] | select(.role == "leader") | .name')"; }
+
 drain() {
-  local victim writer
+  local writer
   say "a disk is drained beside a writer, with a corrupt replica, a crash and a failover"
-  victim=$(find "$work/cs1/1/chunks" -type f -size +6M -size -8M | sed -n 1p)
-  dd if=/dev/urandom of="$victim" bs=4k seek=100 count=1 conv=notrunc status=none
+  within 30 "a replica is corrupted" corrupt_replica
   (until [ -e "$work/stop" ]; do put log 1 seek=$((RANDOM % 7)); sleep 0.1; done) &
   writer=$!
   throttle cs1 1 rbps 4000000
@@ -78,7 +83,7 @@ drain() {
   within 30 "the drain is recorded" test -e "$work/cs1/1/draining"
   kill_server cs1
   start_server cs1
-  dev kill "$(dfs --json master list | jq -r '.masters[] | select(.role == "leader") | .name')" >/dev/null
+  within 60 "the leader is killed" kill_leader
   within 240 "the drain ends without another order" disk_is cs1 1 '.state == "drained"'
   dfs server drain cs1 --disk "$work/cs1/1" --wait | grep 'safe to unmount'
   touch "$work/stop"
@@ -129,7 +134,7 @@ change() {
 }
 
 slow() {
-  local n reader
+  local n forgetter reader
   start_disk_cluster 4 400 --replicas 2 --chunk-size 8M -- master --close-after 2s --repair-delay 15s
   mkdir "$work/copy"
   put plain 32; put coded 32
@@ -154,12 +159,15 @@ slow() {
   throttle cs1 1 riops 0
   within 120 "the disk counts as good again" status_is '.disks_slow == 0'
 
-  say "a scrub ends on a disk that readers never leave"
+  say "a scrub ends on a disk that readers saturate"
   throttle cs2 1 riops 60
-  (until [ -e "$work/stop" ]; do forget_chunks; "$root/scripts/disk-reads.py" "$team/coded" "$work/copy/coded" 200 >/dev/null; done) &
+  (until [ -e "$work/stop" ]; do forget_chunks; sleep 0.5; done) &
+  forgetter=$!
+  (until [ -e "$work/stop" ]; do "$root/scripts/disk-reads.py" "$team/coded" "$work/copy/coded" 1000 >/dev/null; done) &
   reader=$!
   timeout 180 "$bin/dfs" scrub start cs2 --wait
   touch "$work/stop"
+  wait $forgetter
   wait $reader
   throttle cs2 1 riops 0
 
