@@ -20,6 +20,8 @@ mod disks;
 
 #[path = "store/threads.rs"]
 mod threads;
+#[path = "store/transfer.rs"]
+mod transfer;
 
 #[path = "store/block_repair.rs"]
 mod block_repair;

@@ -124,6 +124,14 @@ pub trait DiskFile: Send + Sync + 'static {
     fn start_reading(&self, _offset: u64, _len: u64) -> io::Result<()> {
         Ok(())
     }
+    /// Returns the modification time, if the disk keeps one.
+    fn modified(&self) -> Option<std::time::SystemTime> {
+        None
+    }
+    /// Sets the modification time, if the disk keeps one. [`DiskFile::sync_data`] need not make it durable.
+    fn set_modified(&self, _time: std::time::SystemTime) -> io::Result<()> {
+        Ok(())
+    }
     /// Copies a range to the same offset in another file of the disk. Stops at the end of this file.
     fn copy_to(&self, to: &Self, offset: u64, len: u64) -> io::Result<()>
     where

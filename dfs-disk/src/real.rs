@@ -382,6 +382,14 @@ impl DiskFile for RealFile {
         Ok(rustix::fs::fadvise(&self.file, offset, Some(len), rustix::fs::Advice::WillNeed)?)
     }
 
+    fn modified(&self) -> Option<std::time::SystemTime> {
+        self.file.metadata().and_then(|metadata| metadata.modified()).ok()
+    }
+
+    fn set_modified(&self, time: std::time::SystemTime) -> io::Result<()> {
+        self.file.set_modified(time)
+    }
+
     /// Copies inside the kernel. On filesystems with reflinks (XFS, btrfs), the files share the range until one is
     /// written.
     fn copy_to(&self, to: &RealFile, offset: u64, len: u64) -> io::Result<()> {

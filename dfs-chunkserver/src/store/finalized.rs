@@ -1,7 +1,7 @@
 //! Tells corruption from torn writes (rule B3), and notices a finalized file that has lost its end.
 //!
 //! Finalization stores the table's digest in the header. The digest survives recoveries and reopening, and is erased
-//! durably before the first change to the data. No write can have torn a replica that still has it.
+//! durably before the first change to the data of an own file. No write can have torn a replica that still has it.
 
 use dfs_disk::{Disk, DiskFile};
 use dfs_proto::checksum::{Digest, crc32c};

@@ -42,6 +42,8 @@ pub struct Stored {
 pub(super) enum Cause {
     /// A client's write, which must not use the reserve.
     Write,
+    /// A move from another disk, which keeps the time of the last change and must not use the reserve either.
+    Import,
     /// A header change or a truncation.
     Update,
     /// Unreadable blocks are stored as zeros under their old checksums, so that each can be repaired in turn.
@@ -132,11 +134,12 @@ impl<D: Disk> Store<D> {
         let image = copies.then(|| image(state.header.chunk, body, cause)).transpose()?;
         let used = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let bytes = image.as_deref().map(|bytes| &bytes[..used(bytes)]);
-        if !matches!(cause, Cause::Relocate { .. }) {
+        if !matches!(cause, Cause::Relocate { .. } | Cause::Import) {
             state.header.written_s = self.now_s.load(Ordering::Relaxed);
         }
         let record = ChunkRecord { header: state.header.clone(), table: body.table.used().to_vec(), data };
-        let reserve = if cause == Cause::Write { Reserve::Keep } else { Reserve::Use };
+        let reserve =
+            if matches!(cause, Cause::Write | Cause::Import) { Reserve::Keep } else { Reserve::Use };
         let put = self.packs.put(record, bytes, packed.location, reserve);
         let (location, data) = put.map_err(StoreError::full_or_io("cannot write to a pack"))?;
         packed.location = Some(location);

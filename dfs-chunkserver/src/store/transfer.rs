@@ -5,6 +5,7 @@
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use dfs_disk::{Disk, DiskFile, Open};
@@ -30,6 +31,8 @@ pub struct Exported {
     entries: Vec<u32>,
     /// The verified data of a packed replica.
     packed: Option<Bytes>,
+    /// The time of the last change. A rebuild of the namespace takes a file's path from its newest replica.
+    modified: Option<SystemTime>,
 }
 
 impl Exported {
@@ -88,7 +91,13 @@ impl<D: Disk> Store<D> {
         }
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
-        let table = &state.body.as_ref().ok_or(StoreError::NoChunk(id))?.table;
+        let Body { file, table, .. } = state.body.as_ref().ok_or(StoreError::NoChunk(id))?;
+        let modified = match &**file {
+            ChunkFile::Own(file) => file.modified(),
+            ChunkFile::Packed(_) => {
+                Some(SystemTime::UNIX_EPOCH + Duration::from_secs(state.header.written_s.into()))
+            }
+        };
         let entries = (0..state.blocks.max(table.extent())).map(|block| table.get(block)).collect();
         let len = table.extent() * BLOCK_SIZE;
         let (mut header, is_packed) = (state.header.clone(), state.packed.is_some() && len > 0);
@@ -98,7 +107,7 @@ impl<D: Disk> Store<D> {
         drop(state);
         self.limit_open_files();
         let packed = is_packed.then(|| self.read(id, 0, len, ReadMode::MayBlock)).transpose()?;
-        Ok(Exported { header, entries, packed: packed.map(|blocks| blocks.data) })
+        Ok(Exported { header, entries, modified, packed: packed.map(|blocks| blocks.data) })
     }
 
     /// Writes runs of whole blocks, each with its offset, to the partial copy. The first call creates it, and a later one
@@ -184,7 +193,7 @@ impl<D: Disk> Store<D> {
         body.table = replica.table();
         write_blocks(&*body.file, &body.table, data).map_err(StoreError::io("cannot copy a packed chunk"))?;
         state.writes += 1;
-        self.commit(&mut state, Cause::Write)?;
+        self.commit(&mut state, Cause::Import)?;
         drop(state);
         self.sync(id, replica.header.seq_synced)
     }
@@ -201,6 +210,10 @@ impl<D: Disk> Store<D> {
         self.write_initial_head(&mut state, &file)
             .and_then(|()| file.set_len(data_at(blocks)))
             .map_err(&cannot)?;
+        if let (ChunkFile::Own(file), Some(time)) = (&*file, replica.modified) {
+            // It is not worth failing the move for.
+            let _ = file.set_modified(time);
+        }
         self.sync_file(&file).map_err(&cannot)?;
         let slot_gen = state.slots.slot_gen;
         state.slots.synced(slot_gen);

@@ -20,9 +20,9 @@ const QUEUE_MAX: usize = 1024;
 const CONTENDED_MS: u64 = 100;
 /// Meanwhile, a background job is followed by a pause of this many times its cost. That leaves it a fifth of the time.
 const PAUSE_FACTOR: u64 = 4;
-/// A background job that has waited for the first time skips the pause. After the second it runs beside others, because a peer
-/// gives up on it after 5 s.
+/// A background job that has waited this long skips the pause.
 const PAUSE_WAIT_MAX_MS: u64 = 1_000;
+/// One that has waited this long runs beside others, because a peer gives up on it after 5 s.
 const BACKGROUND_WAIT_MAX_MS: u64 = 3_000;
 /// A rotating disk's sequential speed. It gives the cost of a write that only reaches the page cache.
 const ROTATING_BYTES_PER_US: u64 = 200;
