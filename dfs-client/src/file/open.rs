@@ -93,6 +93,7 @@ impl<N: Net> Files<N> {
         until: Until,
     ) -> Result<(ToldAttr, FileHandle)> {
         let truncate = if let OpenMode::Truncate(how) = mode { Some(how) } else { None };
+        let turn = OpenTurn::begin(self);
         loop {
             let handle = self.session.handle();
             let shares = self.env.shares_databases.load(std::sync::atomic::Ordering::Relaxed);
@@ -112,7 +113,7 @@ impl<N: Net> Files<N> {
             };
             self.cache.note_attr(&reply.body.attr, reply.told);
             let new = Opening { handle, access, truncate };
-            match self.install(new, reply) {
+            match self.install(&turn, new, reply) {
                 Installed::Open(attr, file) => return Ok((attr, file)),
                 Installed::TruncateAgain(file) => {
                     return Box::pin(self.truncate_again(file, caller, until)).await;
@@ -140,8 +141,13 @@ impl<N: Net> Files<N> {
         }
     }
 
-    /// Applies the reply to an open to the inode, and creates the handle.
-    pub(crate) fn install(self: &Arc<Self>, new: Opening, reply: Reply<Opened>) -> Installed {
+    /// Applies the reply to an open to the inode, and creates the handle. The turn must have begun before the request.
+    pub(crate) fn install(
+        self: &Arc<Self>,
+        _turn: &OpenTurn<'_, N>,
+        new: Opening,
+        reply: Reply<Opened>,
+    ) -> Installed {
         let Opening { handle, access, truncate } = new;
         let Opened { attr, grant, first, allowance, quotas } = reply.body;
         let told = reply.told;

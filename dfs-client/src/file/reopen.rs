@@ -21,7 +21,7 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::file::Files;
 use crate::file::leased::has_same_data;
-use crate::file::open::{OpenMode, OpenTurn};
+use crate::file::open::OpenMode;
 use crate::inode::{FileHandle, Inode, Leased, OpenFile, Phase, State};
 use crate::lease::ToldAttr;
 use crate::net::Net;
@@ -196,7 +196,6 @@ impl<N: Net> Files<N> {
             self.outwait_writes_in_doubt(&old.inode).await;
         }
         while file.binding().phase == Phase::Reopening {
-            let _turn = OpenTurn::begin(&self);
             match self.open_again(&file).await {
                 Ok((attr, new)) if attr.btime != file.0.btime => {
                     self.release(new);

@@ -139,7 +139,7 @@ impl<N: Net> Files<N> {
     ) -> Result<Staged> {
         let (handle, incarnation, mode) =
             (self.session.handle(), self.session.incarnation(), NewMode::from(0o600));
-        let (scope, _turn) = (Scope::Session(incarnation), OpenTurn::begin(self));
+        let (scope, turn) = (Scope::Session(incarnation), OpenTurn::begin(self));
         let queued = purpose.quotas.map(|_| if purpose.is_file { StagedFor::File } else { StagedFor::Other });
         let reply = if purpose.is_file || queued.is_some() {
             let make = |creds| CreateStaged { parent, name: None, mode, handle, creds, queued };
@@ -152,7 +152,7 @@ impl<N: Net> Files<N> {
             (reply.body.attr, reply.body.quotas.and_then(|hints| hints.class), self.env.now());
         let file = if purpose.is_file {
             let Installed::Open(_, file) =
-                self.install(Opening { handle, access: READ_WRITE, truncate: None }, reply)
+                self.install(&turn, Opening { handle, access: READ_WRITE, truncate: None }, reply)
             else {
                 return Err(Error::Stale);
             };

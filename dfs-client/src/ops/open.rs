@@ -40,7 +40,7 @@ impl<N: Net> Client<N> {
         request: impl Fn(Handle, Creds) -> R + Send + Sync,
     ) -> Result<(ToldAttr, FileHandle)> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
-        let _turn = OpenTurn::begin(&shared.files);
+        let turn = OpenTurn::begin(&shared.files);
         // A file whose handle was lost with the connection is invisible and gets freed, so starting over is safe.
         loop {
             let (handle, incarnation) = (shared.session.handle(), shared.session.incarnation());
@@ -48,7 +48,7 @@ impl<N: Net> Client<N> {
                 Ok(reply) => {
                     shared.cache.note_attr(&reply.body.attr, reply.told);
                     let opening = Opening { handle, access, truncate: None };
-                    if let Installed::Open(attr, file) = shared.files.install(opening, reply) {
+                    if let Installed::Open(attr, file) = shared.files.install(&turn, opening, reply) {
                         return Ok((attr, file));
                     }
                 }
@@ -103,7 +103,7 @@ impl<N: Net> Client<N> {
     ) -> Result<(ToldAttr, FileHandle)> {
         let shared = &self.shared;
         let (until, handle) = (shared.env.default_deadline(), shared.session.handle());
-        let _turn = OpenTurn::begin(&shared.files);
+        let turn = OpenTurn::begin(&shared.files);
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
@@ -127,23 +127,23 @@ impl<N: Net> Client<N> {
         shared.cache.note_attr(&opened.attr, told);
         let truncate = truncate.then_some(Truncate::Blind);
         let new = Opening { handle, access, truncate };
-        let to_truncate =
-            match shared.files.install(new, Reply { body: opened, index, link, sent, dirs: None, told }) {
-                Installed::Open(attr, file) => {
-                    let open = file.open();
-                    let mut state = open.inode.lock();
-                    state.attrs.set_newly_created(made && access.write);
-                    if made {
-                        let grant = state.grant.id();
-                        state.sync.note_alone(grant);
-                    }
-                    drop(state);
-                    shared.namespace.note_writer(caller, Some(parent), Some(&file));
-                    return Ok((attr, file));
+        let reply = Reply { body: opened, index, link, sent, dirs: None, told };
+        let to_truncate = match shared.files.install(&turn, new, reply) {
+            Installed::Open(attr, file) => {
+                let open = file.open();
+                let mut state = open.inode.lock();
+                state.attrs.set_newly_created(made && access.write);
+                if made {
+                    let grant = state.grant.id();
+                    state.sync.note_alone(grant);
                 }
-                Installed::TruncateAgain(file) => Some(file),
-                Installed::Again => None,
-            };
+                drop(state);
+                shared.namespace.note_writer(caller, Some(parent), Some(&file));
+                return Ok((attr, file));
+            }
+            Installed::TruncateAgain(file) => Some(file),
+            Installed::Again => None,
+        };
         // One await for both cases. Otherwise the future would need space for two results.
         let again = async {
             match to_truncate {
@@ -177,7 +177,6 @@ impl<N: Net> Client<N> {
             return Ok(file);
         }
         let barrier = if truncate { shared.files.barrier_for_open(ino, until).await? } else { None };
-        let _turn = OpenTurn::begin(&shared.files);
         if access.write && barrier.as_ref().is_some_and(Barrier::holds_data) {
             // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
             drop(barrier);
@@ -206,7 +205,6 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let (until, caller) = (shared.env.default_deadline(), shared.env.mapped(caller));
         shared.io.commit_deferred(ino, until).await?;
-        let _turn = OpenTurn::begin(&shared.files);
         let access = Access { read: true, write: false };
         Ok(shared.files.open_file(ino, access, OpenMode::Execute, caller, until).await?.1)
     }

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::config::Caller;
 use crate::deadline::Until;
-use crate::file::{OpenMode, OpenTurn};
+use crate::file::OpenMode;
 use crate::inode::{FileHandle, Gate, Plan};
 use crate::lease::Told;
 use crate::net::Net;
@@ -191,7 +191,6 @@ impl<N: Net> Prefetch<N> {
             Some((file, attr)) if file.keeps_pages() => return Some((file, attr.told)),
             Some(leased) => leased,
             None => {
-                let _turn = OpenTurn::begin(&self.files);
                 let opened =
                     self.files.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await;
                 opened.map(|(attr, file)| (file, attr)).ok()?

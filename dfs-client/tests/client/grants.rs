@@ -6,6 +6,7 @@ use bytes::Bytes;
 use dfs_client::{CacheState, Error, Patience, SetAttrs};
 use dfs_proto::ids::{GrantId, Ino};
 use dfs_proto::meta::{Access, GrantKind, Recall, SetTime};
+use dfs_proto::protect::QuotaNotice;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
@@ -128,6 +129,26 @@ async fn recall_does_not_wait_for_an_open() {
         // The next open may get a new grant.
         assert!(client.open(ino, RW, false, CALLER).await.unwrap().cached());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn offered_grant_is_void_if_its_recall_arrives_first() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    let ino = file.ino();
+    net.notify(&Recall { ino, grant: grant_of(&net, &file) });
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let offer = QuotaNotice { offers: vec![ino], ..QuotaNotice::default() };
+    net.fault(Op::Open, Fault::LateReply(Duration::from_secs(1)));
+    net.notify(&offer);
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    net.notify(&Recall { ino, grant: grant_of(&net, &file) });
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(client.cache_state(ino), CacheState::Shared);
+    net.notify(&offer);
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(matches!(client.cache_state(ino), CacheState::Granted(_)));
 }
 
 /// The eviction of the idle inode returns an older grant.
