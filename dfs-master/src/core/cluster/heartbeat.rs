@@ -3,7 +3,9 @@
 
 use std::mem::take;
 
-use dfs_proto::control::{DiskOrders, DiskReport, Heartbeat, HeartbeatReply, ServerFeatures};
+use dfs_proto::control::{
+    DiskOrders, DiskReport, Heartbeat, HeartbeatReply, MirrorGap, MirrorOrder, ServerFeatures,
+};
 use dfs_proto::ids::{BootId, KeyId, LogIndex, ServerNum};
 use dfs_proto::key::{IssuedKey, KEY_TURN_BITS};
 use dfs_proto::status::Status;
@@ -108,6 +110,10 @@ impl Core {
             (live.load, live.disks, live.scrub) =
                 (request.load, take(&mut request.disks), take(&mut request.scrub));
             live.copy = take(&mut request.copy);
+            // The server gives up this mirror now, and may be chosen again before its next report.
+            if mirror != MirrorOrder::Update {
+                live.copy.gap = Some(MirrorGap::Files);
+            }
             self.cluster.usual_latency.judge(&mut live.disks);
             reply.disks.drains = live.open_drain_orders();
             // Placement must see freed space as soon as writers stop waiting for it, not only at the next tick.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::admin::DrainServer;
+use dfs_proto::conn::Role;
 use dfs_proto::control::{CopyReport, MirrorGap, MirrorOrder};
 use dfs_proto::ids::{Generation, ServerNum};
 
@@ -57,6 +59,24 @@ fn others_delete_their_mirrors_only_once_the_chosen_ones_are_complete() {
     assert_eq!(order_of_others(&mut cluster), MirrorOrder::Keep, "a new leader knows too little");
     cluster.run(10_000);
     assert_eq!(chosen(&cluster), before);
+}
+
+#[test]
+fn mirror_that_was_to_be_deleted_does_not_count_when_its_server_is_chosen_again() {
+    let mut cluster = racked(20, 5, |_| {});
+    cluster.run(10_000);
+    report_mirrors(&mut cluster, None);
+    let before = chosen(&cluster);
+    // The others' last heartbeats report complete mirrors, and are answered with the order to delete them.
+    let complete = cluster.server(before[0]).copy.clone();
+    cluster.servers.iter_mut().for_each(|server| server.copy = complete.clone());
+    cluster.run(1_000);
+    cluster.servers.iter_mut().for_each(|server| server.cut_off = !before.contains(&server.num));
+    let (tool, server) = (cluster.connect(Role::Tool), before[0]);
+    cluster.call(tool, &DrainServer { server, drain: true, force: false, disk: None }).unwrap();
+    cluster.run(2_500);
+    assert!(!chosen(&cluster).contains(&server));
+    assert_eq!(cluster.heartbeat(cluster.at(server)).unwrap().mirror, MirrorOrder::Keep);
 }
 
 #[test]
