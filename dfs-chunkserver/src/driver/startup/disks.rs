@@ -113,7 +113,11 @@ impl Disks<'_> {
             return Err(self.first_error());
         }
         for at in &fleet.new {
-            check_new(&self.paths[*at], &self.disks[*at])?;
+            check_empty(&self.paths[*at], &self.disks[*at])?;
+            // Released versions start with such a disk.
+            if let Err(error) = check_outside(&self.paths[*at]) {
+                log::warn!("{error}");
+            }
         }
         Ok(fleet)
     }
@@ -213,7 +217,8 @@ pub(crate) fn open_added(
     let (store, opened) =
         match Store::load(disks.disks[0].clone(), expect, store_config(config), ScanOptions::SERIAL) {
             Err(OpenError::NoLabel) => {
-                check_new(path, &disks.disks[0])?;
+                check_outside(path)?;
+                check_empty(path, &disks.disks[0])?;
                 disks.init_disk(0, &Label { disk: DiskId(random()?), ..label }, os_boot)?
             }
             loaded => loaded.map_err(|error| disks.named(0, error))?,
@@ -276,15 +281,20 @@ fn check_directory(path: &Path) -> Result<RealDisk, StartError> {
     Ok(disk)
 }
 
-/// Checks that a new disk lies in no other, and holds no foreign data. Ignores the filesystem's own entries, and those left by
-/// an interrupted first start.
-fn check_new(path: &Path, disk: &RealDisk) -> Result<(), StartError> {
-    let unusable = |source| StartError::Unusable { path: path.to_owned(), source };
-    let is_disk = |dir: &&Path| dir.join(LABEL).is_file() && dir.join("chunks").is_dir();
-    if let Some(outer) = path.canonicalize().map_err(unusable)?.ancestors().skip(1).find(is_disk) {
-        return Err(StartError::Nested { path: path.to_owned(), outer: outer.to_owned() });
+/// Checks that a new disk lies in no other.
+fn check_outside(path: &Path) -> Result<(), StartError> {
+    let real =
+        path.canonicalize().map_err(|source| StartError::Unusable { path: path.to_owned(), source })?;
+    match real.ancestors().skip(1).find(|dir| dir.join(LABEL).is_file() && dir.join("chunks").is_dir()) {
+        Some(outer) => Err(StartError::Nested { path: path.to_owned(), outer: outer.to_owned() }),
+        None => Ok(()),
     }
-    let entries = disk.list("").map_err(unusable)?;
+}
+
+/// Checks that a new disk holds no foreign data. Ignores the filesystem's own entries, and those left by an interrupted
+/// first start.
+fn check_empty(path: &Path, disk: &RealDisk) -> Result<(), StartError> {
+    let entries = disk.list("").map_err(|source| StartError::Unusable { path: path.to_owned(), source })?;
     match entries.into_iter().find(|entry| !NEW_DISK_HAS.contains(&entry.name.as_str())) {
         Some(entry) => Err(StartError::NotEmpty { path: path.to_owned(), found: entry.name }),
         None => Ok(()),
