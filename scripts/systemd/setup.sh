@@ -32,11 +32,14 @@ test_setup_alone() {
 
 # test_setup_others SERVER...: those chunk servers, and the machine "client".
 test_setup_others() {
-  local server
+  local server refusal
   for server; do
     # A new directory, because deleting the old chunks takes longer than the rest of this step.
     on "$server" sh -ec 'rm -r /var/lib/dfs-chunkserver /etc/dfs/chunkserver-a.toml
       dpkg -i /packages/dfs-chunkserver_*.deb /packages/dfs-tools_*.deb >/dev/null'
+    refusal=$(set_up "$server" chunkserver chunkserver --disk /srv/dfs/disk1 2>&1) && die "$server took another cluster's disk"
+    [[ $refusal == *"belongs to cluster"* ]] || die "$server: the refusal lacks its cause: $refusal"
+    on "$server" sh -ec 'systemctl stop dfs-chunkserver@a; rm -r /var/lib/dfs-chunkserver /etc/dfs/chunkserver-a.toml'
     set_up "$server" chunkserver chunkserver --disk /srv/dfs/disk1/new
   done
   on client sh -ec 'rm -r /var/lib/dfs; sed -i "/ dfs /d" /etc/fstab; systemctl daemon-reload

@@ -39,6 +39,8 @@ pub(super) fn systemctl(args: &[&str]) -> anyhow::Result<String> {
 /// Starts or restarts a unit, and waits until it is ready. A failure quotes the service's last message.
 pub(super) fn bring_up(verb: &str, unit: &str) -> anyhow::Result<()> {
     let Err(error) = systemctl(&[verb, unit]) else { return Ok(()) };
+    // The journal may not have stored the service's last line yet. If this fails, its status serves as the cause.
+    drop(run("journalctl", &["--sync"]));
     let log = run("journalctl", &["--unit", unit, "--since=-2min", "--lines=50", "--output=cat"])
         .unwrap_or_default();
     let is_complaint = |line: &&str| {
