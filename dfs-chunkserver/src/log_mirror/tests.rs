@@ -6,14 +6,15 @@ use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open, read_file};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::{
-    ClusterFacts, LOG_TAIL, ListedSegment, ListedSnapshot, LogBytes, LogFile, LogListing, LogSource, ReadLog,
+    ClusterFacts, LOG_TAIL, ListedSegment, ListedSnapshot, LogBytes, LogFile, LogListing, LogSource,
+    MirrorGap, MirrorOrder, ReadLog,
 };
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, NodeId, Term};
 use dfs_proto::units::{ChunkSize, Micros};
 
 use super::mirror_set::{MirrorError, MirrorSet, Next};
 use super::verify::Pass;
-use super::{is_file, name, survey};
+use super::{MirrorStatus, is_file, name, survey};
 
 mod group;
 
@@ -526,4 +527,15 @@ fn only_log_and_checkpoint_files_are_served_to_tools() {
     ] {
         assert!(!is(other), "{other}");
     }
+}
+
+#[test]
+fn mirror_is_reported_as_incomplete_while_its_deletion_is_ordered() {
+    let status = MirrorStatus::default();
+    status.with(|fields| fields.gap = None);
+    let gaps = [MirrorOrder::Update, MirrorOrder::Delete, MirrorOrder::DeleteAll].map(|order| {
+        status.order.send_replace(Some((order, Generation(1))));
+        status.report(Micros(0)).gap
+    });
+    assert_eq!(gaps, [None, Some(MirrorGap::Files), Some(MirrorGap::Files)]);
 }
