@@ -27,7 +27,7 @@ pub(in crate::rpc) struct Lagging(BTreeMap<ChunkId, (u64, Micros)>);
 
 impl Lagging {
     fn lost(&mut self, fragment: ChunkId, now: Micros) {
-        if self.0.len() >= LAGGING_MAX {
+        if self.0.len() >= LAGGING_MAX && !self.0.contains_key(&fragment) {
             self.0.pop_first();
         }
         let (skip_ms, until) = self.0.entry(fragment).or_default();
@@ -89,5 +89,21 @@ impl<N: Net> Rpc<N> {
     /// Records that the fragment's read was not beaten.
     pub(crate) fn note_in_time(&self, fragment: FragmentPlace) {
         self.servers.lock().lagging.0.remove(&fragment.capability.chunk);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_table_drops_a_fragment_only_for_a_new_one() {
+        let (mut lagging, most) = (Lagging::default(), LAGGING_MAX as u64);
+        (1..=most).for_each(|id| lagging.lost(ChunkId(id), Micros(0)));
+        lagging.lost(ChunkId(1), Micros(0).plus_ms(SKIP_MIN_MS));
+        assert_eq!((lagging.0.len(), lagging.0[&ChunkId(1)].0), (LAGGING_MAX, 2 * SKIP_MIN_MS));
+        lagging.lost(ChunkId(most + 1), Micros(0));
+        assert_eq!(lagging.0.len(), LAGGING_MAX);
+        assert!(lagging.0.contains_key(&ChunkId(most + 1)));
     }
 }
