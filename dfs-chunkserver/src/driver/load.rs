@@ -375,6 +375,17 @@ mod tests {
         assert_eq!((idle.bytes_in_per_s, idle.requests_per_s, idle.service_p99_us), (0, 0, 0));
     }
 
+    #[test]
+    fn queue_that_saturates_grows_beyond_eight_disks() {
+        let meter = LoadMeter::new(None, at(0, 0));
+        (0..36).for_each(|_| meter.begin(0));
+        let utilisations = [1, 8, 9, 36].map(|disks| {
+            meter.set_disks(disks);
+            meter.header().utilisation
+        });
+        assert_eq!(utilisations, [562, 562, 500, 125]);
+    }
+
     /// Returns a second in which eight connections queued while sending 5 MB.
     fn queued(meter: &LoadMeter, second: u64, probe_us: u64) -> ServerLoad {
         let network = Activity {

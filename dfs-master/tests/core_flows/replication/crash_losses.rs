@@ -121,7 +121,16 @@ fn closed_files_are_finalized_on_request_and_their_losses_are_reported() {
 
 #[test]
 fn write_of_a_new_chunk_waits_for_the_server_whose_return_lets_it_start_empty() {
-    let mut cluster = Cluster::new(3, 3);
+    write_new_chunk_after_outage(Cluster::new(3, 3), true);
+}
+
+#[test]
+fn shelved_new_chunk_starts_empty_once_its_server_has_stayed_away() {
+    write_new_chunk_after_outage(Cluster::with(3, 3, |config| config.parked_max = 0), false);
+}
+
+/// Removes one member of an unwritten chunk while another is down, and expects a write to wait and then succeed.
+fn write_new_chunk_after_outage(mut cluster: Cluster, returns: bool) {
     let (client, tool) = (cluster.client(), cluster.connect(Role::Tool));
     let ino = cluster.create(client, "new", 1).unwrap().opened.attr.ino;
     let place = cluster.map_write(client, ino, 0).unwrap();
@@ -140,7 +149,11 @@ fn write_of_a_new_chunk_waits_for_the_server_whose_return_lets_it_start_empty() 
     assert_eq!(cluster.call(tool, &RemoveServer { server: removed, force: true }).unwrap().refused, None);
     cluster.revive(third, false);
     waits(&mut cluster, 10_000);
-    cluster.revive(second, false);
+    if returns {
+        cluster.revive(second, false);
+    } else {
+        cluster.add_server(99, &[]);
+    }
     cluster.until(120_000, |cluster| match cluster.map_write(client, ino, 0) {
         Err(Status::Recovering | Status::NoServers) => false,
         placed => placed.unwrap().members.len() == 2,
