@@ -152,7 +152,9 @@ fn write_new_chunk_after_outage(mut cluster: Cluster, returns: bool) {
     if returns {
         cluster.revive(second, false);
     } else {
-        cluster.add_server(99, &[]);
+        // The chunk restarts on one server, and needs a second before it takes writes.
+        let added = cluster.add_server(99, &[]);
+        cluster.until(120_000, |cluster| cluster.finish_learners(third) == [added]);
     }
     cluster.until(120_000, |cluster| match cluster.map_write(client, ino, 0) {
         Err(Status::Recovering | Status::NoServers) => false,
