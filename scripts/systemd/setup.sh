@@ -30,16 +30,29 @@ test_setup_alone() {
   [[ $(on master dfs setup master) == *"restart dfs-master"* ]] || die "an edited configuration was not applied"
 }
 
+# refuses_disk SERVER DISK CAUSE: `dfs setup` fails, and names the cause.
+refuses_disk() {
+  local said
+  said=$(set_up "$1" chunkserver chunkserver --disk "$2" 2>&1) && die "$1 accepted the disk $2"
+  [[ $said == *"$3"* ]] || die "$1: the refusal of $2 lacks its cause: $said"
+}
+
+# test_refused_disks SERVER: one disk that `dfs setup` refuses, and one that only the service does.
+test_refused_disks() {
+  refuses_disk "$1" /srv/dfs/disk1 "holds data of another cluster"
+  on "$1" mount --mkdir -t tmpfs -o size=4m tmpfs /srv/dfs/small
+  refuses_disk "$1" /srv/dfs/small "is too small"
+  on "$1" sh -ec 'systemctl stop dfs-chunkserver@a; umount /srv/dfs/small; rm -r /srv/dfs/small /etc/dfs/chunkserver-a.toml'
+}
+
 # test_setup_others SERVER...: those chunk servers, and the machine "client".
 test_setup_others() {
-  local server refusal
+  local server
   for server; do
     # A new directory, because deleting the old chunks takes longer than the rest of this step.
     on "$server" sh -ec 'rm -r /var/lib/dfs-chunkserver /etc/dfs/chunkserver-a.toml
       dpkg -i /packages/dfs-chunkserver_*.deb /packages/dfs-tools_*.deb >/dev/null'
-    refusal=$(set_up "$server" chunkserver chunkserver --disk /srv/dfs/disk1 2>&1) && die "$server took another cluster's disk"
-    [[ $refusal == *"belongs to cluster"* ]] || die "$server: the refusal lacks its cause: $refusal"
-    on "$server" sh -ec 'systemctl stop dfs-chunkserver@a; rm -r /var/lib/dfs-chunkserver /etc/dfs/chunkserver-a.toml'
+    [ "$server" != "$1" ] || test_refused_disks "$server"
     set_up "$server" chunkserver chunkserver --disk /srv/dfs/disk1/new
   done
   on client sh -ec 'rm -r /var/lib/dfs; sed -i "/ dfs /d" /etc/fstab; systemctl daemon-reload

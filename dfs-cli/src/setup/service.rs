@@ -41,8 +41,8 @@ pub(super) fn bring_up(verb: &str, unit: &str) -> anyhow::Result<()> {
     let Err(error) = systemctl(&[verb, unit]) else { return Ok(()) };
     // The journal may not have stored the service's last line yet. If this fails, its status serves as the cause.
     drop(run("journalctl", &["--sync"]));
-    let log = run("journalctl", &["--unit", unit, "--since=-2min", "--lines=50", "--output=cat"])
-        .unwrap_or_default();
+    // Beside `--since`, `--lines` would select the oldest lines.
+    let log = run("journalctl", &["--unit", unit, "--since=-2min", "--output=cat"]).unwrap_or_default();
     let is_complaint = |line: &&str| {
         ["dfs-", "mount.dfs"].iter().any(|name| line.starts_with(name)) && !line.contains(".service")
     };
