@@ -8,6 +8,7 @@ use dfs_disk::real::RealDisk;
 use dfs_master::core::state::State;
 use dfs_master::core::state::checkpoint::StateCheckpoint;
 use dfs_master::core::state::command::{Command, CommandResult, NewChunk, Record};
+use dfs_master::core::state::comparison::ComparisonCommand;
 use dfs_master::core::state::namespace::Caller;
 use dfs_master::core::state::ops::{self, NsCommand};
 use dfs_master::core::state::protect::ProtectCommand;
@@ -134,6 +135,8 @@ fn build(identity: &Identity, layout: Layout) -> anyhow::Result<State> {
     ] {
         apply(&mut state, now, command)?;
     }
+    // Otherwise the chunks would count as an earlier release's, which are not repaired before their first comparison.
+    apply(&mut state, Timespec { sec: created, nsec: 0 }, Command::Comparison(ComparisonCommand::Begin))?;
     for server in 0..layout.servers {
         let info = layout.server_info(server, 1);
         let reconciled = Command::ServerReconciled { server: number_of(server), boot: info.boot };
