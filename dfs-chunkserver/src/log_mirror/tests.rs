@@ -530,12 +530,14 @@ fn only_log_and_checkpoint_files_are_served_to_tools() {
 }
 
 #[test]
-fn mirror_is_reported_as_incomplete_while_its_deletion_is_ordered() {
+fn mirror_is_reported_as_incomplete_unless_it_is_to_be_updated() {
     let status = MirrorStatus::default();
     status.with(|fields| fields.gap = None);
-    let gaps = [MirrorOrder::Update, MirrorOrder::Delete, MirrorOrder::DeleteAll].map(|order| {
+    assert_eq!(status.report(Micros(0)).gap, None);
+    let orders = [MirrorOrder::Update, MirrorOrder::Keep, MirrorOrder::Delete, MirrorOrder::DeleteAll];
+    let gaps = orders.map(|order| {
         status.order.send_replace(Some((order, Generation(1))));
         status.report(Micros(0)).gap
     });
-    assert_eq!(gaps, [None, Some(MirrorGap::Files), Some(MirrorGap::Files)]);
+    assert_eq!(gaps, [None, Some(MirrorGap::Files), Some(MirrorGap::Files), Some(MirrorGap::Files)]);
 }
