@@ -49,7 +49,7 @@ for dir in aged after-snapshot helper plain synced; do diff -r data main/d/$dir;
 cat main/d/log main/d/unsynced/* > /dev/null; not dfs damaged > report
 diff <(grep '^/' report | sort) <({ echo /d/log; ls data | sed 's,^,/d/unsynced/,'; } | sort)
 grep -A1 '^/d/log' report | grep -q 'bytes 24000-26999'; cmp -n 24000 log main/d/log
-for _ in $(seq 50); do dfs events | grep -q crash-loss && break; sleep 0.1; done; dfs events | grep -q crash-loss
+for _ in $(seq 50); do dfs events > events; grep -q crash-loss events && break; sleep 0.1; done; grep -q crash-loss events
 dfs damaged --acknowledge main/d/log >/dev/null; dfs damaged main/d/log >/dev/null; not dfs damaged >/dev/null
 dfs damaged --acknowledge >/dev/null; dfs damaged >/dev/null
 

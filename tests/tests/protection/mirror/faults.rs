@@ -23,9 +23,10 @@ fn full_target_and_damaged_replicas_lose_no_copy() {
         r#"fill kept 2; snap one; mirror; fill new 3; fill other 2; snap two
         dfs quota set "$T" --bytes 4M; fails 'a quota at the target is full' mirror; dfs quota remove "$T"
         fallocate -l $(($(df -B1 --output=avail "$BACKUP/cluster" | tail -1) - 300 * 2**20)) "$BACKUP/cluster/ballast"
-        eventually is 0 json .free_bytes --master "$TARGET" status
+        # The status counts a shared filesystem once, but each server measures it for itself.
+        eventually is 0 json '[.servers[].disks[].free_bytes] | add' --master "$TARGET" server list
         fill more 2; snap three; fails "the target's cluster is full" mirror --keep 1; is one copies; agrees one
-        rm "$BACKUP/cluster/ballast"; eventually is true json '.free_bytes > 1e9' --master "$TARGET" status"#,
+        rm "$BACKUP/cluster/ballast"; eventually is true json 'all(.servers[].disks[]; .free_bytes > 1e9)' --master "$TARGET" server list"#,
     );
     corrupt(&sites.source, "project/more", 1);
     sites.run(
