@@ -84,8 +84,14 @@ def test_full_disks_refuse_a_completion_that_copies_and_keep_its_parts(cluster, 
             assert error.response["Error"]["Code"] == "InsufficientStorage", json.dumps(error.response, default=str)
             return None
 
+    def all_have_space():
+        servers = json.loads(cluster.dfs("--json", "server", "list").stdout)["servers"]
+        return all(disk["free_bytes"] > 1024 * MIB for server in servers for disk in server["disks"])
+
     until("the servers report their free space", completes)
     assert bucket.get("key") == b"".join(parts)
+    # One server is enough for the completion, but the later tests need two replicas.
+    until("every server reports its free space", all_have_space)
 
 
 def test_completion_succeeds_with_one_corrupt_replica_of_each_part(cluster, bucket):
