@@ -72,6 +72,8 @@ case_link() {
 case_killed() {
   local primary
   begin 100 32
+  # A server that was briefly busy during the set-up gets no replica until its peak utilisation has decayed, which takes 9 s.
+  sleep 10
   primary=$(holders_dfs "$hot" | sed -n 1p)
   load 1M 4
   expect "two parallel backfills" '.chunks[0].learners | length == 2' file info "$hot"
