@@ -150,9 +150,9 @@ impl MirrorStatus {
         let StatusFields { generation, index, caught_up_at, trouble, gap } =
             self.with(|fields| fields.clone());
         let whole_ms = caught_up_at.map(|at| now.0.saturating_sub(at.0) / 1000);
-        // The task may act on such an order at any moment, also while this report is under way.
-        let is_given_up = self.order.borrow().is_some_and(|(order, _)| order != MirrorOrder::Update);
-        let gap = if is_given_up { Some(MirrorGap::Files) } else { gap };
+        // After any other order than an update, the task may retire the mirror while this report is in flight.
+        let is_retiring = self.order.borrow().is_some_and(|(order, _)| order != MirrorOrder::Update);
+        let gap = if is_retiring { Some(MirrorGap::Files) } else { gap };
         let listed = self.list.borrow().as_deref().map(mirror_list_digest);
         CopyReport { generation, index, whole_ms, trouble, gap, listed }
     }

@@ -39,7 +39,7 @@ pub(super) fn systemctl(args: &[&str]) -> anyhow::Result<String> {
 /// Starts or restarts a unit, and waits until it is ready. A failure quotes the service's last message.
 pub(super) fn bring_up(verb: &str, unit: &str) -> anyhow::Result<()> {
     let Err(error) = systemctl(&[verb, unit]) else { return Ok(()) };
-    // The journal may not have stored the service's last line yet. If this fails, its status serves as the cause.
+    // The journal may not have stored the service's last line yet. Without that line, the unit's status is quoted.
     drop(run("journalctl", &["--sync"]));
     // Beside `--since`, `--lines` would select the oldest lines.
     let log = run("journalctl", &["--unit", unit, "--since=-2min", "--output=cat"]).unwrap_or_default();

@@ -110,7 +110,7 @@ impl Core {
             (live.load, live.disks, live.scrub) =
                 (request.load, take(&mut request.disks), take(&mut request.scrub));
             live.copy = take(&mut request.copy);
-            // The server gives up this mirror now, and may be chosen again before its next report.
+            // The server retires this mirror now, and may be chosen again before its next report.
             if mirror != MirrorOrder::Update {
                 live.copy.gap = Some(MirrorGap::Files);
             }
