@@ -105,7 +105,7 @@ done
 
 table=$root/target/bench/compare.md
 mkdir -p "$root/target/bench"
-describe_run "$entries" >"$table"
+describe_run "a tree of $entries entries" >"$table"
 python3 "$bench/compare_report.py" "$out" >>"$table" && status=0 || status=$?
 say "$table"
 cat "$table"

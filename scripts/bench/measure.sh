@@ -29,7 +29,7 @@ check_round_trip() {
   rtt=$(ping -n -c 51 -i 0.005 127.0.0.1 | sed -n 's/.*time=\([0-9.]*\).*/\1/p' | sort -n | sed -n 26p)
   echo "round-trip time: $rtt ms"
   echo "$rtt" >"$result.rtt"
-  awk -v rtt="$rtt" -v wanted="$delay_ms" 'BEGIN { exit !(rtt >= wanted && rtt < wanted + 0.5) }' ||
+  awk -v rtt="$rtt" -v wanted="$delay_ms" 'BEGIN { exit !(rtt >= wanted && rtt < wanted * 1.02 + 0.5) }' ||
     die "the round-trip time is $rtt ms instead of $delay_ms ms: is the machine idle?"
 }
 
@@ -55,11 +55,11 @@ start_dfs_group() {
   REMOUNT='dfs dev stop --dir "$DFS_CLUSTER" mount && dfs dev start --dir "$DFS_CLUSTER" mount'
 }
 
-# Makes the team directory. MooseFS has no user quotas.
+# Makes the team directory. MooseFS has no user quotas, and SeaweedFS gets a plain directory.
 share() {
   export TEAM=$mnt/team TEAM_GID=$team_gid
   case $system in
-    dfs-plain) install -d -o nobody "$TEAM" ;;
+    dfs-plain | seaweedfs) install -d -o nobody "$TEAM" ;;
     dfs*) make_team_directory "$TEAM" ;;
     *) make_team_directory "$TEAM" mfssetquota -L 100GiB -I 5000000 ;;
   esac
@@ -84,7 +84,7 @@ protect() {
     "$bin/dfs" snapshot create "$mnt" before
     # A snapshot or a quota withholds directory grants for a second.
     sleep 1.5
-  else
+  elif [[ $system = moosefs* ]]; then
     mfssettrashtime 86400 "$mnt"
     mfsmakesnapshot "$mnt/old" "$mnt/before"
   fi

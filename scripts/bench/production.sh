@@ -64,7 +64,7 @@ measure_all "${python[@]}" "$bench/everyday.py" "$out/inputs" "${workloads[@]}"
 table=$root/target/bench/production.md
 mkdir -p "${table%/*}"
 {
-  describe_run "$(jq .entries "$out/inputs/counts.json")"
+  describe_run "a tree of $(jq .entries "$out/inputs/counts.json") entries"
   "${python[@]}" "$bench/everyday_report.py" "$out"
 } >"$table"
 say "$table"
