@@ -3,6 +3,9 @@
 //! Callers decide how to handle a mismatch. A checksum proves that data is intact, not that it is current; versions do
 //! that.
 
+#[cfg(target_arch = "x86_64")]
+mod interleaved;
+
 use std::fmt;
 
 use bytes::Bytes;
@@ -60,7 +63,11 @@ pub fn crc32c_of_two(first: &[u8], second: &[u8]) -> Crc {
 
 /// Returns the checksum of each block of `data`. A short last block is not padded.
 pub fn block_crcs(data: &[u8]) -> impl Iterator<Item = Crc> + '_ {
-    data.chunks(BLOCK_SIZE as usize).map(crc32c)
+    #[cfg(target_arch = "x86_64")]
+    let (first, data) = interleaved::block_crcs(data);
+    #[cfg(not(target_arch = "x86_64"))]
+    let first = Vec::new();
+    first.into_iter().chain(data.chunks(BLOCK_SIZE as usize).map(crc32c))
 }
 
 /// Extracts a 32-bit CRC from the `u64` that crc-fast returns.
@@ -133,6 +140,12 @@ pub fn part_crcs(offset: u32, parts: &[Bytes], out: &mut Vec<u32>) {
     for part in parts {
         let mut rest = part.as_ref();
         while !rest.is_empty() {
+            if remaining == block && rest.len() >= block {
+                let (whole, tail) = rest.split_at(rest.len() / block * block);
+                out.extend(block_crcs(whole).map(|crc| crc.0));
+                rest = tail;
+                continue;
+            }
             let (head, tail) = rest.split_at(rest.len().min(remaining));
             let sum = partial.map_or_else(|| crc32c(head), |before| before.followed_by(head));
             remaining -= head.len();
@@ -159,6 +172,15 @@ mod tests {
         assert_eq!(crc32c_of_two(b"1234", b"56789"), Crc(0xe306_9283));
         assert_eq!(crc32c(b"1234").followed_by(b"56789"), Crc(0xe306_9283));
         assert_eq!(Crc::default().followed_by(b"123456789"), Crc(0xe306_9283));
+    }
+
+    #[test]
+    fn block_crcs_equal_those_of_single_blocks() {
+        let data: Vec<u8> = (0..40_000u32).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect();
+        for (start, len) in [(0, 0), (0, 16_383), (0, 16_384), (1, 16_385), (3, 32_768), (8, 39_000)] {
+            let data = &data[start..][..len];
+            assert!(block_crcs(data).eq(data.chunks(4096).map(crc32c)), "{len} bytes");
+        }
     }
 
     #[test]

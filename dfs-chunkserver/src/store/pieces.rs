@@ -1,6 +1,6 @@
 //! Splits a write at block boundaries and verifies its data against the checksums that came with it. Does no I/O.
 
-use dfs_proto::checksum::crc32c;
+use dfs_proto::checksum::block_crcs;
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
@@ -92,10 +92,8 @@ fn split<'a>(
             if whole > 0 { (whole * BLOCK, whole) } else { ((BLOCK - start).min(bytes.len()), 1) };
         let (part, rest) = bytes.split_at(take);
         let (part_crcs, more) = crcs.split_at(sums);
-        for (n, (part, crc)) in part.chunks(BLOCK).zip(part_crcs).enumerate() {
-            if crc32c(part).0 != *crc {
-                return Err(at + super::layout::small(n) * BLOCK_SIZE);
-            }
+        if let Some(n) = block_crcs(part).zip(part_crcs).position(|(found, crc)| found.0 != *crc) {
+            return Err(at + super::layout::small(n) * BLOCK_SIZE);
         }
         pieces.push(if whole > 0 {
             Piece::Whole { block, bytes: part, crcs: part_crcs }
@@ -110,6 +108,8 @@ fn split<'a>(
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::checksum::crc32c;
+
     use super::*;
 
     fn parts(ranges: &[(u32, u32)]) -> (Vec<Range>, Vec<u8>, Vec<u32>) {

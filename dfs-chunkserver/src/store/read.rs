@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use dfs_disk::{Disk, DiskFile};
-use dfs_proto::checksum::{Crc, Digest, crc32c};
+use dfs_proto::checksum::{Crc, Digest, block_crcs, crc32c};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
@@ -286,8 +286,8 @@ pub(super) fn read_unverified<F: DiskFile>(
 /// Verifies blocks and returns their checksums. The error is the first block that does not match.
 fn check<F>(body: &Body<F>, first: u32, bytes: &[u8]) -> Result<Vec<Option<Crc>>, u32> {
     let mut crcs = Vec::with_capacity(bytes.len() / BLOCK);
-    for (block, bytes) in (first..).zip(bytes.chunks_exact(BLOCK)) {
-        crcs.push(matches(body.table.get(block), bytes).map_err(|Mismatch| block)?);
+    for (block, crc) in (first..).zip(block_crcs(bytes)) {
+        crcs.push(compare(body.table.get(block), || crc).map_err(|Mismatch| block)?);
     }
     Ok(crcs)
 }
@@ -298,9 +298,13 @@ pub(super) struct Mismatch;
 
 /// Verifies a block against its entry. Returns the checksum computed from the data, or `None` for a hole.
 pub(super) fn matches(entry: u32, bytes: &[u8]) -> Result<Option<Crc>, Mismatch> {
+    compare(entry, || crc32c(bytes))
+}
+
+fn compare(entry: u32, crc: impl FnOnce() -> Crc) -> Result<Option<Crc>, Mismatch> {
     if entry == HOLE {
         return Ok(None);
     }
-    let crc = crc32c(bytes);
+    let crc = crc();
     if entry_of(crc) == entry { Ok(Some(crc)) } else { Err(Mismatch) }
 }
