@@ -93,6 +93,10 @@ impl Core {
         match replica.applied.lookup(meta.seq) {
             Seen::Applied => return send_reply(call, Reply::Done, out),
             Seen::BelowWindow => return refuse(call, Status::Stale, out),
+            // The primary has ended this write without this member, so all refused it. A delayed attempt must not overwrite later writes.
+            Seen::New if meta.seq <= replica.committed && meta.seq < replica.applied.highest() => {
+                return refuse(call, Status::Stale, out);
+            }
             Seen::New => {}
         }
         if let Some(applying) = replica.applying.iter_mut().find(|applying| applying.seq == meta.seq) {

@@ -234,7 +234,7 @@ impl Core {
     pub(crate) fn begin_write(&mut self, now: Micros, write: ReadyWrite, out: &mut Vec<Effect>) {
         let ReadyWrite { meta, payload, blocks, calls, durable } = write;
         let cap = meta.capability;
-        let ready = self.node.check_capability(now, &cap).and_then(|()| self.check_capacity(&cap));
+        let ready = self.node.check_capability(now, &cap).and_then(|()| self.check_capacity(&meta));
         if let Err(status) = ready {
             for call in calls {
                 refuse(call, status, out);
@@ -254,8 +254,13 @@ impl Core {
     }
 
     /// Checks that the chunk still accepts the write, and has capacity for another one in flight.
-    fn check_capacity(&self, cap: &Capability) -> Result<(), Status> {
+    fn check_capacity(&self, meta: &WriteMeta) -> Result<(), Status> {
+        let cap = &meta.capability;
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
+        // An abandoned write can arrive behind its successor, which took another connection, and must not overwrite it.
+        if matches!(replica.ops.lookup(cap.session, meta.op, meta.done), OpSeen::Refused) {
+            return Err(Status::Invalid);
+        }
         check_epoch(&replica, cap)?;
         self.check_writable(cap.chunk)?;
         let primary = replica.primary.as_ref().ok_or(Status::NotServing)?;

@@ -1,6 +1,6 @@
 //! Writes are acknowledged only after all members have applied them, take effect once, and are refused when stale.
 
-use dfs_proto::chunk::Range;
+use dfs_proto::chunk::{ForwardMeta, Range};
 use dfs_proto::control::ServerEvent;
 use dfs_proto::ids::{
     BootId, ChunkVersion, ConfigNum, DiskId, Generation, LogIndex, OpId, Seq, SessionId, SizeEpoch, Term,
@@ -8,7 +8,7 @@ use dfs_proto::ids::{
 use dfs_proto::status::Status;
 use dfs_proto::units::{MasterMs, Micros};
 
-use super::bench::{Bench, CHUNK, is_disk_of, is_forward_to, num, sealed};
+use super::bench::{Bench, CHUNK, Packet, is_disk_of, is_forward_to, num, sealed, write_of};
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskIx, DiskSetup, Identity, Input, Reply, ScrubMark};
 
@@ -56,6 +56,40 @@ fn retry_takes_effect_once() {
     let late = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 9);
     assert_eq!(bench.replies[&late], written(2));
     assert_eq!(bench.read(1, bench.cap(1, 1), 0), Ok(2));
+}
+
+#[test]
+fn abandoned_write_that_arrives_behind_its_successor_is_refused() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    bench.hold(|packet| is_disk_of(packet, 1));
+    // This operation declares all before the 12th as done.
+    let successor = bench.write(1, bench.cap(1, 1), 20, BLOCK0, 7);
+    let abandoned = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
+    bench.release();
+    assert_eq!((&bench.replies[&successor], failed(&bench, abandoned)), (&written(2), Status::Invalid));
+    assert_eq!(bench.read(1, bench.cap(1, 1), 0), Ok(7));
+    bench.assert_equal(&[1, 2]);
+}
+
+#[test]
+fn delayed_forward_of_a_refused_write_does_not_overwrite_a_later_one() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    bench.hold(|packet| is_forward_to(packet, 2));
+    bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
+    let Some(Packet::Peer { input: Input::Forward { meta, payload, .. }, .. }) = bench.held.pop() else {
+        panic!("the write was not forwarded");
+    };
+    bench.release();
+    // What the primary sends next, if all members have refused a second attempt.
+    let (write, data) = write_of(bench.cap(1, 1), 3, BLOCK0, 7, Vec::new());
+    let next = ForwardMeta { seq: Seq(3), committed: Seq(2), op: write.op, crcs: write.crcs, ..meta.clone() };
+    let next = bench.request(2, |call| Input::Forward { call, meta: next, payload: data, durable: false });
+    let before = bench.bytes(2);
+    let delayed = bench.request(2, |call| Input::Forward { call, meta, payload, durable: false });
+    assert_eq!((&bench.replies[&next], failed(&bench, delayed)), (&Reply::Done, Status::Stale));
+    assert_eq!(bench.bytes(2), before);
 }
 
 #[test]
