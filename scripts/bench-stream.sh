@@ -40,7 +40,7 @@ build_optimised
 bin=$(realpath "$bin")
 make_scratch stream
 if [ -n "${THREADS:-}" ]; then
-  export DFS_THREADS=$THREADS DFS_PROFILE_DIR=$out/profiles
+  export THREADS DFS_PROFILE_DIR=$out/profiles
   mkdir "$DFS_PROFILE_DIR"
 fi
 

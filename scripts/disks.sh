@@ -1,17 +1,17 @@
 # shellcheck shell=bash
 # Shared by test-disks.sh and bench-disks.sh: a cluster in the production configuration whose chunk servers have loop devices as disks.
-# Source it after lib.sh.
+# test-streams.sh uses the first few functions. Source it after lib.sh.
 # lib.sh sets $root, $bin, $work, $mnt and $master.
 # shellcheck disable=SC2154
 
-# enter_delayed_network SCRIPT ARGUMENT...: runs the script again in a network namespace with a round trip of 1 ms.
+# enter_delayed_network SCRIPT ARGUMENT...: runs the script again in a network namespace with a round trip of 1 ms, or of $ROUND_TRIP_MS.
 enter_delayed_network() {
-  [ "$(id -u)" = 0 ] || die "run as root: the disks are loop devices"
+  [ "$(id -u)" = 0 ] || die "run as root: it needs network namespaces and loop devices"
   [ -z "${DFS_DELAYED:-}" ] || return 0
   need_fuse
-  need_packages fuse3 acl e2fsprogs jq util-linux python3
+  need_packages fuse3 acl curl e2fsprogs jq util-linux python3
   [ -n "${DFS_BIN:-}" ] || build_for_tests
-  DFS_DELAYED=1 exec "$root/scripts/delay.sh" 1 "$@"
+  DFS_DELAYED=1 exec "$root/scripts/delay.sh" "${ROUND_TRIP_MS:-1}" "$@"
 }
 
 dfs() { "$bin/dfs" "$@"; }

@@ -201,6 +201,7 @@ system_tests() {
   stage long-tests rust_tests system
   beside applications scripts/test-applications.sh
   beside disks scripts/test-disks.sh
+  beside streams scripts/test-streams.sh
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: it asserts how soon a killed client is back.

@@ -17,16 +17,19 @@ pub(crate) fn cpu() -> Micros {
 
 /// Name of the runtime's threads.
 pub const WORKER_NAME: &str = "network";
+const WAITS_SUMMED: usize = 4;
 
 /// Returns the mean time for which the runtime's workers have been active, plus the time they have waited for a processor.
 ///
-/// The wait is summed because the workers take turns polling the sockets: while that one waits, all requests do.
+/// The waits of up to [`WAITS_SUMMED`] workers are summed, because the workers take turns polling the sockets: while that one
+/// waits, all requests do. With more workers, the sum would make a lightly loaded server look saturated.
 #[must_use]
 pub(crate) fn worker_busy() -> Micros {
     let metrics = tokio::runtime::Handle::current().metrics();
     let workers = metrics.num_workers();
     let total: u128 = (0..workers).map(|worker| metrics.worker_total_busy_duration(worker).as_micros()).sum();
-    Micros(u64::try_from(total / workers as u128).unwrap_or(u64::MAX).saturating_add(run_queue_us()))
+    let waited_us = run_queue_us() / workers.div_ceil(WAITS_SUMMED) as u64;
+    Micros(u64::try_from(total / workers as u128).unwrap_or(u64::MAX).saturating_add(waited_us))
 }
 
 /// Returns 0 on a kernel without scheduler statistics.

@@ -9,6 +9,11 @@ use dfs_daemon::settings::FileArgs;
 use dfs_proto::conn::{BadEndpoint, Endpoint, MasterList, host_name, port};
 use dfs_proto::values;
 
+/// A write to a fast disk runs on the thread that received it, one at a time. If that disk hangs, another thread must keep
+/// serving and sending heartbeats.
+const THREADS_MIN: usize = 2;
+const THREADS_MAX: usize = 64;
+const DEFAULT_THREADS_MAX: usize = 32;
 /// More threads per disk would only wait for one another.
 const IO_THREADS_MAX: usize = 64;
 const MEGABYTE: u64 = 1_000_000;
@@ -60,6 +65,9 @@ pub struct Args {
     /// Reads that run at once on each disk, and likewise writes and syncs (1 to 64). Flash gets at least 16
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub io_threads: usize,
+    /// Threads that serve connections (2 to 64). The default, `auto`, is one per core, up to 32
+    #[arg(long, value_name = "N", value_parser = threads)]
+    pub threads: Option<usize>,
     /// Maximum throughput, used to compute utilization: 125MB/s, 10Gbit, or a bare number in MB/s. The default,
     /// `auto`, estimates it from the link speed and the throughput measured under saturation
     #[arg(long, value_name = "RATE", value_parser = capacity)]
@@ -100,6 +108,7 @@ pub struct Config {
     pub port_file: Option<PathBuf>,
     pub disk_type: DiskType,
     pub io_threads: usize,
+    pub threads: usize,
     /// `None` if the capacity is to be estimated.
     pub capacity_bytes_per_s: Option<u64>,
     pub scrub_period_ms: u64,
@@ -170,6 +179,7 @@ impl Args {
             port_file: self.port_file,
             disk_type: self.disk_type,
             io_threads: self.io_threads,
+            threads: self.threads.unwrap_or_else(threads_for_cores),
             capacity_bytes_per_s: self.capacity.filter(|rate| *rate > 0),
             scrub_period_ms: self.scrub_period_ms,
             admin: self.admin,
@@ -196,6 +206,19 @@ fn scrub_period_ms(text: &str) -> Result<u64, String> {
         return Err("expected 1 to 3650 days; use a value such as 14d".to_owned());
     }
     Ok(period.as_secs() * 1000)
+}
+
+fn threads(text: &str) -> Result<usize, String> {
+    if text.eq_ignore_ascii_case("auto") {
+        return Ok(threads_for_cores());
+    }
+    let number = text.parse().ok().filter(|number| (THREADS_MIN..=THREADS_MAX).contains(number));
+    number.ok_or_else(|| format!("expected a number from {THREADS_MIN} to {THREADS_MAX}, or auto"))
+}
+
+fn threads_for_cores() -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    cores.clamp(THREADS_MIN, DEFAULT_THREADS_MAX)
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The `dfs-chunkserver` binary: parses its arguments, starts a runtime, and runs the server in it.
 
 use std::io::Write;
-use std::num::NonZero;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
@@ -10,13 +9,8 @@ use dfs_chunkserver::headers::{self, HeadersArgs, HeadersError};
 use dfs_chunkserver::run::{needs_credential, run};
 use dfs_daemon::kernel::{Feature, Kernel};
 use dfs_daemon::settings::Settings;
-use dfs_daemon::{descriptors, logging, memory, pages, reload};
+use dfs_daemon::{descriptors, logging, memory, pages, profile, reload};
 use dfs_proto::words::{in_words, printable, wrong_usage};
-
-/// Bounds of the threads that serve connections. Disks have their own. A write to a fast disk runs on the thread that
-/// received it, one at a time. If that disk hangs, the other threads keep serving and sending heartbeats.
-const WORKERS_MIN: usize = 2;
-const WORKERS_MAX: usize = 4;
 
 /// The only subcommand.
 const HEADERS: &str = "headers";
@@ -90,10 +84,9 @@ fn start(config: Config, settings: Settings<Args>) -> anyhow::Result<()> {
     descriptors::init();
     // Must precede the first thread, which inherits the setting.
     memory::register_io_flusher();
-    let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, NonZero::get);
-    let workers = (cores / 2).clamp(WORKERS_MIN, WORKERS_MAX);
+    profile::serve_if_requested();
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers)
+        .worker_threads(config.threads)
         .thread_name(dfs_chunkserver::WORKER_NAME)
         .enable_all()
         .build()?;

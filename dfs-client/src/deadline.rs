@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use dfs_proto::conn::Timeouts;
+
 use crate::error::{Error, Result};
 
 /// The time at which an operation fails. A `hard` mount has none.
@@ -29,6 +31,11 @@ impl Until {
             Some(at) => limit.min(at - tokio::time::Instant::now()).max(Duration::from_millis(1)),
             None => limit,
         }
+    }
+
+    /// Works like [`Until::cap`] for a transfer of file data, which fails only after `stall` without progress.
+    pub(crate) fn transfer(self, stall: Duration) -> Timeouts {
+        Timeouts { stall: self.cap(stall), total: self.cap(Timeouts::while_moving(stall).total) }
     }
 
     pub(crate) async fn bound<T>(self, work: impl Future<Output = T>) -> Result<T> {

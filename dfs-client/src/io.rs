@@ -8,6 +8,7 @@ mod crowd;
 mod deferred_setattr;
 mod fallocate;
 mod pause;
+mod pipeline;
 mod pools;
 mod queued;
 mod quota;

@@ -34,6 +34,12 @@ impl Memory {
         used.saturating_sub(self.far.load(Ordering::Relaxed)) <= self.limit / 2 && used <= self.limit / 8 * 7
     }
 
+    /// Returns whether a stream may be unusually far ahead. A paused one keeps its windows, so half of the spare memory is left to
+    /// other files.
+    pub(crate) fn has_plenty(&self) -> bool {
+        self.used() < self.limit / 4
+    }
+
     /// Marks `bytes` as prefetched from a later chunk, if usage stays within three quarters of the budget.
     pub(crate) fn reserve_far(&self, bytes: u64) -> Option<FarBytes> {
         (self.used().saturating_add(bytes) <= self.limit / 4 * 3).then(|| {

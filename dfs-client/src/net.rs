@@ -10,6 +10,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_proto::conn::Timeouts;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::meta::ServerAddr;
 use dfs_proto::security::Export;
@@ -116,6 +117,21 @@ pub trait Net: Clone + Send + Sync + 'static {
         out: Outgoing,
         deadline: Duration,
     ) -> impl Future<Output = Result<Frame, NetError>> + Send;
+
+    /// Works like [`Net::call`], but may wait beyond `timeouts.stall` while the request or its reply makes progress.
+    fn transfer(
+        &self,
+        to: &Peer,
+        out: Outgoing,
+        timeouts: Timeouts,
+    ) -> impl Future<Output = Result<Frame, NetError>> + Send {
+        self.call(to, out, timeouts.stall)
+    }
+
+    /// Returns the network's round trip to a connected chunk server without any queueing, or zero if it is unknown.
+    fn round_trip(&self, _to: &ServerAddr) -> Duration {
+        Duration::ZERO
+    }
 }
 
 #[cfg(test)]

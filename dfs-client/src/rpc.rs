@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dfs_proto::meta::Servers;
+use dfs_proto::profile::ProfiledMutex;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -41,7 +42,7 @@ pub(crate) struct Rpc<N: Net> {
     dirs: Arc<Dirs<N>>,
     events: Box<dyn RpcEvents>,
 
-    servers: Mutex<Directory>,
+    servers: ProfiledMutex<Directory>,
     /// Wakes the reads that wait for a server's window.
     window_changed: Notify,
     timed: Mutex<Timed>,
@@ -63,7 +64,7 @@ impl<N: Net> Rpc<N> {
             leases: Arc::clone(leases),
             dirs: Arc::clone(dirs),
             events,
-            servers: Mutex::new(Directory::new(env.config.os_boot, env.config.hedging)),
+            servers: ProfiledMutex::new("servers", Directory::new(env.config.os_boot, env.config.hedging)),
             window_changed: Notify::new(),
             timed: Mutex::default(),
             grouped: Mutex::default(),

@@ -15,9 +15,9 @@ use dfs_proto::chunk::FreshLease;
 use dfs_proto::header::Header;
 use dfs_proto::ids::{Handle, LogIndex, RequestId, SessionId, Term};
 use dfs_proto::meta::{SessionOpened, SessionResumed};
+use dfs_proto::profile::ProfiledMutex;
 use dfs_proto::request::Op;
 use dfs_proto::units::{ChunkSize, MasterMs, Micros};
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use self::link_state::View;
@@ -37,7 +37,7 @@ const REQUESTS_MAX: u64 = 60_000;
 /// The state of the current session.
 #[derive(Debug)]
 pub(crate) struct Session {
-    state: Mutex<State>,
+    state: ProfiledMutex<State>,
     view: Watched,
     /// The link went down, or is suspected.
     wake: Notify,
@@ -128,7 +128,12 @@ impl Session {
         };
         let view =
             Watched::new(View { link: None, incarnation: 0, closed: false, denied: false, frozen: false });
-        Session { state: Mutex::new(state), view, wake: Notify::new(), id_retired: Notify::new() }
+        Session {
+            state: ProfiledMutex::new("session", state),
+            view,
+            wake: Notify::new(),
+            id_retired: Notify::new(),
+        }
     }
 
     pub(crate) fn facts(&self) -> Facts {

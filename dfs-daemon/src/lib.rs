@@ -16,6 +16,7 @@ pub mod mount_status;
 pub mod mountinfo;
 pub mod notify;
 pub mod pages;
+pub mod profile;
 pub mod reload;
 pub mod settings;
 pub mod sockets;

@@ -111,6 +111,8 @@ pub(crate) struct Shared {
     /// Set by the handshake, which precedes all requests.
     features: OnceLock<Features>,
     max_background: u16,
+    /// The threads that read requests.
+    readers: usize,
     busy_poll: bool,
     /// Applications' locks are cluster-wide.
     locks: bool,
@@ -143,7 +145,7 @@ impl Shared {
         config: &Config,
     ) -> Arc<Shared> {
         let options = &config.options;
-        let stats = Arc::new(Stats::default());
+        let (stats, readers) = (Arc::new(Stats::default()), crate::sizing::readers(options));
         Arc::new(Shared {
             client,
             inodes: Arc::clone(&recalls.inodes),
@@ -157,13 +159,14 @@ impl Shared {
             opened_by: Mutex::default(),
             risks: risks::Risks::new(recalls.saved.clone()),
             guards_databases: !options.shared_wal,
-            gate: gate::Gate::default(),
+            gate: gate::Gate::new(readers),
             control: control::Control::default(),
             readdir_cache: ReaddirCache::default(),
-            appends: Arc::default(),
+            appends: Arc::new(appends::Appends::new(readers)),
             relays: relay::Relays::default(),
             features: OnceLock::new(),
             max_background: options.max_background,
+            readers,
             busy_poll: options.busy_poll,
             locks: options.locks,
             default_permissions: options.default_permissions,
@@ -185,12 +188,13 @@ impl Session {
         shared: &Arc<Shared>,
         earlier: Option<Handshake>,
     ) -> io::Result<Session> {
-        let poll = BusyPoll::if_supported().filter(|_| shared.busy_poll);
+        let poll = BusyPoll::if_supported(shared.readers).filter(|_| shared.busy_poll);
         let adapter = Adapter { shared: Arc::clone(shared), acls: false, poll, device: Device::of(device)? };
         let (fuser, handshake) = handshake::start(adapter, device, earlier)?;
         let features = shared.features.get_or_init(|| handshake.features());
         features.shortfalls().for_each(|shortfall| log::warn!("on this kernel, {shortfall}"));
         if !handshake.can_resend && shared.saved.survives_crash() {
+            shared.saved.set_readers(shared.readers);
             shared.tasks.interrupts.record_in(shared.saved.clone());
         }
         Ok(Session { fuser, device: Device::of(device)?, handshake })

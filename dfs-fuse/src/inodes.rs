@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use dfs_client::{Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
+use dfs_proto::profile::ProfiledMutex;
 use dfs_proto::units::Timespec;
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::clock;
@@ -33,7 +33,7 @@ pub(crate) const CHANGE_RETENTION: Duration = Duration::from_secs(2);
 /// The inode table. Its one lock is held only for map operations. No lock but that of the saved records is taken under it.
 #[derive(Debug)]
 pub(crate) struct Inodes {
-    state: Mutex<State>,
+    state: ProfiledMutex<State>,
     /// `None` in tests.
     pub(crate) saved: Option<Saved>,
 }
@@ -201,7 +201,7 @@ impl Inodes {
             changed_before: HashMap::new(),
             rotated: clock::now(),
         };
-        Inodes { state: Mutex::new(state), saved }
+        Inodes { state: ProfiledMutex::new("inodes", state), saved }
     }
 
     /// Records an entry reply, with which the kernel takes a reference and caches `attr`. Returns the inode's generation.

@@ -30,6 +30,7 @@ mod remount;
 mod restart;
 mod saved;
 mod serve;
+mod sizing;
 mod stats;
 mod supervise;
 mod unmount;

@@ -52,6 +52,8 @@ enum Word {
     HandoverLength = 3,
     Session = 4,
     RestartAttempts = 5,
+    /// 0 means two.
+    Readers = 6,
     QueueAtRisk = 8,
     LastHandle = 16,
     RecordsUsed = 17,
@@ -237,14 +239,21 @@ impl Saved {
         self.word(Word::RestartAttempts).fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Stores the ID of the request that one of the two reader threads has read.
-    pub(crate) fn note_request(&self, reader: usize, request: u64) {
-        self.set(if reader == 0 { Word::FirstReader } else { Word::SecondReader }, request);
+    /// Stores the number of reader threads. It never falls, because a predecessor's requests may still be unanswered.
+    pub(crate) fn set_readers(&self, readers: usize) {
+        self.word(Word::Readers).fetch_max(readers as u64, Ordering::AcqRel);
     }
 
-    /// Returns the last [`Saved::note_request`] of each reader.
-    pub(crate) fn last_requests(&self) -> [u64; 2] {
-        [Word::FirstReader, Word::SecondReader].map(|reader| self.get(reader))
+    /// Stores the ID of the request that a reader thread has read. The readers share two words.
+    pub(crate) fn note_request(&self, reader: usize, request: u64) {
+        let word = if reader.is_multiple_of(2) { Word::FirstReader } else { Word::SecondReader };
+        self.word(word).fetch_max(request, Ordering::AcqRel);
+    }
+
+    /// Returns an ID that every reader has reached in [`Saved::note_request`], and the highest that any has reached.
+    pub(crate) fn last_requests(&self) -> (u64, u64) {
+        let [a, b] = [Word::FirstReader, Word::SecondReader].map(|reader| self.get(reader));
+        (if self.get(Word::Readers) > 2 { 0 } else { a.min(b) }, a.max(b))
     }
 }
 
@@ -255,6 +264,17 @@ mod tests {
     /// Maps the state again, as a successor does.
     pub(super) fn successor(saved: &Saved) -> Saved {
         Saved::open(saved.as_fd().try_clone_to_owned().unwrap(), true).unwrap()
+    }
+
+    #[test]
+    fn only_two_readers_bound_the_unrecorded_requests_from_below() {
+        let saved = Saved::create(true).unwrap();
+        [(0, 10), (1, 30)].into_iter().for_each(|(reader, request)| saved.note_request(reader, request));
+        assert_eq!(successor(&saved).last_requests(), (10, 30));
+        saved.set_readers(8);
+        [(6, 50), (4, 40)].into_iter().for_each(|(reader, request)| saved.note_request(reader, request));
+        successor(&saved).set_readers(2);
+        assert_eq!(successor(&saved).last_requests(), (0, 50));
     }
 
     #[test]

@@ -11,14 +11,13 @@ mod watch;
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::num::NonZero;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context;
 use dfs_client::Client;
 use dfs_client::net::tcp::{TcpNet, open_keyring};
-use dfs_daemon::{logging, memory, notify as manager, reload};
+use dfs_daemon::{heap, logging, memory, notify as manager, profile, reload};
 use dfs_proto::ids::Ino;
 use dfs_proto::words::{in_words, printable};
 use tokio::runtime::{Handle, Runtime};
@@ -33,7 +32,7 @@ use crate::mount::{self, Mount};
 use crate::page_cache::PageCache;
 use crate::saved::Saved;
 use crate::supervise::{Channel, Message};
-use crate::{callbacks, exec, notify};
+use crate::{callbacks, exec, notify, sizing};
 use connect::Unreachable;
 use stop::{End, Signals};
 
@@ -41,9 +40,6 @@ use stop::{End, Signals};
 const LARGE_DIRS_PARTS: u64 = 8;
 const LARGE_DIRS_BYTES_MAX: u64 = 1 << 30;
 pub(crate) use takeover::{Held, Setup, check};
-
-/// The most runtime workers. They only wait for the network and copy data.
-const WORKERS_MAX: usize = 4;
 
 /// The exit code of a daemon that has detached its broken mount, so a restart may mount again. It is `EX_TEMPFAIL` from
 /// sysexits.h.
@@ -138,12 +134,6 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report, launc
     }
 }
 
-/// Returns half the cores, which leaves the rest to applications. On two cores, a second worker costs more in wake-ups
-/// than it gains: it loses 20% in file creation and small reads, and gains 12% in a single stream.
-fn workers() -> usize {
-    (std::thread::available_parallelism().map_or(2, NonZero::get) / 2).clamp(1, WORKERS_MAX)
-}
-
 fn start(
     config: &Config,
     origin: Option<Origin>,
@@ -173,8 +163,10 @@ fn start(
 fn start_runtime(config: &Config, origin: Option<Origin>) -> anyhow::Result<(Runtime, Signals)> {
     // This must precede the first thread, because threads inherit the flag.
     memory::register_io_flusher();
+    profile::serve_if_requested();
+    heap::configure(sizing::spare_heap_bytes(&config.options));
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers())
+        .worker_threads(sizing::workers(&config.options))
         .thread_name("dfs")
         .enable_all()
         .build()

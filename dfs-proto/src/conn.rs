@@ -9,6 +9,7 @@
 //! does not close it, because the peer may still send requests.
 
 mod addr;
+mod bulk;
 mod calls;
 mod channel;
 mod endpoint;
@@ -28,6 +29,7 @@ mod reader;
 mod resolver;
 mod responder;
 mod stream;
+mod tcp_stats;
 mod tls;
 mod together;
 
@@ -39,8 +41,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 pub use addr::{BadPeerAddr, PeerAddr};
+pub use calls::Timeouts;
 pub use endpoint::{BadEndpoint, DialError, Endpoint, port};
 pub use error::{BindError, CallError, ConnError};
 #[doc(hidden)]
@@ -70,6 +74,7 @@ use crate::frame::wire::WireFrame;
 use crate::frame::{Frame, Outgoing};
 use crate::header::{CallId, Flags, Header, Load, Words};
 use crate::ids::BootId;
+use crate::profile::Part;
 use crate::request::{Op, Request};
 use crate::security::Authn;
 use crate::status::Status;
@@ -291,7 +296,7 @@ impl Conn {
             handler,
             joiner_frames: 0,
         };
-        tokio::spawn(reader.run());
+        tokio::spawn(Part::new(format_args!("task reader {id}")).run(reader.run()));
         conn
     }
 
@@ -319,24 +324,42 @@ impl Conn {
 
     /// Sends a request and waits up to `deadline` for its reply. A status other than `Ok` is an error. If the send
     /// queue is full, it first waits for space. Dropping the future abandons the call.
-    pub async fn call_frame(&self, mut out: Outgoing, deadline: Duration) -> Result<Frame, CallError> {
+    pub async fn call_frame(&self, out: Outgoing, deadline: Duration) -> Result<Frame, CallError> {
+        self.transfer(out, Timeouts::fixed(deadline)).await
+    }
+
+    /// Like [`Conn::call_frame`], but keeps waiting while a slow connection makes progress.
+    pub async fn transfer(&self, mut out: Outgoing, timeouts: Timeouts) -> Result<Frame, CallError> {
         let inner = &self.inner;
         let trace = trace::current();
         out.load = Load::of_trace(trace);
-        let (began, until, deadline_ms) = calls::deadline_after(deadline);
+        let began = Instant::now();
         if inner.outbox.is_full(Waiter::Caller) {
-            let space = tokio::time::timeout_at(until, inner.outbox.wait_for_space(Waiter::Caller));
-            space.await.map_err(|_elapsed| CallError::Deadline)?;
+            Box::pin(self.wait_for_space(timeouts)).await?;
         }
         let entry = Entry::new(out.op, &out.meta, began, trace);
-        let call = inner.calls.start(until, entry)?;
-        let frame = WireFrame::new(out, call.id, deadline_ms)?;
+        let call = inner.calls.start(timeouts, entry)?;
+        let frame = WireFrame::new(out, call.id, timeouts.header_ms())?;
         together::send(self, frame)?;
         let result = call.reply().await;
         entry.complete(Side::Calls, &inner.peer);
         let frame = result?;
         let status = frame.header.status;
         if status == Status::Ok { Ok(frame) } else { Err(CallError::Status(status, frame.detail())) }
+    }
+
+    /// Waits for space in the send queue, for as long as the connection makes progress.
+    async fn wait_for_space(&self, timeouts: Timeouts) -> Result<(), CallError> {
+        let space = || tokio::time::timeout(timeouts.stall, self.inner.outbox.wait_for_space(Waiter::Caller));
+        let wait = async {
+            while space().await.is_err() {
+                if self.tcp_info().is_none_or(|info| tcp_stats::stalled_for(&info) >= timeouts.stall) {
+                    return Err(CallError::Deadline);
+                }
+            }
+            Ok(())
+        };
+        tokio::time::timeout(timeouts.total, wait).await.unwrap_or(Err(CallError::Deadline))
     }
 
     /// Sends a one-way request without waiting. Fails with [`Status::Overloaded`] if the send queue is full.
@@ -358,6 +381,20 @@ impl Conn {
     #[must_use]
     pub fn socket(&self) -> BorrowedFd<'_> {
         self.inner.outbox.socket()
+    }
+
+    /// Returns the kernel's statistics, or `None` for a Unix socket.
+    #[must_use]
+    pub fn tcp_info(&self) -> Option<linux_raw_sys::net::tcp_info> {
+        tcp_stats::of(self.socket())
+    }
+
+    /// Returns the shortest recent round trip of the network.
+    #[must_use]
+    pub fn round_trip(&self) -> Duration {
+        // The maximum means that the kernel has no sample.
+        let us = self.tcp_info().map(|info| info.tcpi_min_rtt).filter(|us| *us < u32::MAX);
+        Duration::from_micros(us.unwrap_or(0).into())
     }
 
     /// Returns an ID that is unique among all connections of this process.

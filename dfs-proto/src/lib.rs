@@ -16,6 +16,7 @@
 //! | [`locks`], [`acl`] | POSIX rules that the master and the client share |
 //! | [`listing`] | Chunk headers dumped from an offline server |
 //! | [`values`], [`words`] | Parsing of sizes and durations; formatting of names and errors |
+//! | [`profile`] | The CPU time of serial tasks and locks, for benchmarks |
 //! | [`mod@planted`] | Mutations that test the tests |
 
 // The macros of `request` recurse once for each operation.
@@ -50,3 +51,4 @@ pub mod words;
 pub mod trace;
 pub mod permission;
 pub mod planted;
+pub mod profile;

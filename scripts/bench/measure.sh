@@ -2,7 +2,8 @@
 # Starts one system in a new network namespace, runs fsbench.sh or a command on it, and stops it. bench.sh installs what it needs.
 # Usage: measure.sh SYSTEM DELAY_MS RESULT [COMMAND...]
 # Writes the figures to RESULT and the measured round-trip time to RESULT.rtt. The system's data stays in RESULT.d.
-# With PRODUCTION=1, the trash is on, and a snapshot and a team directory exist. COMMAND gets these variables:
+# With PRODUCTION=1, the trash is on, and a snapshot and a team directory exist. THREADS sets the workers of dfs.
+# COMMAND gets these variables:
 #   MNT, RESULT               the mount point, and the file for its figures
 #   TEAM, TEAM_GID            the team directory and its group. For dfs-plain, the directory has no quota, ACL or setgid bit.
 #   MNT2                      the mount point of a second client, with SECOND_MOUNT=1
@@ -119,7 +120,7 @@ trap 'exit 130' INT TERM
 ip link set lo up
 check_round_trip
 case $system in
-  dfs | dfs-plain) start_dfs_group ;;
+  dfs | dfs-plain) start_dfs_group ${THREADS:+-o "threads=$THREADS" -- cs --threads "$THREADS"} ;;
   dfs-writebehind) start_dfs_group -o writebehind ;;
   dfs-tcp) start_dfs --tcp ;;
   dfs-unix) start_dfs ;;

@@ -113,6 +113,11 @@ def drop_pages(path: Path) -> None:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def touch_free_memory(mib: int) -> None:
+    """A virtual machine's host takes free memory back, and its first use then costs more than all the work that is measured."""
+    mmap.mmap(-1, mib * MIB, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
+
+
 def main(mib: int, selected: list[str]) -> None:
     os.chdir("/")
     suite, figures = Suite(Path(os.environ["TEAM"]) / "stream", mib), {}
@@ -125,6 +130,7 @@ def main(mib: int, selected: list[str]) -> None:
             Path("/proc/sys/vm/drop_caches").write_text("1")
         elif name != "write":
             drop_pages(suite.path)
+        touch_free_memory(3 * mib)
         before = Costs.so_far()
         with as_team_member():
             began = time.perf_counter()

@@ -65,20 +65,20 @@ def print_cpu(table: Table, systems: list[str]) -> None:
 
 
 def print_serial_parts(table: Table) -> None:
-    """Predicts each ceiling as the rate at which the busiest serial part would fill a core."""
+    """Predicts each ceiling as the rate at which a task or a lock would fill a core. Threads share their work, and set none."""
     rows = {}
     for title, row in table.items():
         for role in ("Client", "Chunk servers"):
             sample = row["dfs"]
-            parts = [sample.costs.busiest(role, kind) for kind in KINDS]
-            # A server handles each written byte once, and two servers store it.
+            shares = {kind: sample.costs.busiest(role, kind) for kind in KINDS}
+            # Two servers handle each written byte.
             copies = 2 if role != "Client" and title.startswith("Write") else 1
-            seconds_per_gib = max(parts)[0] * sample.costs.per_gib(role, sample.moved) / copies
-            cells = [f"{share:.1%}" for share, _ in parts]
-            cells += [parts[-1][1].removeprefix("lock "), f"{GIB / 1e9 / max(seconds_per_gib, 1e-9):.1f}"]
+            gb_per_s = GIB / 1e9 * copies / max(sample.costs.per_gib(role, sample.moved), 1e-9)
+            cells = [f"{share:.1%}" for share, _ in shares.values()] + [shares["lock"][1].removeprefix("lock ")]
+            cells += [f"{gb_per_s / max(shares[kind][0], 1e-9):.1f}" for kind in ("task", "lock")]
             rows[f"{title}, {role.lower().removesuffix('s')}"] = cells
-    print("\nShares of the CPU time of a dfs process:")
-    print_table([f"Busiest {kind}" for kind in KINDS] + ["That lock", "Predicted ceiling, GB/s"], rows)
+    print("\nShares of the CPU time of a dfs process, and the ceilings in GB/s that they predict:")
+    print_table([f"Busiest {kind}" for kind in KINDS] + ["That lock", "Ceiling by the task", "By the lock"], rows)
 
 
 def main(directory: Path) -> None:

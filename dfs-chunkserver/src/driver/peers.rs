@@ -1,4 +1,4 @@
-//! The addresses of the other chunk servers, and one connection to each.
+//! The addresses of the other chunk servers, and the connections to them.
 //!
 //! The master supplies the addresses. They are fetched again when a server is unknown or unreachable at its address.
 
@@ -12,7 +12,7 @@ use dfs_proto::chunk::{
     AskMend, Committed, ForwardKind, ForwardMeta, ForwardSync, ForwardSyncChunk, Member, Synced,
     durable_if_offered, entries_from_bytes, flag_durable, is_durable,
 };
-use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Resolver};
+use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Resolver, Timeouts};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::{BootId, OsBootId, ServerNum};
@@ -26,8 +26,10 @@ use crate::clock;
 use crate::core::io::PeerReply;
 use crate::core::relay::SOURCE_LIMIT_MS;
 
-/// The deadline for one attempt of a FORWARD or a sync.
+/// The deadline for one attempt of a sync, and the longest stall of a FORWARD.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
+/// Time limit for a FORWARD that makes progress. Its blocks are locked meanwhile, so a member with a failing link must be reported.
+const SLOW_FORWARD_LIMIT: Duration = Duration::from_secs(30);
 /// Time limit for a learner to fetch a part. It is only a backstop: the learner replies once its sources stop making
 /// progress, and no write waits for it.
 const PULL_LIMIT: Duration = Duration::from_secs(120);
@@ -209,8 +211,16 @@ impl Peers {
         };
         let out = flag_durable(Outgoing::new(Op::Forward).with_words(words), durable);
         let out = out.with_meta(Bytes::from(meta.to_bytes())).with_payload(payload);
-        let limit = if meta.kind == ForwardKind::Pull { PULL_LIMIT } else { CALL_LIMIT };
-        match self.call(to.server, out, limit).await {
+        let timeouts = match meta.kind {
+            ForwardKind::Pull => Timeouts::fixed(PULL_LIMIT),
+            ForwardKind::Fetch => Timeouts::while_moving(CALL_LIMIT),
+            _ => Timeouts { stall: CALL_LIMIT, total: SLOW_FORWARD_LIMIT },
+        };
+        let bytes = match meta.kind {
+            ForwardKind::Fetch => meta.ranges.iter().map(|range| range.len as usize).sum(),
+            _ => out.payload.len(),
+        };
+        match self.call(to.server, (out, bytes), timeouts).await {
             Ok(frame) if !frame.meta.is_empty() => repair_data_of(&frame),
             Ok(frame) if !frame.payload.is_empty() => PeerReply::Compared(frame.payload),
             Ok(frame) if is_durable(&frame.header) => PeerReply::Durable,
@@ -225,7 +235,8 @@ impl Peers {
             return PeerReply::Refused(Status::Malformed);
         };
         let words = Words { word0: if digest { WITH_DIGEST } else { 0 }, ..Words::default() };
-        let frame = match self.call(to.server, out.with_words(words), CALL_LIMIT).await {
+        let frame = match self.call(to.server, (out.with_words(words), 0), Timeouts::fixed(CALL_LIMIT)).await
+        {
             Ok(frame) => frame,
             Err(reply) => return reply,
         };
@@ -245,13 +256,20 @@ impl Peers {
     /// Reads the source of a range copy, which may be this server. Returns `None` on a refusal or timeout.
     pub(crate) async fn read(&self, from: ServerNum, out: Outgoing) -> Option<Frame> {
         let limit = Duration::from_millis(SOURCE_LIMIT_MS);
-        tokio::time::timeout(limit, self.call(from, out, limit)).await.ok()?.ok()
+        let bytes = out.words.word3 as usize;
+        tokio::time::timeout(limit, self.call(from, (out, bytes), Timeouts::fixed(limit))).await.ok()?.ok()
     }
 
-    async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerReply> {
+    async fn call(
+        &self,
+        to: ServerNum,
+        (out, bytes): (Outgoing, usize),
+        timeouts: Timeouts,
+    ) -> Result<Frame, PeerReply> {
         let conn = self.conn(to).await?;
         let out = durable_if_offered(out, conn.peer());
-        conn.call_frame(out, limit).await.inspect_err(|_| self.refresh(to)).map_err(|error| match error {
+        let reply = self.pool.transfer(&conn, (out, bytes), timeouts).await;
+        reply.inspect_err(|_| self.refresh(to)).map_err(|error| match error {
             CallError::Status(status, _) => {
                 if status == Status::NotServing {
                     self.suspect_stale_table();

@@ -49,8 +49,9 @@ impl Server {
         }
         self.unbind(&mut request.capability, relay::reader_of(conn.peer().authn, frame));
         let (conn_id, began) = (conn.id(), clock::now());
-        let id = ReadId { conn_id, chunk: request.capability.chunk, offset: request.range.offset };
-        if self.load.link.deflects(began, id, || self.with_core(|core| core.is_raised(id.chunk))) {
+        let Capability { session, chunk, .. } = request.capability;
+        let id = ReadId { session, chunk, offset: request.range.offset };
+        if self.load.link.deflects(began, conn_id, id, || self.with_core(|core| core.is_raised(id.chunk))) {
             return reply.fail(Status::Overloaded, "the link is busy with writes; try another replica");
         }
         self.load.begin(0);

@@ -15,6 +15,7 @@ use dfs_proto::conn::Responder;
 use dfs_proto::control::{DiskReport, LearnerReady, ReportTrouble, is_slow, usual_latency_us};
 use dfs_proto::header::Header;
 use dfs_proto::ids::PrincipalId;
+use dfs_proto::profile::ProfiledMutex;
 use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
@@ -36,7 +37,7 @@ pub(crate) const REPORTS_MAX: usize = 1024;
 
 /// One chunk server process.
 pub(crate) struct Server {
-    state: Mutex<State>,
+    state: ProfiledMutex<State>,
     /// The open disks. A drained one leaves, and its index is not used again.
     disks: RwLock<BTreeMap<DiskIx, Arc<DiskHandle>>>,
     /// The configured disks that are not open, because they are drained or have failed at startup.
@@ -91,7 +92,7 @@ impl Server {
     ) -> Server {
         load.set_disks(disks.len());
         Server {
-            state: Mutex::new(State { core, next_call: 0, calls: HashMap::new() }),
+            state: ProfiledMutex::new("core", State { core, next_call: 0, calls: HashMap::new() }),
             disks: RwLock::new(disks.into_iter().map(|disk| (disk.ix, disk)).collect()),
             closed: Mutex::default(),
             peers: OnceLock::new(),

@@ -33,7 +33,7 @@ const STEP_MAX: u32 = 8 << 20;
 const WRITEBACK: u32 = 8 << 20;
 /// Shorter writes belong to a stream only if they arrive in order.
 const REORDERED_LEN_MIN: u32 = 512 << 10;
-/// Twice the data that a client has in flight for one file.
+/// Several connections and the disk's threads reorder a stream. Writes that are farther apart count as random.
 const REORDERED_DISTANCE_MAX: u32 = 16 << 20;
 /// The buffers of one vectored write.
 type Bufs<'a> = Vec<IoSlice<'a>>;

@@ -6,7 +6,7 @@
 use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
-use dfs_proto::chunk::{Capability, Member, Range, ReadRequest, zeros};
+use dfs_proto::chunk::{Capability, FreshLease, Member, Range, ReadRequest, zeros};
 use dfs_proto::coding::{FragmentPlace, StripePlace};
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::ServerNum;
@@ -117,10 +117,11 @@ impl<N: Net> ChunkOps<N> {
                 Assignment::Exhausted => break,
             };
             let message = |server| read_request(request(server)).to_message(Op::Read);
-            let deadline = until.cap(self.env.config.chunk_deadline);
+            let (timeouts, fresh) = (until.transfer(self.env.config.chunk_deadline), self.fresh_lease());
+            let deadline = timeouts.stall;
             let (from, reply) = {
                 let either = (place.chunk(), &members[..], &tried[..]);
-                let mut direct = pin!(self.rpc.call_either(either, first, part.range.len, message, deadline));
+                let mut direct = pin!(self.rpc.call_either(either, first, part.range.len, message, timeouts));
                 let when_late = async {
                     let Some(fragment) = sole else {
                         self.rpc.becomes_overdue(first.server, deadline).await;
@@ -141,7 +142,7 @@ impl<N: Net> ChunkOps<N> {
             };
             sole.into_iter().for_each(|fragment| self.rpc.note_in_time(fragment));
             admission.release(reply.is_ok().then_some(from.server));
-            match self.data_of(from, request(from.server), reply, until).await? {
+            match self.data_of(from, request(from.server), (reply, fresh), until).await? {
                 Ok(bytes) => return Ok(Ok(bytes)),
                 Err(miss) => worst = worst.max(miss),
             }
@@ -159,21 +160,25 @@ impl<N: Net> ChunkOps<N> {
 
     pub(super) async fn read_fragment(&self, fragment: FragmentPlace, range: Range, until: Until) -> Attempt {
         let request = (fragment.capability, range);
-        let (message, deadline) =
-            (read_request(request).to_message(Op::Read), until.cap(self.env.config.chunk_deadline));
-        let reply = self.rpc.call_server(fragment.member.server, message, deadline).await;
-        self.data_of(fragment.member, request, reply, until).await
+        let (timeouts, fresh) = (until.transfer(self.env.config.chunk_deadline), self.fresh_lease());
+        let reply = self
+            .rpc
+            .call_server(fragment.member.server, read_request(request).to_message(Op::Read), timeouts)
+            .await;
+        self.data_of(fragment.member, request, (reply, fresh), until).await
     }
 
     async fn data_of(
         &self,
         from: Member,
         (capability, range): (Capability, Range),
-        reply: Result<Frame, NetError>,
+        (reply, fresh): (Result<Frame, NetError>, Option<FreshLease>),
         until: Until,
     ) -> Attempt {
         match reply {
-            Ok(frame) => Ok(self.accept(&frame, Op::Read, range, until).await?.ok_or(Miss::Unavailable)),
+            Ok(frame) => {
+                Ok(self.accept(&frame, (Op::Read, range), fresh, until).await?.ok_or(Miss::Unavailable))
+            }
             Err(error) => match self.after_read(capability.chunk, from, &error) {
                 ChunkNext::Corrupt => Ok(Err(Miss::Corrupt)),
                 ChunkNext::OldEpoch => Err(Refused::OldEpoch),
@@ -191,9 +196,9 @@ impl<N: Net> ChunkOps<N> {
             if let Some(fragment) = fragment.filter(|it| !self.rpc.has_failed_lately(it.member.server)) {
                 let range = Range { offset: 0, len: 0 };
                 let message = read_request((fragment.capability, range)).to_message(Op::DataMap);
-                let deadline = until.cap(self.env.config.chunk_deadline);
-                if let Ok(frame) = self.rpc.call_server(fragment.member.server, message, deadline).await {
-                    known = self.accept(&frame, Op::DataMap, range, until).await?;
+                let (timeouts, fresh) = (until.transfer(self.env.config.chunk_deadline), self.fresh_lease());
+                if let Ok(frame) = self.rpc.call_server(fragment.member.server, message, timeouts).await {
+                    known = self.accept(&frame, (Op::DataMap, range), fresh, until).await?;
                 }
             }
             let is_set = |bits: &Bytes, at: u32| {

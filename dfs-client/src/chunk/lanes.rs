@@ -60,11 +60,11 @@ impl<N: Net> ChunkOps<N> {
             return Ok(LaneRead::Retry);
         }
         let request = ReadRequest { capability: lane.capability, range, at_rest: false, is_of_lane: true };
-        let deadline = until.cap(admission.deadline());
+        let (timeouts, fresh) = (until.transfer(admission.deadline()), self.fresh_lease());
         let members: Vec<_> = place.members.iter().map(|member| member.server).collect();
         let reply = tokio::select! {
             biased;
-            reply = self.rpc.call_server(server, request.to_message(Op::Read), deadline) => reply,
+            reply = self.rpc.call_server(server, request.to_message(Op::Read), timeouts) => reply,
             () = self.rpc.falls_behind(server, &members) => Err(NetError::Deadline),
         };
         admission.release(reply.is_ok().then_some(server));
@@ -72,7 +72,7 @@ impl<N: Net> ChunkOps<N> {
         let wait_ms = match reply {
             Ok(frame) => {
                 inode.lock().crowd.note_readers(frame.header.load.queue, now);
-                let bytes = self.accept(&frame, Op::Read, range, until).await?;
+                let bytes = self.accept(&frame, (Op::Read, range), fresh, until).await?;
                 return Ok(bytes
                     .filter(|_| self.is_unchanged(inode, &lane))
                     .map_or(LaneRead::UseMembers, LaneRead::Data));

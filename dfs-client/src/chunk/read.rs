@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::chunk::{self, Member, Range, ReadRequest, bytes_read, zeros};
+use dfs_proto::chunk::{self, FreshLease, Member, Range, ReadRequest, bytes_read, zeros};
 use dfs_proto::coding::StripePlace;
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::{ChunkId, GrantId, ServerNum, SizeEpoch};
@@ -268,10 +268,10 @@ impl<N: Net> ChunkOps<N> {
             let (capability, at_rest) = (place.capability_for(server), grant.is_some());
             ReadRequest { capability, range, at_rest, is_of_lane: false }.to_message(wanted.op)
         };
-        let deadline = until.cap(admission.deadline());
+        let (timeouts, fresh) = (until.transfer(admission.deadline()), self.fresh_lease());
         let (from, reply) = self
             .rpc
-            .call_either((place.chunk(), &place.members, tried), first, range.len, message, deadline)
+            .call_either((place.chunk(), &place.members, tried), first, range.len, message, timeouts)
             .await;
         admission.release(reply.is_ok().then_some(from.server));
         if let Ok(frame) = &reply
@@ -285,9 +285,10 @@ impl<N: Net> ChunkOps<N> {
             Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.index) != grant => {
                 Err((from, ChunkNext::Again))
             }
-            Ok(frame) => {
-                self.accept(&frame, wanted.op, range, until).await?.ok_or((from, ChunkNext::Elsewhere))
-            }
+            Ok(frame) => self
+                .accept(&frame, (wanted.op, range), fresh, until)
+                .await?
+                .ok_or((from, ChunkNext::Elsewhere)),
             // Both the master and this member consider the chunk unwritten.
             Err(NetError::Status(Status::NoChunk, _)) if place.new => Ok(wanted.nothing()),
             Err(NetError::Status(Status::Overloaded, _)) if tried.len() + 1 < place.members.len() => {
@@ -338,17 +339,26 @@ impl<N: Net> ChunkOps<N> {
         next
     }
 
+    /// Describes the server leases that are certain to be valid now.
+    pub(super) fn fresh_lease(&self) -> Option<FreshLease> {
+        self.session.fresh_lease(self.env.now())
+    }
+
     /// Validates a reply. Returns its data if it is intact and the server's lease had not expired.
+    ///
+    /// `fresh` is from before the request was sent. A lease that was valid then proves that the server has every write that
+    /// preceded the read, however long the reply has taken.
     pub(super) async fn accept(
         &self,
         frame: &Frame,
-        op: Op,
-        range: Range,
+        (op, range): (Op, Range),
+        fresh: Option<FreshLease>,
         until: Until,
     ) -> Result<Option<Bytes>, Refused> {
         let chunk::Stamp { term, granted, .. } = chunk::Stamp::from_words(&frame.header.words);
         let stamp = || self.session.stamp(term, granted, self.env.now());
-        let mut verdict = stamp();
+        let was_live = fresh.is_some_and(|fresh| fresh.term == term && granted >= fresh.granted);
+        let mut verdict = if was_live { Stamp::Live } else { stamp() };
         if verdict == Stamp::OtherTerm {
             self.rpc.renew(until).await?;
             verdict = stamp();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dfs_proto::chunk::{Sync, SyncChunk, Synced};
+use dfs_proto::conn::Timeouts;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::{ChunkPlace, FailedPlace, OpenChunks, Suspicion};
@@ -174,8 +175,11 @@ impl<N: Net> ChunkOps<N> {
         let places: Vec<_> = group.iter().map(|(_, place)| Arc::clone(place)).collect();
         let reply = match Outgoing::request(&Sync { chunks }) {
             Ok(out) => {
-                let call =
-                    self.rpc.call_server(server, out, self.env.config.chunk_deadline * SYNC_TIMEOUT_FACTOR);
+                let call = self.rpc.call_server(
+                    server,
+                    out,
+                    Timeouts::fixed(self.env.config.chunk_deadline * SYNC_TIMEOUT_FACTOR),
+                );
                 match self.unless_moved(inode, &places, call, until).await {
                     Some(reply) => reply,
                     None => return group.into_iter().map(|(u, place)| (u, place, None)).collect(),

@@ -208,7 +208,7 @@ impl<N: Net> ChunkOps<N> {
             let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
             let in_doubt = op.begin_attempt(chunk);
             let request = message(&place, primary.server, put, op, since);
-            let call = self.rpc.call_server(primary.server, request, until.cap(limit));
+            let call = self.rpc.call_server(primary.server, request, until.transfer(limit));
             let error = match self.unless_moved(inode, std::slice::from_ref(&place), call, until).await {
                 Some(Ok(_)) if !inode.acknowledged(&place) => {
                     inode.invalidate_place(&place);

@@ -11,6 +11,7 @@ use dfs_proto::units::ChunkSize;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::Pipeline;
 use crate::memory::FarBytes;
 use crate::split::window;
 
@@ -97,41 +98,52 @@ impl Slot {
     }
 }
 
-/// The windows by number.
 #[derive(Debug, Default)]
-pub(crate) struct ReadAhead(BTreeMap<u64, Arc<Slot>>);
+pub(crate) struct ReadAhead {
+    /// The windows by number.
+    slots: BTreeMap<u64, Arc<Slot>>,
+    /// Shared by the file's streams, which use the same servers.
+    pub(crate) pipeline: Pipeline,
+}
 
 impl ReadAhead {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.slots.is_empty()
     }
 
     pub(crate) fn contains(&self, at: u64) -> bool {
-        self.0.contains_key(&at)
+        self.slots.contains_key(&at)
     }
 
     pub(crate) fn is_pending(&self, at: u64) -> bool {
-        self.0.get(&at).is_some_and(|slot| slot.is_pending())
+        self.slots.get(&at).is_some_and(|slot| slot.is_pending())
+    }
+
+    /// Returns about how many streams besides that of `owner` are waiting for windows.
+    pub(crate) fn other_streams(&self, owner: Handle) -> usize {
+        let mut previous = owner;
+        let others = self.slots.values().filter(|slot| slot.owner != owner && slot.is_pending());
+        others.filter(|slot| std::mem::replace(&mut previous, slot.owner) != slot.owner).count()
     }
 
     /// Returns the window that contains the whole range, even if it is still being fetched.
     pub(crate) fn covering(&self, chunk: ChunkSize, offset: u64, len: u64) -> Option<&Arc<Slot>> {
-        let slot = self.0.get(&(offset / window(chunk)))?;
+        let slot = self.slots.get(&(offset / window(chunk)))?;
         (offset >= slot.start && offset + len <= slot.start + slot.len).then_some(slot)
     }
 
     /// Adds window number `at`, which must be absent.
     pub(crate) fn insert(&mut self, at: u64, slot: Arc<Slot>) {
-        assert!(self.0.insert(at, slot).is_none(), "read-ahead window {at} was added twice");
+        assert!(self.slots.insert(at, slot).is_none(), "read-ahead window {at} was added twice");
     }
 
     /// Evicts the windows that `is_unwanted` selects. Returns the bytes freed.
     #[must_use]
     pub(crate) fn evict(&mut self, is_unwanted: impl Fn(u64, &Slot) -> bool) -> u64 {
-        self.0.extract_if(.., |at, slot| is_unwanted(*at, slot)).map(|(_, slot)| slot.charged()).sum()
+        self.slots.extract_if(.., |at, slot| is_unwanted(*at, slot)).map(|(_, slot)| slot.charged()).sum()
     }
 
     pub(super) fn clear(&mut self) -> u64 {
-        std::mem::take(&mut self.0).values().map(|slot| slot.charged()).sum()
+        std::mem::take(&mut self.slots).values().map(|slot| slot.charged()).sum()
     }
 }

@@ -30,9 +30,6 @@ use crate::inode::writeback::WriteBack;
 use crate::lease::ToldAttr;
 use crate::rpc::Reply;
 
-/// Write requests in flight per file. At the largest request size, 8 MiB cover 1 GB/s at a latency of 8 ms.
-pub(crate) const IN_FLIGHT_MAX: usize = 8;
-
 /// The mutable state of an inode. One mutex protects all parts.
 #[derive(Debug)]
 pub(crate) struct State {
@@ -260,7 +257,7 @@ impl State {
     /// Takes the next batch to send, if another request may be in flight. Without `all`, only data that is due is taken.
     pub(crate) fn next_batch(&mut self, all: bool) -> Option<Batch> {
         let is_stopped = self.grant.gate() == Gate::Truncating || self.writeback.is_held();
-        let may = !is_stopped && self.buffer.batches_in_flight() < IN_FLIGHT_MAX;
+        let may = !is_stopped && self.buffer.batches_in_flight() < self.writeback.pipeline.limit();
         if may { self.buffer.take(all) } else { None }
     }
 

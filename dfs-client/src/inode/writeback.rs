@@ -4,11 +4,14 @@
 
 use dfs_proto::units::Micros;
 
+use super::Pipeline;
+
 /// Bytes that may be buffered behind a flush before writers wait for it.
 const BEHIND_FLUSH_MAX: u64 = 32 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteBack {
+    pub(crate) pipeline: Pipeline,
     /// When the inode joined the dirty list, or its last background flush began.
     dirty_since: Option<Micros>,
     /// Flushes in progress. During one, all dirty data is sent at once.

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{IN_FLIGHT_MAX, Inode, OpenFile};
+use crate::inode::{IN_FLIGHT_MIN, Inode, OpenFile};
 use crate::io::Io;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
@@ -60,7 +60,7 @@ impl<N: Net> Io<N> {
             let end = if offset < size && end >= size { reach } else { end.min(size) };
             let places: Vec<ChunkPlace> =
                 map.places.into_iter().filter(|place| chunk_size.start_of(place.index) < end).collect();
-            for group in places.chunks(IN_FLIGHT_MAX) {
+            for group in places.chunks(IN_FLIGHT_MIN) {
                 let mut tasks = JoinSet::new();
                 for place in group {
                     let Some(range) = within(chunk_size, place.index, offset, end) else { continue };

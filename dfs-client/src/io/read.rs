@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use dfs_proto::ids::{Handle, SizeEpoch};
 use dfs_proto::meta::Follow;
-use dfs_proto::units::ChunkSize;
+use dfs_proto::units::{ChunkSize, IO_MAX};
 
 use crate::chunk::{MapView, Source};
 use crate::deadline::Until;
@@ -18,6 +18,9 @@ use crate::split::{Piece, pieces};
 
 /// The most bytes per map request. For any chunk size, this is far below the limit of one reply.
 const THROUGH_MAX: u64 = 8 << 20;
+
+/// Each stream may be this many windows ahead, however many share the file.
+const STREAM_WINDOWS_MIN: usize = 2;
 
 /// The state that a read captured under the inode's lock.
 struct Start {
@@ -33,7 +36,15 @@ struct Start {
 impl<N: Net> Io<N> {
     /// Records a read in the handle's access pattern, and starts the read-ahead that it suggests.
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
-        let plan = open.stream.lock().read(offset, len, state.size.visible());
+        let limit = state.ahead.pipeline.limit();
+        // The file's streams share its requests in flight. Data that is fetched earlier than necessary leaves the processor's cache.
+        let share = (limit / (1 + state.ahead.other_streams(open.id))).max(STREAM_WINDOWS_MIN);
+        let distances = [share, limit + limit / 2].map(|windows| windows as u64 * u64::from(IO_MAX));
+        let plan = {
+            let mut stream = open.stream.lock();
+            stream.note_writes(state.writeback.writes());
+            stream.read((offset, len), state.size.visible(), distances)
+        };
         if let Some(plan) = plan.filter(|_| !self.env.reads_in_bulk()) {
             self.run_ahead(&open.inode, state, (offset, len), (open.id, plan));
         }

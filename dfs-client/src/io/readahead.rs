@@ -7,15 +7,16 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::{Handle, SizeEpoch};
+use dfs_proto::units::IO_MAX;
 
 use crate::chunk::Source;
-use crate::inode::{FARTHEST, Gate, Inode, Plan, Slot, State};
+use crate::inode::{Gate, IN_FLIGHT_MIN, Inode, Mapped, Plan, Slot, Started, State};
 use crate::io::Io;
 use crate::net::Net;
 use crate::split::{pieces, window};
 
-/// Most windows that one stream holds ahead of its position. This only limits chunk sizes below 1 MiB.
-const SLOTS_MAX: u64 = 24;
+/// Most windows that one stream holds for each MiB of its reach. This only limits chunk sizes below 1 MiB.
+const SLOTS_PER_MIB: u64 = 2;
 
 /// Marks the slot as failed if the fetch is dropped before its end.
 struct Fetching(Arc<Slot>);
@@ -61,14 +62,14 @@ impl<N: Net> Io<N> {
         let step = window(self.session.facts().chunk_size);
         let behind = plan.behind / step;
         // Windows out of reach are left over from before a backward seek.
-        let reach = behind..=offset.saturating_add(FARTHEST + FARTHEST / 2) / step;
+        let reach = behind..=offset.saturating_add(plan.reach) / step;
         let is_left = |at, slot: &Slot| at < behind || (!slot.is_far() && !reach.contains(&at));
         self.env.memory.free(state.ahead.evict(|at, slot| slot.owner() == owner && is_left(at, slot)));
         if state.grant.gate() == Gate::Truncating {
             return fetches;
         }
         let mut at = offset / step;
-        while at * step < plan.ahead_to && at - offset / step < SLOTS_MAX {
+        while at * step < plan.ahead_to && at - offset / step < SLOTS_PER_MIB * (plan.reach >> 20) {
             let start = at * step;
             let len = step.min(state.size.visible().min(plan.limit).saturating_sub(start));
             // The last window before a limit is useless once this read reaches its end.
@@ -76,7 +77,8 @@ impl<N: Net> Io<N> {
             let wanted =
                 len > 0 && !read_now && !state.ahead.contains(at) && !state.buffer.overlaps(start, len);
             if wanted {
-                if !self.env.memory.has_spare(len) {
+                let is_distant = start > read_end.saturating_add(IN_FLIGHT_MIN as u64 * u64::from(IO_MAX));
+                if !self.env.memory.has_spare(len) || is_distant && !self.env.memory.has_plenty() {
                     break;
                 }
                 fetches.push(self.add_slot(inode, state, at, Slot::new(start, len, owner, None)));
@@ -99,17 +101,35 @@ impl<N: Net> Io<N> {
         state.ahead.insert(at, Arc::clone(&slot));
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
         let (slot, size_epoch) = (Fetching(slot), state.size.epoch());
-        async move { io.fetch_slot(&inode, slot, size_epoch).await }
+        let started = state.ahead.pipeline.start(self.env.now());
+        async move { io.fetch_slot(&inode, slot, size_epoch, started).await }
     }
 
-    async fn fetch_slot(self: Arc<Self>, inode: &Inode, fetching: Fetching, size_epoch: SizeEpoch) {
+    async fn fetch_slot(
+        self: Arc<Self>,
+        inode: &Inode,
+        fetching: Fetching,
+        size_epoch: SizeEpoch,
+        started: Started,
+    ) {
         let slot = &fetching.0;
         let until = self.env.default_deadline();
         let (start, len) = slot.range();
         for piece in pieces(self.session.facts().chunk_size, start, len) {
             // A slot is one window, and that is one piece.
             match self.chunks.get(inode, piece, Source::Grant(size_epoch), until).await {
-                Ok(bytes) => slot.complete(Some(bytes)),
+                Ok(bytes) => {
+                    let mapped = inode.lock().locations.get(piece.index).cloned();
+                    // A hole says nothing about the network.
+                    if let Some(Mapped::Place(place)) = mapped.filter(|_| len == u64::from(IO_MAX)) {
+                        self.complete_in_pipeline(
+                            (inode, |state| &mut state.ahead.pipeline),
+                            &place,
+                            started,
+                        );
+                    }
+                    slot.complete(Some(bytes));
+                }
                 Err(error) => log::debug!("inode {}: read-ahead failed: {error}", inode.ino),
             }
         }

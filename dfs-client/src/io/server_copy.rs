@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use dfs_proto::chunk::{CopyRange, CopySource, Range, cut_of};
+use dfs_proto::conn::Timeouts;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::SizeEpoch;
 use dfs_proto::meta::ChunkPlace;
@@ -17,7 +18,7 @@ use tokio::task::JoinSet;
 use crate::chunk::{Put, Source, Taken, written_at};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{IN_FLIGHT_MAX, Inode, OpenFile, Span};
+use crate::inode::{IN_FLIGHT_MIN, Inode, OpenFile, Span};
 use crate::io::Io;
 use crate::io::barrier::Barrier;
 use crate::io::quota::Debit;
@@ -100,7 +101,7 @@ impl<N: Net> Io<N> {
             }
             (pieces(chunk_size, from_at, len), state.size.epoch())
         };
-        pieces.truncate(IN_FLIGHT_MAX);
+        pieces.truncate(IN_FLIGHT_MIN);
         let len = pieces.iter().map(|piece| u64::from(piece.range.len)).sum();
         self.check_writer(to, to_at, len, false)?;
         let writer = Arc::clone(to);
@@ -214,7 +215,8 @@ impl<N: Net> Io<N> {
         let mut taken = self.chunks.take_op(to, target, *until).await?;
         let Some(out) = self.copy_message(ends, &taken, piece, range) else { return Ok(None) };
         taken.sent = true;
-        let call = self.rpc.call_server(primary, out, until.cap(self.env.config.chunk_deadline));
+        let call =
+            self.rpc.call_server(primary, out, Timeouts::fixed(until.cap(self.env.config.chunk_deadline)));
         match self.chunks.unless_moved(to, std::slice::from_ref(target), call, *until).await {
             Some(Ok(reply)) if to.acknowledged(target) => {
                 taken.sent = false;

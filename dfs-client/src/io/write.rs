@@ -20,6 +20,12 @@ use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 use crate::split::pieces;
 
+/// The complete windows that may wait to be sent, beyond one for each request in flight. They keep a stream flowing while its writer
+/// waits for the master to allocate a chunk. More would only delay recalls and other writers.
+const BACKLOG_MAX: usize = 72;
+/// A write that waits costs its caller a copy. It resumes at a shorter backlog, so that the following writes need not wait.
+const BACKLOG_RESUME: usize = 64;
+
 /// The outcome of an attempt to buffer a write without waiting.
 enum Buffered {
     Done,
@@ -104,6 +110,7 @@ impl<N: Net> Io<N> {
         span: Span,
         data: &[u8],
         is_admitted: bool,
+        backlog: usize,
     ) -> Result<Buffered> {
         let inode = &open.inode;
         let lease_is_valid = self.session.lease_is_valid(self.env.now());
@@ -129,7 +136,8 @@ impl<N: Net> Io<N> {
         }
         // Prefetched data may keep half of the budget, so a call larger than the other half might never fit.
         let fits = self.env.memory.has_capacity(span.len) || self.env.memory.has_spare(0);
-        if state.writeback.blocks_writers() || !fits {
+        let is_far_ahead = state.buffer.full_windows() >= backlog + state.writeback.pipeline.limit();
+        if state.writeback.blocks_writers() || !fits || is_far_ahead {
             self.pump(inode, &mut state);
             return Ok(Buffered::Wait);
         }
@@ -329,7 +337,7 @@ impl<N: Net> Io<N> {
             freed.as_mut().enable();
             // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
             let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
-            let buffered = self.buffer(open, span, data, debit.is_some())?;
+            let buffered = self.buffer(open, span, data, debit.is_some(), BACKLOG_RESUME)?;
             drop(turn);
             match buffered {
                 Buffered::Done => return Ok(data.len()),
@@ -373,7 +381,7 @@ impl<N: Net> Io<N> {
         let _turn = if append { Some(open.inode.append_turn.try_lock().ok()?) } else { None };
         let span = Span { offset, len: data.len() as u64, append };
         let checked = self.check_writer(&open, offset, span.len, append);
-        match checked.and_then(|()| self.buffer(&open, span, data, false)) {
+        match checked.and_then(|()| self.buffer(&open, span, data, false, BACKLOG_MAX)) {
             Ok(Buffered::Done) => Some(Ok(data.len())),
             Ok(Buffered::Wait | Buffered::Admit | Buffered::Renew | Buffered::Through) => None,
             Err(error) if open.inode.ended_with(error) && !handle.is_stale() => None,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dfs_proto::ids::ChunkVersion;
 use dfs_proto::meta::{AskSize, TellSize};
+use dfs_proto::units::IO_MAX;
 use dfs_proto::{planted, trace};
 
 use crate::chunk::Put;
@@ -110,6 +111,7 @@ impl<N: Net> Io<N> {
         let Batch { id, index, bytes, end, .. } = batch;
         let crcs = batch.crcs();
         let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
+        let started = inode.lock().writeback.pipeline.start(self.env.now());
         // Buffered data is retried indefinitely, or on a soft mount until its timeout.
         let reply = tokio::select! {
             biased;
@@ -117,6 +119,13 @@ impl<N: Net> Io<N> {
             () = inode.until(|state| state.buffer.is_abandoned(id).then_some(())) => Err(Error::Io.into()),
         };
         drop(put);
+        if let Some(written) = reply.as_ref().ok().filter(|_| bytes == u64::from(IO_MAX)) {
+            self.complete_in_pipeline(
+                (inode, |state| &mut state.writeback.pipeline),
+                &written.place,
+                started,
+            );
+        }
         let mut state = inode.lock();
         let freed = state.complete_batch(id, bytes);
         match reply {

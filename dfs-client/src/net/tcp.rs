@@ -14,7 +14,7 @@ use std::time::Duration;
 use dfs_proto::chunk::durable_if_offered;
 use dfs_proto::conn::{
     BadEndpoint, CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, Keyring,
-    LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, port,
+    LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, Timeouts, port,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, OsBootId, PrincipalId, ServerNum};
@@ -239,19 +239,39 @@ impl Net for TcpNet {
         dfs_proto::conn::together(sends);
     }
 
-    async fn call(&self, to: &Peer, out: Outgoing, deadline: Duration) -> Result<Frame, NetError> {
+    fn call(
+        &self,
+        to: &Peer,
+        out: Outgoing,
+        deadline: Duration,
+    ) -> impl Future<Output = Result<Frame, NetError>> + Send {
+        self.transfer(to, out, Timeouts::fixed(deadline))
+    }
+
+    async fn transfer(&self, to: &Peer, out: Outgoing, timeouts: Timeouts) -> Result<Frame, NetError> {
         let conn = match to {
             Peer::Master(link) => self.inner.links.lock().get(link).cloned().ok_or(NetError::Closed)?,
             Peer::Server(addr) => self.inner.server(addr).await?,
         };
-        let out = if out.op == Op::Write { durable_if_offered(out, conn.peer()) } else { out };
-        conn.call_frame(out, deadline).await.map_err(|error| {
+        let (out, bytes) = match (out.op, out.words.word3, out.payload.len()) {
+            (Op::Read, len, _) => (out, len as usize),
+            (Op::Write, _, len) => (durable_if_offered(out, conn.peer()), len),
+            _ => (out, 0),
+        };
+        self.inner.servers.transfer(&conn, (out, bytes), timeouts).await.map_err(|error| {
             if let Peer::Server(addr) = to {
                 self.inner.resolver.refresh(&addr.tcp);
                 self.inner.follow_credential();
             }
             call_error(error)
         })
+    }
+
+    fn round_trip(&self, to: &ServerAddr) -> Duration {
+        self.inner
+            .resolver
+            .live(&self.inner.servers, &to.tcp)
+            .map_or(Duration::ZERO, |conn| conn.round_trip())
     }
 }
 

@@ -200,7 +200,7 @@ impl<N: Net> Prefetch<N> {
         let inode = &open.inode;
         let fetches = {
             let mut state = inode.lock();
-            let all = Plan { ahead_to: state.size.visible(), behind: 0, limit: u64::MAX };
+            let all = Plan { ahead_to: state.size.visible(), behind: 0, reach: 12 * SMALL, limit: u64::MAX };
             let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size.visible());
             is_wanted.then(|| self.io.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
         };

@@ -20,8 +20,8 @@ pub(crate) const LARGE_BYTES: u32 = 128 << 10;
 const RECHECK: Duration = Duration::from_millis(100);
 /// After this wait, a read is sent regardless. Otherwise reads behind a hung server would time out one by one.
 const WAIT_MAX_MS: u64 = 10_000;
-/// Multiplies that wait and the deadline in a crowd. Its queues take seconds, and a server still sends a read that has timed out, so
-/// repeated reads would fill the link until none arrived in time.
+/// Multiplies that wait and the deadline in a crowd. Its replies can wait for seconds before their first byte is sent, and a
+/// server still sends a read that has timed out.
 const CROWD_PATIENCE: u32 = 8;
 
 pub(crate) enum Assignment {
@@ -120,13 +120,14 @@ impl<'a, N: Net> Admission<'a, N> {
     pub(crate) fn release(&mut self, served_by: Option<ServerNum>) {
         let (sent, was_queued) = (self.sent.take(), std::mem::take(&mut self.is_queued));
         let Some((ticket, _)) = self.ticket.filter(|_| sent.is_some() || was_queued) else { return };
-        let replied = served_by.map(|server| (server, self.rpc.env.now()));
+        let replied = sent.filter(|sent| served_by == Some(sent.server)).map(|_| self.rpc.env.now());
+        let slow = sent.filter(|sent| replied.is_some_and(|now| sent.is_slow(now)));
+        let round_trip = slow.map_or(Duration::ZERO, |sent| self.rpc.round_trip(sent.server));
         {
             let windows = &mut self.rpc.servers.lock().windows;
             windows.dequeue(ticket);
             if let Some(sent) = sent {
-                windows
-                    .finish(sent, replied.filter(|(server, _)| *server == sent.server).map(|(_, now)| now));
+                windows.finish(sent, replied, round_trip);
             }
         }
         self.rpc.window_changed.notify_waiters();

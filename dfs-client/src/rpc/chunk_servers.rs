@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::chunk::{Member, SEEKED};
+use dfs_proto::conn::Timeouts;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{BootId, ChunkId, OsBootId, ServerNum};
 use dfs_proto::meta::{GetServers, ServerAddr, Servers, Suspect, SuspectReport, Suspicion};
@@ -157,19 +158,25 @@ impl<N: Net> Rpc<N> {
         self.servers.lock().get(num)
     }
 
+    /// Returns the network's round trip to a server, or zero if it is unknown.
+    pub(crate) fn round_trip(&self, num: ServerNum) -> Duration {
+        let addr = self.servers.lock().get(num);
+        addr.map_or(Duration::ZERO, |addr| self.env.net.round_trip(&addr))
+    }
+
     /// Sends one request to a chunk server, and records its latency.
     pub(crate) async fn call_server(
         &self,
         num: ServerNum,
         out: Outgoing,
-        deadline: Duration,
+        timeouts: Timeouts,
     ) -> Result<Frame, NetError> {
         let addr = self.server_addr(num).await.ok_or(NetError::Unreachable { dead: false })?;
         let (sent_bytes, is_read) = (out.payload.len(), out.op == Op::Read);
         self.servers.lock().routes.started(num);
         let mut running = Running { rpc: self, server: num, ended: false };
         let sent = self.env.now();
-        let reply = self.env.net.call(&Peer::Server(addr), out, deadline).await;
+        let reply = self.env.net.transfer(&Peer::Server(addr), out, timeouts).await;
         let now = self.env.now();
         let took = now.0.saturating_sub(sent.0);
         running.ended = true;

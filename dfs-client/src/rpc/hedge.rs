@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::chunk::Member;
+use dfs_proto::conn::Timeouts;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::Suspicion;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 use crate::error::Result;
 use crate::net::{Net, NetError};
 use crate::rpc::Rpc;
+use crate::rpc::admission::window::SLOW_START_TRIPS;
 use crate::rpc::retry::{ChunkNext, after_chunk};
 
 /// After this delay, a server counts as unresponsive and the read also goes to another member. It is well above a busy
@@ -58,15 +60,15 @@ impl<N: Net> Rpc<N> {
         first: Member,
         bytes: u32,
         message: impl Fn(ServerNum) -> Outgoing,
-        deadline: Duration,
+        timeouts: Timeouts,
     ) -> (Member, Result<Frame, NetError>) {
         let sent = self.env.now();
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
             members.iter().any(is_open).then(|| self.servers.lock().hedges.begin_read(bytes)).flatten();
-        let (hedge_after, overdue) = self.delays(is_slow_after, deadline);
+        let (hedge_after, overdue) = self.delays(is_slow_after, timeouts.stall);
         let wait = hedge_after.unwrap_or(overdue);
-        let mut slow = pin!(self.call_server(first.server, message(first.server), deadline));
+        let mut slow = pin!(self.call_server(first.server, message(first.server), timeouts));
         let reply = tokio::select! {
             biased;
             reply = &mut slow => Some(reply),
@@ -98,7 +100,7 @@ impl<N: Net> Rpc<N> {
             {
                 self.env.counts.hedged.one_more();
                 log::debug!("server {} is slow; also reading from server {}", first.server, second.server);
-                match self.call_server(second.server, message(second.server), deadline).await {
+                match self.call_server(second.server, message(second.server), timeouts).await {
                     Ok(frame) => {
                         self.env.counts.hedges_won.one_more();
                         return (second, Ok(frame));
@@ -111,7 +113,7 @@ impl<N: Net> Rpc<N> {
             let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
             self.env.counts.unresponsive.one_more();
             log::debug!("server {} is unresponsive; reading from server {}", first.server, second.server);
-            (second, self.retry_until_served(second, chunk, &message, deadline).await)
+            (second, self.retry_until_served(second, chunk, &message, timeouts).await)
         });
         let (from, reply) = tokio::select! {
             biased;
@@ -216,7 +218,7 @@ impl<N: Net> Rpc<N> {
         (!is_queueing && servers.hedges.take()).then_some(second)
     }
 
-    /// Returns at `earliest`, or later if queueing explains the delay of a read sent to `server`.
+    /// Returns at `earliest`, or later if queueing or a long path explains the delay of a read sent to `server`.
     async fn until_unresponsive(
         &self,
         server: ServerNum,
@@ -225,10 +227,12 @@ impl<N: Net> Rpc<N> {
         earliest: Instant,
     ) {
         tokio::time::sleep_until(earliest).await;
+        let slow_start_us =
+            u64::try_from((self.round_trip(server) * SLOW_START_TRIPS).as_micros()).unwrap_or(0);
         loop {
             let now = self.env.now();
             let expected_us = self.servers.lock().windows.expected_us(server, others.iter().copied(), now);
-            if now.0.saturating_sub(sent.0) >= expected_us.saturating_mul(OVERDUE_FACTOR) {
+            if now.0.saturating_sub(sent.0) >= expected_us.saturating_mul(OVERDUE_FACTOR).max(slow_start_us) {
                 return;
             }
             tokio::time::sleep(Duration::from_micros(QUEUEING_US)).await;
@@ -241,10 +245,10 @@ impl<N: Net> Rpc<N> {
         member: Member,
         chunk: ChunkId,
         message: impl Fn(ServerNum) -> Outgoing,
-        deadline: Duration,
+        timeouts: Timeouts,
     ) -> Result<Frame, NetError> {
         loop {
-            let reply = self.call_server(member.server, message(member.server), deadline).await;
+            let reply = self.call_server(member.server, message(member.server), timeouts).await;
             match reply.as_ref().map_err(after_chunk) {
                 Ok(_) | Err(ChunkNext::NewPlace) => return reply,
                 Err(ChunkNext::Primary) => self.send_report(member, chunk, Suspicion::Pending),

@@ -17,7 +17,6 @@ use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::init::THREADS;
 use crate::procfs;
 
 /// fuser names its reader threads with this prefix and their index.
@@ -39,12 +38,12 @@ pub(super) fn reader_index() -> Option<usize> {
 }
 
 /// The appends in progress on a mount.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Appends {
     /// By inode and the kernel's offset.
     queue: Mutex<BTreeSet<(Ino, u64)>>,
     finished: Notify,
-    readers: [Reader; THREADS],
+    readers: Vec<Reader>,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +62,11 @@ pub(super) struct Ticket {
 }
 
 impl Appends {
+    pub(super) fn new(readers: usize) -> Appends {
+        let readers = std::iter::repeat_with(Reader::default).take(readers).collect();
+        Appends { queue: Mutex::default(), finished: Notify::new(), readers }
+    }
+
     /// Advances this reader's phase: after each handler, and again before it reads the next request.
     pub(super) fn advance_reader(&self) {
         if let Some(reader) = READER.with(|index| self.readers.get((*index)?)) {
@@ -76,29 +80,34 @@ impl Appends {
         Ticket { appends: Arc::clone(self), key: (ino, offset), reader: reader_index() }
     }
 
-    /// Waits until a reader has dispatched any request that it holds now.
-    async fn drain_reader(&self, index: usize) {
+    /// Waits until a reader has dispatched any request that it holds now. Returns false if its state is unknown.
+    async fn drain_reader(&self, index: usize) -> bool {
         let Reader { phase, proc_dir } = &self.readers[index];
         let dispatched = phase.load(Ordering::Acquire) | 1;
         let mut checks = 0;
         while phase.load(Ordering::Acquire) < dispatched {
             let dir = proc_dir.get_or_init(|| procfs::own_thread(&format!("{READER_NAME}{index}")));
             match dir.as_deref().and_then(procfs::awaits_input) {
-                Some(true) => return,
+                Some(true) => break,
                 Some(false) if checks < QUICK_CHECKS => tokio::task::yield_now().await,
                 Some(false) => tokio::time::sleep(RECHECK).await,
-                None => return tokio::time::sleep(BLIND_WAIT).await,
+                None => return false,
             }
             checks += 1;
         }
+        true
     }
 }
 
 impl Ticket {
     /// Waits until the earlier requests of the same call have finished.
     pub(super) async fn turn(&self) {
-        for index in (0..THREADS).filter(|index| Some(*index) != self.reader) {
-            self.appends.drain_reader(index).await;
+        let mut is_known = true;
+        for index in (0..self.appends.readers.len()).filter(|index| Some(*index) != self.reader) {
+            is_known &= self.appends.drain_reader(index).await;
+        }
+        if !is_known {
+            tokio::time::sleep(BLIND_WAIT).await;
         }
         loop {
             let finished = self.appends.finished.notified();

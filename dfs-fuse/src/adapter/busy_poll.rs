@@ -3,13 +3,13 @@
 //!
 //! An application that creates small files waits for about ten sequential requests per file. Waking a thread on an idle
 //! CPU costs more than most of these requests, especially in a virtual machine. The kernel skips the wake-up only if no
-//! thread sleeps in the device. The other thread therefore stands by elsewhere, until requests pile up or the first one
+//! thread sleeps in the device. The other threads therefore stand by elsewhere, until requests pile up or the first one
 //! stops polling.
 //!
 //! Yielding is not enough when CPUs are scarce. It gives way only within the daemon's own scheduling group, and an
 //! application that shares a CPU with the polling thread takes 50% longer. [`Window`] therefore measures idle time.
 //!
-//! Invariant: a thread stands by for at most twice [`STAND_BY`] after the other one last began to poll.
+//! Invariant: a thread stands by for at most twice [`STAND_BY`] after another one last began to poll or to stand by.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -17,11 +17,6 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::{clock, procfs};
-
-const _: () = assert!(
-    super::init::THREADS == 2,
-    "one thread polls and one stands by: a third would sleep in the device"
-);
 
 /// The longest poll. It exceeds the time to close a small file.
 const LIMIT: Duration = Duration::from_millis(1);
@@ -34,9 +29,9 @@ const GAP_MAX: Duration = Duration::from_micros(400);
 const SPARE_PERCENT: u32 = 70;
 /// A check that takes longer was partly another thread's CPU time.
 const CHECK_MAX: Duration = Duration::from_micros(5);
-/// The interval between checks by the standby thread.
+/// The interval between checks by a standby thread.
 const STAND_BY: Duration = Duration::from_millis(5);
-/// The number of consecutive, already queued requests that wakes the standby thread. One application has up to three
+/// The number of consecutive, already queued requests that wakes the standby threads. One application has up to three
 /// requests in flight, because the kernel does not wait for releases.
 const BACKLOG: u32 = 8;
 
@@ -66,9 +61,10 @@ impl Window {
     }
 }
 
-/// Shared by the two threads that read requests.
+/// Shared by the threads that read requests.
 #[derive(Debug)]
 pub(super) struct BusyPoll {
+    readers: usize,
     began: Instant,
     /// Relative to `began`. It lets a request detect the end of the window without the lock.
     window_began_ms: AtomicU64,
@@ -86,14 +82,16 @@ pub(super) struct BusyPoll {
 #[derive(Debug)]
 struct State {
     window: Window,
-    stands_by: bool,
+    /// The threads that stand by.
+    standing_by: usize,
+    /// Counts the polls, and the threads that have begun to stand by.
     polls: u64,
     /// See [`BACKLOG`].
     in_a_row: u32,
 }
 
 impl State {
-    /// Returns whether the standby thread keeps waiting. `polls` is the count at its previous check.
+    /// Returns whether a standby thread keeps waiting. `polls` is the count at its previous check.
     fn keeps_standing_by(&self, polls: u64) -> bool {
         self.polls != polls && self.in_a_row < BACKLOG
     }
@@ -102,22 +100,23 @@ impl State {
 impl BusyPoll {
     /// Returns `None` on a single CPU, or under a CPU affinity mask or quota, where this process may be unable to use
     /// the idle time.
-    pub(super) fn if_supported() -> Option<BusyPoll> {
+    pub(super) fn if_supported(readers: usize) -> Option<BusyPoll> {
         let ours = std::thread::available_parallelism().ok()?.get();
         // SAFETY: the call takes and returns plain integers.
         let online = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
-        (ours > 1 && usize::try_from(online) == Ok(ours)).then(|| BusyPoll::new(clock::now()))
+        (ours > 1 && usize::try_from(online) == Ok(ours)).then(|| BusyPoll::new(clock::now(), readers))
     }
 
-    fn new(began: Instant) -> BusyPoll {
+    fn new(began: Instant, readers: usize) -> BusyPoll {
         let window = Window::new(began, procfs::idle_time());
         BusyPoll {
+            readers,
             began,
             window_began_ms: AtomicU64::new(0),
             requests: AtomicU32::new(0),
             worthwhile: AtomicBool::new(false),
             serving: AtomicUsize::new(0),
-            state: Mutex::new(State { window, stands_by: false, polls: 0, in_a_row: 0 }),
+            state: Mutex::new(State { window, standing_by: 0, polls: 0, in_a_row: 0 }),
             wake: Condvar::new(),
         }
     }
@@ -135,10 +134,10 @@ impl BusyPoll {
         let mut state = self.state.lock();
         state.in_a_row = if waits { state.in_a_row.saturating_add(1) } else { 0 };
         if waits {
-            if state.in_a_row >= BACKLOG && state.stands_by {
-                self.wake.notify_one();
+            if state.in_a_row >= BACKLOG && state.standing_by > 0 {
+                self.wake.notify_all();
             }
-        } else if state.stands_by {
+        } else if state.standing_by + 1 == self.readers {
             state.polls += 1;
             drop(state);
             let polled = poll(has_request);
@@ -165,12 +164,16 @@ impl BusyPoll {
     }
 
     fn stand_by(&self, mut state: MutexGuard<'_, State>) {
-        state.stands_by = true;
-        while state.stands_by {
+        state.standing_by += 1;
+        state.polls += 1;
+        loop {
             let polls = state.polls;
             self.wake.wait_for(&mut state, STAND_BY);
-            state.stands_by = state.keeps_standing_by(polls);
+            if !state.keeps_standing_by(polls) {
+                break;
+            }
         }
+        state.standing_by -= 1;
     }
 }
 
@@ -211,8 +214,8 @@ mod tests {
     }
 
     /// Returns a poller that is enabled, and whose current window does not end.
-    fn enabled() -> BusyPoll {
-        let poll = BusyPoll::new(clock::now() + Duration::from_secs(3600));
+    fn enabled(readers: usize) -> BusyPoll {
+        let poll = BusyPoll::new(clock::now() + Duration::from_secs(3600), readers);
         poll.worthwhile.store(true, Ordering::Relaxed);
         poll
     }
@@ -226,13 +229,13 @@ mod tests {
 
     #[test]
     fn idle_mount_does_not_poll() {
-        BusyPoll::new(clock::now()).serve(|| (), || panic!("unexpected poll"));
+        BusyPoll::new(clock::now(), 2).serve(|| (), || panic!("unexpected poll"));
         assert!(procfs::idle_time().is_some());
     }
 
     #[test]
-    fn one_thread_polls_while_the_other_stands_by_and_both_return() {
-        let (poll, over) = (enabled(), AtomicBool::new(false));
+    fn one_thread_polls_while_the_others_stand_by_and_all_return() {
+        let (poll, over) = (enabled(4), AtomicBool::new(false));
         let end = clock::now() + Duration::from_secs(30);
         let thread = || {
             while !over.load(Ordering::Relaxed) {
@@ -241,21 +244,21 @@ mod tests {
             }
         };
         std::thread::scope(|scope| {
-            scope.spawn(thread);
+            (1..poll.readers).for_each(|_| drop(scope.spawn(thread)));
             thread();
         });
-        assert!(!poll.state.lock().stands_by);
+        assert_eq!(poll.state.lock().standing_by, 0);
     }
 
     #[test]
     fn no_standby_while_the_other_thread_is_busy() {
-        let poll = enabled();
+        let poll = enabled(2);
         poll.serve(|| poll.serve(|| (), || panic!("unexpected poll")), || true);
     }
 
     #[test]
     fn backlog_ends_the_standby() {
-        let poll = enabled();
+        let poll = enabled(2);
         let stays = || poll.state.lock().keeps_standing_by(0);
         assert!(!stays(), "the other thread does not poll");
         poll.state.lock().polls = 1;
@@ -263,7 +266,7 @@ mod tests {
         assert!(stays());
         poll.serve(|| (), || true);
         assert!(!stays());
-        poll.state.lock().stands_by = true;
+        poll.state.lock().standing_by = 1;
         assert!(polls(&poll) && stays(), "the backlog has cleared");
     }
 }

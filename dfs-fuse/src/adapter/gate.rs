@@ -4,10 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::init::THREADS;
-
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Gate {
+    readers: usize,
     /// Changed under the lock.
     is_closed: AtomicBool,
     parked: Mutex<usize>,
@@ -19,6 +18,10 @@ pub(crate) struct Gate {
 pub(crate) struct Closed<'a>(&'a Gate);
 
 impl Gate {
+    pub(super) fn new(readers: usize) -> Gate {
+        Gate { readers, is_closed: AtomicBool::new(false), parked: Mutex::new(0), opened: Condvar::new() }
+    }
+
     /// Parks the calling reader while the gate is closed.
     pub(super) fn pass(&self) {
         let is_closed = || self.is_closed.load(Ordering::Acquire);
@@ -41,7 +44,7 @@ impl Gate {
 impl Closed<'_> {
     /// Returns the number of readers that can still take a request.
     pub(crate) fn running_readers(&self) -> usize {
-        THREADS - *self.0.parked.lock()
+        self.0.readers - *self.0.parked.lock()
     }
 }
 

@@ -8,8 +8,8 @@ use fuser::InitFlags;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 
+use super::Adapter;
 use super::features::Features;
-use super::{Adapter, init};
 use crate::device::Device;
 
 /// Larger than INIT and its reply, and than the kernel's minimum for a read.
@@ -119,7 +119,7 @@ pub(super) fn start(
 
     // The threads share one descriptor. Closing a clone would fail the requests that a successor is to answer.
     let mut config = fuser::Config::default();
-    config.n_threads = Some(init::THREADS);
+    config.n_threads = Some(adapter.shared.readers);
     // The kernel checks access to the mount. fuser would check again, and wrongly refuse the close of a descriptor
     // that another user's process inherited.
     let session = fuser::Session::from_fd(adapter, theirs, fuser::SessionACL::All, config)?;

@@ -1,10 +1,6 @@
-//! The FUSE handshake: the capabilities requested from the kernel, and the number of reader threads.
+//! The FUSE handshake: the capabilities requested from the kernel.
 
 use fuser::{InitFlags, KernelConfig};
-
-/// The number of threads that read requests. They reply only from caches and hand off the rest, so two keep up with the
-/// kernel. Other projects measured that more threads slow down a single reader.
-pub(crate) const THREADS: usize = 2;
 
 /// The largest write: the kernel's limit of 256 pages, which is also one cluster I/O.
 const MAX_WRITE: u32 = dfs_proto::units::IO_MAX;

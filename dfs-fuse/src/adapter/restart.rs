@@ -20,7 +20,7 @@ use crate::stats::Kind;
 const ID_STEP: usize = 2;
 /// How far above the last recorded request ID an unrecorded one can be. Only forgets and killed callers leave gaps.
 const IDS_ABOVE: u64 = 1 << 15;
-/// How far one reader can have advanced while the other held a request that it had not recorded yet.
+/// How far one reader can have advanced while another held a request that it had not recorded yet.
 const IDS_BELOW: u64 = 1 << 19;
 /// The most files that the log names after a crash.
 const LOSSES_LOGGED: usize = 1000;
@@ -229,8 +229,8 @@ impl Shared {
     /// The kernel does not list them, but it refuses a reply to any other request. Those that had begun to wait have a record.
     /// The others are near the last ID that each reader recorded.
     pub(crate) fn fail_unanswered(&self, device: &Device, unanswered: &Unanswered) -> io::Result<()> {
-        let [a, b] = self.saved.last_requests();
-        let recent = a.min(b).max(a.max(b).saturating_sub(IDS_BELOW))..=a.max(b).saturating_add(IDS_ABOVE);
+        let (lowest, highest) = self.saved.last_requests();
+        let recent = lowest.max(highest.saturating_sub(IDS_BELOW))..=highest.saturating_add(IDS_ABOVE);
         for request in unanswered.waiting.iter().copied().chain(recent.step_by(ID_STEP)).filter(|id| *id != 0)
         {
             if device.fail_request(request, libc::ECONNABORTED)? {

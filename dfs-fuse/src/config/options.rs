@@ -39,8 +39,10 @@ pub(crate) struct Options {
     pub(crate) retry_mode: RetryMode,
     /// `timeo` was given without `soft`. Unlike on NFS, it then has no effect.
     pub(crate) timeo_ignored: bool,
-    /// Bytes that the client may buffer and cache; `None` leaves it to the client.
+    /// Bytes that the client may buffer and cache; `None` follows the memory.
     pub(crate) cache_bytes: Option<u64>,
+    /// Worker threads; `None` follows the cores.
+    pub(crate) threads: Option<u8>,
     pub(crate) max_background: u16,
     /// Use an idle CPU to poll for the next request.
     pub(crate) busy_poll: bool,
@@ -192,6 +194,7 @@ impl Options {
             retry_mode: RetryMode::Hard,
             timeo_ignored: false,
             cache_bytes: None,
+            threads: None,
             max_background: MAX_BACKGROUND,
             busy_poll: true,
             locks: true,
@@ -280,6 +283,7 @@ impl Options {
             "max_background" => {
                 self.max_background = unless_auto(value, background)?.unwrap_or(MAX_BACKGROUND)
             }
+            "threads" => self.threads = unless_auto(value, threads)?,
             "retry" => self.retry = unless_auto(value, retry)?,
             "fsname" => self.fs_name = plain("fsname", value)?.into(),
             "acl" | "user_xattr" | "soft" | "hard" => return Err(OptionsError::NoValue(name.to_owned())),
@@ -311,6 +315,7 @@ fn refuse(name: &str, unknown: Unknown) -> Result<(), OptionsError> {
         "retry" => needs("5m"),
         "cache" => needs("64MiB"),
         "max_background" => needs("64"),
+        "threads" => needs("8"),
         "subdir" => needs("/home"),
         "credential" => needs(CREDENTIAL_EXAMPLE),
         "fsname" | "subtype" => needs("dfs"),
@@ -396,6 +401,12 @@ fn background(value: &str) -> Result<u16, OptionsError> {
     }
 }
 
+fn threads(value: &str) -> Result<u8, OptionsError> {
+    let wanted = "a number from 1 to 64, such as 8";
+    let wrong = || OptionsError::Value { name: "threads", value: value.to_owned(), wanted };
+    value.parse().ok().filter(|number| (1..=64).contains(number)).ok_or_else(wrong)
+}
+
 fn cache_size(value: &str) -> Result<u64, OptionsError> {
     let bytes = values::size(value, 1).map_err(|error| OptionsError::Syntax("cache", error))?;
     let wanted = "at least 8MiB; use a value such as 64MiB (a bare number is in bytes)";
@@ -474,9 +485,16 @@ mod tests {
 
     #[test]
     fn refuses() {
-        for bad in
-            ["timeo=0", "timeo=x", "max_background=0", "max_background=70000", "fsname=a\\,ro", "subtype="]
-        {
+        for bad in [
+            "timeo=0",
+            "timeo=x",
+            "max_background=0",
+            "threads=0",
+            "threads=65",
+            "max_background=70000",
+            "fsname=a\\,ro",
+            "subtype=",
+        ] {
             assert!(
                 matches!(parse(bad), Err(OptionsError::Value { .. } | OptionsError::Syntax(..))),
                 "{bad}"

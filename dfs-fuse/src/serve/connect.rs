@@ -80,9 +80,7 @@ pub(super) fn with_options(mut settings: dfs_client::Config, config: &Config) ->
         RetryMode::Hard => dfs_client::Patience::Hard,
         RetryMode::Soft { timeo } => dfs_client::Patience::Soft(timeo),
     };
-    if let Some(bytes) = config.options.cache_bytes {
-        settings.memory_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-    }
+    settings.memory_bytes = crate::sizing::buffer_bytes(&config.options);
     settings
 }
 

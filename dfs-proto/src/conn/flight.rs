@@ -86,9 +86,9 @@ fn is_introspection(op: Op) -> bool {
 /// A request in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
-    op: Op,
+    pub(crate) op: Op,
     subject: Subject,
-    began: Instant,
+    pub(crate) began: Instant,
     trace: Option<Trace>,
 }
 

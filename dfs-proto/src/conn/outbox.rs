@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use crate::conn::stream::WriteHalf;
 use crate::frame::wire::WireFrame;
 use crate::planted;
+use crate::profile::Part;
 
 /// The queue size in bytes at which new calls wait.
 const CALLS_WAIT_AT: usize = 32 << 20;
@@ -91,6 +92,7 @@ pub(crate) struct Outbox {
     sent: Option<Arc<AtomicU64>>,
     space: Notify,
     blocked: Notify,
+    writer: Part,
 }
 
 #[derive(Debug)]
@@ -134,6 +136,7 @@ impl Outbox {
             sent,
             space: Notify::new(),
             blocked: Notify::new(),
+            writer: Part::new(format_args!("task writer {conn}")),
         }
     }
 
@@ -246,6 +249,7 @@ impl Outbox {
 
     /// Writes `batch` and any frames that are queued meanwhile.
     fn write_out(&self, mut batch: Batch) -> SendOutcome {
+        let _running = self.writer.enter();
         for _ in 0..BATCHES {
             match self.write_batch(&mut batch) {
                 Ok(()) => {}

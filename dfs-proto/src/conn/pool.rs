@@ -1,4 +1,4 @@
-//! Keeps one live connection per chunk server address.
+//! Keeps one main connection per chunk server address, and [bulk connections](super::bulk) while it is busy.
 //!
 //! Concurrent callers for an address share one dial. After a failed dial, the address has an exponential backoff.
 //! Callers fail at once during the backoff, because they may have another address to try.
@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use crate::conn::{Conn, ConnError, Handler, Hello, PeerAddr, Target};
+use crate::conn::bulk::{Bulk, LARGE_BYTES};
+use crate::conn::{CallError, Conn, ConnError, Handler, Hello, PeerAddr, Target, Timeouts};
+use crate::frame::{Frame, Outgoing};
 
 /// The backoff after the first failed dial.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -36,7 +38,7 @@ struct Peer {
 enum Link {
     None,
     /// The connection may have broken since.
-    Connected(Conn),
+    Connected(Arc<Bulk>),
     /// The pool has removed the address. A dial in progress must discard its connection.
     Removed,
 }
@@ -87,6 +89,36 @@ impl Pool {
         dialling.await.unwrap_or_else(|_ended| Err(ConnError::Closed { addr: addr.clone() }))
     }
 
+    /// Sends a request that moves `bytes` of file data in either direction, to the peer of a connection from this pool. A large
+    /// request takes a bulk connection, so it may overtake others or be overtaken.
+    pub async fn transfer(
+        &self,
+        main: &Conn,
+        (out, bytes): (Outgoing, usize),
+        timeouts: Timeouts,
+    ) -> Result<Frame, CallError> {
+        let choice = (bytes >= LARGE_BYTES).then(|| self.bulk_of(main)).flatten().map(|bulk| {
+            let choice = bulk.choose(bytes);
+            if choice.needs_another {
+                let ((hello, handler), addr, limit) =
+                    (self.introduction(), main.peer().addr.clone(), self.limit);
+                tokio::spawn(
+                    bulk.add(async move { Ok(Conn::connect(&addr, hello, handler, limit).await?.0) }),
+                );
+            }
+            choice
+        });
+        choice.as_ref().map_or(main, |choice| &choice.conn).transfer(out, timeouts).await
+    }
+
+    fn bulk_of(&self, main: &Conn) -> Option<Arc<Bulk>> {
+        let peer = self.peers.lock().get(&main.peer().addr).map(Arc::clone)?;
+        match &*peer.link.lock() {
+            Link::Connected(bulk) if bulk.main.id() == main.id() => Some(Arc::clone(bulk)),
+            Link::None | Link::Connected(_) | Link::Removed => None,
+        }
+    }
+
     fn introduction(&self) -> (Hello, Arc<dyn Handler>) {
         let mut hello = self.hello.lock().clone().with_target(Target::DataPath);
         hello.features |= super::DURABLE_WRITES;
@@ -130,15 +162,15 @@ impl Pool {
 impl Peer {
     fn live(&self) -> Option<Conn> {
         match &*self.link.lock() {
-            Link::Connected(conn) if !conn.is_closed() => Some(conn.clone()),
+            Link::Connected(bulk) if !bulk.main.is_closed() => Some(bulk.main.clone()),
             Link::None | Link::Connected(_) | Link::Removed => None,
         }
     }
 
     fn close(&self) {
         let link = std::mem::replace(&mut *self.link.lock(), Link::Removed);
-        if let Link::Connected(conn) = link {
-            conn.close();
+        if let Link::Connected(bulk) = link {
+            bulk.close();
         }
     }
 
@@ -167,7 +199,7 @@ impl Peer {
         let mut link = self.link.lock();
         match &*link {
             Link::None | Link::Connected(_) => {
-                *link = Link::Connected(conn);
+                *link = Link::Connected(Arc::new(Bulk::new(conn)));
                 Some(())
             }
             Link::Removed => {

@@ -13,7 +13,7 @@ use crate::conn::calls::Sweep;
 use crate::conn::flight::in_flight;
 use crate::conn::outbox::{Cork, SendOutcome, Waiter};
 use crate::conn::stream::ReadHalf;
-use crate::conn::{Conn, Handler, Inner, Responder};
+use crate::conn::{Conn, Handler, Inner, Responder, tcp_stats};
 use crate::frame::{Decoder, Frame, Outgoing};
 use crate::header::{CallId, Flags, FrameError};
 use crate::request::Op;
@@ -257,7 +257,8 @@ pub(crate) async fn flush(conn: Conn, handler: Arc<dyn Handler>) {
 /// Fails overdue calls until the connection is closed.
 pub(crate) async fn sweep(inner: Arc<Inner>) {
     loop {
-        match inner.calls.sweep(Instant::now()) {
+        let stalled_for = || tcp_stats::of(inner.outbox.socket()).map(|info| tcp_stats::stalled_for(&info));
+        match inner.calls.sweep(Instant::now(), stalled_for) {
             Sweep::Closed => return,
             Sweep::Idle => inner.calls.sweep_wanted().await,
             Sweep::At(next) => {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::net::{LinkId, Net, NetError, Notice, Notices, Peer};
-use dfs_proto::conn::Role;
+use dfs_proto::conn::{Role, Timeouts};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::group::FindLeader;
 use dfs_proto::meta::SessionResumed;
@@ -104,10 +104,11 @@ impl ClientNode {
         fabric: &mut Fabric,
         to: &Peer,
         out: Outgoing,
-        deadline: Duration,
+        timeouts: Timeouts,
     ) -> Result<oneshot::Receiver<CallResult>, NetError> {
         let me = self.origin.node;
-        let deadline_us = u64::try_from(deadline.as_micros()).unwrap_or(u64::MAX);
+        let [deadline_us, total_us] = [timeouts.stall, timeouts.total]
+            .map(|limit| u64::try_from(limit.as_micros()).unwrap_or(u64::MAX));
         let call = match to {
             Peer::Master(link) => {
                 let conn = ConnRef(link.0);
@@ -121,6 +122,9 @@ impl ClientNode {
                 self.servers.call(fabric, &self.origin, node, out, deadline_us)
             }
         };
+        if total_us > deadline_us {
+            fabric.allow_slow_reply(call, total_us);
+        }
         let (waiter, result) = oneshot::channel();
         self.calls.insert(call, waiter);
         Ok(result)
@@ -241,7 +245,11 @@ impl Net for SimNet {
     }
 
     async fn call(&self, to: &Peer, out: Outgoing, deadline: Duration) -> Result<Frame, NetError> {
-        match self.act(|client, fabric| client.call(fabric, to, out, deadline)) {
+        self.transfer(to, out, Timeouts::fixed(deadline)).await
+    }
+
+    async fn transfer(&self, to: &Peer, out: Outgoing, timeouts: Timeouts) -> Result<Frame, NetError> {
+        match self.act(|client, fabric| client.call(fabric, to, out, timeouts)) {
             Some(Ok(result)) => match result.await {
                 Ok(result) => {
                     self.delay_reply().await;

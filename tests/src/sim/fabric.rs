@@ -171,6 +171,8 @@ pub struct Fabric {
     pub beats_during_inventory: u64,
     /// Without these, links have only latency.
     pub rates: Option<Rates>,
+    /// File data may be reordered against other frames.
+    has_bulk_connections: bool,
     /// Reads that the learner of a lane has served.
     pub lane_reads: u64,
     /// The oracles for log mirrors, which masters and servers both feed.
@@ -204,6 +206,7 @@ impl Fabric {
             ordered_deletions: Vec::new(),
             beats_during_inventory: 0,
             rates: None,
+            has_bulk_connections: seed % 2 == 1,
             lane_reads: 0,
             mirrors: Mirrors::default(),
             broken: None,

@@ -549,6 +549,9 @@ impl Running {
             return;
         };
         let call = self.peers.call(fabric, &self.origin, node, out, limit_us);
+        if matches!(what, PeerCall::Forward(_)) {
+            fabric.allow_slow_reply(call, PULL_DEADLINE_US);
+        }
         self.peer_calls.insert(call, what);
     }
 

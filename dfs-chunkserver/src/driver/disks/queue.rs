@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::clock;
 use crate::driver::load::Waits;
 
-/// Most jobs of one class that are queued per disk. It equals the requests that one connection may have in flight.
+/// Most jobs of one class that are queued per disk. It is four times the requests that one stream may have in flight.
 const QUEUE_MAX: usize = 1024;
 /// Clients count as using the disk for this long after one of their jobs.
 const CONTENDED_MS: u64 = 100;

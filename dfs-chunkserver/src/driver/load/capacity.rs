@@ -15,7 +15,7 @@ const RECENT: usize = 10;
 const LEAST_BYTES_PER_S: u64 = 250_000;
 /// A shorter delay of a probe is scheduling noise.
 const PROBE_DELAY_US: u64 = 1_000;
-/// Fewer connections with queued data are more likely limited by their own links.
+/// Fewer peers with queued data are more likely limited by their own links.
 const CROWD: usize = 3;
 /// Utilisation from which the read rate is extrapolated to a capacity.
 const BUSY_PERMILLE: u16 = 600;

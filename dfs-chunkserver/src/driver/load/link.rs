@@ -68,10 +68,16 @@ impl NetworkLink {
     }
 
     /// Returns whether a read should go to another replica. `is_raised` is only evaluated while writes are forwarded.
-    pub(crate) fn deflects(&self, now: Micros, read: ReadId, is_raised: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn deflects(
+        &self,
+        now: Micros,
+        conn_id: u64,
+        read: ReadId,
+        is_raised: impl FnOnce() -> bool,
+    ) -> bool {
         now.0 < self.writes_until.load(Ordering::Relaxed)
             && is_raised()
-            && self.with_share(now, read.conn_id, |share| share.deflects(now, read)) == Some(true)
+            && self.with_share(now, conn_id, |share| share.deflects(now, read)) == Some(true)
     }
 
     /// Runs `decide` with current backlogs. Returns `None` for a local connection, which does not use the link.

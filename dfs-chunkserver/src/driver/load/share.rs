@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, SessionId};
 use dfs_proto::units::Micros;
 
 /// Bounds of the share that reads give up.
@@ -29,7 +29,7 @@ const REFUSED_MAX: usize = 256;
 /// Identifies a read across retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReadId {
-    pub(crate) conn_id: u64,
+    pub(crate) session: SessionId,
     pub(crate) chunk: ChunkId,
     pub(crate) offset: u32,
 }
@@ -45,8 +45,8 @@ pub(crate) struct LinkShare {
     all_sent: Micros,
     small_sent: Micros,
     refused: VecDeque<(Micros, ReadId)>,
-    /// Connections that repeated a refused read, and when.
-    insisted: BTreeMap<u64, Micros>,
+    /// Clients that repeated a refused read, and when.
+    insisted: BTreeMap<SessionId, Micros>,
 }
 
 impl LinkShare {
@@ -90,13 +90,13 @@ impl LinkShare {
         self.refused.retain(|(at, _)| now.ms_since(*at) < INSIST_MS);
         self.insisted.retain(|_, at| now.ms_since(*at) < INSIST_MS);
         if now >= self.writes_until
-            || self.insisted.contains_key(&read.conn_id)
+            || self.insisted.contains_key(&read.session)
             || self.refused.len() >= REFUSED_MAX
         {
             return false;
         }
         if self.refused.iter().any(|(_, refused)| *refused == read) {
-            self.insisted.insert(read.conn_id, now);
+            self.insisted.insert(read.session, now);
             return false;
         }
         self.refused.push_back((now, read));
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn reads_are_deflected_until_their_client_insists() {
         let (mut share, now) = (LinkShare::default(), Micros(100_000));
-        let read = |conn_id, offset| ReadId { conn_id, chunk: ChunkId(1), offset };
+        let read = |session, offset| ReadId { session: SessionId(session), chunk: ChunkId(1), offset };
         share.check_writes(Micros(0), true);
         assert!(!share.deflects(Micros(0), read(1, 0)));
         share.check_writes(now, true);

@@ -2,13 +2,13 @@
 //!
 //! Acknowledged bytes give the link's real throughput, which socket buffers hide from the process. Round-trip times
 //! show queueing even when replies are too small to fill a buffer.
+//!
+//! A busy peer has several connections. They count as one, because its own link may be what limits them all.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
 
 use dfs_proto::conn::{Conn, PeerAddr, PeerSaid, Role};
-use linux_raw_sys::net::tcp_info;
 use rustix::net::sockopt;
 
 /// A round trip that exceeds the connection's minimum by less than this is jitter.
@@ -33,18 +33,19 @@ pub(crate) enum Traffic {
 pub(crate) struct Activity {
     pub(crate) bytes_in: u64,
     pub(crate) bytes_out: u64,
-    /// Connections that sent data, and those of them whose data queued in the network.
+    /// Peers that were sent data, and those of them whose data queued in the network.
     pub(crate) active: usize,
     pub(crate) queued: usize,
-    /// Total time for which the queued connections had unacknowledged data that the peer was ready to receive.
+    /// Total time for which the queued peers had unacknowledged data that the peer was ready to receive.
     pub(crate) queued_us: u64,
-    /// Median queueing delay of the queued connections.
+    /// Median queueing delay of the queued peers.
     pub(crate) delay_us: u32,
 }
 
 #[derive(Debug)]
 struct Socket {
     conn: Conn,
+    peer: IpAddr,
     traffic: Traffic,
     last: Counters,
 }
@@ -68,11 +69,12 @@ impl Sockets {
             PeerSaid::Hello(_) => Traffic::Reads,
             PeerSaid::Welcome(_) => Traffic::Writes,
         };
-        if link_address(conn).is_some() {
+        if let (Some(_), PeerAddr::Tcp(peer)) = (link_address(conn), &conn.peer().addr) {
             if traffic != Traffic::Reads {
                 avoid_bbr(conn);
             }
-            self.open.insert(conn.id(), Socket { conn: conn.clone(), traffic, last: Counters::default() });
+            let socket = Socket { conn: conn.clone(), peer: peer.ip(), traffic, last: Counters::default() };
+            self.open.insert(conn.id(), socket);
         }
     }
 
@@ -85,18 +87,24 @@ impl Sockets {
         self.open.contains_key(&conn_id)
     }
 
-    /// Counts the connections of a kind that are waiting for the network now.
+    /// Counts the peers for which traffic of a kind is waiting for the network now.
     pub(crate) fn backlogged(&self, traffic: Traffic) -> usize {
+        let waits = |socket: &&Socket| {
+            socket
+                .conn
+                .tcp_info()
+                .is_some_and(|info| info.tcpi_notsent_bytes >= BACKLOG_BYTES && info.tcpi_snd_wnd > 0)
+        };
         let sockets = self.open.values().filter(|socket| socket.traffic == traffic);
-        let infos = sockets.filter_map(|socket| info(&socket.conn));
-        infos.filter(|info| info.tcpi_notsent_bytes >= BACKLOG_BYTES && info.tcpi_snd_wnd > 0).count()
+        sockets.filter(waits).map(|socket| socket.peer).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the activity since the previous call.
     pub(crate) fn sample(&mut self) -> Activity {
-        let (mut activity, mut delays) = (Activity::default(), Vec::new());
+        // For each active peer, the busy time and the delay of its busiest connection whose data queued.
+        let (mut activity, mut peers) = (Activity::default(), BTreeMap::<IpAddr, Option<(u64, u32)>>::new());
         for socket in self.open.values_mut() {
-            let Some(info) = info(&socket.conn) else { continue };
+            let Some(info) = socket.conn.tcp_info() else { continue };
             let busy_us = info.tcpi_busy_time.saturating_sub(info.tcpi_rwnd_limited);
             let now = Counters { received: info.tcpi_bytes_received, acked: info.tcpi_bytes_acked, busy_us };
             let last = std::mem::replace(&mut socket.last, now);
@@ -106,17 +114,19 @@ impl Sockets {
             if sent < ACTIVE_BYTES {
                 continue;
             }
-            activity.active += 1;
+            let queued = peers.entry(socket.peer).or_default();
             let delay_us = info.tcpi_rtt.saturating_sub(info.tcpi_min_rtt);
             // A policer drops packets instead of delaying them, and the queue forms in the socket.
             if delay_us >= QUEUEING_US || info.tcpi_notsent_bytes >= BACKLOG_BYTES {
-                activity.queued_us += busy_us.saturating_sub(last.busy_us);
-                delays.push(delay_us);
+                *queued = (*queued).max(Some((busy_us.saturating_sub(last.busy_us), delay_us)));
             }
         }
+        let mut delays: Vec<u32> = peers.values().flatten().map(|(_, delay_us)| *delay_us).collect();
         delays.sort_unstable();
         Activity {
+            active: peers.len(),
             queued: delays.len(),
+            queued_us: peers.values().flatten().map(|(busy_us, _)| busy_us).sum(),
             delay_us: delays.get(delays.len() / 2).copied().unwrap_or(0),
             ..activity
         }
@@ -144,16 +154,4 @@ fn avoid_bbr(conn: &Conn) {
             log::debug!("cannot change the congestion control towards {}: {error}", conn.peer().addr);
         }
     }
-}
-
-fn info(conn: &Conn) -> Option<tcp_info> {
-    // SAFETY: `tcp_info` consists of integers, for which zero is valid.
-    let mut info: tcp_info = unsafe { std::mem::zeroed() };
-    let mut len = libc::socklen_t::try_from(size_of::<tcp_info>()).ok()?;
-    let fd = conn.socket().as_raw_fd();
-    // SAFETY: `conn` keeps the descriptor open, and the kernel writes at most `len` bytes to `info`.
-    let result = unsafe {
-        libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut len)
-    };
-    (result == 0).then_some(info)
 }

@@ -1,14 +1,17 @@
 //! Limits the large reads in flight per server, so that they queue in the client instead of on a saturated server.
 //!
 //! A read that waits here can still go to a replica that is added or becomes free, and its deadline has not started.
-//! Each window is sized to keep the server's latency near [`TARGET_US`]. A fast server's window never fills.
+//! Each window is sized to keep the server's latency near [`TARGET_US`], plus what a long path adds. A fast server's window never fills.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use dfs_proto::ids::ServerNum;
 use dfs_proto::units::Micros;
 
 const TARGET_US: u64 = 250_000;
+/// The round trips that a large reply can take on a new connection, without any queue at the server.
+pub(crate) const SLOW_START_TRIPS: u32 = 12;
 const INITIAL_BYTES: u64 = 2 << 20;
 /// A measured latency is valid for this long.
 const LATENCY_VALID_MS: u64 = 5_000;
@@ -41,6 +44,13 @@ pub(crate) struct Sent {
     at: Micros,
 }
 
+impl Sent {
+    /// Returns whether the read has taken long enough for the network's round trip to affect the window.
+    pub(crate) fn is_slow(&self, now: Micros) -> bool {
+        now.0.saturating_sub(self.at.0) >= TARGET_US / 4
+    }
+}
+
 impl ReadWindows {
     /// Returns whether the server's window has space that no earlier read is waiting for.
     pub(crate) fn admits(&self, server: ServerNum, ticket: u64) -> bool {
@@ -67,12 +77,14 @@ impl ReadWindows {
     }
 
     /// Ends a read. `replied` is when its data arrived, if it did.
-    pub(crate) fn finish(&mut self, sent: Sent, replied: Option<Micros>) {
+    pub(crate) fn finish(&mut self, sent: Sent, replied: Option<Micros>, round_trip: Duration) {
         let window = self.servers.entry(sent.server).or_default();
         window.in_flight = window.in_flight.saturating_sub(sent.bytes);
         if let Some(now) = replied {
             (window.latency_us, window.replied) = (now.0.saturating_sub(sent.at.0), now);
-            window.limit = Some((sent.queued.saturating_mul(TARGET_US) / window.latency_us.max(1)).max(1));
+            let target_us =
+                TARGET_US + u64::try_from((round_trip * SLOW_START_TRIPS).as_micros()).unwrap_or(0);
+            window.limit = Some((sent.queued.saturating_mul(target_us) / window.latency_us.max(1)).max(1));
         }
     }
 
@@ -106,10 +118,10 @@ mod tests {
 
     #[test]
     fn window_follows_latency_and_always_admits_one_read() {
-        for (latency_ms, reads) in [(10, 25), (100, 3), (4_000, 1)] {
+        for (latency_ms, round_trip_ms, reads) in [(10, 0, 25), (100, 0, 3), (4_000, 0, 1), (300, 300, 13)] {
             let mut windows = ReadWindows::default();
             let sent = windows.start(A, MIB, Micros(0));
-            windows.finish(sent, Some(Micros(latency_ms * 1000)));
+            windows.finish(sent, Some(Micros(latency_ms * 1000)), Duration::from_millis(round_trip_ms));
             let admitted =
                 std::iter::from_fn(|| windows.admits(A, 0).then(|| windows.start(A, MIB, Micros(0))));
             assert_eq!(admitted.count(), reads);

@@ -1,5 +1,8 @@
 //! Connections that behave like TCP. Each direction is ordered, and the two ends notice a break at different times. A
 //! partition holds frames back until it heals or the connection is abandoned.
+//!
+//! Between two processes, one connection also stands for their bulk connections: in half of the runs, requests for file data and
+//! their replies overtake other frames, and are overtaken.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,6 +10,7 @@ use dfs_proto::conn::Role;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{CallId, Flags, Header};
 use dfs_proto::ids::{BootId, ServerNum};
+use dfs_proto::request::Op;
 use dfs_proto::security::Authn;
 
 use super::queue::Due;
@@ -84,6 +88,11 @@ impl Item {
     fn payload_len(&self) -> usize {
         if let Item::Frame(frame) = self { frame.payload.len() } else { 0 }
     }
+
+    /// Returns whether the item could take a bulk connection. Its size is ignored, because most runs have small chunks.
+    fn may_be_bulk(&self) -> bool {
+        matches!(self, Item::Frame(frame) if matches!(frame.header.op, Op::Read | Op::Write | Op::Forward))
+    }
 }
 
 /// A scheduled network event.
@@ -130,6 +139,8 @@ struct Call {
     incarnation: Incarnation,
     conn: Option<(ConnRef, usize)>,
     deadline: Due,
+    /// Replaces the deadline once the reply is on a rate-limited link, where it makes steady progress.
+    total_at_us: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -202,8 +213,25 @@ impl Fabric {
         let call = CallRef(self.conns.number());
         let incarnation = self.incarnation(node);
         let deadline = self.add(deadline_us, Event::Net(Transit(Step::Deadline { call })));
-        self.conns.calls.insert(call, Call { node, incarnation, conn: None, deadline });
+        self.conns.calls.insert(call, Call { node, incarnation, conn: None, deadline, total_at_us: None });
         call
+    }
+
+    /// Lets a call wait for up to `total_us` from now if its reply makes progress.
+    pub fn allow_slow_reply(&mut self, call: CallRef, total_us: u64) {
+        if let Some(call) = self.conns.calls.get_mut(&call).filter(|_| self.rates.is_some()) {
+            call.total_at_us = Some(self.now_us + total_us);
+        }
+    }
+
+    fn reply_begins(&mut self, call: CallRef) {
+        let Some(mut pending) = self.conns.calls.remove(&call) else { return };
+        if let Some(at_us) = pending.total_at_us.take() {
+            self.queue.cancel(pending.deadline);
+            pending.deadline =
+                self.add(at_us.saturating_sub(self.now_us), Event::Net(Transit(Step::Deadline { call })));
+        }
+        self.conns.calls.insert(call, pending);
     }
 
     pub(super) fn start_call(&mut self, call: CallRef, conn: ConnRef, out: Outgoing, deadline_us: u64) {
@@ -237,6 +265,7 @@ impl Fabric {
     /// Replies to a request.
     pub fn reply(&mut self, node: Node, conn: ConnRef, call: CallId, out: Outgoing) {
         if let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) {
+            self.reply_begins(CallRef(call.0));
             self.send(conn, side, Item::Frame(frame_of(out, call, Flags::REPLY, 0)));
         }
     }
@@ -431,10 +460,12 @@ impl Fabric {
             .rates
             .as_mut()
             .map(|rates| rates.pass((nodes[to], Direction::In), item.payload_len(), self.now_us));
-        let arrives = passed.unwrap_or(self.now_us) + self.latency_us(nodes[from], nodes[to]);
+        let mut arrives = passed.unwrap_or(self.now_us) + self.latency_us(nodes[from], nodes[to]);
         let Some(entry) = self.conns.conns.get_mut(&conn) else { return };
-        let arrives = arrives.max(entry.last_us[to]);
-        entry.last_us[to] = arrives;
+        if !(self.has_bulk_connections && item.may_be_bulk()) {
+            arrives = arrives.max(entry.last_us[to]);
+            entry.last_us[to] = arrives;
+        }
         let delay = arrives - self.now_us;
         self.at(delay, Event::Net(Transit(Step::Arrive { conn, to, item })));
     }
