@@ -53,7 +53,7 @@ pub(crate) struct Fs {
     dropping: BTreeSet<ChunkId>,
     truncations: Truncations,
     unsharing: Unsharing,
-    /// The number of the newest size query.
+    /// Counts the size queries.
     last_size_query: u64,
     recalls: DirRecalls,
     resolutions: Resolutions,

@@ -12,6 +12,8 @@ use crate::core::engine::waiting::{Reason, SizeQuery, Wait, Waiter};
 
 /// The interval at which a query is repeated.
 const RESEND_EVERY_MS: u64 = 1_000;
+/// The position of the term in a query's number.
+const TERM_SHIFT: u32 = 40;
 
 /// The result of a size query.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +87,8 @@ impl Core {
         flush: Option<(u64, u64)>,
     ) {
         self.fs.last_size_query += 1;
-        let (number, now) = (self.fs.last_size_query, self.now.mono);
+        // The count restarts with each leader, and a writer may still reply to a query of an earlier one.
+        let (number, now) = ((self.term().0 << TERM_SHIFT) ^ self.fs.last_size_query, self.now.mono);
         let until = lease::expiry_bound(now, self.config.metadata_lease_ms.max(RESEND_EVERY_MS));
         let query = SizeQuery { number, client: *client, ino, writer, flush, last_sent: now, until };
         self.park(Deferred::new(client.caller, RequestId(0), body), Wait::WriterSize(query));
