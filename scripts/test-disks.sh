@@ -69,7 +69,6 @@ balance() {
 corrupt_replica() {
   dd if=/dev/urandom of="$(find "$work/cs1/1/chunks" -type f -size +6M -size -8M | sed -n 1p)" bs=4k seek=100 count=1 conv=notrunc,nocreat status=none
 }
-kill_leader() { dev kill "$(dfs --json master list | jq -r '.masters[] | select(.role == "leader") | .name')"; }
 
 drain() {
   local writer

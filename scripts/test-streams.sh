@@ -69,7 +69,6 @@ meets_corruption() {
 }
 kill_holder() { dev kill "$(holder "$1" | tee "$work/killed")"; }
 revive() { dev start "$(cat "$work/killed")"; within 60 "all servers are up" servers_are 'all(.up)'; }
-kill_leader() { dev kill "$(dfs --json master list | jq -r '.masters[] | select(.role == "leader") | .name')"; }
 
 # in_parallel COMMAND: runs it for the numbers 1 to 6.
 in_parallel() {
