@@ -96,6 +96,8 @@ id!(/// A chunk's configuration number. Every change of its member set increases
     ConfigNum(u32), "c{}");
 id!(/// A chunk's write epoch: it counts the periods in which the chunk is writable.
     OpenNum(u32), "o{}");
+id!(hex /// Identifies the bytes of a finalized chunk. No other bytes ever have it, in any chunk or cluster.
+    ContentId(u128), "{:032x}");
 id!(/// An inode's truncation epoch. A size or a write from an older epoch is refused.
     SizeEpoch(u32), "e{}");
 id!(/// The order in which a chunk's primary applied a write, counted from 1 within one version.

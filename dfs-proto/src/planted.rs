@@ -163,6 +163,14 @@ mod active {
         FragmentsShareHost,
         /// A client takes a fragment that it cannot read for zeros (E4).
         LostFragmentIsZeros,
+        /// A chunk keeps its content epoch when it is reopened for a writer (C1).
+        ContentEpochKept,
+        /// The master names a content ID whose finalization a power cut can still undo (C2).
+        ContentIdBeforeDurable,
+        /// A client caches the data of a read without checking afterwards that no write has overlapped it (C3).
+        CacheFillUnchecked,
+        /// A client keeps using a content ID after it has got a write location for the chunk (C3).
+        ContentIdSurvivesWrite,
         /// A client releases a write grant without flushing its buffer.
         GrantBackUnflushed,
         /// A failed writeback is not reported to the application (I24).

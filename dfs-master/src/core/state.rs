@@ -26,6 +26,7 @@ pub mod comparison;
 pub mod durability;
 pub mod adoption;
 pub mod uploads;
+mod contents;
 mod sparse;
 mod queries;
 pub(crate) mod sizes;
@@ -86,6 +87,10 @@ pub struct State {
     pub storage: Storage,
     pub comparison: Comparison,
     pub durability: Durability,
+    /// See [`Command::KeepContentEpochs`](command::Command::KeepContentEpochs).
+    pub keeps_content_epochs: bool,
+    /// Part of every content ID. Each adoption of a stripe changes it.
+    pub content_salt: u64,
     pub security: Arc<Security>,
     /// The principal of each session that was not opened in plaintext.
     pub session_owners: Arc<BTreeMap<SessionId, PrincipalId>>,
@@ -124,6 +129,8 @@ impl State {
             storage: Storage::default(),
             comparison: Comparison::default(),
             durability: Durability::default(),
+            keeps_content_epochs: false,
+            content_salt: 0,
             security: Arc::default(),
             session_owners: Arc::default(),
             truncations: Arc::default(),

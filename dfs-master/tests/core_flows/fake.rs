@@ -527,7 +527,9 @@ impl FakeServer {
                 (replica.version, replica.config) = (config.version, config.config);
                 (replica.active, replica.learner) = (true, false);
                 replica.class = ReplicaClass::Intact;
-                (replica.open_num, replica.closed) = (config.open_num, config.closed);
+                // A new write epoch has no digest, even if it refuses writes.
+                replica.closed = config.closed && replica.open_num == config.open_num;
+                replica.open_num = config.open_num;
                 (replica.members, replica.disputed) = (config.members, config.disputed);
                 self.fences.remove(&config.chunk);
             }

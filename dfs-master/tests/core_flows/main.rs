@@ -67,6 +67,7 @@ mod balancing {
 mod replication {
     mod coding;
     mod comparison;
+    mod content_ids;
     mod crash_losses;
     mod equality;
     mod finalize;

@@ -97,6 +97,9 @@ pub struct ChunkPlace {
     /// The learners that serve a crowd. The members serve all other windows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lanes: Vec<crate::chunk::LanePlace>,
+    /// The key under which a client may cache the chunk's bytes. Absent from a write until the next finalization is durable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content: Option<crate::ids::ContentId>,
 }
 
 impl ChunkPlace {

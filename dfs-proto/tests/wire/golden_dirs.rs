@@ -71,6 +71,7 @@ fn view() -> DirView {
         note: None,
         under_quota: false,
         lanes: Vec::new(),
+        content: None,
     };
     let entry = DirEntry { name: "f".into(), ino: attr.ino, kind: attr.kind, cookie: 9, attr: Some(attr) };
     let child =

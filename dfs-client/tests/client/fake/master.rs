@@ -452,6 +452,7 @@ impl Master {
             note: None,
             under_quota,
             lanes: Vec::new(),
+            content: None,
         }
     }
 

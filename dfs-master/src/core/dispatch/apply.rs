@@ -180,6 +180,7 @@ impl Core {
     /// Notifies the folders of an applied record, whichever leader proposed it.
     #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
+        self.replication.finalizer_mut().note_finalized(&record.command, index);
         self.replication.learn_name(&self.state, &record.command, &outcome.result);
         self.fs_decide(|fs, cx| fs.follow_quotas(cx, &record.command, &outcome.result));
         if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {
@@ -248,6 +249,7 @@ impl Core {
             Command::Storage(StorageCommand::Adopt { chunk, stripe, .. })
                 if outcome.result == CommandResult::Done =>
             {
+                self.recall_cached_data(*chunk);
                 self.stripe_adopted(*chunk, stripe)
             }
             Command::DeleteUnknown { .. } => self.unknown_deleted(index, &outcome.dropped),
@@ -294,6 +296,7 @@ impl Core {
             | Command::Security(_)
             | Command::Storage(_)
             | Command::Durability(_)
+            | Command::KeepContentEpochs
             | Command::Upload(_)
             | Command::StateHash(_) => {}
         }

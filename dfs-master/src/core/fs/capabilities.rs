@@ -3,9 +3,10 @@
 use dfs_proto::chunk::{Capability, LanePlace, Member, Rights};
 use dfs_proto::coding::{FragmentPlace, StripePlace};
 use dfs_proto::control::FRAGMENT_VERSION;
-use dfs_proto::ids::{ChunkId, KeyId, PrincipalId, SessionId};
+use dfs_proto::ids::{ChunkId, ContentId, KeyId, PrincipalId, SessionId};
 use dfs_proto::key::Seal;
 use dfs_proto::meta::{ChunkPlace, GrantKind};
+use dfs_proto::planted;
 use dfs_proto::security::Mode;
 use dfs_proto::units::MasterMs;
 
@@ -50,6 +51,16 @@ pub(super) fn stripe_location(
     };
     let fragments = stripe.fragments.iter().zip(&health.fragments).map(fragment).collect();
     StripePlace { shape: stripe.shape, fragments, is_lost: health.is_lost() }
+}
+
+/// Returns the key under which clients may cache a chunk that `place` serves.
+pub(super) fn content_id(cx: &Context<'_>, place: &ChunkPlace, meta: &ChunkMeta) -> Option<ContentId> {
+    // Only a server that has confirmed its piece shows that this log is not older than the data.
+    let is_served = !place.members.is_empty() || place.stripe.as_ref().is_some_and(|stripe| !stripe.is_lost);
+    let is_durable = cx.replication.finalizer().is_durably_finalized(place.chunk(), cx.engine.log().durable);
+    let may_name =
+        is_served && (is_durable || planted!(ContentIdBeforeDurable)) && !cx.engine.hold().is_active();
+    may_name.then(|| cx.state.content_id(place.chunk(), meta))?
 }
 
 /// Returns a capability's MAC for a member. One that serves has registered, so it has a key.
@@ -114,5 +125,6 @@ pub(super) fn build_location(
         under_quota: false,
         stripe: None,
         lanes: Vec::new(),
+        content: None,
     }
 }

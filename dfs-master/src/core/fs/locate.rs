@@ -12,7 +12,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use super::allocation::is_unused;
-use super::capabilities::{build_location, lane_locations, stripe_location};
+use super::capabilities::{build_location, content_id, lane_locations, stripe_location};
 use super::context::Context;
 use super::size_query::WriterSize;
 use crate::core::Core;
@@ -282,7 +282,7 @@ impl Core {
         }
         if self.replication.finalizer().must_reopen(chunk, &meta) {
             self.fs.recounts.check_not_recounted(chunk)?;
-            if !meta.open {
+            if meta.content_epoch().is_some() {
                 self.replication.finalizer_mut().note_synced(chunk);
             }
             let open_num = OpenNum(meta.open_num.0 + 1);
@@ -343,6 +343,7 @@ impl Core {
         {
             place.lanes = lane_locations(&self.fs_context(), &place.capability, meta);
         }
+        place.content = content_id(&self.fs_context(), &place, meta);
         place
     }
 

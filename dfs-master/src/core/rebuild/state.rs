@@ -94,6 +94,7 @@ fn meta_of(chunk: &Chunk<'_>) -> ChunkMeta {
         version: chunk.version,
         config: chunk.config,
         open_num: chunk.open_num,
+        unwritten_epochs: 0,
         state: ChunkState::Active,
         layout: Layout::new(Members::of(&chunk.members), chunk.stripe.clone().map(Arc::new)),
         learners: Vec::new(),

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::control::{COMMAND_BATCH, Close, CloseAnswer, CloseChunk, Closed};
 use dfs_proto::ids::{ChunkId, ChunkVersion, LogIndex, OpenNum, Seq, ServerNum, SessionId};
+use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -31,7 +32,9 @@ use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::After;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::{BlockCount, Command, FinalizedChunk};
+use crate::core::state::command::{BlockCount, CONTENT_VERSION, Command, FinalizedChunk};
+use crate::core::state::durability::DurabilityCommand;
+use crate::core::state::storage::StorageCommand;
 
 /// Delay before a failed finalization is retried.
 const RETRY_MS: u64 = 10_000;
@@ -93,12 +96,16 @@ pub(crate) struct Finalizer {
     outdated_backrefs: BTreeSet<ChunkId>,
     /// The records that began write epochs and may not be durable yet.
     opened: BTreeMap<ChunkId, LogIndex>,
+    /// The records that finalized chunks and may not be durable yet.
+    finalized: BTreeMap<ChunkId, LogIndex>,
     /// The writers of each open chunk, if this leader has seen them all.
     writers: BTreeMap<ChunkId, Writers>,
     /// Chunks that only a membership change has reopened. No client has had a write capability since they were finalized.
     reconfigured: BTreeSet<ChunkId>,
     /// Replicas that differed although all members reported them as intact, since this leader's election.
     diverged: u64,
+    /// This leader has proposed [`Command::KeepContentEpochs`].
+    has_proposed_content_epochs: bool,
 }
 
 impl Finalizer {
@@ -150,6 +157,24 @@ impl Finalizer {
     /// Records that record `index` began a new write epoch if the chunk was finalized.
     pub(super) fn may_be_opened(&mut self, chunk: ChunkId, index: LogIndex) {
         self.opened.insert(chunk, index);
+    }
+
+    /// Records the chunks that the record at `index` may have finalized.
+    pub(crate) fn note_finalized(&mut self, command: &Command, index: LogIndex) {
+        let chunks = match command {
+            Command::FinalizeChunks { chunks } => chunks.iter().map(|done| done.chunk).collect(),
+            Command::Unshare(unshare) => vec![unshare.own],
+            Command::Storage(StorageCommand::Adopt { chunk, .. }) => vec![*chunk],
+            Command::Durability(DurabilityCommand::Adopt(adoption)) => vec![adoption.chunk],
+            _ => return,
+        };
+        self.finalized.extend(chunks.into_iter().map(|chunk| (chunk, index)));
+    }
+
+    /// Returns whether no power cut can undo the chunk's last finalization. The chunk could otherwise be written again in the
+    /// same write epoch (C2).
+    pub(crate) fn is_durably_finalized(&self, chunk: ChunkId, durable: LogIndex) -> bool {
+        self.finalized.get(&chunk).is_none_or(|index| *index <= durable)
     }
 
     /// Records that the session is about to write the chunk.
@@ -253,9 +278,10 @@ impl Finalizer {
         }
     }
 
-    /// Drops the write epochs that are durable, and the chunks that are no longer awaited.
+    /// Drops the write epochs and finalizations that are durable, and the chunks that are no longer awaited.
     fn expire(&mut self, durable: LogIndex, now: Micros) {
         self.opened.retain(|_, index| *index > durable);
+        self.finalized.retain(|_, index| *index > durable);
         self.awaited.expire(now);
     }
 
@@ -278,7 +304,9 @@ impl Finalizer {
 
     /// Returns whether a writer needs a new write epoch.
     pub(crate) fn must_reopen(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        !meta.open || self.is_refused(chunk)
+        // A recovery admits no writer anyway, and an adoption would take a further epoch for a write.
+        let has_contents = meta.content_epoch().is_some() && meta.is_active() && !planted!(ContentEpochKept);
+        !meta.open || has_contents || self.is_refused(chunk)
     }
 
     /// Cancels the chunk's finalization, if one is in progress.
@@ -407,6 +435,12 @@ impl Core {
         if !self.engine.hold().is_active() {
             let wave = self.replication.start_wave(context!(self));
             self.send_finalize(wave);
+        }
+        let has_begun =
+            self.state.keeps_content_epochs || self.replication.finalizer.has_proposed_content_epochs;
+        if !has_begun && self.supports_version(CONTENT_VERSION) {
+            self.replication.finalizer.has_proposed_content_epochs =
+                self.propose_own(Command::KeepContentEpochs);
         }
     }
 

@@ -79,8 +79,15 @@ impl State {
     /// Returns the chunk's metadata after the adoption. Its numbers exceed those in the pieces' headers (I2).
     fn with_pieces(&self, meta: ChunkMeta, adoption: &Adoption) -> ChunkMeta {
         let open_num = meta.open_num.max(adoption.open_num);
-        let meta =
-            ChunkMeta { learners: Vec::new(), leaving: None, synced: true, written: true, open_num, ..meta };
+        let meta = ChunkMeta {
+            learners: Vec::new(),
+            leaving: None,
+            synced: true,
+            written: true,
+            open_num,
+            unwritten_epochs: 0,
+            ..meta
+        };
         match &adoption.pieces {
             Pieces::Stripe { stripe, digest } => {
                 let layout = Layout::new(Members::default(), Some(stripe.clone().into()));

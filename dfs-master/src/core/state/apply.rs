@@ -17,6 +17,7 @@ use super::command::{Command, CommandResult, CommitFile, FinalizedChunk, NewChun
 use super::dir_grants::DirCommand;
 use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, Publish, SetChunk, Share, Stage, TruncateStep};
 use super::servers::Maintenance;
+use super::storage::StorageCommand;
 use super::tombstones::Tombstone;
 use super::{Cluster, State, namespace};
 
@@ -122,9 +123,19 @@ impl State {
                 outcome
             }
             Command::Dirs(command) => self.apply_dirs(at, command),
-            Command::Storage(command) => self.apply_storage(at, command),
+            Command::Storage(command) => {
+                let outcome = self.apply_storage(at, command);
+                if matches!(command, StorageCommand::Adopt { .. }) && outcome.result == CommandResult::Done {
+                    self.renew_content_ids(at.wall);
+                }
+                outcome
+            }
             Command::Comparison(command) => Outcome::of(self.apply_comparison(command, at.wall)),
             Command::Durability(command) => self.apply_durability(at, command),
+            Command::KeepContentEpochs => {
+                self.keeps_content_epochs = true;
+                Outcome::of(CommandResult::Done)
+            }
             Command::Upload(command) => Outcome::of(self.apply_upload(command)),
             Command::Create { create, first } => self.create(create, first.as_ref()),
             Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),

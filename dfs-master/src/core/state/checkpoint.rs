@@ -23,7 +23,7 @@ use super::servers::{Maintenance, Server};
 use super::sessions::Session;
 use super::storage::StorageReader;
 use super::tombstones::Tombstone;
-use super::{Cluster, RunningHash, State};
+use super::{Cluster, RunningHash, State, contents};
 use crate::core::policy::Thresholds;
 use crate::wal::checkpoint::{CheckpointError, CheckpointReader, Section};
 use crate::wal::entry::{ConfState, EntryId};
@@ -72,6 +72,8 @@ const COMPARISON: u16 = 24;
 const DURABILITY: u16 = 25;
 /// The quotas of staged inodes. Declared only once an inode was staged by a record of format 15.
 const RESERVATIONS: u16 = 26;
+/// The salt of content IDs, and the chunks whose content epoch is older than their write epoch. Declared only once content epochs are kept.
+const CONTENT_EPOCHS: u16 = 27;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -210,6 +212,7 @@ impl StateCheckpoint {
             .chain(self.state.comparison.has_begun().then_some(COMPARISON))
             .chain(self.state.durability.has_begun().then_some(DURABILITY))
             .chain(self.state.ns.reservations.is_used.then_some(RESERVATIONS))
+            .chain(self.state.keeps_content_epochs.then_some(CONTENT_EPOCHS))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -271,11 +274,7 @@ impl State {
             }
         });
         failed?;
-        let mut chunks = Blocks::new(CHUNKS, sink);
-        for (id, meta) in self.chunks.iter_from(ChunkId(0)) {
-            chunks.put(&(id, ChunkEntry::from(&meta)))?;
-        }
-        chunks.end()?;
+        let unwritten_epochs = self.write_chunks(sink)?;
         let mut tombstones = Blocks::new(TOMBSTONES, sink);
         for entry in self.tombstones.iter_from(ChunkId(0)) {
             tombstones.put(&entry)?;
@@ -319,7 +318,26 @@ impl State {
         self.servers.removed().try_for_each(|entry| removed.put(&entry))?;
         removed.end()?;
         self.write_group(sink)?;
-        self.write_features(sink)
+        self.write_features(sink)?;
+        let mut content_epochs = Blocks::new(CONTENT_EPOCHS, sink);
+        let salt = self.keeps_content_epochs.then_some(contents::Entry::Salt(self.content_salt));
+        salt.iter().chain(&unwritten_epochs).try_for_each(|entry| content_epochs.put(entry))?;
+        content_epochs.end()
+    }
+
+    /// Writes the chunk map. Returns the entries of [`CONTENT_EPOCHS`], which saves a second pass over it.
+    fn write_chunks<E>(
+        &self,
+        sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>,
+    ) -> Result<Vec<contents::Entry>, E> {
+        let (mut chunks, mut unwritten_epochs) = (Blocks::new(CHUNKS, sink), Vec::new());
+        for (id, meta) in self.chunks.iter_from(ChunkId(0)) {
+            chunks.put(&(id, ChunkEntry::from(&meta)))?;
+            unwritten_epochs.extend(
+                (meta.unwritten_epochs > 0).then_some(contents::Entry::Unwritten(id, meta.unwritten_epochs)),
+            );
+        }
+        chunks.end().map(|()| unwritten_epochs)
     }
 
     /// Writes the sections that are declared only once their feature is in use.
@@ -467,6 +485,7 @@ impl From<ChunkEntry> for ChunkMeta {
             version: entry.version,
             config: entry.config,
             open_num: entry.open_num,
+            unwritten_epochs: 0,
             state: entry.state,
             layout: Layout::replicated(Members::of(&entry.members)),
             learners: entry.learners,
@@ -524,6 +543,7 @@ impl CheckpointDecoder {
                             | COMPARISON
                             | DURABILITY
                             | RESERVATIONS
+                            | CONTENT_EPOCHS
                     ))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
@@ -535,6 +555,7 @@ impl CheckpointDecoder {
         }
         let (mut state, namespace) = (State::empty(), NamespaceReader::new());
         state.ns.reservations.is_used = sections.iter().any(|section| section.id == RESERVATIONS);
+        state.keeps_content_epochs = sections.iter().any(|section| section.id == CONTENT_EPOCHS);
         Ok(CheckpointDecoder {
             state,
             namespace,
@@ -614,6 +635,7 @@ impl CheckpointDecoder {
             COMPARISON => each(section, bytes, |entry| state.comparison.restore(entry)),
             DURABILITY => each(section, bytes, |entry| state.durability.restore(entry)),
             RESERVATIONS => each(section, bytes, |(ino, quotas)| state.ns.reservations.insert(ino, quotas)),
+            CONTENT_EPOCHS => each(section, bytes, |entry| state.restore_contents(entry)),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }

@@ -50,6 +50,9 @@ pub struct ChunkMeta {
     pub version: ChunkVersion,
     pub config: ConfigNum,
     pub open_num: OpenNum,
+    /// The number of the last write epochs that membership changes have begun, and in which nothing was written. See
+    /// [`ChunkMeta::content_epoch`].
+    pub unwritten_epochs: u16,
     pub state: ChunkState,
     pub layout: Layout,
     pub learners: Vec<ServerNum>,
@@ -82,6 +85,7 @@ impl ChunkMeta {
             version: ChunkVersion(1),
             config: ConfigNum(1),
             open_num: OpenNum(1),
+            unwritten_epochs: 0,
             state: ChunkState::Active,
             layout: Layout::replicated(members),
             learners: Vec::new(),
@@ -144,12 +148,25 @@ impl ChunkMeta {
         }
     }
 
-    /// Makes a finalized chunk writable again, under the next write epoch.
-    pub fn reopen(&mut self) {
+    /// Begins the next write epoch of a finalized chunk, whose members are about to change. Without `keeps_contents`, the chunk
+    /// loses its content epoch.
+    pub fn reopen(&mut self, keeps_contents: bool) {
         if !self.open {
             (self.open, self.digest) = (true, 0);
             self.open_num = OpenNum(self.open_num.0 + 1);
+            // An overflow only ends the content epoch early.
+            self.unwritten_epochs = self.unwritten_epochs.wrapping_add(1);
         }
+        if !keeps_contents {
+            self.unwritten_epochs = 0;
+        }
+    }
+
+    /// Returns the write epoch in which the chunk's bytes were finalized, unless they may have changed since (C1).
+    #[must_use]
+    pub fn content_epoch(&self) -> Option<OpenNum> {
+        let is_unchanged = !self.open || self.unwritten_epochs > 0;
+        is_unchanged.then(|| OpenNum(self.open_num.0.saturating_sub(self.unwritten_epochs.into())))
     }
 
     /// Returns whether a finalization under this version and write epoch still applies to the chunk.
@@ -165,7 +182,10 @@ impl ChunkMeta {
     }
 
     fn hash(&self, id: ChunkId) -> u64 {
-        let flags = u64::from(self.open) | u64::from(self.synced) << 1 | u64::from(self.written) << 2;
+        let flags = u64::from(self.open)
+            | u64::from(self.synced) << 1
+            | u64::from(self.written) << 2
+            | u64::from(self.unwritten_epochs) << 16;
         let words = [
             id.0,
             u64::from(self.version.0) << 32 | u64::from(self.fence().0),
@@ -357,6 +377,11 @@ impl Chunks {
             old.open || !new.open || new.open_num > old.open_num,
             "I10: {id} is written again under a finalized write epoch"
         );
+        assert!(
+            new.content_epoch()
+                .is_none_or(|epoch| epoch == new.open_num || Some(epoch) == old.content_epoch()),
+            "C1: {id} returns to an earlier content epoch: {old:?} to {new:?}"
+        );
         let same = new.layout.replicas() == old.layout.replicas();
         assert!(same || new.config > old.config, "I3: {id} has other members under the same config");
         assert!(!(new.is_coded() && new.open), "I19: {id} is coded and open");
@@ -366,6 +391,13 @@ impl Chunks {
         }
         self.sum = self.sum.wrapping_sub(old.hash(id)).wrapping_add(new.hash(id));
         self.put(id, &new);
+    }
+
+    /// Restores [`ChunkMeta::unwritten_epochs`] from a checkpoint.
+    pub(super) fn restore_unwritten_epochs(&mut self, id: ChunkId, unwritten_epochs: u16) {
+        if let Some(meta) = self.remove(id) {
+            self.insert(id, &ChunkMeta { unwritten_epochs, ..meta });
+        }
     }
 
     /// Removes a chunk.
@@ -446,7 +478,8 @@ mod tests {
         assert_eq!(chunks.get(ChunkId(9)), Some(meta));
         assert_eq!(chunks.replicas_on(ServerNum(1)), 0);
         assert_eq!(chunks.replicas_on(ServerNum(9)), 1);
-        let far = ChunkMeta::new(Ino(5), ChunkIndex(1 << 35), servers(&[1]));
+        let far =
+            ChunkMeta { unwritten_epochs: 300, ..ChunkMeta::new(Ino(5), ChunkIndex(1 << 35), servers(&[1])) };
         chunks.insert(ChunkId(10), &far);
         assert_eq!(chunks.get(ChunkId(10)), Some(far));
         assert!(chunks.remove(ChunkId(9)).is_some());

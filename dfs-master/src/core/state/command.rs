@@ -29,7 +29,9 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 15;
+pub const VERSION: u8 = 16;
+/// The version that keeps content epochs.
+pub const CONTENT_VERSION: u8 = 16;
 /// The version that introduced queued changes under quotas and ACLs.
 pub const RESERVATION_VERSION: u8 = 15;
 /// The version that introduced the reports of data lost in a crash, and the adoption of replicas.
@@ -265,6 +267,8 @@ pub enum Command {
     Comparison(ComparisonCommand),
     /// A change of the data that a crash may lose or has lost, or an adoption.
     Durability(DurabilityCommand),
+    /// From here on, membership changes keep a chunk's content epoch, and a writer must end it with [`Command::Reopen`].
+    KeepContentEpochs,
 }
 
 impl Command {
@@ -273,6 +277,7 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::KeepContentEpochs => CONTENT_VERSION,
             Command::Dirs(DirCommand::Stage { .. }) => RESERVATION_VERSION,
             Command::Dirs(DirCommand::Batch { steps, .. })
                 if steps.iter().any(|step| matches!(step, Step::Setxattr(_) | Step::Removexattr(_))) =>

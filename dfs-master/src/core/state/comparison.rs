@@ -230,6 +230,7 @@ impl State {
                         .entry(*id)
                         .and_modify(|it| it.disputes.retain(|other| other != dispute));
                 }
+                self.end_content_epoch(activation.chunk);
                 return self.activate(std::slice::from_ref(activation));
             }
             ComparisonCommand::Found(..) | ComparisonCommand::Repair(..) => {

@@ -184,6 +184,7 @@ impl State {
             DurabilityCommand::ReportTorn(chunk) => {
                 let to = self.chunks.get(*chunk).map_or(0, |meta| self.extent_of(&meta));
                 self.durability.report(*chunk, Loss { from: 0, to, is_torn: true });
+                self.end_content_epoch(*chunk);
             }
             DurabilityCommand::Acknowledge(chunk) => _ = self.durability.losses.remove(chunk.0),
             DurabilityCommand::ServerRestored(server) => {

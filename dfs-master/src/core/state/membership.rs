@@ -33,7 +33,7 @@ impl State {
                     meta.learners.clear();
                     // A member being removed may join the next configuration, because it has all acknowledged writes.
                     meta.leaving = None;
-                    meta.reopen();
+                    meta.reopen(self.keeps_content_epochs);
                 });
             }
         }
@@ -60,7 +60,7 @@ impl State {
                 meta.state = ChunkState::Active;
                 meta.layout = Layout::replicated(Members::of(&new.members));
                 if new.lossy {
-                    meta.lossy = new.version;
+                    (meta.lossy, meta.unwritten_epochs) = (new.version, 0);
                 }
             });
             self.unmark_hot_unless_above_goal(chunk);
@@ -93,6 +93,9 @@ impl State {
         }
         if open_num > meta.open_num {
             self.chunks.update(chunk, |meta| {
+                let kept = meta.content_epoch().filter(|_| planted!(ContentEpochKept));
+                meta.unwritten_epochs =
+                    kept.map_or(0, |kept| u16::try_from(open_num.0 - kept.0).unwrap_or(0));
                 (meta.open, meta.digest, meta.open_num) = (true, 0, open_num);
             });
             // Writes may now fill its holes, so the block count is obsolete.
@@ -118,7 +121,7 @@ impl State {
             meta.layout = Layout::replicated(Members::of(&order.members));
             meta.learners.clear();
             meta.leaving = None;
-            meta.reopen();
+            meta.reopen(false);
             // A client that still has to sync a write of an older version learns that the write is lost.
             meta.lossy = version;
             if !order.has_replica {
@@ -210,7 +213,7 @@ impl State {
             meta.learners.retain(|learner| *learner != server);
             meta.layout.add_replica(server);
             meta.config = ConfigNum(config.0 + 1);
-            meta.reopen();
+            meta.reopen(self.keeps_content_epochs);
             assert!(meta.layout.replicas().len() > before, "I15: {chunk} loses members by a planned change");
         });
         CommandResult::Done

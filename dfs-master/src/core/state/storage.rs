@@ -281,6 +281,7 @@ impl State {
             (meta.version, meta.state, meta.leaving) = (meta.fence(), ChunkState::Active, None);
             meta.learners.clear();
             (meta.open, meta.open_num, meta.digest) = (false, meta.open_num.max(open_num), digest);
+            meta.unwritten_epochs = 0;
             (meta.synced, meta.written) = (true, true);
         });
         Ok(self.change_layout(chunk, Members::default(), Some(Arc::new(stripe.clone()))))

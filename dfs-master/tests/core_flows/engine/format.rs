@@ -5,13 +5,14 @@ use std::path::Path;
 
 use dfs_master::core::policy::Thresholds;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
-use dfs_master::core::state::chunks::{ChunkSlot, Fragment, Stripe};
+use dfs_master::core::state::chunks::{ChunkMeta, ChunkSlot, Fragment, Members, Stripe};
 use dfs_master::core::state::command::{
     AcceptDataLoss, Activation, BlockCount, Command, CommitFile, FinalizedChunk, LearnerChange,
     MemberRemoval, NewChunk, Origin, Record, Unshare, Unused, VERSION,
 };
 use dfs_master::core::state::comparison::{ComparisonCommand, Conflict, Cursors, Dispute};
 use dfs_master::core::state::dir_grants::{DirCommand, Step};
+use dfs_master::core::state::durability::DurabilityCommand;
 use dfs_master::core::state::group::{GroupCommand, Leases, Master};
 use dfs_master::core::state::namespace::{Caller, SubtreeId};
 use dfs_master::core::state::ops;
@@ -712,7 +713,6 @@ fn comparison_records_and_checkpoint_match_their_fixtures() {
 fn durability_records_and_checkpoint_match_their_fixtures() {
     use dfs_master::core::state::adoption::{Adoption, Pieces};
     use dfs_master::core::state::chunks::{Fragment, Stripe};
-    use dfs_master::core::state::durability::DurabilityCommand;
 
     let adopt = |pieces| {
         let (slot, damaged) =
@@ -800,6 +800,90 @@ fn reservation_records_and_checkpoint_match_their_fixtures() {
         [include_str!("../../fixtures/record.v15"), include_str!("../../fixtures/checkpoint.v15")],
         [hex_lines(15, samples), checkpoint_lines(&state)]
     );
+}
+
+#[test]
+fn content_epoch_record_and_checkpoint_match_their_fixtures() {
+    let (mut state, chunk) = content_state();
+    let id = state.content_id(chunk, &state.chunks.get(chunk).unwrap());
+    apply_all(&mut state, [Command::Recovering { chunks: vec![(chunk, ChunkVersion(2))] }]);
+    assert_eq!(state.content_id(chunk, &state.chunks.get(chunk).unwrap()), id);
+    // Another hash in the ID would empty every client's cache.
+    assert_eq!(
+        [
+            include_str!("../../fixtures/record.v16"),
+            include_str!("../../fixtures/checkpoint.v16"),
+            "690b91911adc20cd472c0ada4b48ff0a"
+        ],
+        [hex_lines(16, [Command::KeepContentEpochs]), checkpoint_lines(&state), id.unwrap().to_string()]
+    );
+}
+
+#[test]
+fn records_that_may_change_a_chunk_end_its_content_id() {
+    let (finalized, chunk) = content_state();
+    let (version, members) = (ChunkVersion(2), vec![ServerNum(1)]);
+    let recovering = Command::Recovering { chunks: vec![(chunk, version)] };
+    let activation =
+        |lossy| Activation { chunk, version, config: ConfigNum(2), members: members.clone(), lossy };
+    let loss =
+        AcceptDataLoss { chunk, version, config: ConfigNum(1), members: members.clone(), has_replica: true };
+    let id_after = |commands: Vec<Command>| {
+        let mut state = finalized.clone();
+        apply_all(&mut state, commands);
+        state.content_id(chunk, &state.chunks.get(chunk).unwrap())
+    };
+    let before = id_after(Vec::new());
+    assert_eq!(
+        id_after(vec![recovering.clone(), Command::Activate { chunks: vec![activation(false)] }]),
+        before
+    );
+    for command in [
+        Command::Activate { chunks: vec![activation(true)] },
+        Command::AcceptDataLoss(loss),
+        Command::Comparison(ComparisonCommand::Repair(activation(false), Vec::new())),
+        Command::Durability(DurabilityCommand::ReportTorn(chunk)),
+    ] {
+        let begin =
+            [Command::Comparison(ComparisonCommand::Begin), Command::Durability(DurabilityCommand::Begin)];
+        assert_eq!(
+            id_after([&begin[..], &[recovering.clone(), command.clone()]].concat()),
+            None,
+            "{command:?}"
+        );
+    }
+    assert!(
+        id_after(vec![Command::NewGeneration { generation: Generation(9) }])
+            .is_some_and(|id| Some(id) != before)
+    );
+}
+
+#[test]
+fn adopted_stripe_has_a_new_content_id_even_with_the_same_epoch_and_digest() {
+    let (mut state, chunk) = content_state();
+    let before = state.content_id(chunk, &state.chunks.get(chunk).unwrap());
+    let fragment =
+        |id: u16| Some(Fragment { id: ChunkId(900 + u64::from(id)), server: ServerNum(id), digest: 1 });
+    let stripe = Stripe {
+        shape: Shape { code: Code { data: 2, parity: 1 }, blocks: 1 },
+        fragments: (1..=3).map(fragment).collect(),
+    };
+    let (version, config, open_num) = (ChunkVersion(1), ConfigNum(1), OpenNum(1));
+    apply_all(
+        &mut state,
+        [Command::Storage(StorageCommand::Adopt { chunk, version, config, open_num, digest: 5, stripe })],
+    );
+    assert!(state.content_id(chunk, &state.chunks.get(chunk).unwrap()).is_some_and(|id| Some(id) != before));
+    checkpoint_lines(&state);
+}
+
+/// Returns a state with one finalized chunk, which has a content ID.
+fn content_state() -> (State, ChunkId) {
+    let (mut state, chunk) = (directory_state(), ChunkId(78));
+    state.chunks.insert(chunk, &ChunkMeta::new(Ino(3), ChunkIndex(0), Members::of(&[ServerNum(1)])));
+    let done = FinalizedChunk { chunk, version: ChunkVersion(1), open_num: OpenNum(1), digest: 5 };
+    apply_all(&mut state, [Command::FinalizeChunks { chunks: vec![done] }, Command::KeepContentEpochs]);
+    (state, chunk)
 }
 
 /// Returns the blocks of a checkpoint, after checking that they load.

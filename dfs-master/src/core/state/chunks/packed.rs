@@ -28,6 +28,7 @@ pub(super) struct Packed {
     members: [ServerNum; INLINE],
     /// Split in quarters, for the same reason.
     digest: [u32; 4],
+    unwritten_epochs: u16,
     flags: u8,
 }
 
@@ -87,6 +88,7 @@ impl Packed {
             version: meta.version,
             config: meta.config,
             open_num: meta.open_num,
+            unwritten_epochs: meta.unwritten_epochs,
             index,
             members,
             digest: quarters(meta.digest),
@@ -141,6 +143,7 @@ impl Packed {
             version: self.version,
             config: self.config,
             open_num: self.open_num,
+            unwritten_epochs: self.unwritten_epochs,
             state: match rest.and_then(|rest| rest.fence) {
                 None => ChunkState::Active,
                 Some(version) => ChunkState::Recovering(version),
