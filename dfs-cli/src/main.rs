@@ -3,6 +3,7 @@
 
 mod accounts;
 mod backup;
+mod cache;
 mod chunk;
 mod clock;
 mod clone;
@@ -56,6 +57,7 @@ mod token;
 mod top;
 mod trash;
 mod values;
+mod warm;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -99,6 +101,13 @@ enum Command {
     /// sync(1) does not reach dfs on most kernels, unless it is given a file. This command waits until all writes and changes are on
     /// the cluster's disks, and fails if any were lost and no close, fsync or earlier call has reported that.
     Sync(sync::Args),
+    /// Load files into a mount's disk cache, or check or evict them
+    ///
+    /// The mount needs the option cachedir. Directories are walked with your rights. Symbolic links and other mounts inside
+    /// them are skipped. Exit code: 0 all data is cached (or was evicted), 1 otherwise.
+    Warm(warm::Args),
+    /// Show the size, hits and misses of a mount's disk cache
+    Cache(cache::Args),
     /// List and restore deleted files and earlier versions
     #[command(subcommand)]
     Trash(trash::Command),
@@ -315,6 +324,8 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Goal(command) => goal::run(&target, &command),
         Command::Du(args) => return output::ended(du::run(&target, &args), ExitCode::FAILURE),
         Command::Sync(args) => sync::run(&args),
+        Command::Warm(args) => warm::run(&args, target.json),
+        Command::Cache(args) => cache::run(&args, target.json),
         Command::Quota(command) => quota::run(&target, &command),
         Command::Trash(command) => trash::run(&target, &command),
         Command::Snapshot(command) => snapshot::run(&target, &command),

@@ -8,6 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use dfs_daemon::mount_status::{self, STATUS_XATTR};
 use dfs_daemon::mountinfo::{self, Entry};
 use dfs_proto::ids::Ino;
 use rustix::io::Errno;
@@ -120,6 +121,15 @@ pub(crate) fn all() -> anyhow::Result<Vec<Mount>> {
 /// Returns the dfs mounts.
 pub(crate) fn of_dfs() -> anyhow::Result<Vec<Mount>> {
     Ok(all()?.into_iter().filter(|mount| mount.fs_type == mountinfo::FS_TYPE).collect())
+}
+
+/// Returns one mount point of each dfs filesystem, except those that refuse this user.
+pub(crate) fn accessible() -> anyhow::Result<Vec<PathBuf>> {
+    let mut devices = std::collections::BTreeSet::new();
+    let is_wanted = |mount: &Mount| {
+        mount_status::read(&mount.at, STATUS_XATTR) != Err(Errno::ACCESS) && devices.insert(mount.device)
+    };
+    Ok(of_dfs()?.into_iter().filter(is_wanted).map(|mount| mount.at).collect())
 }
 
 /// Returns the last mounted of the deepest mounts above an absolute path, without resolving the path.

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
 use dfs_daemon::mount_status::{self, STATUS_XATTR};
-use dfs_daemon::mountinfo::{self, FS_TYPE};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
+use crate::mounts;
 use crate::output::shown;
 
 #[derive(Debug, clap::Args)]
@@ -18,25 +18,13 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    let paths = if args.paths.is_empty() { all_mounts()? } else { args.paths.clone() };
+    let paths = if args.paths.is_empty() { mounts::accessible()? } else { args.paths.clone() };
     // A failure of one mount must not keep the others from being synced.
     let results = paths.iter().map(|path| sync(path).with_context(|| format!("cannot sync {}", shown(path))));
     let mut errors: Vec<anyhow::Error> = results.filter_map(Result::err).collect();
     let last = errors.pop();
     errors.iter().for_each(|error| eprintln!("dfs: {error:#}"));
     last.map_or(Ok(()), Err)
-}
-
-/// Returns one mount point of each dfs filesystem, except those that refuse this user.
-fn all_mounts() -> anyhow::Result<Vec<PathBuf>> {
-    let table = std::fs::read(mountinfo::PATH).context("cannot read the mount table")?;
-    let mut devices = std::collections::BTreeSet::new();
-    let mounts = mountinfo::parse(&table).filter(|entry| {
-        entry.fs_type == FS_TYPE
-            && mount_status::read(Path::new(&entry.at), STATUS_XATTR) != Err(Errno::ACCESS)
-            && devices.insert(entry.device)
-    });
-    Ok(mounts.map(|entry| entry.at.into()).collect())
 }
 
 fn sync(path: &Path) -> anyhow::Result<()> {

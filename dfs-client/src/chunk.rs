@@ -2,6 +2,7 @@
 //!
 //! Owns the time of the last failover, and fills each inode's location cache. May use `inode` and the folders below it.
 
+mod cached;
 mod coded;
 mod failover;
 mod lanes;
@@ -16,10 +17,12 @@ use std::sync::Arc;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 
+pub(crate) use self::cached::Origin;
 pub(crate) use self::locate::MapView;
 pub(crate) use self::read::Source;
 pub(crate) use self::write::{Put, Taken, written_at};
 
+use crate::cache::Caches;
 use crate::env::Env;
 use crate::inode::InodeTable;
 use crate::net::Net;
@@ -31,6 +34,7 @@ pub(crate) struct ChunkOps<N: Net> {
     env: Arc<Env<N>>,
     session: Arc<Session>,
     inodes: Arc<InodeTable>,
+    cache: Arc<Caches<N>>,
     rpc: Arc<Rpc<N>>,
 
     /// When a chunk was last found to have moved off an unresponsive server.
@@ -42,12 +46,14 @@ impl<N: Net> ChunkOps<N> {
         env: &Arc<Env<N>>,
         session: &Arc<Session>,
         inodes: &Arc<InodeTable>,
+        cache: &Arc<Caches<N>>,
         rpc: &Arc<Rpc<N>>,
     ) -> Arc<ChunkOps<N>> {
         Arc::new(ChunkOps {
             env: Arc::clone(env),
             session: Arc::clone(session),
             inodes: Arc::clone(inodes),
+            cache: Arc::clone(cache),
             rpc: Arc::clone(rpc),
             moved: Mutex::default(),
         })

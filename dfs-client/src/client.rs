@@ -111,10 +111,10 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// Lets the client use this much memory to cache directories of over 20,000 entries, at about 400 bytes each. Without it,
-    /// most lookups and removals there need a request.
+    /// Lets the client use this much memory to cache more than 131,072 names, and directories of over 20,000 entries, at about 500
+    /// bytes per name. Without it, most lookups and removals there need a request.
     pub fn cache_large_directories(&self, bytes: u64) {
-        self.shared.dirs.limit_large(bytes);
+        self.shared.dirs.set_extra_memory(bytes);
     }
 
     /// Leaves the pacing of reads to a caller that keeps many in flight over a slow or distant link. The client then reads nothing

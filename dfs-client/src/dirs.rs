@@ -91,9 +91,9 @@ impl<N: Net> Dirs<N> {
         self.mode.set(mode).is_ok()
     }
 
-    /// Sets the memory for the tables of large directories.
-    pub(crate) fn limit_large(&self, bytes: u64) {
-        self.state.lock().tables.large_max = usize::try_from(bytes / NAME_BYTES).unwrap_or(usize::MAX / 2);
+    /// Sets the memory that the tables may use beyond their base size.
+    pub(crate) fn set_extra_memory(&self, bytes: u64) {
+        self.state.lock().tables.extra_names = usize::try_from(bytes / NAME_BYTES).unwrap_or(usize::MAX / 2);
     }
 
     pub(crate) fn queueing(&self) -> Queueing {

@@ -2,11 +2,13 @@
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 
 use crate::config::{Config, Patience, SharedUpcalls};
+use crate::data_cache::DataCache;
 use crate::deadline::Until;
 use crate::memory::Memory;
 use crate::metrics::Counters;
@@ -27,6 +29,8 @@ pub(crate) struct Env<N: Net> {
     pub(crate) reads_in_bulk: AtomicBool,
     /// See [`Client::allow_shared_databases`](crate::Client::allow_shared_databases).
     pub(crate) shares_databases: AtomicBool,
+    /// See [`Client::cache_data_in`](crate::Client::cache_data_in).
+    pub(crate) data_cache: OnceLock<Arc<dyn DataCache>>,
     counter: AtomicU64,
 }
 
@@ -40,6 +44,7 @@ impl<N: Net> Env<N> {
             counts: Counters::default(),
             reads_in_bulk: AtomicBool::new(false),
             shares_databases: AtomicBool::new(false),
+            data_cache: OnceLock::new(),
             counter: AtomicU64::new(0),
             config,
             net,

@@ -11,6 +11,7 @@
 mod acked;
 mod attrs;
 mod budget;
+mod contents;
 mod crowd;
 mod errseq;
 mod follower;

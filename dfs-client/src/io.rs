@@ -20,6 +20,7 @@ mod server_copy;
 mod sync;
 mod sync_all;
 mod unsynced_closed;
+mod warm;
 mod write;
 mod writeback;
 

@@ -7,7 +7,8 @@
 //! [`Client`] is everything in a mount except the kernel interface. [`fs`], the FUSE daemon and the simulator are built
 //! on it.
 //! [`config`] has its settings and callbacks, [`error`] its errors, and [`net`] its
-//! interface to the network and the clock. [`handover`] passes a session to another process.
+//! interface to the network and the clock. [`handover`] passes a session to another process. [`data_cache`] is its interface to a
+//! cache on a local disk.
 //!
 //! Each internal folder owns its state and may use only the folders below it. `layers.toml` has the checked order.
 //!
@@ -39,6 +40,7 @@
 
 pub mod client;
 pub mod config;
+pub mod data_cache;
 pub mod error;
 pub mod fs;
 pub mod handover;

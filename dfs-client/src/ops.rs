@@ -19,6 +19,7 @@ mod statfs;
 mod sync_all;
 mod takeover;
 mod validity;
+mod warm;
 mod xattrs;
 
 pub use self::copy::Place;

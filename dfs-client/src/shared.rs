@@ -65,7 +65,7 @@ impl<N: Net> Shared<N> {
         let pauses = Pauses::new(&env, &session, &inodes);
         let events = Invalidator { cache: Arc::clone(&cache), pauses: Arc::clone(&pauses) };
         let rpc = Rpc::new(&env, &session, &leases, &dirs, Box::new(events));
-        let chunks = ChunkOps::new(&env, &session, &inodes, &rpc);
+        let chunks = ChunkOps::new(&env, &session, &inodes, &cache, &rpc);
         let locks = Locks::new(&env, &session, &inodes, &rpc);
         let io = Io::new(&env, &session, &dirs, &inodes, &cache, &pauses, &rpc, &chunks, &locks);
         let files = Files::new(&env, &session, &dirs, &inodes, &cache, &rpc, &locks, &io);

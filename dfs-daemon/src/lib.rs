@@ -12,6 +12,7 @@ pub mod kernel;
 pub mod logging;
 pub mod memory;
 pub mod memory_limit;
+pub mod mount_cache;
 pub mod mount_status;
 pub mod mountinfo;
 pub mod notify;

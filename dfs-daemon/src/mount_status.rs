@@ -31,6 +31,9 @@ pub struct Status {
     /// What is reduced because the kernel lacks a FUSE feature.
     #[serde(default)]
     pub kernel_limits: Vec<String>,
+    /// Present with the mount option `cachedir`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<crate::mount_cache::CacheStatus>,
 }
 
 /// Reads [`RESTART_XATTR`] or [`STATUS_XATTR`] at a path on a mount. The client serves them without the cluster.

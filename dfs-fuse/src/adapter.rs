@@ -42,6 +42,7 @@ mod squash;
 mod sync_mount;
 mod tasks;
 mod wal_index;
+mod warm;
 mod xattrs;
 
 use std::collections::HashMap;
@@ -62,6 +63,7 @@ use tokio::runtime::Handle;
 use crate::callbacks::Callbacks;
 use crate::config::Config;
 use crate::device::{Device, RESENT};
+use crate::disk_cache::DiskCache;
 use crate::handles::Handles;
 use crate::inodes::Inodes;
 use crate::mount::LiveFlags;
@@ -90,6 +92,7 @@ const GENERATION: Generation = Generation(0);
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) client: Client<TcpNet>,
+    pub(crate) disk_cache: Option<Arc<DiskCache>>,
     pub(crate) inodes: Arc<Inodes>,
     pub(crate) saved: Saved,
     pub(crate) callbacks: Callbacks,
@@ -139,6 +142,7 @@ impl Shared {
     /// Creates the state for a mount of the directory `root`.
     pub(crate) fn new(
         client: Client<TcpNet>,
+        disk_cache: Option<Arc<DiskCache>>,
         recalls: &Recalls,
         root: Ino,
         runtime: Handle,
@@ -148,6 +152,7 @@ impl Shared {
         let (stats, readers) = (Arc::new(Stats::default()), crate::sizing::readers(options));
         Arc::new(Shared {
             client,
+            disk_cache,
             inodes: Arc::clone(&recalls.inodes),
             saved: recalls.saved.clone(),
             callbacks: recalls.callbacks.clone(),

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use dfs_admin::{Bound, Daemon, DaemonRuntime, HttpReply, MetricsWriter, Page, number};
+use dfs_admin::{Bound, Daemon, DaemonRuntime, HttpReply, MetricsWriter, Page, number, state};
+use dfs_daemon::mount_cache::CacheStatus;
 use dfs_proto::conn::Keyring;
 use tokio::runtime::Handle;
 
@@ -75,7 +76,25 @@ fn write(page: &mut Page<'_>, shared: &Shared) -> fmt::Result {
     page.gauge("dfs_mount_session_left_seconds", lease, left.as_secs_f64())?;
     let buffered = "Memory used by buffered writes and read-ahead";
     page.gauge("dfs_mount_buffered_bytes", buffered, number(shared.client.memory_used()))?;
+    shared.disk_cache.iter().try_for_each(|cache| write_cache(page, &cache.status()))?;
     let (files, dirs) = shared.open_handles();
     page.gauge("dfs_mount_open_files", "Open files", number(files as u64))?;
     page.gauge("dfs_mount_open_directories", "Open directories", number(dirs as u64))
+}
+
+fn write_cache(page: &mut Page<'_>, cache: &CacheStatus) -> fmt::Result {
+    page.gauge("dfs_mount_cache_used_bytes", "Size of the disk cache", number(cache.used_bytes))?;
+    let capacity = "Size that the disk cache may reach: cachesize, or less if its disk is short of space";
+    page.gauge("dfs_mount_cache_capacity_bytes", capacity, number(cache.capacity_bytes))?;
+    let degraded = "1 if the disk cache is not in use or takes no new data";
+    page.gauge("dfs_mount_cache_degraded", degraded, state(cache.problem.is_some()))?;
+    page.counter("dfs_mount_cache_hits", "Reads that the disk cache served", cache.hits)?;
+    page.counter("dfs_mount_cache_hit_bytes", "Bytes that the disk cache served", cache.hit_bytes)?;
+    page.counter("dfs_mount_cache_misses", "Reads of cacheable data that the servers served", cache.misses)?;
+    page.counter("dfs_mount_cache_miss_bytes", "Bytes of those reads", cache.miss_bytes)?;
+    page.counter(
+        "dfs_mount_cache_errors",
+        "Failed, corrupt and slow operations of the disk cache",
+        cache.errors,
+    )
 }

@@ -6,6 +6,7 @@
 //! - [`serve`] runs the life cycle of a mount, and [`mount`] creates it in the kernel.
 //! - [`adapter`] handles each request.
 //! - [`inodes`], [`page_cache`], [`notify`], [`callbacks`] and [`device`] keep the kernel's caches coherent.
+//! - [`disk_cache`] keeps file data on a local disk.
 //! - [`saved`] keeps what the next client needs, [`restart`] requests one, and [`exec`] starts it.
 //! - [`unmount`] is the helper of umount(8).
 //! - [`stats`] and [`admin`] provide monitoring.
@@ -18,6 +19,7 @@ mod clock;
 mod config;
 mod daemon;
 mod device;
+mod disk_cache;
 mod exec;
 mod handles;
 mod inodes;

@@ -27,6 +27,7 @@ use crate::adapter::{Recalls, Session, Shared};
 use crate::config::{Config, Origin};
 use crate::daemon::{Mounted, Report};
 use crate::device::Device;
+use crate::disk_cache::DiskCache;
 use crate::inodes::Inodes;
 use crate::mount::{self, Mount};
 use crate::page_cache::PageCache;
@@ -36,9 +37,6 @@ use crate::{callbacks, exec, notify, sizing};
 use connect::Unreachable;
 use stop::{End, Signals};
 
-/// The entries of large directories may take this fraction of the memory, up to about 2.5 million entries.
-const LARGE_DIRS_PARTS: u64 = 8;
-const LARGE_DIRS_BYTES_MAX: u64 = 1 << 30;
 pub(crate) use takeover::{Held, Setup, check};
 
 /// The exit code of a daemon that has detached its broken mount, so a restart may mount again. It is `EX_TEMPFAIL` from
@@ -217,13 +215,17 @@ impl Base {
     /// Creates the adapter's state for a mount of the directory `root`.
     fn shared(&self, client: Client<TcpNet>, root: Ino, config: &Config) -> Arc<Shared> {
         client.lease_directories(config.options.queueing());
-        client.cache_large_directories(
-            (dfs_daemon::memory_limit::available() / LARGE_DIRS_PARTS).min(LARGE_DIRS_BYTES_MAX),
-        );
+        client.cache_large_directories(sizing::name_bytes());
+        let disk_cache = config.options.cache_dir.clone().and_then(|dir| {
+            let started = DiskCache::start(dir, sizing::disk_cache_limits(&config.options));
+            started.inspect_err(|error| log::warn!("cannot start the disk cache: {error}")).ok()
+        });
+        disk_cache.iter().for_each(|cache| client.cache_data_in(Arc::clone(cache) as _));
         if config.options.shared_wal {
             client.allow_shared_databases();
         }
-        let shared = Shared::new(client, &self.recalls, root, self.recalls.runtime.clone(), config);
+        let shared =
+            Shared::new(client, disk_cache, &self.recalls, root, self.recalls.runtime.clone(), config);
         if let Some(channel) = self.channel.clone() {
             shared.control.watch_supervisor(move || channel.is_open());
         }

@@ -1,6 +1,8 @@
-//! Derives a mount's threads and buffer memory from the size of the machine.
+//! Derives a mount's threads and memory from the size of the machine.
 
 use std::num::NonZero;
+
+use dfs_cache::Limits;
 
 use crate::config::Options;
 
@@ -11,6 +13,12 @@ const READERS_MAX: usize = 16;
 const BUFFER_PARTS: u64 = 32;
 const BUFFER_BYTES_MIN: u64 = 256 << 20;
 const BUFFER_BYTES_MAX: u64 = 4 << 30;
+/// Cached names may take this fraction of the memory, up to about 8 million entries.
+const NAME_PARTS: u64 = 8;
+const NAME_BYTES_MAX: u64 = 4 << 30;
+/// The index of the disk cache may take this fraction of the memory.
+const CACHE_INDEX_PARTS: u64 = 16;
+const DISK_CACHE_BYTES: u64 = 100 << 30;
 /// The free memory that the allocator's arenas keep together.
 const SPARE_HEAP_BYTES: usize = 96 << 20;
 
@@ -39,4 +47,16 @@ pub(crate) fn buffer_bytes(options: &Options) -> usize {
 pub(crate) fn spare_heap_bytes(options: &Options) -> i32 {
     let all = SPARE_HEAP_BYTES.min(buffer_bytes(options));
     i32::try_from(all / (workers(options) + readers(options))).unwrap_or(i32::MAX)
+}
+
+/// Returns the memory for cached names and their inodes.
+pub(crate) fn name_bytes() -> u64 {
+    (dfs_daemon::memory_limit::available() / NAME_PARTS).min(NAME_BYTES_MAX)
+}
+
+pub(crate) fn disk_cache_limits(options: &Options) -> Limits {
+    Limits {
+        bytes: options.cache_dir_bytes.unwrap_or(DISK_CACHE_BYTES),
+        memory: dfs_daemon::memory_limit::available() / CACHE_INDEX_PARTS,
+    }
 }

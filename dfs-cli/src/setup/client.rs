@@ -25,7 +25,7 @@ pub(super) struct Args {
     mount_point: PathBuf,
     #[command(flatten)]
     enrol: enrol::Args,
-    /// Further mount options, such as `ro` or `subdir=/home`; see `dfs-fuse --help`
+    /// Further mount options, such as `subdir=/home`, or `cachedir=/var/cache/dfs,cachesize=500G` for a disk cache; see `dfs-fuse --help`
     #[arg(long, short = 'o', value_name = "OPTIONS")]
     options: Option<String>,
 }
@@ -46,6 +46,16 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     if !is_mounted && !at.exists() {
         let at = at.clone();
         plan.step(format!("create {name}"), move || Ok(create_dirs(&at)?));
+    }
+    let cache_dir =
+        options.rsplit(',').find_map(|option| option.strip_prefix("cachedir=")).map(PathBuf::from);
+    if let Some(dir) = cache_dir.filter(|dir| !dir.exists()) {
+        ensure!(
+            !dir.starts_with(&at),
+            "cachedir {} is inside the mount point; choose a directory on a local disk",
+            shown(&dir)
+        );
+        plan.step(format!("create {}", shown(&dir)), move || Ok(create_dirs(&dir)?));
     }
     let entry = Entry { source, at: at.clone(), fs_type: "dfs".to_owned(), options };
     let is_changed = plan_entry(entry, args.options.as_deref(), plan)?;

@@ -137,14 +137,24 @@ impl<N: Net> ChunkOps<N> {
             return Ok(known);
         }
         let _turn = inode.map_turn(index).await;
-        let (count, placed) = {
+        if let Some(known) = self.known(&inode.lock(), index) {
+            return Ok(known);
+        }
+        self.refresh_map(inode, index, until).await
+    }
+
+    /// Fetches the locations from a slot on, and caches them under a grant. Returns as [`ChunkOps::read_place`] does.
+    pub(super) async fn refresh_map(
+        &self,
+        inode: &Inode,
+        index: ChunkIndex,
+        until: Until,
+    ) -> Result<(Mapped, SizeEpoch), Refused> {
+        let (count, placed, sent) = {
             let state = inode.lock();
-            if let Some(known) = self.known(&state, index) {
-                return Ok(known);
-            }
             let chunks = self.session.facts().chunk_size.chunks_for(state.size.visible());
             let count = u32::try_from(chunks.saturating_sub(index.0)).unwrap_or(MAP_AHEAD);
-            (count.clamp(1, MAP_AHEAD), state.locations.assigned())
+            (count.clamp(1, MAP_AHEAD), state.locations.assigned(), state.content_stamp())
         };
         let map = self.fetch_map(inode, index, count, until).await?;
         let view = MapView::new(&map);
@@ -159,6 +169,12 @@ impl<N: Net> ChunkOps<N> {
                 if !better {
                     state.locations.cache(at, view.at(at));
                 }
+            }
+        }
+        if self.env.data_cache.get().is_some() {
+            let sent = sent.filter(|_| map.size_epoch == state.size.epoch());
+            for at in (index.0..index.0.saturating_add(u64::from(count))).map(ChunkIndex) {
+                state.take_content(sent, at, view.at(at).content());
             }
         }
         Ok((view.at(index), view.size_epoch))

@@ -280,6 +280,7 @@ impl<N: Net> Dirs<N> {
                 attr,
                 xattrs,
                 is_current: true,
+                content: None,
                 has_stable_data,
                 exclusive_at: since,
                 first: None,

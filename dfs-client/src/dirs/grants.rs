@@ -26,6 +26,10 @@ const HELD_MAX: usize = 1024;
 const BURST: u32 = 3;
 /// A directory whose grant was refused is not requested again for this long.
 const REFUSED_MS: u64 = 2_000;
+/// Surplus tables are dropped after this long without use.
+const TABLE_IDLE_MS: u64 = 60_000;
+/// With a data cache, they must last from one pass over a data set to the next.
+const TABLE_IDLE_WITH_DATA_MS: u64 = 24 * 3_600_000;
 /// The most changes that request no grant after a refusal. The number doubles while refusals continue.
 const SKIPPED_MAX: u32 = 64;
 /// The most subdirectories of one directory whose grants are requested ahead of their removal.
@@ -270,11 +274,13 @@ impl<N: Net> Dirs<N> {
         self.hurry(&mut state, last);
     }
 
-    /// Returns the grants that are idle, and drops the large tables that are.
+    /// Returns the grants that are idle, and drops the surplus tables that are.
     pub(crate) fn sweep_grants(&self) {
         let Some(mut state) = self.lock() else { return };
         let now = self.env.now();
-        state.tables.drop_idle_large(now);
+        let idle_ms =
+            if self.env.data_cache.get().is_some() { TABLE_IDLE_WITH_DATA_MS } else { TABLE_IDLE_MS };
+        state.tables.drop_idle(now, idle_ms);
         state.grants.refused.retain(|_, at| now.ms_since(*at) < REFUSED_MS);
         let idle = state.grants.held.iter().filter(|(_, held)| now.ms_since(held.used) >= IDLE_MS);
         for dir in idle.map(|(dir, _)| *dir).collect::<Vec<_>>() {

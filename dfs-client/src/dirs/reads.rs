@@ -4,7 +4,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{ContentId, Ino};
 use dfs_proto::meta::{ChunkPlace, DirEntry, DirView, LEASED_FILE_MAX, LeaseDir, Listing, Name, READDIR_MAX};
 use dfs_proto::units::Micros;
 
@@ -38,6 +38,8 @@ pub(crate) struct LeasedFile {
     pub(crate) attr: ToldAttr,
     pub(crate) dir: Ino,
     pub(crate) first: Option<Box<ChunkPlace>>,
+    /// The content ID of the first chunk.
+    pub(crate) content: Option<ContentId>,
     /// Whether the kernel's pages of the file are valid.
     pub(crate) in_kernel: Arc<AtomicBool>,
 }
@@ -204,12 +206,20 @@ impl<N: Net> Dirs<N> {
         let told = self.lease(&mut state, dir)?;
         let node = state.tables.nodes.get_mut(&ino)?;
         let in_kernel = Arc::clone(node.in_kernel.get_or_insert_default());
-        Some(LeasedFile {
-            attr: ToldAttr { attr: node.attr, told },
-            dir,
-            first: node.first.clone(),
-            in_kernel,
-        })
+        let content = node.content.filter(|_| self.env.data_cache.get().is_some());
+        // The data cache serves later opens, and the location would double the node's memory.
+        let first = if content.is_some() { node.first.take() } else { node.first.clone() };
+        Some(LeasedFile { attr: ToldAttr { attr: node.attr, told }, dir, first, content, in_kernel })
+    }
+
+    /// Keeps the content ID that an open has learned, if the file is unchanged since [`Dirs::open`] returned `in_kernel`.
+    pub(crate) fn note_content(&self, ino: Ino, in_kernel: &Arc<AtomicBool>, content: ContentId) {
+        let Some(mut state) = self.lock() else { return };
+        let is_same =
+            |node: &&mut Node| node.in_kernel.as_ref().is_some_and(|own| Arc::ptr_eq(own, in_kernel));
+        if let Some(node) = state.tables.nodes.get_mut(&ino).filter(is_same) {
+            node.content = Some(content);
+        }
     }
 
     /// Counts an open that was not prefetched. Returns a few unread siblings of the file, once an application seems to read most of

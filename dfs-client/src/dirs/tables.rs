@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{ContentId, Ino};
 use dfs_proto::meta::{
     Attr, Child, ChunkPlace, Cover, DIR_LEASES_MAX, DirView, FileKind, Name, READDIR_MAX, XattrSummary,
 };
@@ -18,14 +18,14 @@ use dfs_proto::units::Micros;
 
 use crate::permission::{Summary, summary_of};
 
-/// The most names in all tables but the large ones, about 48 MiB.
-const NAMES_MAX: usize = 128 << 10;
+/// The names that the tables may always hold, about 64 MiB. See [`Tables::extra_names`].
+const BASE_NAMES: usize = 128 << 10;
 /// The memory of one name with its inode.
-pub(crate) const NAME_BYTES: u64 = 400;
+pub(crate) const NAME_BYTES: u64 = 500;
 /// A table with this many names takes no more from a mere listing. Lookups and changes can make it *large*.
 const LISTED_MAX: usize = 20 << 10;
-/// A large table is dropped after this long without use.
-const LARGE_IDLE_MS: u64 = 60_000;
+/// The interval between two searches for idle tables.
+const SWEEP_MS: u64 = 1000;
 /// The recent summaries with which a new one can share its memory.
 const RECENT_SUMMARIES: usize = 8;
 /// The most inodes whose changes are tracked for the requests in flight. Beyond that, their replies are not merged.
@@ -80,6 +80,8 @@ pub(super) struct Node {
     /// The tick at which no other client cached the attributes, or 0. That stays true under a grant from before.
     pub(super) exclusive_at: u64,
     pub(super) first: Option<Box<ChunkPlace>>,
+    /// The content ID of the first chunk. Counts only with stable data.
+    pub(super) content: Option<ContentId>,
     /// Whether the kernel's pages of the file are from the time of this node.
     pub(super) in_kernel: Option<Arc<AtomicBool>>,
 }
@@ -97,8 +99,9 @@ pub(super) struct Tables {
     pub(super) nodes: BTreeMap<Ino, Node>,
     names: usize,
     large: BTreeSet<Ino>,
-    /// The most names that large tables may add to [`NAMES_MAX`].
-    pub(super) large_max: usize,
+    /// The names that tables in use may add to [`BASE_NAMES`]. Large tables together may hold only as many.
+    pub(super) extra_names: usize,
+    next_sweep: Micros,
     recent: VecDeque<Summary>,
     /// The last use of any table that was dropped.
     dropped_used: Micros,
@@ -245,15 +248,20 @@ impl Tables {
         self.floor = self.tick();
     }
 
-    /// Drops the least recently used quarter of the tables while they are too many or too large.
+    /// Drops the least recently used tables while they are too many or too large.
     pub(super) fn trim(&mut self) {
-        while self.names > NAMES_MAX + self.large_names().min(self.large_max)
-            || self.dirs.len() > DIR_LEASES_MAX
-        {
-            let mut by_use: Vec<_> = self.dirs.iter().map(|(dir, table)| (table.used, *dir)).collect();
-            by_use.sort_unstable();
+        while self.names > BASE_NAMES + self.extra_names || self.dirs.len() > DIR_LEASES_MAX {
+            let by_use = self.by_use();
             by_use.iter().take(by_use.len().div_ceil(4)).for_each(|(_, dir)| self.drop_table(*dir));
         }
+    }
+
+    /// Returns each table's last use, the oldest first.
+    fn by_use(&self) -> Vec<(Micros, Ino)> {
+        let mut by_use: Vec<_> =
+            self.dirs.iter().map(|(dir, table)| (table.used.max(table.filled), *dir)).collect();
+        by_use.sort_unstable();
+        by_use
     }
 
     fn large_names(&self) -> usize {
@@ -263,15 +271,20 @@ impl Tables {
     /// Returns whether lookups and changes may add further entries to the directory's table.
     pub(super) fn may_grow(&self, dir: Ino) -> bool {
         self.dirs.get(&dir).is_none_or(|table| table.names.len() < LISTED_MAX)
-            || self.large_names() < self.large_max
+            || self.large_names() < self.extra_names
     }
 
-    pub(super) fn drop_idle_large(&mut self, now: Micros) {
-        let is_idle = |dir: &Ino| {
-            self.dirs.get(dir).is_none_or(|table| now.ms_since(table.used.max(table.filled)) >= LARGE_IDLE_MS)
-        };
-        let idle: Vec<Ino> = self.large.iter().copied().filter(is_idle).collect();
-        idle.into_iter().for_each(|dir| self.drop_table(dir));
+    /// Drops tables that were not used for `idle_ms`: the large ones, and others down to [`BASE_NAMES`].
+    pub(super) fn drop_idle(&mut self, now: Micros, idle_ms: u64) {
+        if now < self.next_sweep || (self.large.is_empty() && self.names <= BASE_NAMES) {
+            return;
+        }
+        self.next_sweep = now.plus_ms(SWEEP_MS);
+        for (_, dir) in self.by_use().into_iter().take_while(|(used, _)| now.ms_since(*used) >= idle_ms) {
+            if self.names > BASE_NAMES || self.large.contains(&dir) {
+                self.drop_table(dir);
+            }
+        }
     }
 
     /// Returns a shared copy of the summary.
@@ -366,7 +379,8 @@ impl Tables {
         }
         let old = self.nodes.remove(&ino).filter(|old| old.has_stable_data);
         let Some(attr) = entry.attr.filter(|_| cover.has(Cover::ATTRIBUTES)) else { return };
-        let (old_first, in_kernel) = old.map_or((None, None), |old| (old.first, old.in_kernel));
+        let (old_first, old_content, in_kernel) =
+            old.map_or((None, None, None), |old| (old.first, old.content, old.in_kernel));
         let node = Node {
             dir,
             attr,
@@ -375,6 +389,7 @@ impl Tables {
             has_stable_data: cover.has(Cover::DATA),
             exclusive_at: if cover.has(Cover::EXCLUSIVE) { since } else { 0 },
             first: first.clone().map(Box::new).or(old_first),
+            content: first.as_ref().map_or(old_content, |first| first.content),
             in_kernel,
         };
         self.nodes.insert(ino, node);
@@ -392,5 +407,31 @@ impl Tables {
         let of_dir = self.dirs.get(&ino).and_then(|table| Some((table.attr?, ino)));
         of_dir
             .or_else(|| self.nodes.get(&ino).filter(|node| node.is_current).map(|node| (node.attr, node.dir)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PER_DIR: usize = 1024;
+
+    #[test]
+    fn names_beyond_the_base_need_extra_memory_and_recent_use() {
+        let mut tables = Tables { extra_names: 4 * PER_DIR, ..Tables::default() };
+        let add_dir = |tables: &mut Tables, dir: u64| {
+            tables.dirs.insert(Ino(dir), Table { used: Micros(dir * 1_000), ..Table::default() });
+            (0..PER_DIR)
+                .for_each(|name| tables.set(Ino(dir), &Name::from(&name.to_le_bytes()[..]), Slot::Absent));
+            tables.trim();
+        };
+        (1..=132).for_each(|dir| add_dir(&mut tables, dir));
+        assert_eq!(tables.names, BASE_NAMES + 4 * PER_DIR);
+        tables.drop_idle(Micros(12_000), 10);
+        assert_eq!((tables.dirs.len(), tables.dirs.keys().next()), (130, Some(&Ino(3))));
+        tables.drop_idle(Micros(9_000_000), 10);
+        assert_eq!(tables.names, BASE_NAMES);
+        (133..=137).for_each(|dir| add_dir(&mut tables, dir));
+        assert!(tables.names < BASE_NAMES && tables.dirs.contains_key(&Ino(137)));
     }
 }

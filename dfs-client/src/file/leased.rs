@@ -57,10 +57,10 @@ impl<N: Net> Files<N> {
         });
         // Held throughout, so that a callback or removal that follows the check finds the handle.
         let mut leased = self.leased.lock();
-        let LeasedFile { mut attr, dir, first, mut in_kernel } = self.dirs.open(ino, caller)?;
+        let LeasedFile { mut attr, dir, first, mut content, mut in_kernel } = self.dirs.open(ino, caller)?;
         if may_change {
             // The first read registers the handle. Many programs open a new file only to set its attributes.
-            (attr.told, in_kernel) = (Told::default(), Arc::default());
+            (attr.told, content, in_kernel) = (Told::default(), None, Arc::default());
         }
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
         let (mut state, id) = (inode.lock(), self.session.handle());
@@ -71,6 +71,8 @@ impl<N: Net> Files<N> {
         {
             state.locations.cache(ChunkIndex(0), place);
         }
+        let stamp = state.content_stamp();
+        state.take_content(stamp, ChunkIndex(0), content);
         let file = FileHandle::leased(&inode, &mut state, attr, (id, READ), in_kernel);
         leased.0.insert((ino, id), Entry { file: file.clone(), dir, since: self.env.now(), is_done: false });
         Some((file, attr))
@@ -133,6 +135,10 @@ impl<N: Net> Files<N> {
         self.leased.lock().0.remove(&(file.ino(), file.0.first_id));
         self.release_loose(file.ino(), file.0.first_id);
         if !is_registered {
+            let content = inode.lock().content(ChunkIndex(0));
+            if let Some((content, leased)) = content.zip(file.0.leased.as_deref()) {
+                self.dirs.note_content(file.ino(), &leased.in_kernel, content);
+            }
             self.end_private(inode);
         }
     }

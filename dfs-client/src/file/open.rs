@@ -166,7 +166,7 @@ impl<N: Net> Files<N> {
         let mut state = inode.lock();
         drop(inodes);
         self.io.restore_unsynced(attr.ino, &mut state);
-        let grant = self.grant_after(attr.ino, state.grant.current(), grant);
+        let (granted, grant) = (grant, self.grant_after(attr.ino, state.grant.current(), grant));
         // A publish that timed out may have named a file that was then discarded.
         state.writeback.set_discarded(false);
         let held = state.grant.note_open();
@@ -210,7 +210,7 @@ impl<N: Net> Files<N> {
         if let Some(place) = first
             && !state.locations.may_be_gone(&place)
         {
-            state.take_place(&Arc::new(place));
+            state.take_first_place(place, granted);
         }
         let pages = match (!draining && state.may_cache(), held) {
             (false, _) => Pages::Uncached,

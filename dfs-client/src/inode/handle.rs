@@ -48,7 +48,7 @@ pub(crate) struct Descriptor {
 pub(crate) struct Leased {
     pub(crate) attr: ToldAttr,
     /// Whether the kernel's pages are from under that lease. All such opens of the file share it.
-    in_kernel: Arc<AtomicBool>,
+    pub(crate) in_kernel: Arc<AtomicBool>,
 }
 
 /// A descriptor's most recent open at the master.

@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dfs_proto::ids::{ChunkId, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ContentId, GrantId, SizeEpoch};
 use dfs_proto::meta::ChunkPlace;
 use dfs_proto::note::FileNote;
+use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, MasterMs};
 
 use crate::inode::acked::Acked;
@@ -19,12 +20,25 @@ pub(crate) enum Mapped {
     Hole,
 }
 
+impl Mapped {
+    pub(crate) fn content(&self) -> Option<ContentId> {
+        match self {
+            Mapped::Place(place) => place.content,
+            Mapped::Hole => None,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
     places: BTreeMap<ChunkIndex, Mapped>,
     /// Counts the locations that the master assigned. A map that was requested before one may still show a hole there.
     assigned: u64,
     acked: Acked,
+    /// The slots' content IDs, each with the grant under which the master named it. They outlive the locations' capabilities.
+    contents: BTreeMap<ChunkIndex, (GrantId, ContentId)>,
+    /// Counts the changes that may have outdated a content ID which is still on its way from the master.
+    changes: u64,
 }
 
 impl Locations {
@@ -45,7 +59,32 @@ impl Locations {
         self.places.insert(index, mapped);
     }
 
+    pub(super) fn content(&self, index: ChunkIndex) -> Option<(GrantId, ContentId)> {
+        self.contents.get(&index).copied()
+    }
+
+    pub(super) fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    pub(super) fn set_content(&mut self, index: ChunkIndex, content: Option<(GrantId, ContentId)>) {
+        match content {
+            Some(content) => self.contents.insert(index, content),
+            None => self.contents.remove(&index),
+        };
+    }
+
+    /// Drops all content IDs, also those in replies that are in flight.
+    pub(crate) fn clear_contents(&mut self) {
+        self.contents.clear();
+        self.changes += 1;
+    }
+
     pub(super) fn assign(&mut self, place: &Arc<ChunkPlace>) {
+        if place.capability.rights.write && !planted!(ContentIdSurvivesWrite) {
+            self.contents.remove(&place.index);
+            self.changes += 1;
+        }
         self.acked.named(place.index, place.chunk());
         self.assigned += 1;
         self.places.insert(place.index, Mapped::Place(Arc::clone(place)));
@@ -60,17 +99,19 @@ impl Locations {
 
     pub(crate) fn clear(&mut self) {
         self.places.clear();
+        self.clear_contents();
     }
 
     pub(crate) fn remove(&mut self, index: ChunkIndex) {
         self.places.remove(&index);
+        self.contents.remove(&index);
     }
 
     /// Drops `place`, unless a newer location has replaced it.
     pub(super) fn invalidate(&mut self, place: &ChunkPlace) {
         if matches!(self.get(place.index), Some(Mapped::Place(known)) if known.capability == place.capability)
         {
-            self.remove(place.index);
+            self.places.remove(&place.index);
         }
     }
 
@@ -95,6 +136,7 @@ impl Locations {
 
     /// Drops all holes, and the locations from before a truncation: their chunks may have left the file.
     pub(super) fn invalidate_before(&mut self, epoch: SizeEpoch) {
+        self.clear_contents();
         self.places.retain(|_, mapped| match mapped {
             Mapped::Place(place) => place.capability.size_epoch >= epoch,
             Mapped::Hole => false,

@@ -26,6 +26,7 @@ impl<N: Net> Drop for Barrier<N> {
     fn drop(&mut self) {
         let mut state = self.inode.lock();
         state.grant.end_truncate();
+        state.locations.clear_contents();
         self.io.pump(&self.inode, &mut state);
         drop(state);
         self.inode.changed.notify_waiters();

@@ -94,7 +94,7 @@ impl<N: Net> Io<N> {
             };
             let bytes = match ahead {
                 Some(bytes) => bytes,
-                None => self.chunks.get(inode, piece, Source::Grant(size_epoch), until).await?,
+                None => self.chunks.get_cached(inode, (piece, size_epoch), until).await?.0,
             };
             parts.push(bytes);
         }
@@ -103,7 +103,7 @@ impl<N: Net> Io<N> {
     }
 
     /// Fetches the size after a read has met a location from a truncation that this client has not seen.
-    async fn learn_size(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
+    pub(super) async fn learn_size(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
         let request = dfs_proto::meta::Getattr { ino: inode.ino };
         let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
         inode.lock().take_reply(&reply);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use dfs_proto::ids::{Handle, SizeEpoch};
 use dfs_proto::units::IO_MAX;
 
-use crate::chunk::Source;
+use crate::chunk::Origin;
 use crate::inode::{Gate, IN_FLIGHT_MIN, Inode, Mapped, Plan, Slot, Started, State};
 use crate::io::Io;
 use crate::net::Net;
@@ -117,11 +117,13 @@ impl<N: Net> Io<N> {
         let (start, len) = slot.range();
         for piece in pieces(self.session.facts().chunk_size, start, len) {
             // A slot is one window, and that is one piece.
-            match self.chunks.get(inode, piece, Source::Grant(size_epoch), until).await {
-                Ok(bytes) => {
+            match self.chunks.get_cached(inode, (piece, size_epoch), until).await {
+                Ok((bytes, origin)) => {
                     let mapped = inode.lock().locations.get(piece.index).cloned();
-                    // A hole says nothing about the network.
-                    if let Some(Mapped::Place(place)) = mapped.filter(|_| len == u64::from(IO_MAX)) {
+                    // A hole or a cache hit says nothing about the network.
+                    if let Some(Mapped::Place(place)) =
+                        mapped.filter(|_| len == u64::from(IO_MAX) && origin == Origin::Cluster)
+                    {
                         self.complete_in_pipeline(
                             (inode, |state| &mut state.ahead.pipeline),
                             &place,

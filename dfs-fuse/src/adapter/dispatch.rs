@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use dfs_client::Caller;
+use dfs_daemon::mount_cache::WARM;
 use dfs_proto::relay::{RECEIVE, SEND};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags,
@@ -240,6 +241,7 @@ impl Filesystem for Adapter {
         self.guarded(req, Kind::Ioctl, ino, || match command {
             SEND if is_dir => relay::send(&self.shared, caller(req), (self.inode(ino), fh), input, reply),
             RECEIVE if is_dir => relay::receive(&self.shared, caller(req), fh, input, reply),
+            WARM if !is_dir => super::warm::ioctl(&self.shared, caller(req), fh, input, reply),
             _ => flags::ioctl(&self.shared, caller(req), self.inode(ino), command, input, reply),
         });
     }

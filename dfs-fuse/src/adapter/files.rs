@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_client::fs::common::{check_write, flags_of};
 use dfs_client::{CacheState, Caller, Error, FileHandle as OpenFile, ToldAttr};
+use dfs_daemon::mount_cache::OPEN_FLAGS;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, InodeFlags, NewMode};
 use fuser::{
@@ -78,6 +79,8 @@ pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, r
     let operation = async move {
         let file = if executes {
             Box::pin(unless_running(|| opener.client.open_program(ino, caller))).await?
+        } else if opener.disk_cache.is_some() && flags & (OPEN_FLAGS | libc::O_ACCMODE) == OPEN_FLAGS {
+            Box::pin(opener.client.open_to_warm(ino, caller)).await?
         } else {
             // O_TRUNC comes as a request of its own, see [`super::init`].
             unless_running(|| opener.client.open(ino, access(flags), false, caller)).await?

@@ -41,6 +41,10 @@ pub(crate) struct Options {
     pub(crate) timeo_ignored: bool,
     /// Bytes that the client may buffer and cache; `None` follows the memory.
     pub(crate) cache_bytes: Option<u64>,
+    /// The absolute path of the disk cache.
+    pub(crate) cache_dir: Option<PathBuf>,
+    /// The size of that cache; `None` is the default.
+    pub(crate) cache_dir_bytes: Option<u64>,
     /// Worker threads; `None` follows the cores.
     pub(crate) threads: Option<u8>,
     pub(crate) max_background: u16,
@@ -99,6 +103,10 @@ pub(crate) enum OptionsError {
     NeedsValue(String, &'static str),
     #[error("mount option recover needs a read-only mount, because the data may be stale; use -o ro,recover")]
     RecoverWrites,
+    #[error(
+        "mount option cachesize needs cachedir, such as cachedir=/var/cache/dfs; cache=SIZE sets the memory"
+    )]
+    SizeWithoutDirectory,
     #[error("mount option {0:?} is not valid UTF-8")]
     NotText(String),
 }
@@ -115,6 +123,9 @@ const RECOVER_DECISECONDS: u64 = 100;
 
 /// Below this, a streaming writer could not keep one 1 MiB request in flight per replica while it fills another.
 const CACHE_MIN: u64 = 8 << 20;
+
+/// A smaller disk cache is probably a size without its unit.
+const CACHE_DIR_MIN: u64 = 16 << 20;
 
 const CREDENTIAL_EXAMPLE: &str = "/var/lib/dfs/projects.credential";
 
@@ -174,6 +185,9 @@ impl Options {
         if options.recover && !options.flags.read_only {
             return Err(OptionsError::RecoverWrites);
         }
+        if options.cache_dir_bytes.is_some() && options.cache_dir.is_none() && !options.remount {
+            return Err(OptionsError::SizeWithoutDirectory);
+        }
         // The master refuses servers with newer state than its own, so a wait for data that only they have would never
         // end.
         let soft = soft.unwrap_or(options.recover);
@@ -194,6 +208,8 @@ impl Options {
             retry_mode: RetryMode::Hard,
             timeo_ignored: false,
             cache_bytes: None,
+            cache_dir: None,
+            cache_dir_bytes: None,
             threads: None,
             max_background: MAX_BACKGROUND,
             busy_poll: true,
@@ -280,6 +296,8 @@ impl Options {
         }
         match name {
             "cache" => self.cache_bytes = unless_auto(value, cache_size)?,
+            "cachedir" => self.cache_dir = Some(cache_dir(value)?),
+            "cachesize" => self.cache_dir_bytes = unless_auto(value, cache_dir_size)?,
             "max_background" => {
                 self.max_background = unless_auto(value, background)?.unwrap_or(MAX_BACKGROUND)
             }
@@ -314,6 +332,8 @@ fn refuse(name: &str, unknown: Unknown) -> Result<(), OptionsError> {
         "timeo" => needs("90s"),
         "retry" => needs("5m"),
         "cache" => needs("64MiB"),
+        "cachedir" => needs("/var/cache/dfs"),
+        "cachesize" => needs("500GiB"),
         "max_background" => needs("64"),
         "threads" => needs("8"),
         "subdir" => needs("/home"),
@@ -417,6 +437,25 @@ fn cache_size(value: &str) -> Result<u64, OptionsError> {
     })
 }
 
+fn cache_dir(value: &str) -> Result<PathBuf, OptionsError> {
+    let wrong = || OptionsError::Value {
+        name: "cachedir",
+        value: value.to_owned(),
+        wanted: "an absolute path, such as /var/cache/dfs",
+    };
+    value.starts_with('/').then(|| value.into()).ok_or_else(wrong)
+}
+
+fn cache_dir_size(value: &str) -> Result<u64, OptionsError> {
+    let bytes = values::size(value, 1).map_err(|error| OptionsError::Syntax("cachesize", error))?;
+    let wanted = "at least 16MiB; use a value such as 500GiB (a bare number is in bytes)";
+    (bytes >= CACHE_DIR_MIN).then_some(bytes).ok_or_else(|| OptionsError::Value {
+        name: "cachesize",
+        value: value.to_owned(),
+        wanted,
+    })
+}
+
 /// Validates a name for the mount table. fusermount3 would read a comma as the start of another option. Whitespace and
 /// backslashes appear in /proc/mounts as escapes that break scripts.
 fn plain(name: &'static str, value: &str) -> Result<String, OptionsError> {
@@ -468,6 +507,16 @@ mod tests {
         let timeo = Duration::from_secs(10);
         assert_eq!((options.recover, options.retry_mode), (true, RetryMode::Soft { timeo }));
         assert_eq!(parse("hard,ro,recover").unwrap().retry_mode, RetryMode::Hard);
+    }
+
+    #[test]
+    fn disk_cache_needs_an_absolute_directory_and_a_useful_size() {
+        let options = parse("cachesize=16MiB,cachedir=/a=b\\,c").unwrap();
+        assert_eq!((options.cache_dir, options.cache_dir_bytes), (Some("/a=b,c".into()), Some(16 << 20)));
+        assert_eq!(parse("cachesize=1G"), Err(OptionsError::SizeWithoutDirectory));
+        for bad in ["cachedir", "cachedir=", "cachedir=~/cache", "cachedir=/c,cachesize=16777215"] {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
     }
 
     #[test]

@@ -55,6 +55,9 @@ pub(super) async fn restart(live: &Live) -> anyhow::Error {
         {
             return anyhow!("{} has changed during the restart; try again", program.display());
         }
+        if live.shared.disk_cache.as_ref().is_some_and(|cache| cache.hangs()) {
+            return anyhow!("the disk of its cache does not respond");
+        }
         log::info!("handing over to {}", program.display());
         let (fds, channel) =
             ([live.device.as_fd(), live.shared.saved.as_fd()], live.channel.as_ref().map(AsFd::as_fd));
@@ -121,6 +124,9 @@ pub(super) async fn hand_over<T>(
         let checked = check.await?;
         let unflushed = |_| anyhow!(shared.client.handover_obstacle().unwrap_or("the flush did not finish"));
         timeout(PREPARE_LIMIT, shared.client.flush_all()).await.map_err(unflushed)?;
+        if let Some(cache) = &shared.disk_cache {
+            cache.flush().await;
+        }
         anyhow::Ok(checked)
     };
     let error = match prepare.await {

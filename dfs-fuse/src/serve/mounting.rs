@@ -43,6 +43,9 @@ pub(super) fn check(config: &Config) -> anyhow::Result<Checked> {
     } else {
         MountPoint::check(at, non_empty)?
     };
+    if let Some(dir) = config.options.cache_dir.as_ref().filter(|dir| dir.starts_with(point.path())) {
+        bail!("cachedir {} is inside the mount point; choose a directory on a local disk", dir.display());
+    }
     Ok(Checked { point, admin_port })
 }
 
@@ -82,6 +85,12 @@ pub(super) fn start(
     let config = Config { options: config.options.limited_to(client.export()), ..config.clone() };
     let live = runtime.block_on(root(&client, &config)).and_then(|root| {
         let shared = base.shared(client.clone(), root, &config);
+        // The log has the warning too, and in the foreground it is on the terminal.
+        if let Some(cache) = shared.disk_cache.as_ref().filter(|_| !config.foreground)
+            && let Some(problem) = runtime.block_on(cache.failure_at_start())
+        {
+            crate::print_error(&format!("warning: disk cache: {problem}; reads fall back to the servers"));
+        }
         if let Some(port) = admin_port {
             admin::serve(port, runtime.handle().clone(), &shared, keyring)?;
         }

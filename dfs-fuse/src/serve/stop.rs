@@ -177,6 +177,9 @@ pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -
     if let Err(error) = &written {
         log::error!("final flush failed: {error}; recent writes and changes may be lost");
     }
+    if let Some(cache) = &live.shared.disk_cache {
+        cache.flush().await;
+    }
     // A mount that was only detached must be aborted for its remaining users, and for this process's threads that wait
     // in the kernel. Never abort after the reader threads have ended: the mount is gone then, and another one may have
     // its connection number.

@@ -26,7 +26,11 @@ mounter:
   tokenSecret: dfs-token
   # Further options of dfs-fuse, such as cache=1G.
   options: []
-  # A memory limit must be well above the cache's size.
+  # Keeps data that was read in this directory of each node, unencrypted. An empty dir means no disk cache.
+  diskCache:
+    dir: ""
+    size: 100GiB
+  # A memory limit must be well above the size of cache=.
   resources:
     requests: {cpu: 100m, memory: 384Mi}
 

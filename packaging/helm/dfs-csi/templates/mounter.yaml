@@ -1,4 +1,5 @@
 {{- if not .Values.hostMount.path }}
+{{- $diskCache := .Values.mounter.diskCache | default dict }}
 {{- $credential := include "dfs.credential" . }}
 {{- $nodeDir := include "dfs.nodeDir" . }}
 apiVersion: apps/v1
@@ -54,6 +55,10 @@ spec:
             - -o
             - {{ printf "context=%q" . | quote }}
             {{- end }}
+            {{- if $diskCache.dir }}
+            - -o
+            - {{ printf "cachedir=/disk-cache,cachesize=%s" (toString ($diskCache.size | default "auto")) | quote }}
+            {{- end }}
             - --pid-file=/tmp/dfs-fuse.pid
             - {{ include "dfs.mount" . }}
           {{- if .Values.probes }}
@@ -70,7 +75,14 @@ spec:
           volumeMounts:
             - {name: node, mountPath: {{ $nodeDir | quote }}, mountPropagation: Bidirectional}
             - {name: credential, mountPath: {{ dir $credential | quote }}}
+            {{- if $diskCache.dir }}
+            - {name: disk-cache, mountPath: /disk-cache}
+            {{- end }}
       volumes:
+        {{- if $diskCache.dir }}
+        - name: disk-cache
+          hostPath: {path: {{ $diskCache.dir | quote }}, type: DirectoryOrCreate}
+        {{- end }}
         - name: node
           hostPath: {path: {{ $nodeDir | quote }}, type: DirectoryOrCreate}
         - name: credential
