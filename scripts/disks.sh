@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Shared by test-disks.sh and bench-disks.sh: a cluster in the production configuration whose chunk servers have loop devices as disks.
-# test-streams.sh uses the first few functions. Source it after lib.sh.
+# test-streams.sh and test-cache.sh use some functions. Source it after lib.sh.
 # lib.sh sets $root, $bin, $work, $mnt and $master.
 # shellcheck disable=SC2154
 

@@ -37,6 +37,7 @@ declare -A tests=(
   [OvertakenRead]="dfs-chunkserver --lib read_overtaken_by_a_write_is_retried"
   [OldEpochWrite]="dfs-chunkserver --lib truncation_refuses_older_writes"
   [ReplyBeforeDurable]="dfs-master --test core_flows new_session_waits_for_a_log_sync"
+  [ContentIdBeforeDurable]="dfs-master --test core_flows content_id_is_withheld_until_its_finalization_is_durable"
   [SessionCutShort]="dfs-master --test core_flows unresponsive_session_ends_with_its_lease"
   [ObeyOlderMaster]="dfs-chunkserver --lib outdated_master_is_rejected"
   [SecretBeforePin]="dfs-auth --test tls joiner_sends_its_secret_only_to_a_master_of_the_tokens_ca"
@@ -59,6 +60,8 @@ of_trees=(RenewalOvertakesEnd DirLeaseSurvivesChange GrantedDirVisible SnapshotS
   PendingSizeUnchecked)
 # Mutations of queued changes under quotas, and of followers. Most of their seeds share a directory and logs.
 of_sharing=(ReservationsIgnored FollowedWithoutFlush)
+# Mutations of the clients' disk caches. All their seeds have such caches.
+of_caches=(ContentEpochKept CacheFillUnchecked ContentIdSurvivesWrite)
 # Mutations of erasure coding. Nearly all their seeds use it.
 of_coding=(ReplicasDeletedEarly FragmentsSwapped StripeNotVerified FragmentsShareHost LostFragmentIsZeros)
 # Mutations that only a group of masters can reach. All their seeds run with three masters.
@@ -115,6 +118,7 @@ by_seeds() {
   [[ " ${of_snapshots[*]} " != *" $1 "* ]] || shape+=(--snapshots)
   [[ " ${of_trees[*]} " != *" $1 "* ]] || shape+=(--trees)
   [[ " ${of_sharing[*]} " != *" $1 "* ]] || shape+=(--sharing)
+  [[ " ${of_caches[*]} " != *" $1 "* ]] || shape+=(--caches true)
   [[ " ${of_coding[*]} " != *" $1 "* ]] || shape+=(--coding true)
   while [ "$first" -lt $end ]; do
     DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$first" --seeds $((end - first)) "${shape[@]}" >"$log" 2>&1 || true

@@ -69,7 +69,8 @@ page_metrics() {
   metrics_of Gateway gateway
 }
 
-start_cluster --replicas 3 --gateway
+# The directory cannot be created. The client still shows the metrics of its disk cache.
+start_cluster --replicas 3 --gateway -o cachedir=/proc/dfs
 echo data >"$mnt/file"
 sync "$mnt/file"
 for page in cli configuration metrics; do

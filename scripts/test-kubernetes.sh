@@ -52,6 +52,9 @@ install_driver() {
   if helm template packaging/helm/dfs-csi -f dfs-values.yaml --kube-version 1.28.15 >/dev/null 2>&1; then
     die "the chart accepts Kubernetes 1.28, whose kubelet cannot register the node plugin"
   fi
+  helm template packaging/helm/dfs-csi -f dfs-values.yaml --set mounter.diskCache.dir=/var/cache/dfs | tee with-cache.yaml |
+    kubectl create --dry-run=server -f - >/dev/null
+  grep -q 'cachedir=/disk-cache,cachesize=100GiB' with-cache.yaml || die "the chart does not set the disk cache"
   helm template dfs-csi packaging/helm/dfs-csi -n kube-system -f dfs-values.yaml --api-versions snapshot.storage.k8s.io/v1 |
     kubectl create --dry-run=server -f - >/dev/null
   printf '%s\n' 'sidecars: {enabled: false}' 'storageClass: {parameters: {goal: 3, trashRetention: 1h}}' >>dfs-values.yaml

@@ -33,6 +33,10 @@ say "further differential runs"
 test_cargo test --profile dev --workspace --locked --quiet --test clients -- --ignored --test-threads 2 differential::
 say "a large directory"
 test_cargo test --profile dev --workspace --locked --quiet --test clients -- --ignored directories::
+say "disk caches"
+scripts/test-cache.sh names 1000000
+"$bin/differential" --disk-caches --files --seed 3 --steps 6000
+"$bin/differential" --disk-caches --data --seed 6 --steps 800
 say "POSIX suites and differential runs with writebehind"
 MOUNT_OPTIONS=writebehind scripts/posix.sh
 # Two mounts contend for the same directories. One mount keeps its grants.

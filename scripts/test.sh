@@ -202,6 +202,7 @@ system_tests() {
   beside applications scripts/test-applications.sh
   beside disks scripts/test-disks.sh
   beside streams scripts/test-streams.sh
+  beside disk-cache scripts/test-cache.sh
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: it asserts how soon a killed client is back.

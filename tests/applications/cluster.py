@@ -35,6 +35,9 @@ class Cluster:
         self._boot_id_file = work / "boot_id"
         self._boot_ids = dict.fromkeys(MEMBERS, uuid.uuid4())
         self._disks = {name: Disk(work / "disks" / name) for name in MASTERS + SERVERS}
+        self._cache_disk = Disk(work / "disks" / CLIENT)
+        # Without this link, the client finds no cache directory.
+        self._cache_link = work / "cache"
         self._address = ""
         self.mount = work / "mnt"
         self.home = self.mount / "applications"
@@ -43,7 +46,9 @@ class Cluster:
         self._show_boot_id(CLIENT)
         run("mount", "--bind", self._boot_id_file, "/proc/sys/kernel/random/boot_id")
         counts = ("--masters", len(MASTERS), "--servers", len(SERVERS), "--replicas", len(SERVERS))
-        self._dev("up", "--secure", "--tcp", *counts, "--mount", self.mount, "--", "master", *MASTER_OPTIONS)
+        self._cache_link.symlink_to(self._cache_disk.path)
+        mount = ("--mount", self.mount, "-o", f"cachedir={self._cache_link}/dfs")
+        self._dev("up", "--secure", "--tcp", *counts, *mount, "--", "master", *MASTER_OPTIONS)
         # `dfs dev` can create a cluster only within one filesystem.
         self._dev("down")
         for name, disk in self._disks.items():
@@ -62,7 +67,7 @@ class Cluster:
         for member in reversed(MEMBERS):
             with contextlib.suppress(Failure):
                 self.kill(member)
-        for path in self.mount, *(disk.path for disk in self._disks.values()):
+        for path in self.mount, self._cache_disk.path, *(disk.path for disk in self._disks.values()):
             with contextlib.suppress(Failure):
                 run("umount", "--lazy", path)
 
@@ -92,14 +97,26 @@ class Cluster:
         # The processes freeze first: a filesystem that is shutting down can acknowledge a sync that did nothing.
         for pid in [int((self._dir / f"run/{member}.pid").read_text()) for member in members]:
             os.kill(pid, signal.SIGSTOP)
-        disks = [self._disks[member] for member in members if member != CLIENT]
+        disks = [self._cache_disk if member == CLIENT else self._disks[member] for member in members]
         for disk in disks:
             disk.cut_power()
         for member in members:
             self.kill(member)
             self._boot_ids[member] = uuid.uuid4()
-        losses = [disk.restore_power() for disk in disks]
-        return any(losses)
+        losses = [disk for disk in disks if disk.restore_power()]
+        return any(disk is not self._cache_disk for disk in losses)
+
+    @contextlib.contextmanager
+    def without_cache(self) -> Iterator[None]:
+        """Hides the disk cache from the clients that start meanwhile."""
+        self._cache_link.unlink()
+        yield
+        self.stop(CLIENT)
+        self._cache_link.symlink_to(self._cache_disk.path)
+        self.start(CLIENT)
+
+    def cache_hits(self) -> int:
+        return int(self.report("cache", self.mount)[0]["hits"])
 
     @contextlib.contextmanager
     def only_reachable(self, servers: Sequence[str]) -> Iterator[None]:

@@ -49,7 +49,11 @@ def test(cluster: Cluster, scratch: Path, random: Random, minutes: int) -> None:
         if current.starts_coded:
             coding.encode(cluster)
             verify(cluster, scratch, {LIVE: workload.ledger()}, coding.DATA_FRAGMENTS)
+        hits = cluster.cache_hits()
+        run("find", cluster.home, "-type", "f", "-size", "+1M", "-exec", "dd", "if={}", "iflag=nocache", "count=0", "status=none", ";")
         workload.start()
+        if number > 1 and cluster.cache_hits() == hits:
+            raise Failure("the applications started without a hit in the disk cache")
         if current.starts_coded:
             coding.decode(cluster)
         for fault in current.faults:

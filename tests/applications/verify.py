@@ -36,12 +36,17 @@ def verify(cluster: Cluster, scratch: Path, trees: dict[str, Ledger], servers_at
 
 
 def _serve_in_turn(cluster: Cluster, count: int) -> Iterator[str]:
-    """Yields the name of each set of `count` servers while a new mount, with nothing cached, can reach only those."""
-    for servers in itertools.combinations(SERVERS, count):
-        cluster.stop(CLIENT)
-        with cluster.only_reachable(servers):
-            cluster.start(CLIENT)
-            yield "+".join(servers)
+    """Yields the name of each set of `count` servers while a new mount, with nothing cached, can reach only those.
+
+    The last turn is that of the disk cache, which has data of earlier rounds. It also warms the cache for the next round.
+    """
+    with cluster.without_cache():
+        for servers in itertools.combinations(SERVERS, count):
+            cluster.stop(CLIENT)
+            with cluster.only_reachable(servers):
+                cluster.start(CLIENT)
+                yield "+".join(servers)
+    yield "disk-cache"
 
 
 def _judge(copies: list[Path], scratch: Path, ledger: Ledger) -> Iterator[str]:

@@ -14,6 +14,7 @@
 //! [`geometry`] and [`scale`] (sizes, timeouts and thresholds).
 
 pub mod trace;
+pub mod caches;
 mod chunk_map;
 mod conflicts;
 pub mod copies;
@@ -89,6 +90,7 @@ pub struct Outcome {
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
     pub successors: Successors,
+    pub cache_use: caches::CacheUse,
     /// Changes of replicas that were packed.
     pub unpackings: u64,
     /// Replicas that moved between the disks of a server.

@@ -33,13 +33,17 @@ struct Cli {
     /// Mount with -o writebehind. Excludes --faults, because a killed client may then lose closed files
     #[arg(long = "writebehind", conflicts_with = "faults")]
     write_behind: bool,
+    /// Give each mount a disk cache
+    #[arg(long)]
+    disk_caches: bool,
     /// Directory for the cluster's state, on a disk
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
 }
 
 fn main() -> anyhow::Result<ExitCode> {
-    let Cli { steps, mounts, seed, files, data, defaults, faults, write_behind, dir } = Cli::parse();
+    let Cli { steps, mounts, seed, files, data, defaults, faults, write_behind, disk_caches, dir } =
+        Cli::parse();
     let workload = match (data, files) {
         (true, _) => Workload::Data,
         (false, true) => Workload::Files,
@@ -53,6 +57,7 @@ fn main() -> anyhow::Result<ExitCode> {
         defaults,
         faults,
         write_behind,
+        disk_caches,
         dir,
         bin: binaries(),
     })?;

@@ -67,6 +67,9 @@ struct Cli {
     /// Whether chunk servers have two disks, and move replicas between them; a quarter of the seeds do when it is not given
     #[arg(long, value_name = "true|false")]
     two_disks: Option<bool>,
+    /// Whether clients have disk caches; a quarter of the seeds do when it is not given
+    #[arg(long, value_name = "true|false")]
+    caches: Option<bool>,
     /// Whether chunk servers mirror the log
     #[arg(long, value_name = "true|false", default_value_t = true, action = clap::ArgAction::Set)]
     log_mirrors: bool,
@@ -120,6 +123,7 @@ struct Sums {
     copies_met: u64,
     failovers: u64,
     disk_moves: u64,
+    cache_hits: u64,
     revoked_calls: u64,
     judged: Judged,
     conversions: Conversions,
@@ -135,6 +139,7 @@ struct Sums {
 impl Sums {
     fn add(&mut self, outcome: &Outcome) {
         self.seeds += 1;
+        self.cache_hits += outcome.cache_use.hits;
         self.disk_moves += outcome.disk_moves;
         outcome.faults.iter().for_each(|(class, count)| *self.faults.entry(class).or_default() += count);
         self.power_cuts += outcome.power_cuts;
@@ -166,6 +171,7 @@ impl Sums {
             "faults": self.faults,
             "failovers": self.failovers,
             "disk_moves": self.disk_moves,
+            "cache_hits": self.cache_hits,
             "revoked_calls": self.revoked_calls,
             "snapshots": self.judged.snapshots,
             "degraded_changes": self.judged.degraded_changes,
@@ -212,6 +218,7 @@ fn main() -> ExitCode {
         twins: cli.twins,
         large: cli.large,
         two_disks: cli.two_disks,
+        caches: cli.caches,
         log_mirrors: cli.log_mirrors,
         restore: cli.restore,
         restore_metadata: cli.restore_metadata,
@@ -259,7 +266,7 @@ fn print_summary(sums: &Sums, took: f64) {
     let Conversions { encoded, decoded, replaced, raised, power_cuts } = sums.conversions;
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
-         failovers {} disk-moves {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} \
+         failovers {} disk-moves {} cache-hits {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} \
          batches {batches} dir-recalls {recalls} lost-queues {lost_queues} resolved-sizes {resolved_sizes} \
          trees {trees} lost-suffixes {lost_suffixes} reservations {reservations} full-quotas {full_quotas} \
          regained-grants {regained_grants} followed-writes {followed_writes} encoded {encoded} decoded {decoded} replaced-fragments {replaced} \
@@ -274,6 +281,7 @@ fn print_summary(sums: &Sums, took: f64) {
         sums.copies_met,
         sums.failovers,
         sums.disk_moves,
+        sums.cache_hits,
         sums.revoked_calls,
         sums.judged.snapshots,
         sums.judged.clones,
@@ -332,10 +340,11 @@ fn flags(cli: &Cli) -> String {
     let twins = cli.twins.map(|wanted| format!(" --twins {wanted}")).unwrap_or_default();
     let large = cli.large.map(|wanted| format!(" --large {wanted}")).unwrap_or_default();
     let disks = cli.two_disks.map(|wanted| format!(" --two-disks {wanted}")).unwrap_or_default();
+    let caches = cli.caches.map(|wanted| format!(" --caches {wanted}")).unwrap_or_default();
     let mirrors = if cli.log_mirrors { "" } else { " --log-mirrors false" };
     let restore = if cli.restore { " --restore" } else { "" };
     let restore = if cli.restore_metadata { " --restore-metadata" } else { restore };
     format!(
-        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{sharing}{coding}{degraded}{twins}{large}{disks}{mirrors}{restore}"
+        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{sharing}{coding}{degraded}{twins}{large}{disks}{caches}{mirrors}{restore}"
     )
 }

@@ -4,6 +4,7 @@
 //! The seed chooses the settings and the call sizes (`geometry`). The `data` workload runs against a new ext4.
 
 mod bytes;
+mod caches;
 mod data;
 mod geometry;
 mod steps;
@@ -36,6 +37,8 @@ const OPEN: usize = 8;
 /// The steps between two faults, and the steps until a fault is healed.
 const FAULT_EVERY: u64 = 400;
 const HEAL_AFTER: u64 = 40;
+/// The steps between two fillings of the disk caches.
+const WARM_EVERY: u64 = 500;
 /// A step that takes longer hangs. The limit covers a lease, a reconfiguration and a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 /// The number of recent steps that are reported with a difference.
@@ -64,6 +67,8 @@ pub struct Options {
     pub faults: bool,
     /// Mount with `-o writebehind`.
     pub write_behind: bool,
+    /// Give each mount a disk cache. The workloads of names and files warm it now and then.
+    pub disk_caches: bool,
     /// The directory for the cluster's state, on a disk. The state is kept only if there was a difference.
     pub dir: PathBuf,
     /// The directory of the daemons' binaries.
@@ -80,6 +85,8 @@ pub struct Report {
     pub exclusive_bytes: u64,
     /// Bytes that it wrote while several clients had the file open.
     pub shared_bytes: u64,
+    /// Bytes that the last client of each mount read from its disk cache.
+    pub cached_bytes: u64,
     pub took: Duration,
     /// The first difference, with the steps that led to it.
     pub difference: Option<String>,
@@ -117,8 +124,7 @@ enum DaemonCommand {
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let mut dir = TempDir::with_prefix_in("dfs-differential.", &options.dir)?;
     let root = dir.path().to_owned();
-    let geometry =
-        if options.defaults { Geometry::defaults(options.seed) } else { Geometry::draw(options.seed) };
+    let geometry = Geometry::of(options);
     let (reference, image) = (root.join("reference"), root.join("reference.img"));
     let ext4 = || Volume::create(FsKind::Ext4, &image, REFERENCE_BYTES, &reference);
     let _volume = (options.workload == Workload::Data).then(ext4).transpose()?;
@@ -139,6 +145,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let mut nodes = Nodes::new(&root, &options.bin, shape, place)?;
     nodes.mount_options.clone_from(&geometry.mount_options);
     nodes.mount_options.extend(options.write_behind.then(|| "writebehind".to_owned()));
+    nodes.has_disk_caches = options.disk_caches;
     nodes.all().into_iter().try_for_each(|who| nodes.start(who))?;
     let local = reference.join("local");
     for dir in steps::DIRS {
@@ -251,13 +258,17 @@ impl Programs {
                 heal.drain(..).try_for_each(|command| self.send_command(command))?;
                 self.faulty_mount = None;
             }
+            if options.disk_caches && number % WARM_EVERY == WARM_EVERY / 2 {
+                self.warm_caches(&options.bin)?;
+            }
             self.run_step(options.workload == Workload::Files)?;
             self.report(|report| report.steps += 1);
         }
         heal.drain(..).try_for_each(|command| self.send_command(command))?;
         self.faulty_mount = None;
         self.open.clear();
-        self.compare_all(Path::new(""))
+        self.compare_all(Path::new(""))?;
+        if options.disk_caches { self.count_cache_hits(&options.bin) } else { Ok(()) }
     }
 
     fn report(&self, change: impl FnOnce(&mut Report)) {

@@ -85,6 +85,8 @@ pub struct Nodes {
     is_secure: bool,
     /// Each is passed with `-o` to the mounts that start from now on.
     pub mount_options: Vec<String>,
+    /// Each mount has a `cachedir`.
+    pub has_disk_caches: bool,
 }
 
 impl Nodes {
@@ -127,6 +129,7 @@ impl Nodes {
             nodes,
             is_secure: false,
             mount_options: Vec::new(),
+            has_disk_caches: false,
         };
         if nodes.is_group() {
             nodes.choose_master_ports()?;
@@ -344,6 +347,9 @@ impl Nodes {
             args.extend(words(&["-o", "tcp"]));
         }
         args.extend(self.mount_options.iter().flat_map(|option| words(&["-o", option])));
+        if self.has_disk_caches {
+            args.extend(words(&["-o", &format!("cachedir={}/{who}.cache", self.dir.display())]));
+        }
         let binary = self.bin.join("dfs-fuse");
         let node = self.node(who)?;
         node.daemon.spawn(&node.place.host, &binary, &args)?;

@@ -31,6 +31,8 @@ pub struct Options {
     pub large: Option<bool>,
     /// Whether chunk servers have two disks; `None` leaves it to the seed.
     pub two_disks: Option<bool>,
+    /// Whether clients have disk caches; `None` leaves it to the seed.
+    pub caches: Option<bool>,
     /// Whether chunk servers mirror the log.
     pub log_mirrors: bool,
     /// Restore a disk from an older image instead of injecting the usual faults, whatever the seed.
@@ -58,6 +60,7 @@ impl Default for Options {
             twins: None,
             large: None,
             two_disks: None,
+            caches: None,
             log_mirrors: true,
             restore: false,
             restore_metadata: false,

@@ -46,6 +46,7 @@ pub(super) fn shape(drawn: Shape) -> Shape {
         servers: SERVERS,
         goal: 2,
         heat: false,
+        caches: true,
         small_disks: false,
         two_disks: false,
         secure: false,
@@ -116,6 +117,7 @@ impl Run {
             self.change(&client).await?;
             let pause_us = if self.rng.coin() { self.rng.below(SETTLE_US) } else { self.rng.below(100_000) };
             self.shared.sleep_us(pause_us).await;
+            self.check_cached().await?;
         }
         client.shutdown(std::time::Duration::from_secs(60)).await?;
         let backup = backup.context("there is no master")?;
@@ -123,9 +125,11 @@ impl Run {
         self.end_hold().await?;
         self.adopt().await?;
         self.check_files().await?;
+        self.check_cached().await?;
         self.delete_unknown().await?;
         self.check_files().await?;
-        self.check_writes().await
+        self.check_writes().await?;
+        self.check_cached().await
     }
 
     fn below(&mut self, bound: usize) -> usize {
@@ -293,6 +297,23 @@ impl Run {
             *versions = vec![found];
         }
         Ok(client.shutdown(std::time::Duration::from_secs(60)).await?)
+    }
+
+    /// Reads every file through a cache, whose disk lasts for the whole run.
+    async fn check_cached(&mut self) -> Result<()> {
+        let new = self.shared.act(|world| world.new_client(Role::Client, None));
+        let client = connect(&self.shared, &new, false).await.context("a client gets no session")?;
+        super::caches::attach(&self.shared, new.node, &client);
+        for File { ino, versions } in &self.files {
+            let (handle, last) =
+                (client.open(*ino, READ, false, ROOT).await?, versions.last().context("no version")?);
+            let bytes = client.read(&handle, 0, u32::try_from(last.len())?).await?;
+            ensure!(bytes == *last, "inode {ino} has other bytes through the cache");
+            client.release(handle);
+        }
+        client.shutdown(std::time::Duration::from_secs(60)).await?;
+        self.shared.act(|world| world.stop(new.node, false));
+        Ok(())
     }
 
     async fn check_writes(&mut self) -> Result<()> {

@@ -471,6 +471,7 @@ async fn run_programs(shared: &Arc<Shared>, slot: Slot, new: &NewClient) {
         queueing.inspect(|queueing| world.leases.add(number, &client, *queueing));
     });
     queueing.inspect(|queueing| client.lease_directories(*queueing));
+    super::caches::attach(shared, new.node, &client);
     let mut programs = JoinSet::new();
     let (closed, receiver) = unbounded_channel();
     programs.spawn(release_closed(Arc::clone(shared), client.clone(), Rng::new(rng.bits()), receiver));
@@ -531,6 +532,9 @@ fn spawn_mixed(
     }
     if rng.below(3) == 0 {
         programs.spawn(copies::run(program(7, &mut rng)));
+    }
+    if shared.act(|world| world.shape.caches) {
+        programs.spawn(data::reread(program(5, &mut rng)));
     }
     if shared.act(|world| world.shape.appends) {
         for stream in [20, 21] {

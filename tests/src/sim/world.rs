@@ -75,6 +75,8 @@ pub struct Shape {
     pub small_disks: bool,
     /// Each server has two disks, and moves its replicas between them.
     pub two_disks: bool,
+    /// Clients have disk caches.
+    pub caches: bool,
     /// The operator puts servers in maintenance, and stops them.
     pub maintains: bool,
     /// The operator changes the goals of files and of the root directory.
@@ -178,6 +180,7 @@ pub struct World {
     pub(super) coding: Coding,
     pub(super) comparisons: Comparisons,
     pub(super) leases: Leases,
+    pub(super) caches: super::caches::Caches,
     pub(super) sites: Vec<Site>,
     pub violations: Vec<Violation>,
     pub plan: Plan,
@@ -232,6 +235,8 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
     // Chunks need some seconds without a writer to turn cold.
     let (servers, chaos_ms) =
         coding.map_or((servers, chaos_ms), |it| (servers.max(it.servers()), chaos_ms.max(10_000)));
+    let caches = options.caches.unwrap_or(seed % 47 % 4 == 2);
+    let chaos_ms = if caches { chaos_ms.max(10_000) } else { chaos_ms };
     let content = match options.twins {
         None => Content::of_seed(seed),
         Some(true) => Content::twins(seed),
@@ -247,7 +252,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         servers,
         goal,
         clients: if protection.snapshots || options.sharing { clients.max(2) } else { clients },
-        files: if crowded { 1 } else { files },
+        files: if crowded { 1 } else { files } + u32::from(caches),
         chaos_us: outage_us + if crowded { chaos_ms * 500 } else { chaos_ms * 1000 },
         metadata_sync: if fabric.rng.coin() { MetadataSync::Always } else { MetadataSync::Interval },
         crowded,
@@ -257,6 +262,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         heat,
         small_disks: seed % 4 == 2,
         two_disks: options.two_disks.unwrap_or(seed % 43 % 4 == 1),
+        caches,
         maintains: seed % 5 == 3,
         goals: seed % 5 == 2,
         evicts: seed % 7 == 4,
@@ -296,7 +302,8 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
         entries_kept: if shape.masters > 1 && fabric.rng.coin() { 4 } else { 1_000 },
         repair_delay_ms: 1_500 + fabric.rng.below(3_000),
         key_life_ms: 1_000 + fabric.rng.below(8_000),
-        close_after_ms: 200 + fabric.rng.below(2_000),
+        // Only finalized chunks are cached.
+        close_after_ms: (200 + fabric.rng.below(2_000)) / if shape.caches { 10 } else { 1 },
         gc_delay_ms: 1_000 + fabric.rng.below(3_000),
         metadata_sync: shape.metadata_sync,
         checkpoint_records: 20 + fabric.rng.below(300),
@@ -364,6 +371,7 @@ impl World {
             coding: Coding::default(),
             comparisons: Comparisons::default(),
             leases: Leases::default(),
+            caches: Default::default(),
             sites: Vec::new(),
             violations,
             armed_crashes: BTreeMap::new(),
@@ -789,6 +797,7 @@ impl World {
             crowd_us: self.crowd_us,
             calls_after_reopen: self.calls_after_reopen,
             successors: self.successors,
+            cache_use: self.caches.used,
             unpackings: self.fabric.unpackings,
             disk_moves: self.fabric.disk_moves,
             beats_during_inventory: self.fabric.beats_during_inventory,

@@ -26,6 +26,7 @@ fn options(mounts: u16, steps: u64) -> Options {
         defaults: false,
         faults: false,
         write_behind: false,
+        disk_caches: false,
         dir,
         bin,
     }
@@ -56,6 +57,17 @@ fn bytes_of_files_on_two_mounts_match_a_local_directory() {
     for seed in [2, 3] {
         assert_matches_local(Options { seed, workload: Workload::Files, ..options(2, 2000) });
     }
+}
+
+#[test]
+fn bytes_of_files_on_two_mounts_with_disk_caches_match_a_local_directory() {
+    let report = assert_matches_local(Options {
+        seed: 2,
+        workload: Workload::Files,
+        disk_caches: true,
+        ..options(2, 2000)
+    });
+    assert!(report.cached_bytes > 8 << 20, "only {} bytes came from the caches", report.cached_bytes);
 }
 
 #[test]

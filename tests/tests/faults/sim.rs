@@ -119,6 +119,26 @@ fn seeds_violate_no_guarantee() {
 }
 
 #[test]
+fn disk_caches_serve_current_data_through_faults_and_rewrites() {
+    let (mut hits, mut inherited_hits) = (0, 0);
+    for seed in 1..=12 {
+        let outcome =
+            sim::run(seed, &Options { caches: Some(true), degraded: Some(false), ..Options::default() });
+        assert!(
+            outcome.violations.is_empty(),
+            "simulate --caches true --degraded false --seed {seed}: {:?}",
+            outcome.violations
+        );
+        hits += outcome.cache_use.hits;
+        inherited_hits += outcome.cache_use.inherited_hits;
+    }
+    assert!(
+        hits > 100 && inherited_hits > 0,
+        "{hits} hits, {inherited_hits} of them on an earlier client's data"
+    );
+}
+
+#[test]
 fn crowd_reads_current_data_through_faults_and_rewrites() {
     let options =
         Options { crowd: Some(Crowd { clients: 6, servers: 6, mib: 16, mbit: 40 }), ..Options::default() };

@@ -68,8 +68,19 @@ fn fork(rng: &mut Rng) -> Rng {
 }
 
 impl Geometry {
+    pub(super) fn of(options: &super::Options) -> Geometry {
+        let geometry =
+            if options.defaults { Geometry::defaults(options.seed) } else { Geometry::draw(options.seed) };
+        // Only finalized chunks are cached.
+        if options.disk_caches {
+            Geometry { master_options: vec!["--close-after=1".to_owned()], ..geometry }
+        } else {
+            geometry
+        }
+    }
+
     /// Returns the default settings. The seed chooses only the transport.
-    pub(super) fn defaults(seed: u64) -> Geometry {
+    fn defaults(seed: u64) -> Geometry {
         Geometry {
             chunk_size: ChunkSize::DEFAULT.bytes(),
             replicas: 3,
@@ -80,7 +91,7 @@ impl Geometry {
         }
     }
 
-    pub(super) fn draw(seed: u64) -> Geometry {
+    fn draw(seed: u64) -> Geometry {
         let rng = &mut Rng::new(!seed);
         let (cache, background) = (pick(rng, &[8, 32, 256]), pick(rng, &[16, 64, 256]));
         Geometry {

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use dfs_client::data_cache::WarmAction;
 use dfs_client::{CacheState, Error, FileHandle, SetAttrs};
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::units::ChunkIndex;
@@ -79,6 +80,32 @@ pub(super) async fn run(mut program: Program) {
     }
 }
 
+/// Reads the last file again and again, and rarely changes it. Other programs leave it alone, so that it is mostly cached.
+pub(super) async fn reread(mut program: Program) {
+    let Some(file) = program.shared.act(|world| world.files.last().copied()) else { return };
+    while !program.is_quiet() {
+        // With a listing, a small file is opened under its directory's lease.
+        if program.below(4) == 0 {
+            _ = program.client.readdir(&program.client.opendir(Ino::ROOT), 0).await;
+        }
+        let writable = program.below(24) == 0;
+        if let Some(open) = open_as(&mut program, file, writable, false).await {
+            for _ in 0..if writable { 10 } else { 4 } {
+                let next = match program.below(4) {
+                    0 => warm(&mut program, &open).await,
+                    1 | 2 if writable => step(&mut program, &open).await,
+                    _ => read(&mut program, &open).await,
+                };
+                if next == Next::Close || program.is_quiet() {
+                    break;
+                }
+            }
+            close(&mut program, open).await;
+        }
+        program.pause().await;
+    }
+}
+
 /// Reads the files in directory order, so that the client prefetches their opens.
 async fn read_all(program: &mut Program) {
     let files = program.shared.act(|world| world.files.clone());
@@ -97,7 +124,8 @@ async fn read_all(program: &mut Program) {
 
 pub(super) async fn open(program: &mut Program) -> Option<Open> {
     let files = program.shared.act(|world| world.files.clone());
-    let at = usize::try_from(program.below(files.len() as u64)).unwrap_or(0);
+    let of_rereads = program.shared.act(|world| u64::from(world.shape.caches));
+    let at = usize::try_from(program.below(files.len() as u64 - of_rereads)).unwrap_or(0);
     let backfill = program.backfill().and_then(|backfill| files.iter().find(|(_, ino)| *ino == backfill.ino));
     let (file, ino) = *backfill.or_else(|| files.get(at))?;
     let writable = program.below(4) > 0 && !program.only_reads();
@@ -168,8 +196,20 @@ pub(super) async fn step(program: &mut Program, open: &Open) -> Next {
         12 if open.writable => flush(program, open, FlushKind::Close).await,
         13 if open.writable && may_make_hole(program) => punch(program, open).await,
         14 if open.writable => unchecked_close(program, open).await,
+        15 if program.shared.act(|world| world.shape.caches) => warm(program, open).await,
         _ => read(program, open).await,
     }
+}
+
+/// Loads the whole file into the client's cache, or sometimes evicts it.
+async fn warm(program: &mut Program, open: &Open) -> Next {
+    let action = if program.below(8) == 0 { WarmAction::Evict } else { WarmAction::Fetch };
+    let warmed =
+        program.client.warm(&open.handle, 0..program.geometry.file_sectors() * SECTOR_U64, action).await;
+    program.shared.act(|world| {
+        world.note([131, 0, 0], || format!("{:?}: {action:?} of {:?}: {warmed:?}", program.actor, open.file))
+    });
+    if open.outcome_of(program, "warm", &warmed) == Outcome::Done { Next::Go } else { Next::Close }
 }
 
 async fn write(program: &mut Program, open: &Open) -> Next {

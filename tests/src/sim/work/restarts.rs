@@ -97,6 +97,7 @@ async fn replace(
     let net = SimNet::new(Arc::clone(&shared), node);
     let Successor { client, files: inherited } =
         Client::inherit(config.clone(), net, Arc::new(NoUpcalls), handover);
+    super::super::caches::attach(&shared, node, &client);
     files.into_iter().zip(&inherited).for_each(|(file, new)| *file = new.clone());
     let (closed, receiver) = unbounded_channel();
     tokio::spawn(release_closed(Arc::clone(&shared), client.clone(), Rng::new(program.rng.bits()), receiver));

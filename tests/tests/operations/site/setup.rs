@@ -40,8 +40,9 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         exits 1 'chunkserver-a.toml: cannot start on Linux 2.6' old doctor
         exits 1 'unknown mount option' setup client /srv/mnt -o bogus
         exits 1 'is not empty' setup client /srv/dfs
-        setup client '/srv/my files' -o noexec; setup gateway
-        [ "$(tail -n 1 /etc/fstab)" = 'm1:9400 /srv/my\040files dfs _netdev,nofail,noexec 0 0' ]
+        setup client '/srv/my files' -o noexec,cachedir=/srv/cache/dfs; setup gateway
+        test -d /srv/cache/dfs; exits 1 'inside the mount point' setup client /srv/mnt -o cachedir=/srv/mnt/cache
+        [ "$(tail -n 1 /etc/fstab)" = 'm1:9400 /srv/my\040files dfs _netdev,nofail,noexec,cachedir=/srv/cache/dfs 0 0' ]
 
         # The running master deletes its bootstrap file, and writes its logs and its history.
         eventually test ! -e lib/dfs-master/security/bootstrap.json
