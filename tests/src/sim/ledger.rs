@@ -31,6 +31,10 @@ impl Ledger {
         unapplied: &mut BTreeMap<LogIndex, LogEntry>,
     ) {
         let (applied, members) = (core.members().0.max(installed), core.members().1);
+        if core.state().applied > applied {
+            // It has installed a checkpoint, and a cork still holds back the marker that sets `installed`.
+            return;
+        }
         let is_group = members.voters.len() + members.learners.len() > 1;
         while let Some(entry) = unapplied.first_entry().filter(|entry| *entry.key() <= applied) {
             let entry = entry.remove();
