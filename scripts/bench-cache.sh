@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures the client's disk cache with three masters, TLS and a link of 1 Gbit/s, beside no cache and local FUSE on the cache's disk.
-# The method is in docs/bench/client-cache.md. Needs root.
+# The method is in docs/bench/client-cache.md. Needs root, and for each round nine times MIB of space in TMPDIR or /var/tmp.
 #
 # Usage: scripts/bench-cache.sh [MIB]     Size of each of the two data sets (default: 2048)
 #   DELAYS      round-trip delays in ms (default: 1)

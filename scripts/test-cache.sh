@@ -365,7 +365,7 @@ faults() {
 
 # numbered write|read FILES: each file holds its own number. They are read in a shuffled order, past the page cache.
 numbered() {
-  as_user python3 -c 'import concurrent.futures, os, random, sys
+  as_user /usr/bin/python3 -c 'import concurrent.futures, os, random, sys
 action, top, count = sys.argv[1], sys.argv[2], int(sys.argv[3])
 def handle(numbers):
     for number in numbers:

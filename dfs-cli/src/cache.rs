@@ -50,6 +50,7 @@ pub(crate) fn status(path: &Path) -> anyhow::Result<CacheStatus> {
     match mount_status::read(path, STATUS_XATTR) {
         Ok(status) => status
             .cache
+            .map(|cache| *cache)
             .with_context(|| format!("the mount of {} has no disk cache; {HOW_TO_ENABLE}", shown(path))),
         Err(Errno::NODATA | Errno::OPNOTSUPP) => bail!("{} is not on a dfs mount", shown(path)),
         Err(error) => Err(anyhow!(std::io::Error::from(error)).context(shown(path))),

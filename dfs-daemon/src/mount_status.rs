@@ -33,7 +33,7 @@ pub struct Status {
     pub kernel_limits: Vec<String>,
     /// Present with the mount option `cachedir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cache: Option<crate::mount_cache::CacheStatus>,
+    pub cache: Option<Box<crate::mount_cache::CacheStatus>>,
 }
 
 /// Reads [`RESTART_XATTR`] or [`STATUS_XATTR`] at a path on a mount. The client serves them without the cluster.

@@ -136,6 +136,8 @@ def measure_all(data: DataSet, passthrough: str) -> dict[str, Pass]:
     with client(cache) as at:
         passes["First pass"] = measure(at, data)
         passes["Second pass"] = measure(at, data)
+        if problem := json.loads(dfs("--json", "cache", at))[0]["problem"]:
+            sys.exit(f"the cache cannot be measured: {problem}")
     with client(cache) as at:
         passes["After a remount"] = measure(at, data)
         run("diff", "--recursive", WORK / "local" / data.name, at / data.name)

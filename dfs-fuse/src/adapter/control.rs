@@ -98,7 +98,7 @@ impl Shared {
             attempt,
             is_restarting: state.0,
             error: state.1.clone(),
-            cache: self.disk_cache.as_ref().map(|cache| cache.status()),
+            cache: self.disk_cache.as_ref().map(|cache| cache.status().into()),
             kernel_limits: self.features().limits().map(str::to_owned).collect(),
         };
         serde_json::to_vec(&status).map_err(|_| Errno::EIO)

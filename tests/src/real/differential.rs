@@ -39,6 +39,7 @@ const FAULT_EVERY: u64 = 400;
 const HEAL_AFTER: u64 = 40;
 /// The steps between two fillings of the disk caches.
 const WARM_EVERY: u64 = 500;
+const CACHES_BYTES: u64 = 4 << 30;
 /// A step that takes longer hangs. The limit covers a lease, a reconfiguration and a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 /// The number of recent steps that are reported with a difference.
@@ -128,6 +129,10 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let (reference, image) = (root.join("reference"), root.join("reference.img"));
     let ext4 = || Volume::create(FsKind::Ext4, &image, REFERENCE_BYTES, &reference);
     let _volume = (options.workload == Workload::Data).then(ext4).transpose()?;
+    // A cache stays empty on a disk that has less than a tenth free.
+    let caches =
+        || Volume::create(FsKind::Ext4, &root.join("caches.img"), CACHES_BYTES, &root.join("caches"));
+    let cache_volume = options.disk_caches.then(caches).transpose()?;
     let shape = Shape {
         servers: SERVERS,
         mounts: options.mounts,
@@ -145,7 +150,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let mut nodes = Nodes::new(&root, &options.bin, shape, place)?;
     nodes.mount_options.clone_from(&geometry.mount_options);
     nodes.mount_options.extend(options.write_behind.then(|| "writebehind".to_owned()));
-    nodes.has_disk_caches = options.disk_caches;
+    nodes.disk_caches = cache_volume.as_ref().map(|volume| volume.path().to_owned());
     nodes.all().into_iter().try_for_each(|who| nodes.start(who))?;
     let local = reference.join("local");
     for dir in steps::DIRS {

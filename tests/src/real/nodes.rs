@@ -85,8 +85,8 @@ pub struct Nodes {
     is_secure: bool,
     /// Each is passed with `-o` to the mounts that start from now on.
     pub mount_options: Vec<String>,
-    /// Each mount has a `cachedir`.
-    pub has_disk_caches: bool,
+    /// The directory in which each mount has a `cachedir`.
+    pub disk_caches: Option<PathBuf>,
 }
 
 impl Nodes {
@@ -129,7 +129,7 @@ impl Nodes {
             nodes,
             is_secure: false,
             mount_options: Vec::new(),
-            has_disk_caches: false,
+            disk_caches: None,
         };
         if nodes.is_group() {
             nodes.choose_master_ports()?;
@@ -347,8 +347,8 @@ impl Nodes {
             args.extend(words(&["-o", "tcp"]));
         }
         args.extend(self.mount_options.iter().flat_map(|option| words(&["-o", option])));
-        if self.has_disk_caches {
-            args.extend(words(&["-o", &format!("cachedir={}/{who}.cache", self.dir.display())]));
+        if let Some(caches) = &self.disk_caches {
+            args.extend(words(&["-o", &format!("cachedir={}/{who}", caches.display())]));
         }
         let binary = self.bin.join("dfs-fuse");
         let node = self.node(who)?;
