@@ -23,7 +23,9 @@ start() {
   team=$mnt/team cached=$work/cached data=$work/cached/team expected=$work/expected disk=$work/client/1
   make_team_directory "$team"
   dfs trash set "$mnt" --keep 24h >/dev/null
-  mkdir "$cached" "$expected"
+  mkdir "$cached" "$expected" "$work/client"
+  # Other tests can stall the real disk for so long that the client would bypass its cache.
+  mount -t tmpfs none "$work/client"
   make_disk client 1 "${DISK_MIB:-400}"
   # The user may be unable to reach the build directory.
   cp "$bin/dfs" "$work/dfs"
@@ -35,7 +37,7 @@ stop() {
   [ ! -d "${cgroup:-}" ] || throttle client 1 rbps 0
   signal_server client KILL 2>/dev/null
   wait 2>/dev/null
-  umount --lazy "$cached" "$disk"
+  umount --lazy --quiet "$cached" "$disk" "$work/client"
   [ ! -d "${cgroup:-}" ] || rmdir "$cgroup"
   [ ! -d "$work/other" ] || dfs dev down --dir "$work/other" >/dev/null
   (exit $code)
@@ -93,10 +95,11 @@ without_servers() {
 }
 compare_from_cache() { without_servers compare "$@" || die "the cache has not served all data"; }
 fill() { within 20 "the cache has all data" warm "$data"; }
+# Counts the requests for files and directories. Renewals of leases depend on the time alone.
 master_requests() {
   local name
   for name in master1 master2 master3; do curl -fsS --noproxy '*' "http://$(dev admin $name)/metrics"; done |
-    awk '/^dfs_master_request_seconds_count/ && !/[Hh]eartbeat|Raft|Report|Log/ { sum += $2; found = 1 } END { printf "%d", sum; exit !found }'
+    awk '/^dfs_master_request_seconds_count.op="(lookup|getattr|open|release|map_read|lease_dir|readdir|getxattr|listxattr)"/ { sum += $2; found = 1 } END { printf "%d", sum; exit !found }'
 }
 # sends_at_most REQUESTS COMMAND...
 sends_at_most() {
