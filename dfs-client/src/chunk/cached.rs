@@ -57,8 +57,7 @@ impl<N: Net> ChunkOps<N> {
     ) -> Result<Warmed, Refused> {
         let (len, none) = (u64::from(piece.range.len), Warmed::default());
         let Some(content) = self.current_content(inode, (piece.index, size_epoch)) else {
-            let is_hole = inode.lock().locations.get(piece.index) == Some(&Mapped::Hole);
-            return Ok(if is_hole { none } else { Warmed { uncacheable: len, ..none } });
+            return Ok(Warmed { uncacheable: len, ..none });
         };
         let is_cached = cache.contains(content, piece.range).await;
         if action == WarmAction::Evict && !cache.evict(content, piece.range).await {
@@ -76,23 +75,26 @@ impl<N: Net> ChunkOps<N> {
         Ok(if is_stored { Warmed { fetched: len, ..none } } else { Warmed { missing: len, ..none } })
     }
 
-    /// Fetches a slot's content ID unless it is known, even if a recent location lacked it.
+    /// Fetches a slot's content ID unless it is known, even if a recent location lacked it. Returns false for a hole.
     pub(crate) async fn refresh_content(
         &self,
         inode: &Inode,
         index: ChunkIndex,
         until: Until,
-    ) -> Result<(), Refused> {
+    ) -> Result<bool, Refused> {
         let _turn = inode.map_turn(index).await;
-        let is_known = {
+        let (has_content, is_hole) = {
             let state = inode.lock();
-            state.content(index).is_some()
-                || (state.may_cache() && state.locations.get(index) == Some(&Mapped::Hole))
+            (
+                state.content(index).is_some(),
+                state.may_cache() && state.locations.get(index) == Some(&Mapped::Hole),
+            )
         };
-        if !is_known {
-            self.refresh_map(inode, index, until).await?;
+        if has_content || is_hole {
+            return Ok(has_content);
         }
-        Ok(())
+        // Only the reply tells: a concurrent open keeps it from being cached.
+        Ok(self.refresh_map(inode, index, until).await?.0 != Mapped::Hole)
     }
 
     /// Returns whether a read from the servers has the bytes of `content`, which was current when it began.

@@ -59,7 +59,9 @@ impl<N: Net> Io<N> {
         );
         let mut total = Warmed::default();
         for of_chunk in pieces.chunk_by(|a, b| a.index == b.index) {
-            self.chunks.refresh_content(inode, of_chunk[0].index, until).await?;
+            if !self.chunks.refresh_content(inode, of_chunk[0].index, until).await? {
+                continue;
+            }
             let warm = |piece| self.chunks.warm((cache, action), inode, (piece, size_epoch), until);
             let mut results = stream::iter(of_chunk.to_vec()).map(warm).buffered(IN_FLIGHT_MIN);
             while let Some(warmed) = results.next().await {
