@@ -427,14 +427,24 @@ fn threads(value: &str) -> Result<u8, OptionsError> {
     value.parse().ok().filter(|number| (1..=64).contains(number)).ok_or_else(wrong)
 }
 
-fn cache_size(value: &str) -> Result<u64, OptionsError> {
-    let bytes = values::size(value, 1).map_err(|error| OptionsError::Syntax("cache", error))?;
-    let wanted = "at least 8MiB; use a value such as 64MiB (a bare number is in bytes)";
-    (bytes >= CACHE_MIN).then_some(bytes).ok_or_else(|| OptionsError::Value {
-        name: "cache",
+/// Parses the size of the option `name`. `wanted` describes its minimum to the user.
+fn size_at_least(
+    min: u64,
+    name: &'static str,
+    value: &str,
+    wanted: &'static str,
+) -> Result<u64, OptionsError> {
+    let bytes = values::size(value, 1).map_err(|error| OptionsError::Syntax(name, error))?;
+    (bytes >= min).then_some(bytes).ok_or_else(|| OptionsError::Value {
+        name,
         value: value.to_owned(),
         wanted,
     })
+}
+
+fn cache_size(value: &str) -> Result<u64, OptionsError> {
+    let wanted = "at least 8MiB; use a value such as 64MiB (a bare number is in bytes)";
+    size_at_least(CACHE_MIN, "cache", value, wanted)
 }
 
 fn cache_dir(value: &str) -> Result<PathBuf, OptionsError> {
@@ -447,13 +457,8 @@ fn cache_dir(value: &str) -> Result<PathBuf, OptionsError> {
 }
 
 fn cache_dir_size(value: &str) -> Result<u64, OptionsError> {
-    let bytes = values::size(value, 1).map_err(|error| OptionsError::Syntax("cachesize", error))?;
     let wanted = "at least 16MiB; use a value such as 500GiB (a bare number is in bytes)";
-    (bytes >= CACHE_DIR_MIN).then_some(bytes).ok_or_else(|| OptionsError::Value {
-        name: "cachesize",
-        value: value.to_owned(),
-        wanted,
-    })
+    size_at_least(CACHE_DIR_MIN, "cachesize", value, wanted)
 }
 
 /// Validates a name for the mount table. fusermount3 would read a comma as the start of another option. Whitespace and
