@@ -1,6 +1,6 @@
 //! Creates and checks the cache's private directory.
 //!
-//! Whoever can write there can plant data, because the checksums are no secret. Whoever can read there bypasses all permissions.
+//! Whoever can write there can forge cached data, because the checksums are not keyed. Whoever can read there bypasses all permissions.
 
 use std::io;
 use std::os::fd::AsRawFd;
