@@ -219,7 +219,10 @@ impl FakeServer {
         self.applied = 0;
         self.lease_until_ms = 0;
         self.cut_off = false;
-        for replica in self.replicas.values_mut() {
+        for (chunk, replica) in &mut self.replicas {
+            // A fence is stored as the replica's version.
+            replica.version =
+                self.fences.get(chunk).map_or(replica.version, |fence| replica.version.max(*fence));
             replica.active = false;
             replica.class = if reboot { ReplicaClass::Rebooted } else { ReplicaClass::Restarted };
         }

@@ -24,7 +24,9 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::admin::ConflictId;
-use dfs_proto::control::{COMMAND_BATCH, Fence, FenceAnswer, FenceChunk, Fenced, OpRecord, ReplicaClass};
+use dfs_proto::control::{
+    COMMAND_BATCH, Fence, FenceAnswer, FenceChunk, Fenced, OpRecord, ReplicaClass, ReplicaState,
+};
 use dfs_proto::ids::{BootId, ChunkId, ChunkVersion, Generation, LogIndex, Seq, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -314,6 +316,10 @@ impl Recovery {
 }
 
 impl Context<'_> {
+    fn generation(&self) -> Generation {
+        self.state.cluster.map_or(self.config.generation, |cluster| cluster.generation)
+    }
+
     /// Returns the server's current process.
     pub(super) fn process(&self, server: ServerNum) -> Option<Process> {
         let live = self.cluster.servers().get(server)?;
@@ -351,6 +357,11 @@ impl Replication {
         {
             // The kernel is the same, but the restored disk has lost data.
             state.class = ReplicaClass::Rebooted;
+        }
+        if let FenceAnswer::Holds(state) = &mut reply
+            && let Some(meta) = cx.state.chunks.get(id.chunk)
+        {
+            state.version = data_version(state, &meta, cx.generation());
         }
         let is_lost = match reply {
             FenceAnswer::Refused(Status::DiskFailed) => true,
@@ -510,6 +521,17 @@ impl Core {
             }
         }
     }
+}
+
+/// Returns the version to which a member's data belongs. A replica votes only among those of its version, so a recovery that was
+/// interrupted on its server must not make it look newer or older than the others.
+fn data_version(state: &ReplicaState, meta: &ChunkMeta, generation: Generation) -> ChunkVersion {
+    // A restarted server reports its last fence. Lower versions above the active one come from records that a restored log lacks.
+    let is_fence = state.version >= meta.version.raised(generation);
+    // The member has missed only an `Active` event, because nothing was written since the finalization.
+    let has_missed_no_write =
+        state.version < meta.version && state.class == ReplicaClass::Intact && meta.content_epoch().is_some();
+    if is_fence || has_missed_no_write { meta.version } else { state.version }
 }
 
 /// Returns whether a reply describes the replica, rather than a transient failure to inspect it.

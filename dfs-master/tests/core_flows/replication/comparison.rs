@@ -14,7 +14,7 @@ use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Cluster, RO};
-use crate::fake::Blocks;
+use crate::fake::{Blocks, Replica};
 
 /// A cluster with a finalized chunk, and the chunk's first members.
 struct Site {
@@ -288,6 +288,43 @@ fn no_replica_is_dropped_or_outvoted_while_the_conflict_cannot_be_logged() {
         site.assert_serves([1, 2, 3].map(Some));
         assert_eq!(site.kept(0), [9, 1, 1]);
     }
+}
+
+#[test]
+fn member_that_restarts_after_its_fence_keeps_its_vote() {
+    for (reboot, restarts_master) in [(false, false), (true, false), (false, true)] {
+        let mut site = Site::new(&[[9, 2, 3], [1, 2, 3]]);
+        let (chunk, server) = (site.chunk, site.servers[1]);
+        site.cluster.server_mut(server).hangs = true;
+        site.order(&ScrubNow { server: None }).unwrap();
+        site.cluster.until(5_000, |cluster| cluster.server(server).fences.contains_key(&chunk));
+        site.cluster.server_mut(server).hangs = false;
+        site.cluster.kill(server);
+        site.cluster.revive(server, reboot);
+        if restarts_master {
+            site.cluster.restart(0);
+            site.cluster.rejoin_all();
+        }
+        site.run(60);
+        site.assert_serves([None, Some(2), Some(3)]);
+        assert_eq!(site.kept(0), [9, 1]);
+    }
+}
+
+#[test]
+fn member_that_missed_an_activation_keeps_its_vote() {
+    let mut site = Site::new(&[[9, 2, 3], [1, 2, 3]]);
+    let (chunk, server) = (site.chunk, site.servers[1]);
+    let before = site.cluster.server(server).replicas[&chunk].clone();
+    // This recovery keeps both members, and logs no conflict.
+    site.cluster.server_mut(server).refuses = |action| *action == BlocksAction::Hash;
+    site.order(&ScrubNow { server: None }).unwrap();
+    site.cluster.until(5_000, |cluster| cluster.server(server).replicas[&chunk].version > before.version);
+    site.cluster.server_mut(server).replicas.insert(chunk, Replica { active: false, ..before });
+    site.cluster.server_mut(server).refuses = |_| false;
+    site.run(120);
+    site.assert_serves([None, Some(2), Some(3)]);
+    assert_eq!(site.kept(0), [9, 1]);
 }
 
 #[test]

@@ -318,11 +318,10 @@ impl ReplicaView<'_> {
 
     /// Returns whether a recovery that finds no file ends once the members that are not removed reply.
     pub(in crate::core::replication) fn will_restart_empty(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let generation = self.state.cluster.map_or(self.config.generation, |cluster| cluster.generation);
         let lacks_one = meta.layout.replicas().iter().any(|server| self.state.servers.is_removed(server));
         !(meta.synced
             || (lacks_one && self.is_written(chunk, meta))
-            || self.may_have_moved(chunk, meta, generation))
+            || self.may_have_moved(chunk, meta, self.generation()))
     }
 
     /// Decides a recovery in which no member that replied has a file.
