@@ -30,6 +30,10 @@ use crate::model::{Actor, FileNum};
 /// The time limit for convergence after the programs have ended. It is ten times the longest single wait, a session
 /// lease, because waits can follow one another.
 const CONVERGE_LIMIT_US: u64 = 100_000_000;
+/// The master's scans that convergence can need: one finds work, one finds the work that this enables, and one counts none.
+const CONVERGE_SCANS: u64 = 3;
+/// The time that each slice adds to a scan: a tick of the simulated master, and twice that in the rest before the next scan.
+const SCAN_SLICE_US: u64 = 3 * 100_000;
 const POLL_US: u64 = 300_000;
 /// The number of polls without a moving replica after which rebalancing counts as finished. They span more than three
 /// of the master's scans of the chunks.
@@ -59,6 +63,13 @@ pub fn unfinished(world: &World) -> String {
         }
     }
     if text.is_empty() { " no write or flush, but an open, a read or a name".to_owned() } else { text }
+}
+
+/// Returns the time limit for convergence. Some seeds scan one chunk per tick, and then need minutes for a few hundred.
+fn converge_limit_us(world: &mut World) -> u64 {
+    let chunks = world.masters.state().map_or(0, |state| state.chunks.len());
+    let slices = chunks / world.shape.geometry.scan_slice as u64;
+    CONVERGE_LIMIT_US + CONVERGE_SCANS * slices * SCAN_SLICE_US
 }
 
 /// Runs all checks of the healed cluster.
@@ -100,8 +111,8 @@ pub(super) async fn converge(shared: &Arc<Shared>) {
     if let Err(error) = scrub(shared, &net, link).await {
         return shared.act(|world| world.violate("alive", format!("no scrub begins: {error}")));
     }
-    let mut last = String::new();
-    let repaired = work::within(shared, CONVERGE_LIMIT_US, async {
+    let (mut last, limit_us) = (String::new(), shared.act(converge_limit_us));
+    let repaired = work::within(shared, limit_us, async {
         poll_until_converged(shared, &net).await;
         while let Err(why) = shared.act(|world| all_intact(world)) {
             last = why;
@@ -111,7 +122,7 @@ pub(super) async fn converge(shared: &Arc<Shared>) {
     if repaired.await.is_err() {
         return shared.act(|world| {
             let why = if last.is_empty() { pending_work(world) } else { last };
-            world.violate("whole", format!("not repaired {CONVERGE_LIMIT_US} us after a scrub began: {why}"));
+            world.violate("whole", format!("not repaired {limit_us} us after a scrub began: {why}"));
         });
     }
     let Some(link) = await_convergence(shared, &net, "the repairs").await else { return };
@@ -278,11 +289,12 @@ async fn fsck_server(
 
 /// Waits until the cluster has converged. On timeout, records a violation and returns `None`.
 async fn await_convergence(shared: &Arc<Shared>, net: &SimNet, after: &str) -> Option<LinkId> {
-    let link = work::within(shared, CONVERGE_LIMIT_US, poll_until_converged(shared, net)).await.ok();
+    let limit_us = shared.act(converge_limit_us);
+    let link = work::within(shared, limit_us, poll_until_converged(shared, net)).await.ok();
     if link.is_none() {
         shared.act(|world| {
             let last = pending_work(world);
-            world.violate("whole", format!("not at rest {CONVERGE_LIMIT_US} us after {after}: {last}"));
+            world.violate("whole", format!("not at rest {limit_us} us after {after}: {last}"));
         });
     }
     link
