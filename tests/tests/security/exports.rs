@@ -141,6 +141,12 @@ fn resumed_session_claims_only_what_its_export_allows() {
         (cluster.join("squashed", &["--role", "client", "--path", "/a"]), ino(&cluster, "a/private"), false),
     ];
     let sessions = cases.each_ref().map(|(credential, ..)| Peer::client(&cluster, credential));
+    // The mount defers the close of files that it has read. If it resumed first, its claims would prevent those below.
+    let admin = tool(&cluster, &cluster.admin_credential(), None);
+    wait_for("the mount has closed its files", || {
+        let reports = admin.call(&SessionList {}).unwrap().sessions;
+        reports.iter().all(|report| report.open_files == 0).then_some(())
+    });
     restart_master(&cluster);
 
     let mut resumed = Vec::new();
