@@ -76,8 +76,12 @@ fn recomputed<F: DiskFile>(body: &Body<F>, digest: Digest) -> Option<Table> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Erases the digest of an own file durably. Costs one sync for each reopening that leads to a write.
+    /// Marks the replica as open, and erases the digest of an own file durably. Costs such a file one sync for each reopening that
+    /// leads to a write.
     pub(super) fn before_data_change(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
+        // The header may still be finalized, if the master has lost that record and continues the write epoch. In a pack, one record
+        // holds the header and the changed data.
+        state.header.open |= state.packed.is_some();
         if state.header.digest == NO_DIGEST || state.packed.is_some() {
             return Ok(());
         }

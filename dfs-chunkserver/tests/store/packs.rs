@@ -59,6 +59,24 @@ fn replica_is_packed_up_to_the_limit_and_moves_out_above_it() {
     }
 }
 
+/// A master that has lost the record of a finalization lets the same write epoch continue.
+#[test]
+fn changed_replica_is_no_longer_finalized() {
+    let changes: [fn(&Store<SimDisk>); 3] = [
+        |store| write(store, id(0), 0, &[9]).unwrap(),
+        |store| store.punch(id(0), &[Range { offset: 0, len: 512 }]).unwrap(),
+        |store| _ = store.zero(id(0), 512, 1024, SizeEpoch(1)).unwrap(),
+    ];
+    for change in changes {
+        let disk = sim(1);
+        let store = filled(&disk, 1);
+        change(&store);
+        store.sync(id(0), Seq(2)).unwrap();
+        let store = restart(&disk, store);
+        assert!(store.stored(id(0)).unwrap().packed && store.header(id(0)).unwrap().open);
+    }
+}
+
 #[test]
 fn punched_end_stays_a_hole_if_a_crash_follows_the_move_out_of_the_pack() {
     let mut unpacked = 0;
