@@ -17,8 +17,11 @@ macro_rules! say {
 }
 pub(crate) use say;
 
-/// Formats a path from the master for display.
+/// Formats a path from the master for display. The master sends an empty one for an inode without a name.
 pub(crate) fn from_root(path: &[u8]) -> String {
+    if path.is_empty() {
+        return "(deleted)".to_owned();
+    }
     format!("/{}", printable_bytes(path).trim_start_matches('/'))
 }
 

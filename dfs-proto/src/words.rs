@@ -51,8 +51,12 @@ pub fn shell_word(path: &std::path::Path) -> String {
 }
 
 /// Converts a path from the master to an absolute one for JSON. Invalid UTF-8 becomes U+FFFD; nothing is escaped.
+/// An empty path, which an inode without a name has, stays empty.
 #[must_use]
 pub fn path_in_words(path: &[u8]) -> String {
+    if path.is_empty() {
+        return String::new();
+    }
     format!("/{}", String::from_utf8_lossy(path).trim_start_matches('/'))
 }
 

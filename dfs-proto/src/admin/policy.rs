@@ -155,7 +155,7 @@ pub struct ChangeReport {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkChange {
     pub chunk: ChunkId,
-    /// The path from the root; empty if the chunk's file no longer exists.
+    /// The path from the root; empty if the chunk no longer exists.
     pub path: String,
     /// The master's wall-clock time of the change.
     pub unix_s: i64,

@@ -14,7 +14,7 @@ use dfs_proto::protect::SNAPSHOTS_DIR;
 use super::Replication;
 use crate::core::state::State;
 use crate::core::state::command::{Command, CommandResult};
-use crate::core::state::namespace::{Namespace, snapshots_dir};
+use crate::core::state::namespace::{Label, Namespace, Trashed, snapshots_dir};
 use crate::core::state::ops::{self, NsCommand};
 
 /// Slots for directory names, and as many for file names. They cover the files written in the half minute before
@@ -99,12 +99,20 @@ impl Backrefs {
 }
 
 impl Replication {
-    /// Returns the path for display, or an empty one for an unlinked file. `/...` replaces ancestors that are not found
-    /// quickly.
+    /// Returns the path for display. `/...` replaces ancestors that are not found quickly. A file without a name is marked
+    /// as such, and has its former path while it is in the trash.
     pub(crate) fn display_path(&mut self, state: &State, ino: Ino) -> Vec<u8> {
-        let path = self.backrefs.path_of(&state.ns, ino);
-        let named = || state.ns.inode(ino).is_ok_and(|inode| inode.nlink > 0);
-        if path.starts_with(b"/") || !named() { path } else { [b"/.../", &path[..]].concat() }
+        let ns = &state.ns;
+        let path = match ns.trash().entry_of(ino) {
+            _ if ns.inode(ino).is_ok_and(|inode| inode.nlink > 0) => self.backrefs.path_of(ns, ino),
+            Some(Trashed { parent, label: Label::Name(name), .. }) => {
+                let dir = self.backrefs.path_of(ns, *parent);
+                let slash: &[u8] = if dir.is_empty() && *parent != Ino::ROOT { b"" } else { b"/" };
+                [&dir[..], slash, &name[..], b" (deleted)"].concat()
+            }
+            _ => format!("inode {ino} (deleted or unnamed)").into_bytes(),
+        };
+        if path.starts_with(b"/") { path } else { [b"/.../", &path[..]].concat() }
     }
 
     /// Returns the name of an inode in a directory. Searches the whole directory unless the name is cached.

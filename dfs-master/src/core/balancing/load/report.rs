@@ -14,12 +14,14 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
 use crate::core::policy::{Held, Limits, RequestSize, UnderWay, Wording};
-use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, STORAGE_VERSION};
 use crate::core::state::storage::StorageCommand;
 
 /// Most chunks in one reply.
 const CHUNKS_MAX: usize = 1_000;
+/// Most files of a shared chunk that are searched for one with a name.
+const SLOTS_MAX: usize = 16;
 
 impl Core {
     pub(crate) fn policy(&mut self, caller: Caller, change: &Policy) -> Result<(), Status> {
@@ -75,10 +77,13 @@ impl Core {
 
     pub(crate) fn heat(&mut self, request: &Heat) -> Result<HeatReport, Status> {
         let most = usize::try_from(request.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
-        let chunks: Vec<ChunkId> = match request.ino {
+        let chunks: Vec<(ChunkId, Option<ChunkSlot>)> = match request.ino {
             Some(ino) => {
                 let of = self.state.ns.chunks(ino, dfs_proto::units::ChunkIndex(0), u64::MAX)?;
-                of.into_iter().map(|(_, chunk)| chunk).take(most).collect()
+                of.into_iter()
+                    .map(|(index, chunk)| (chunk, Some(ChunkSlot { ino, index })))
+                    .take(most)
+                    .collect()
             }
             None => {
                 let mut busy: Vec<(u64, ChunkId)> = self
@@ -96,25 +101,40 @@ impl Core {
                     busy.truncate(most);
                 }
                 busy.sort_by(hotter);
-                busy.into_iter().map(|(_, chunk)| chunk).take(most).collect()
+                busy.into_iter().map(|(_, chunk)| (chunk, None)).take(most).collect()
             }
         };
         let limits = self.limits();
-        let chunks = chunks.into_iter().filter_map(|chunk| self.chunk_heat(chunk, &limits)).collect();
+        let chunks =
+            chunks.into_iter().filter_map(|(chunk, slot)| self.chunk_heat(chunk, slot, &limits)).collect();
         Ok(HeatReport { chunks, max_milli: limits.max.0 })
     }
 
-    fn chunk_heat(&mut self, chunk: ChunkId, limits: &Limits) -> Option<ChunkHeatReport> {
+    /// Returns the file to name for a chunk. If the first one is deleted, a clone or a snapshot may be what is read.
+    fn shown_slot(&self, chunk: ChunkId, meta: &ChunkMeta) -> ChunkSlot {
+        let is_named = |slot: &ChunkSlot| self.state.ns.inode(slot.ino).is_ok_and(|inode| inode.nlink > 0);
+        let named = self.state.visible_slots(chunk, meta).take(SLOTS_MAX).find(is_named);
+        named.unwrap_or(ChunkSlot { ino: meta.ino, index: meta.index })
+    }
+
+    /// Reports a chunk under the file that the request named, if any.
+    fn chunk_heat(
+        &mut self,
+        chunk: ChunkId,
+        slot: Option<ChunkSlot>,
+        limits: &Limits,
+    ) -> Option<ChunkHeatReport> {
         let meta = self.state.chunks.get(chunk)?;
-        let path = self.replication.display_path(&self.state, meta.ino);
+        let ChunkSlot { ino, index } = slot.unwrap_or_else(|| self.shown_slot(chunk, &meta));
+        let path = self.replication.display_path(&self.state, ino);
         let tracked = self.balancing.load.chunks.get(&chunk);
         let read = tracked.map(|tracked| tracked.read).unwrap_or_default();
         let to_come = self.balancing.load.raises.get(&chunk).map_or(0, |raise| raise.steps().len());
         let (load, profile) = (tracked.map(TrackedChunk::load).unwrap_or_default(), self.profile(chunk));
         Some(ChunkHeatReport {
             chunk,
-            ino: meta.ino,
-            index: meta.index,
+            ino,
+            index,
             path: ByteBuf::from(path),
             read_milli: read.0,
             recent_milli: load.0,
@@ -130,15 +150,17 @@ impl Core {
     }
 
     pub(crate) fn explain_chunk(&mut self, request: &ExplainChunk) -> Result<ChunkExplained, Status> {
-        let chunk = match *request {
-            ExplainChunk::Chunk(chunk) => chunk,
-            ExplainChunk::At(ino, index) => self.state.ns.chunk_at(ino, index)?.ok_or(Status::NoChunk)?,
+        let (chunk, slot) = match *request {
+            ExplainChunk::Chunk(chunk) => (chunk, None),
+            ExplainChunk::At(ino, index) => {
+                (self.state.ns.chunk_at(ino, index)?.ok_or(Status::NoChunk)?, Some(ChunkSlot { ino, index }))
+            }
         };
         let limits = self.limits().for_chunk(self.profile(chunk));
-        let mut heat = self.chunk_heat(chunk, &limits).ok_or(Status::NoChunk)?;
+        let mut heat = self.chunk_heat(chunk, slot, &limits).ok_or(Status::NoChunk)?;
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         // Only operators request this, so searching large directories is acceptable.
-        heat.path = ByteBuf::from(self.state.ns.path_of(meta.ino).unwrap_or_default());
+        heat.path = self.state.ns.path_of(heat.ino).map_or(heat.path, ByteBuf::from);
         let load = |server| self.cluster.servers().get(server).map(|live| live.load).unwrap_or_default();
         let is_unknown =
             |server| load(server).utilisation_unknown || !self.cluster.servers().is_up(server, self.now.mono);
@@ -230,10 +252,8 @@ impl Core {
         let most = usize::try_from(request.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
         let newest: Vec<_> = self.balancing.load.history.newest().take(most).cloned().collect();
         let changes = newest.into_iter().map(|(chunk, wall, what)| {
-            let ino = self.state.chunks.get(chunk).map(|meta| meta.ino);
-            let path = ino
-                .map(|ino| self.replication.display_path(&self.state, ino))
-                .filter(|path| !path.is_empty());
+            let ino = self.state.chunks.get(chunk).map(|meta| self.shown_slot(chunk, &meta).ino);
+            let path = ino.map(|ino| self.replication.display_path(&self.state, ino));
             let path = path.map(|path| path_in_words(&path)).unwrap_or_default();
             ChunkChange { chunk, path, unix_s: wall.sec, what }
         });
