@@ -1,6 +1,16 @@
 //! Timers and deadlines. No other module of this crate reads a clock.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
+
+use dfs_proto::units::Timespec;
+
+/// Returns the wall-clock time that was `age` ago, but none before 1970.
+#[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
+pub(crate) fn ago(age: Duration) -> Timespec {
+    let time =
+        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().saturating_sub(age);
+    Timespec { sec: time.as_secs().try_into().unwrap_or(i64::MAX), nsec: time.subsec_nanos() }
+}
 
 /// Measures elapsed time.
 #[derive(Clone, Copy, Debug)]

@@ -1,42 +1,69 @@
-//! `dfs du`: shows the usage totals that the master keeps for every directory.
+//! `dfs du`: shows the usage totals that the master keeps for every directory, and how much of them is old.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use dfs_manage::progress::Progress;
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{ShowUsage, Usage, UsageReport};
+use dfs_proto::protect::{ShowUsage, USAGE_XATTR, Usage, UsageReport};
 use dfs_proto::status::Status;
+use dfs_proto::units::Timespec;
+use dfs_proto::values::{self, BadValue};
 use dfs_proto::words::in_words;
 
+use crate::clock;
 use crate::connect::{Connection, Target, status_of};
-use crate::location::Resolver;
-use crate::output::{Table, bytes, print_json, shown, warn};
+use crate::location::{Location, Resolver};
+use crate::output::{Table, bytes, counted, print_json, shown, warn};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Files or directories on a dfs mount
     #[arg(value_name = "PATH", default_value = ".")]
     paths: Vec<PathBuf>,
-    /// Also show subdirectories down to this depth, largest first
-    #[arg(long, short, value_name = "N", default_value_t = 0)]
+    /// Also show subdirectories down to this depth, largest first [default: 0, or any with --top]
+    #[arg(long, short, value_name = "N")]
+    depth: Option<u32>,
+    /// Also show the N largest directories below each path
+    #[arg(long, value_name = "N")]
+    top: Option<usize>,
+    /// Also show the data that has not changed for this long (by ctime), such as 180d, and sort by it. This walks the tree
+    #[arg(long, value_name = "DURATION", value_parser = age)]
+    older: Option<Duration>,
+}
+
+fn age(text: &str) -> Result<Duration, BadValue> {
+    values::duration(text, None)
+}
+
+struct Row {
+    path: PathBuf,
+    ino: Ino,
+    usage: Usage,
+    /// Set with `--older`.
+    unchanged: Option<Usage>,
+    /// The levels of subdirectories to show below it.
     depth: u32,
 }
 
 #[derive(Default)]
 struct Report {
-    rows: Vec<(PathBuf, Usage)>,
+    changed_before: Option<Timespec>,
+    rows: Vec<Row>,
     errors: Vec<anyhow::Error>,
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
-    let (mut resolver, mut report) = (Resolver::new(target), Report::default());
+    let mut report = Report { changed_before: args.older.map(clock::ago), ..Report::default() };
+    let mut resolver = Resolver::new(target);
     for path in &args.paths {
-        if let Err(error) = report.add(&mut resolver, path, args.depth) {
+        if let Err(error) = resolver.follow(path).and_then(|location| report.add(&location, args)) {
             report.errors.push(error);
         }
     }
@@ -50,72 +77,145 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 impl Report {
-    fn add(&mut self, resolver: &mut Resolver, path: &Path, depth: u32) -> anyhow::Result<()> {
-        let location = resolver.follow(path)?;
-        let depth = if location.rest.is_empty() { depth } else { 0 };
-        let top = fetch(&location.conn, location.inode()?, depth > 0).with_context(|| shown(path))?;
-        self.rows.push((path.to_owned(), top.usage));
+    fn add(&mut self, location: &Location, args: &Args) -> anyhow::Result<()> {
+        let (conn, path, ino) = (&*location.conn, &location.given, location.inode()?);
+        send_queued_changes(location);
         let _progress = Progress::show("reading the totals");
-        let mut pending = children(path, top, depth);
-        while let Some((path, ino, usage, depth)) = pending.pop() {
-            // A directory with one inode is empty.
-            if depth > 0 && usage.inodes > 1 {
-                match fetch(&location.conn, ino, true) {
-                    Ok(report) => pending.extend(children(&path, report, depth)),
-                    Err(error) => match status_of(&error) {
-                        Some(Status::NotFound | Status::Stale) => continue,
-                        Some(Status::Access) => self.errors.push(error.context(shown(&path))),
-                        _ => return Err(error.context(shown(&path))),
-                    },
-                }
+        let depth = args.depth.unwrap_or(if args.top.is_some() { u32::MAX } else { 0 });
+        let usage = fetch(conn, ino, None).with_context(|| shown(path))?.usage;
+        let mut row = Row { path: path.clone(), ino, usage, unchanged: None, depth };
+        let unreadable = self.walk(conn, &mut row).with_context(|| shown(path))?;
+        if unreadable > 0 {
+            let dirs = counted(unreadable, "directory", "directories");
+            self.errors.push(anyhow!("{}: the unchanged data omits {dirs}: permission denied", shown(path)));
+        }
+        // No directory is larger than its parent, so --top lists only those that it shows. Without it, a directory's
+        // subdirectories come before its siblings, because their level is higher.
+        let mut queue = BTreeMap::from([((0, 0, Reverse(path.clone())), row)]);
+        let mut left = args.top.unwrap_or(usize::MAX);
+        while let Some((_, row)) = queue.pop_last() {
+            let children = if left > 0 { self.children(conn, &row) } else { Ok(Vec::new()) };
+            for child in children.with_context(|| shown(&row.path))? {
+                let level = if args.top.is_some() { 0 } else { depth - child.depth };
+                let size = child.unchanged.unwrap_or(child.usage).bytes;
+                queue.insert((level, size, Reverse(child.path.clone())), child);
             }
-            self.rows.push((path, usage));
+            self.rows.push(row);
+            let Some(fewer) = left.checked_sub(1) else { break };
+            left = fewer;
         }
         Ok(())
     }
 
+    /// Returns the subdirectories that are within the row's depth.
+    fn children(&mut self, conn: &Connection, row: &Row) -> anyhow::Result<Vec<Row>> {
+        // A directory with one inode is empty.
+        let (mut rows, mut next) = (Vec::new(), (row.depth > 0 && row.usage.inodes > 1).then_some(0));
+        while next.is_some() {
+            let page = match fetch(conn, row.ino, next) {
+                Err(error) if is_gone(&error) => break,
+                Err(error) if is_denied(&error) => {
+                    self.errors.push(error.context(shown(&row.path)));
+                    break;
+                }
+                page => page?,
+            };
+            for (name, ino, usage) in page.subdirectories {
+                let path = row.path.join(OsStr::from_bytes(&name));
+                let mut child = Row { path, ino, usage, unchanged: None, depth: row.depth - 1 };
+                match self.walk(conn, &mut child) {
+                    // The walk of the whole path has reported it.
+                    Err(error) if is_denied(&error) => child.unchanged = Some(Usage::default()),
+                    Err(error) if is_gone(&error) => continue,
+                    result => _ = result?,
+                }
+                rows.push(child);
+            }
+            next = page.next;
+        }
+        Ok(rows)
+    }
+
+    /// With `--older`, sums the row's unchanged inodes. Returns how many directories below it the caller may not list.
+    fn walk(&self, conn: &Connection, row: &mut Row) -> anyhow::Result<u64> {
+        let Some(before) = self.changed_before else { return Ok(0) };
+        let (mut sum, mut linked, mut unreadable) = (Usage::default(), BTreeSet::new(), 0);
+        let mut pending = vec![(row.ino, None)];
+        while let Some((ino, below)) = pending.pop() {
+            let request = ShowUsage { ino, below, may_lag: true, changed_before: Some(before) };
+            let page = match conn.call_protect(&request) {
+                Err(error) if below.is_some() && is_gone(&error) => continue,
+                Err(error) if below.is_some() && is_denied(&error) => {
+                    unreadable += 1;
+                    continue;
+                }
+                report => {
+                    report?.unchanged.context("this master does not support --older; upgrade dfs-master")?
+                }
+            };
+            sum.add_live(page.usage);
+            page.linked
+                .iter()
+                .filter(|(ino, _)| linked.insert(*ino))
+                .for_each(|(_, usage)| sum.add_live(*usage));
+            unreadable += page.unreadable;
+            pending.extend(page.rest.into_iter().map(|(dir, cookie)| (dir, Some(cookie))));
+        }
+        row.unchanged = Some(sum);
+        Ok(unreadable)
+    }
+
     fn print(&self, json: bool) -> anyhow::Result<()> {
         if json {
-            let row = |(path, usage): &(PathBuf, Usage)| {
-                let mut row = serde_json::json!(usage);
-                row["path"] = path.to_string_lossy().into();
-                row
-            };
-            return print_json(&serde_json::json!({ "paths": Vec::from_iter(self.rows.iter().map(row)) }));
+            return print_json(
+                &serde_json::json!({ "paths": Vec::from_iter(self.rows.iter().map(Row::json)) }),
+            );
         }
-        let mut table = Table::new(&["USED", "LENGTH", "INODES", "TRASH", "PATH"]);
-        for (path, usage) in &self.rows {
+        let mut table = Table::new(match self.changed_before {
+            Some(_) => &["UNCHANGED", "INODES", "USED", "INODES", "PATH"],
+            None => &["USED", "LENGTH", "INODES", "TRASH", "PATH"],
+        });
+        for Row { path, usage, unchanged, .. } in &self.rows {
+            let (used, inodes, path) = (bytes(usage.bytes), usage.inodes.to_string(), shown(path));
             let trash = if usage.trash_inodes == 0 { "-".to_owned() } else { bytes(usage.trash_bytes) };
-            table.plain_row([
-                bytes(usage.bytes),
-                bytes(usage.length),
-                usage.inodes.to_string(),
-                trash,
-                shown(path),
-            ]);
+            table.plain_row(match unchanged {
+                Some(old) => [bytes(old.bytes), old.inodes.to_string(), used, inodes, path],
+                None => [used, bytes(usage.length), inodes, trash, path],
+            });
         }
         table.print();
         Ok(())
     }
 }
 
-/// Returns an inode's usage, optionally with all its subdirectories.
-fn fetch(conn: &Connection, ino: Ino, with_subdirectories: bool) -> anyhow::Result<UsageReport> {
-    let mut report = conn.call_protect(&ShowUsage { ino, below: with_subdirectories.then_some(0) })?;
-    while report.next.is_some() {
-        let page = conn.call_protect(&ShowUsage { ino, below: report.next })?;
-        report.subdirectories.extend(page.subdirectories);
-        report.next = page.next;
+impl Row {
+    fn json(&self) -> serde_json::Value {
+        let mut row = serde_json::json!(self.usage);
+        row["path"] = self.path.to_string_lossy().into();
+        if let Some(Usage { inodes, length, bytes, .. }) = self.unchanged {
+            row["unchanged"] = serde_json::json!({ "inodes": inodes, "length": length, "bytes": bytes });
+        }
+        row
     }
-    Ok(report)
 }
 
-/// Returns the subdirectories with their remaining depth, in the order of a stack: the largest is last.
-fn children(path: &Path, report: UsageReport, depth: u32) -> Vec<(PathBuf, Ino, Usage, u32)> {
-    let mut dirs = report.subdirectories;
-    dirs.sort_by_cached_key(|(name, _, usage)| (usage.bytes, Reverse(name.clone())));
-    let depth = depth.saturating_sub(1);
-    dirs.into_iter()
-        .map(|(name, ino, usage)| (path.join(OsStr::from_bytes(&name)), ino, usage, depth))
-        .collect()
+/// Makes the path's mount send its queued changes, which it does before it reads the usage attribute.
+///
+/// The kernel demands read permission for that. Without it on the path or the mount point, the totals only lag.
+fn send_queued_changes(location: &Location) {
+    let read = |path: &Path| rustix::fs::getxattr(path, USAGE_XATTR, &mut [0_u8; 256][..]);
+    _ = read(&location.path()).or_else(|_| read(&location.top));
+}
+
+/// Returns an inode's usage, and with a cookie a page of its subdirectories.
+fn fetch(conn: &Connection, ino: Ino, below: Option<u64>) -> anyhow::Result<UsageReport> {
+    conn.call_protect(&ShowUsage { ino, below, may_lag: true, changed_before: None })
+}
+
+fn is_gone(error: &anyhow::Error) -> bool {
+    matches!(status_of(error), Some(Status::NotFound | Status::Stale))
+}
+
+fn is_denied(error: &anyhow::Error) -> bool {
+    status_of(error) == Some(Status::Access)
 }

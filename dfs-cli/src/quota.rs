@@ -1,14 +1,16 @@
 //! `dfs quota`: shows and sets the limits of directories, users and groups.
 
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::{ArgGroup, Subcommand};
 use dfs_proto::protect::{Limit, ListQuotas, QuotaReport, SetQuota, Subject};
+use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
-use crate::connect::{Connection, Refused, Target};
+use crate::connect::{Connection, Refused, Target, status_of};
 use crate::location::Resolver;
 use crate::output::{Table, Tone, bytes, from_root, print_json, say, shown, warn};
 use crate::{accounts, mounts};
@@ -31,8 +33,15 @@ pub(crate) enum Command {
     Show(SubjectArgs),
     /// Remove both limits
     Remove(SubjectArgs),
-    /// List all quotas that you may see
-    List,
+    /// List all quotas that you may see, or the usage of all users or groups
+    List {
+        /// List every user who owns files or has a quota, largest first. For administrators and monitors
+        #[arg(long)]
+        users: bool,
+        /// The same for groups
+        #[arg(long, conflicts_with = "users")]
+        groups: bool,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -78,7 +87,9 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
             set(target, &select(target, subject)?, Some(Bound(None)), Some(Bound(None)))
         }
         Command::Show(subject) => print(target, &select(target, subject)?.quotas()?),
-        Command::List => list(target),
+        Command::List { users: true, .. } => list_owners(target, Subject::User(0)),
+        Command::List { groups: true, .. } => list_owners(target, Subject::Group(0)),
+        Command::List { .. } => list(target),
     }
 }
 
@@ -160,6 +171,22 @@ fn list(target: &Target) -> anyhow::Result<()> {
         (a.path.is_empty(), &a.path, a.subject).cmp(&(b.path.is_empty(), &b.path, b.subject))
     });
     print(target, &quotas)
+}
+
+fn list_owners(target: &Target, first: Subject) -> anyhow::Result<()> {
+    let (conn, mut owners, mut next) = (connect(target)?, Vec::new(), Some(first));
+    while let Some(from) = next {
+        let page = match conn.call_protect(&ListQuotas::Owners { from }) {
+            Err(error) if status_of(&error) == Some(Status::Malformed) => {
+                bail!("this master cannot list all users or groups; upgrade dfs-master")
+            }
+            page => page.context("cannot list the usage")?,
+        };
+        owners.extend(page.quotas);
+        next = page.next;
+    }
+    owners.sort_by_key(|owner| Reverse((owner.usage.bytes, owner.usage.inodes)));
+    print(target, &owners)
 }
 
 fn is_full(QuotaReport { limit, usage, .. }: &QuotaReport) -> bool {

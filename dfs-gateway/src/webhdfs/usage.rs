@@ -67,7 +67,7 @@ async fn totals(call: &Call, file: &Metadata, count_dirs: bool) -> Result<(Usage
     if ino.is_in_snapshot() {
         return walk_snapshot(call).await;
     }
-    let usage = call.tools().call(Some(&call.user.account), &ShowUsage { ino, below: None }).await?.usage;
+    let usage = call.tools().call(Some(&call.user.account), &ShowUsage::exact(ino, None)).await?.usage;
     if count_dirs { walk_dirs(call, ino, usage).await } else { Ok((usage, 0)) }
 }
 
@@ -77,7 +77,7 @@ async fn walk_dirs(call: &Call, top: Ino, mut usage: Usage) -> Result<(Usage, u6
     let (mut queue, mut dirs) = (vec![(top, 0)], 1);
     let visit = async |(ino, cookie): (Ino, u64)| match call
         .tools()
-        .call(Some(&call.user.account), &ShowUsage { ino, below: Some(cookie) })
+        .call(Some(&call.user.account), &ShowUsage::exact(ino, Some(cookie)))
         .await
     {
         Ok(report) => Ok(Some((ino, report))),

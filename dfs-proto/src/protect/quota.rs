@@ -6,6 +6,7 @@ use serde_bytes::ByteBuf;
 use crate::ids::{ChunkId, Ino};
 use crate::meta::{Done, FsStats, Name, QuotaClass, request};
 use crate::request::{Op, Request};
+use crate::units::Timespec;
 
 /// A virtual extended attribute that shows an inode's [`Usage`] as text. It is never listed.
 pub const USAGE_XATTR: &[u8] = b"dfs.usage";
@@ -23,14 +24,37 @@ pub struct Usage {
     pub trash_bytes: u64,
 }
 
+impl Usage {
+    /// Adds the inodes, length and bytes of `other`.
+    pub fn add_live(&mut self, other: Usage) {
+        self.inodes = self.inodes.saturating_add(other.inodes);
+        self.length = self.length.saturating_add(other.length);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+    }
+}
+
 /// Requests the usage of a file, or of a directory including itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShowUsage {
     pub ino: Ino,
     /// Also list the subdirectories after this cookie, which is 0 at first.
     pub below: Option<u64>,
+    /// Leaves directory grants alone, so the totals lack the changes that clients have queued. Older masters recall them.
+    #[serde(default)]
+    pub may_lag: bool,
+    /// Requests a page of [`Unchanged`] instead of subdirectories. `below` is then `None` at first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed_before: Option<Timespec>,
 }
 request!(ShowUsage => UsageReport);
+
+impl ShowUsage {
+    /// Returns the request for totals that include all clients' queued changes.
+    #[must_use]
+    pub fn exact(ino: Ino, below: Option<u64>) -> ShowUsage {
+        ShowUsage { ino, below, may_lag: false, changed_before: None }
+    }
+}
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UsageReport {
@@ -38,6 +62,22 @@ pub struct UsageReport {
     pub subdirectories: Vec<(Name, Ino, Usage)>,
     /// The cookie for the remaining subdirectories.
     pub next: Option<u64>,
+    /// The reply to `changed_before`. Older masters omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unchanged: Option<Unchanged>,
+}
+
+/// One page of a walk that sums the inodes whose ctime is before a given time.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Unchanged {
+    /// Excludes `linked`.
+    pub usage: Usage,
+    /// The hard-linked inodes. Other pages can repeat them, so the caller must count each once.
+    pub linked: Vec<(Ino, Usage)>,
+    /// The number of directories that were not entered, because the caller may not list them.
+    pub unreadable: u64,
+    /// The unfinished directories, outermost first. Each needs another request, with its cookie as `below`.
+    pub rest: Vec<(Ino, u64)>,
 }
 
 /// The owner or tree that a quota limits. The master's log stores this type, so variants are append-only.
@@ -70,13 +110,15 @@ pub enum ListQuotas {
     Of(Subject),
     /// The quotas that the caller may see, in pages.
     All { after: Option<Subject> },
+    /// The users, or the groups, from this one on that own an inode or have a quota, in pages. Older masters reply `Malformed`.
+    Owners { from: Subject },
 }
 request!(ListQuotas => QuotaList);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaList {
     pub quotas: Vec<QuotaReport>,
-    /// The value of `after` for the next page.
+    /// The value of `after` or `from` for the next page.
     pub next: Option<Subject>,
 }
 

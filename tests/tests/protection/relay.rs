@@ -82,7 +82,7 @@ fn relayed_request_cannot_name_what_its_user_cannot_reach() {
                 expected,
                 "{path}"
             );
-            assert_eq!(call(&masters, hello, &ShowUsage { ino, below: None }).map(drop), expected, "{path}");
+            assert_eq!(call(&masters, hello, &ShowUsage::exact(ino, None)).map(drop), expected, "{path}");
         }
     }
     let hidden = ino("top/private/open");

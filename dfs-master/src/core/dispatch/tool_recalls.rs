@@ -17,7 +17,10 @@ use crate::core::state::security::Limits;
 /// Returns the trees and the single inodes that a request reaches. Snapshots recall their trees themselves.
 fn reached_by(op: Op, body: &[u8]) -> Result<(Option<Ino>, Vec<Ino>), Status> {
     let tree = match op {
-        Op::ShowUsage => decode::<ShowUsage>(body)?.ino,
+        Op::ShowUsage => match decode(body)? {
+            ShowUsage { may_lag: true, .. } => return Ok((None, Vec::new())),
+            ShowUsage { ino, .. } => ino,
+        },
         Op::SetGoal => decode::<SetGoal>(body)?.ino,
         Op::SetStorage => decode::<SetStorage>(body)?.ino,
         Op::SetTrash => decode::<SetTrash>(body)?.dir,

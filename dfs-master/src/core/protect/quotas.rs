@@ -29,11 +29,17 @@ const QUOTAS_MAX: usize = 65_536;
 /// Newly full quotas that are recounted each second. Each recount scans the open chunks.
 const FULL_PER_ROUND: usize = 16;
 
+impl Request {
+    fn sees_all_owners(&self) -> bool {
+        self.user.is_root() && self.is_unconfined()
+    }
+}
+
 impl Core {
     pub(super) fn show_usage(
         &mut self,
         request: &Request,
-        ShowUsage { ino, below }: ShowUsage,
+        ShowUsage { ino, below, changed_before, .. }: ShowUsage,
     ) -> Result<(), Refusal> {
         self.check_visible(request, ino)?;
         let ns = &self.state.ns;
@@ -41,11 +47,16 @@ impl Core {
             "inside a snapshot, usage is known only for the whole snapshot and for files; use `du`";
         let usage = ns.usage(ino).map_err(|status| refusal(status, in_snapshot))?;
         let mut report = UsageReport { usage, ..UsageReport::default() };
-        if let Some(cookie) = below.filter(|_| ns.dir(ino).is_ok()) {
+        let is_listed = (below.is_some() || changed_before.is_some()) && ns.dir(ino).is_ok();
+        if is_listed {
             if ino.is_in_snapshot() {
                 return Err(refusal(Status::NotSupported, in_snapshot));
             }
             ns.access(ino, READ | SEARCH, &request.user)?;
+        }
+        if let Some(before) = changed_before {
+            report.unchanged = Some(ns.unchanged(ino, below, before, &request.user, ENTRIES_MAX)?);
+        } else if let Some(cookie) = below.filter(|_| is_listed) {
             let entries: Vec<_> = ns.entries(ino, cookie.saturating_add(1)).take(ENTRIES_MAX).collect();
             report.next = entries.get(ENTRIES_MAX - 1).map(|last| last.cookie);
             for entry in entries.into_iter().filter(|entry| entry.kind == FileKind::Dir) {
@@ -110,7 +121,7 @@ impl Core {
     }
 
     fn may_see(&self, request: &Request, subject: Subject) -> bool {
-        let sees_all = request.user.is_root() && request.is_unconfined();
+        let sees_all = request.sees_all_owners();
         match subject {
             Subject::Directory(dir) => self.may_reach(request, dir),
             Subject::User(uid) => sees_all || uid == request.user.uid,
@@ -139,6 +150,18 @@ impl Core {
                     rest.filter(|subject| self.may_see(request, *subject)).take(PAGE).collect();
                 let next = page.get(PAGE - 1).copied();
                 (page, next)
+            }
+            ListQuotas::Owners { from } if request.sees_all_owners() => {
+                let mut page = ns.owners_from(from, PAGE + 1);
+                let next = page.get(PAGE).copied();
+                page.truncate(PAGE);
+                (page, next)
+            }
+            ListQuotas::Owners { .. } => {
+                return Err(refusal(
+                    Status::NotPermitted,
+                    "only administrators and monitors may list all owners; `dfs quota show --user NAME` shows your own usage",
+                ));
             }
         };
         let dirs =

@@ -36,6 +36,7 @@ mod sweep;
 mod time;
 mod tracking;
 mod trash;
+mod unchanged;
 mod uploads;
 mod usage;
 mod varint;

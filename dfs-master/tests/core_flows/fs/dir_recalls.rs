@@ -81,7 +81,7 @@ fn request_for_a_staged_inode_waits_until_the_holder_has_resumed() {
 #[test]
 fn request_of_a_tool_waits_for_the_whole_tree() {
     let (mut site, sub) = staged();
-    let (tool, usage) = (site.tool, ShowUsage { ino: Ino::ROOT, below: None });
+    let (tool, usage) = (site.tool, ShowUsage::exact(Ino::ROOT, None));
     let report = after_recall(&mut site, sub, tool, &usage, true);
     assert_eq!(site.cluster.call(tool, &usage), Ok(report));
 }

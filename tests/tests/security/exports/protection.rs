@@ -117,7 +117,7 @@ fn quotas_trash_and_snapshots_stay_inside_an_export() {
         inside.clone_into(outside.dir),
         outside.diff_in(outside.dir),
         outside.diff_in(inside.dir),
-        message(&ShowUsage { ino: outside.snapshot.ino, below: None }),
+        message(&ShowUsage::exact(outside.snapshot.ino, None)),
         message(&CreateSnapshot { root: outside.dir, name: None, token: unique() }),
     ];
     assert_all(&root, &[outside.settings(), others].concat(), Status::NotFound);

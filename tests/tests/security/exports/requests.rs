@@ -130,7 +130,7 @@ impl Tree {
             message(&ShowGoal { ino: self.file }),
             message(&Heat { ino: Some(self.file), most: 10 }),
             message(&ExplainChunk::At(self.file, FIRST)),
-            message(&ShowUsage { ino: self.dir, below: Some(0) }),
+            message(&ShowUsage::exact(self.dir, Some(0))),
             message(&ListSnapshots { dir: self.dir, recursive: true, from: 0 }),
         ]
     }
@@ -138,7 +138,7 @@ impl Tree {
     /// Returns the reports that need no permission on the directory: its totals, and the caller's own trash.
     pub(super) fn public_reports(self) -> Vec<Message> {
         vec![
-            message(&ShowUsage { ino: self.dir, below: None }),
+            message(&ShowUsage::exact(self.dir, None)),
             message(&ListQuotas::Of(Subject::Directory(self.dir))),
             message(&ListTrash { dir: self.dir, rest: Vec::new(), from: 0 }),
         ]

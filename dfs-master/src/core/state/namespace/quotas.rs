@@ -2,6 +2,7 @@
 //!
 //! A limit refuses only a change that adds to the limited usage, so removals always work.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
@@ -73,6 +74,19 @@ impl Namespace {
     /// Returns the quotas on users and groups.
     pub(crate) fn owner_quotas(&self) -> impl Iterator<Item = Subject> + '_ {
         self.quotas.range(Subject::User(0)..).map(|(subject, _)| *subject)
+    }
+
+    /// Returns the first `most` users, or groups, from this one on that own an inode or have a quota.
+    pub(crate) fn owners_from(&self, from: Subject, most: usize) -> Vec<Subject> {
+        let (totals, subject, first): (_, fn(u32) -> Subject, _) = match from {
+            Subject::User(uid) => (&self.totals.users, Subject::User, uid),
+            Subject::Group(gid) => (&self.totals.groups, Subject::Group, gid),
+            Subject::Directory(_) => return Vec::new(),
+        };
+        let owning = totals.iter_from(first.into()).filter_map(|(id, _)| id.try_into().ok()).map(subject);
+        let limited = self.quotas.range(from..=subject(u32::MAX)).map(|(subject, _)| *subject);
+        let both: BTreeSet<Subject> = owning.take(most).chain(limited.take(most)).collect();
+        both.into_iter().take(most).collect()
     }
 
     /// Returns the pool of a file under a byte quota, if it has a name or is staged for a queued creation.
