@@ -141,12 +141,14 @@ impl MountProcess {
         &self.at
     }
 
-    pub(super) fn pid(&self) -> u32 {
+    /// Returns the ID of the client's process.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
         self.daemon.pid().expect("the client runs")
     }
 
     /// Ends the client's session in order, so that nobody waits for its leases. Dropping the mount cleans up after a failure.
-    pub(super) fn unmount(mut self) {
+    pub fn unmount(mut self) {
         _ = self.daemon.signal(Signal::TERM).and_then(|()| self.daemon.wait_gone());
     }
 

@@ -16,6 +16,7 @@ mod shell;
 mod snapshot;
 mod snapshot_diff;
 mod snapshot_undo;
+mod space;
 mod trash;
 mod undo;
 mod usage;
