@@ -93,11 +93,14 @@ fn show(credentials: &[CredentialReport]) {
 
 /// Describes the limits of a client's credential or token.
 pub(crate) fn export(export: Option<&ExportReport>) -> String {
-    let Some(ExportReport { path, read_only, squash }) = export else { return "-".to_owned() };
+    let Some(ExportReport { path, read_only, squash, squash_groups }) = export else { return "-".to_owned() };
     let squash = match squash {
         Squash::None => String::new(),
         Squash::Root => ", squash root".to_owned(),
-        Squash::All { uid, gid } => format!(", squash {uid}:{gid}"),
+        Squash::All { uid, gid } => {
+            let groups: String = squash_groups.as_slice().iter().map(|gid| format!(",{gid}")).collect();
+            format!(", squash {uid}:{gid}{groups}")
+        }
     };
     let path = path.as_deref().unwrap_or("(removed directory)");
     format!("{path}{}{squash}", if *read_only { ", read-only" } else { "" })
@@ -110,7 +113,10 @@ pub(crate) fn parse_id(text: &str) -> Option<PrincipalId> {
 }
 
 /// Finds a credential by ID, or else by name. A name means a revoked credential only if no valid one has it.
-fn find<'a>(credentials: &'a [CredentialReport], text: &str) -> anyhow::Result<&'a CredentialReport> {
+pub(crate) fn find<'a>(
+    credentials: &'a [CredentialReport],
+    text: &str,
+) -> anyhow::Result<&'a CredentialReport> {
     if let Some(credential) = credentials.iter().find(|credential| Some(credential.id) == parse_id(text)) {
         return Ok(credential);
     }

@@ -27,6 +27,7 @@ mod goal;
 mod heat;
 mod help;
 mod join;
+mod limit;
 mod location;
 mod master;
 mod master_dir;
@@ -158,6 +159,11 @@ enum Command {
     /// List and evict client sessions
     #[command(subcommand)]
     Session(session::Command),
+    /// Limit the operations and bytes per second of users and clients
+    ///
+    /// Calls beyond a limit wait instead of failing. `dfs top --by user` shows who needs one.
+    #[command(subcommand)]
+    Limit(limit::Command),
 
     /// Show and set the replicas, storage class and erasure coding of files
     #[command(subcommand)]
@@ -190,7 +196,7 @@ enum Command {
 
     /// Show the event log: server failures, repairs and administrative commands
     Events(events::Args),
-    /// Show live throughput and latency per server, and the busiest chunks
+    /// Show live load per server, and the busiest users, clients, jobs and chunks
     Top(top::Args),
     /// List in-progress and recent slow operations on all machines
     Ops(ops::Args),
@@ -292,6 +298,7 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Status => status::run(&target),
         Command::Events(args) => events::run(&target, &args),
         Command::Top(args) => top::run(&target, &args),
+        Command::Limit(command) => limit::run(&target, &command),
         Command::Ops(args) => ops::run(&target, &args),
         Command::Recover(args) if args.from_servers => return from_servers::run(&target, &args),
         Command::Recover(args) => recover::run(&target, &args),

@@ -1,16 +1,22 @@
-//! `dfs top`: shows the current traffic of the cluster, of each server and of the busiest chunks.
+//! `dfs top`: shows the current traffic of the cluster, of each server, and of the busiest users and chunks.
+
+mod activity;
 
 use std::time::Duration;
 
 use dfs_proto::admin::{ClusterReport, ClusterStatus, Heat, HeatReport, ServerList, ServerReport, Traffic};
 
-use crate::connect::{Connection, Target};
+use dfs_proto::users::{ActivityReport, GroupBy, ShowActivity};
+
+use crate::connect::{Connection, Target, TooOld};
 use crate::heat;
 use crate::master::health::is_up;
 use crate::output::{Table, Tone, bytes, escape_json, micros, on_terminal, say, utilisation};
 
 /// A server above this utilisation is highlighted.
 const BUSY_PERMILLE: u16 = 800;
+/// The users in the overview.
+const USERS: u32 = 5;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -23,6 +29,12 @@ pub(crate) struct Args {
     /// Number of chunks to show
     #[arg(short, long, default_value_t = 10)]
     chunks: u32,
+    /// Show only the busiest users, clients or jobs. A job is a Slurm job, a pod or a systemd unit
+    #[arg(long, value_enum, ignore_case = true, conflicts_with = "chunks")]
+    by: Option<activity::By>,
+    /// Number of rows to show with --by
+    #[arg(long, default_value_t = 20, requires = "by")]
+    rows: u32,
 }
 
 /// The data of one update.
@@ -30,6 +42,8 @@ struct Update {
     status: ClusterReport,
     servers: Vec<ServerReport>,
     heat: HeatReport,
+    /// `None` from an older master.
+    users: Option<ActivityReport>,
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
@@ -40,19 +54,31 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
             std::thread::sleep(args.delay);
         }
         // Each update has its own connection, so the command survives a master's restart between two.
-        let update = fetch(&target.connection(None)?, args.chunks)?;
-        if target.json {
-            let Update { status, servers, heat } = &update;
-            let shown = serde_json::json!({ "status": status, "servers": servers, "heat": heat.shown() });
-            println!("{}", escape_json(&shown.to_string()));
+        let conn = target.connection(None)?;
+        let begin = || match () {
+            () if watched => print!("\x1b[H\x1b[2J"),
+            () if at > 0 => println!(),
+            () => {}
+        };
+        if let Some(by) = args.by {
+            let report = conn.call_protect(&ShowActivity { by: by.into(), most: args.rows })?;
+            if target.json {
+                println!("{}", escape_json(&serde_json::to_string(&report)?));
+            } else {
+                begin();
+                activity::print(&report);
+            }
             continue;
         }
-        if watched {
-            print!("\x1b[H\x1b[2J");
-        } else if at > 0 {
-            println!();
+        let update = fetch(&conn, args.chunks)?;
+        if target.json {
+            let Update { status, servers, heat, users } = &update;
+            let shown = serde_json::json!({ "status": status, "servers": servers, "heat": heat.shown(), "users": users });
+            println!("{}", escape_json(&shown.to_string()));
+        } else {
+            begin();
+            show(&update);
         }
-        show(&update);
     }
     Ok(())
 }
@@ -62,7 +88,12 @@ fn fetch(conn: &Connection, chunks: u32) -> anyhow::Result<Update> {
     let mut servers = conn.call(&ServerList {})?.servers;
     servers.retain(|server| !server.is_gone());
     servers.sort_by_key(|server| (server.up, std::cmp::Reverse(server.utilisation_permille)));
-    Ok(Update { status, servers, heat: conn.call(&Heat { ino: None, most: chunks })? })
+    let heat = conn.call(&Heat { ino: None, most: chunks })?;
+    let users = match conn.call_protect(&ShowActivity { by: GroupBy::User, most: USERS }) {
+        Err(error) if error.is::<TooOld>() => None,
+        users => Some(users?),
+    };
+    Ok(Update { status, servers, heat, users })
 }
 
 fn show(update: &Update) {
@@ -75,6 +106,10 @@ fn show(update: &Update) {
     }
     table.print();
     println!();
+    if let Some(users) = &update.users {
+        activity::print(users);
+        println!();
+    }
     heat::print(&update.heat);
 }
 

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_proto::actor::JobTag;
 use dfs_proto::meta::Attr;
 use dfs_proto::security::Export;
+use dfs_proto::users::JOB_NAME_MAX;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -94,6 +96,7 @@ impl<N: Net> Client<N> {
         shared.env.spawn(Arc::clone(&shared).keep_session(notices));
         shared.env.spawn(Arc::clone(&shared).serve_notices(incoming));
         shared.env.spawn(Arc::clone(&shared).run_timers());
+        shared.env.spawn(Arc::clone(&shared).send_reports());
         shared.env.spawn(Arc::clone(&shared.io).sync_aged());
         shared.env.spawn(Arc::clone(&shared.files).send_releases());
         Client { shared }
@@ -126,6 +129,14 @@ impl<N: Net> Client<N> {
     /// Exempts this client's opens from the check that an LMDB database is not open on one client while another writes it.
     pub fn allow_shared_databases(&self) {
         self.shared.env.shares_databases.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Returns the tag for an [`Actor`](dfs_proto::actor::Actor) of this job, and tells the master its name. Call it about once a
+    /// second while the job is active.
+    pub fn job_tag(&self, name: &str) -> JobTag {
+        let name = &name[..name.floor_char_boundary(JOB_NAME_MAX)];
+        self.shared.env.activity.note_job(name);
+        JobTag::of(name)
     }
 
     /// Returns how often queued changes were lost. Only one call fails for each loss, so this tells all other callers of it.

@@ -4,6 +4,7 @@
 
 mod connection;
 mod dead_session;
+mod reports;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +81,10 @@ impl<N: Net> Shared<N> {
     fn notice(self: &Arc<Self>, link: LinkId, frame: &Frame) {
         match frame.header.op {
             Op::Recall => match frame.decode::<Recall>() {
-                Ok(recall) => self.files.recalled(recall.ino, recall.grant),
+                Ok(recall) => {
+                    self.env.activity.hurry(Some(recall.ino));
+                    self.files.recalled(recall.ino, recall.grant);
+                }
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::LockGiven => match frame.decode::<LockGiven>() {
@@ -99,6 +103,9 @@ impl<N: Net> Shared<N> {
                 Ok(notice) => {
                     if !notice.chunks.is_empty() {
                         self.chunks.relocated(&notice.chunks);
+                    }
+                    if notice.rate_limits {
+                        self.env.activity.refetch_limits();
                     }
                     self.files.recall_staged(&notice.staged);
                     notice.offers.iter().for_each(|ino| self.files.offered(*ino));

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 
+use crate::activity::Activity;
 use crate::config::{Config, Patience, SharedUpcalls};
 use crate::data_cache::DataCache;
 use crate::deadline::Until;
@@ -25,6 +26,7 @@ pub(crate) struct Env<N: Net> {
     pub(crate) memory: Memory,
     pub(crate) rng: Mutex<Rng>,
     pub(crate) counts: Counters,
+    pub(crate) activity: Activity,
     /// See [`Client::read_in_bulk`](crate::Client::read_in_bulk).
     pub(crate) reads_in_bulk: AtomicBool,
     /// See [`Client::allow_shared_databases`](crate::Client::allow_shared_databases).
@@ -42,6 +44,7 @@ impl<N: Net> Env<N> {
             memory: Memory::new(config.memory_bytes),
             rng: Mutex::new(Rng::new(config.seed)),
             counts: Counters::default(),
+            activity: Activity::default(),
             reads_in_bulk: AtomicBool::new(false),
             shares_databases: AtomicBool::new(false),
             data_cache: OnceLock::new(),

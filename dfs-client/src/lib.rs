@@ -30,6 +30,7 @@
 //! | `lease` | The validity of cached metadata |
 //! | `session` | The session's lease, link state and request ids |
 //! | `env` | Settings, the network, the clock, randomness and the memory budget |
+//! | `activity` | Each user's and job's bytes, and the waits for rate limits |
 //!
 //! Invariants of everything below [`fs`]:
 //! - The only clocks are [`net::Net::now`] and tokio's, the only randomness is the seed, and the library starts no
@@ -61,8 +62,10 @@ mod rpc;
 mod dirs;
 mod lease;
 mod session;
+mod pacing;
 mod export;
 mod env;
+mod activity;
 mod deadline;
 mod memory;
 mod metrics;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use dfs_proto::conn::Timeouts;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::meta::ServerAddr;
-use dfs_proto::security::Export;
+use dfs_proto::security::{Export, SquashGroups};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::mpsc;
@@ -100,6 +100,11 @@ pub trait Net: Clone + Send + Sync + 'static {
     /// Returns the limits of this client's credential, as of the last master link.
     fn export(&self) -> Export {
         Export::default()
+    }
+
+    /// Returns the supplementary groups that the credential's mapping of users keeps.
+    fn squash_groups(&self) -> SquashGroups {
+        SquashGroups::default()
     }
 
     /// Ends a master link; calls on it fail with [`NetError::Closed`].

@@ -53,6 +53,7 @@ use std::sync::{Arc, OnceLock};
 use dfs_client::Client;
 use dfs_client::fs::common::link_errno;
 use dfs_client::net::tcp::TcpNet;
+use dfs_proto::actor::Actor;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::security::PrincipalRole;
@@ -244,6 +245,11 @@ impl Adapter {
                 self.shared.release_unsent(request);
             }
             if !is_resent || may_repeat {
+                // Releases and the writeback of mapped pages are the kernel's own requests, and name root.
+                let is_own =
+                    matches!((kind, may_repeat), (Kind::Write, true) | (Kind::Release | Kind::Releasedir, _));
+                let job = crate::jobs::job_of(req.pid(), |name| self.shared.client.job_tag(name));
+                let _actor = Actor { uid: req.uid().filter(|_| !is_own), job }.enter();
                 self.counted(kind, on, handler);
             }
             self.shared.appends.advance_reader();

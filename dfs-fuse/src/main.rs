@@ -23,6 +23,7 @@ mod disk_cache;
 mod exec;
 mod handles;
 mod inodes;
+mod jobs;
 mod mount;
 mod notify;
 mod page_cache;

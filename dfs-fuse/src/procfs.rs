@@ -33,6 +33,11 @@ pub(crate) fn groups(pid: u32) -> Option<Vec<u32>> {
     parse_groups(&status(pid)?)
 }
 
+/// Returns the lines that name a thread's cgroups.
+pub(crate) fn cgroups(pid: u32) -> Option<String> {
+    read(pid, "cgroup")
+}
+
 /// Identifies the process of a thread. The `rm` processes that a tool such as `xargs` starts count as that tool.
 pub(crate) fn process(pid: u32) -> Option<Process> {
     let hash = |pid: u32, program: &str| {

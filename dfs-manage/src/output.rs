@@ -5,20 +5,8 @@ use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, UNIX_EPOCH};
 
+pub use dfs_proto::words::escape_json;
 use dfs_proto::words::{printable, printable_bytes};
-
-/// Escapes the control characters that JSON allows in strings. The result parses to the same value.
-pub fn escape_json(json: &str) -> String {
-    let mut escaped = String::with_capacity(json.len());
-    for c in json.chars() {
-        if c > '~' && printable(c.encode_utf8(&mut [0; 4])).starts_with('\\') {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
-        } else {
-            escaped.push(c);
-        }
-    }
-    escaped
-}
 
 /// The meaning of a cell, which selects its colour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

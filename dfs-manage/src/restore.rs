@@ -122,6 +122,7 @@ mod tests {
             created: None,
             remover: None,
             is_abbreviated: false,
+            client: None,
         };
         Item { path: path.into(), entry }
     }

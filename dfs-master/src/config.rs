@@ -322,9 +322,25 @@ pub(crate) struct Run {
     #[arg(long, value_name = "INDEX")]
     pub(crate) accept_metadata_loss: Option<u64>,
     #[command(flatten)]
+    pub(crate) audit: AuditArgs,
+    #[command(flatten)]
     pub(crate) admin: AdminArgs,
     #[command(flatten)]
     pub(crate) file: FileArgs,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct AuditArgs {
+    /// Write one JSON line for each change of a name, owner, mode or ACL, and for each truncation, purge and restore, to files in this
+    /// directory, such as /var/log/dfs-audit. A relative path starts at --data. Each master of a group writes all changes
+    #[arg(long, value_name = "DIR")]
+    pub(crate) audit_log: Option<PathBuf>,
+    /// Size limit of the audit log, such as 50G. From 80 % each user's changes are slowed, and at the limit they are omitted
+    #[arg(long = "audit-log-size", value_name = "SIZE", default_value = "10GiB", value_parser = parse::audit_log_bytes)]
+    pub(crate) audit_log_bytes: u64,
+    /// Age at which the audit log's files are deleted: 1h or more, such as 400d. Nothing else deletes them
+    #[arg(long = "audit-log-keep", value_name = "DURATION", default_value = "30d", value_parser = parse::audit_keep)]
+    pub(crate) audit_log_keep: std::time::Duration,
 }
 
 impl Run {

@@ -13,6 +13,7 @@
 //! |---|---|
 //! | `dispatch` | Routes inputs, applied records and call results to the folders |
 //! | `admin` | Operator requests and reports |
+//! | `users` | Accounting, the fair queue and rate limits |
 //! | `protect` | Usage, quotas, the trash and snapshots |
 //! | `security` | Principals, tokens and exports |
 //! | `control` | Registrations, heartbeats and inventories of chunk servers |
@@ -33,6 +34,7 @@
 
 mod dispatch;
 mod admin;
+mod users;
 mod protect;
 mod security;
 mod control;
@@ -74,11 +76,12 @@ use self::replication::Replication;
 use self::scan::Scan;
 use self::security::Guard;
 use self::state::State;
+use self::users::Sharing;
 use crate::wal::entry::ConfState;
 
 pub use self::config::{CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint, StartError};
 pub use self::group::Copyable;
-pub use self::io::{After, CallNum, ConnId, Effect, Input, Memory, Now, Peer, ReqId};
+pub use self::io::{After, CallNum, ConnId, DiskSpace, Effect, Input, Memory, Now, Peer, ReqId};
 pub use self::policy::{ChunkSeen, LoadSecond, Rest};
 pub use self::security::{Redeem, Redeemed, Reissue};
 
@@ -93,6 +96,7 @@ pub struct Core {
 
     dispatcher: Dispatcher,
     admin: Admin,
+    sharing: Sharing,
     protection: Protection,
     guard: Guard,
     control: Control,

@@ -7,8 +7,10 @@
 //!
 //! Lock order: no other lock is held while waiting for the driver's lock.
 
+mod audit_log;
 mod cork;
 mod leader;
+mod line_file;
 mod lock;
 mod membership;
 mod fetch;
@@ -55,6 +57,7 @@ use crate::driver::peers::Peers;
 use crate::driver::start::{Keys, Started};
 use crate::driver::tool::Tool;
 
+pub(crate) use audit_log::AuditLog;
 pub(crate) use load_log::LoadLog;
 pub(crate) use service::Service;
 pub(crate) use stats::Stats;
@@ -72,6 +75,7 @@ pub(crate) struct Driver {
     leader_link: leader::LeaderLink,
     read_limiter: log_mirror::ReadLimiter,
     load_log: Option<LoadLog>,
+    audit_log: Option<AuditLog>,
     stats: Stats,
     keys: Keys,
     /// The admin port's address, if there is one.
@@ -121,7 +125,7 @@ enum PendingReply {
 impl Driver {
     pub(crate) fn new(
         Started { core, log, disk, identity, keys }: Started,
-        load_log: Option<LoadLog>,
+        (load_log, audit_log): (Option<LoadLog>, Option<AuditLog>),
         runtime: tokio::runtime::Handle,
     ) -> Arc<Driver> {
         let inner = Inner {
@@ -158,6 +162,7 @@ impl Driver {
             leader_link: leader::LeaderLink::default(),
             read_limiter,
             load_log,
+            audit_log,
             stats,
             keys,
             admin_address: OnceLock::new(),
@@ -238,6 +243,13 @@ impl Driver {
                     log.push(second);
                 }
             }
+            Effect::Audit { records } => {
+                if let Some(log) = &self.audit_log {
+                    log.push(records);
+                }
+            }
+            Effect::AuditSkipped { index } => self.audit_log.iter().for_each(|log| log.skip(index)),
+            Effect::EndTurn => self.end_turn(),
             Effect::CloseConn { conn: tool::CONN } => inner.reopen_tool(),
             Effect::CloseConn { conn } => {
                 if let Some(conn) = inner.conns.get(&conn) {
@@ -366,6 +378,11 @@ impl Driver {
         for conn in inner.conns.values() {
             conn.close();
         }
+    }
+
+    /// Waits for a while until the audit log has the changes up to this record on its disk. `None` is for all that it has got.
+    pub(crate) fn sync_audit_log(&self, index: Option<LogIndex>) {
+        self.audit_log.iter().for_each(|log| log.sync(index));
     }
 
     /// Returns the data directory.

@@ -32,7 +32,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::commands::{backup, force_new, fsck, init, join, policy_replay, rebuild, restore, secure};
 use crate::config::{Cli, Command, Run};
 use crate::driver::memory::Meter;
-use crate::driver::{Driver, LoadLog, Service, start};
+use crate::driver::{AuditLog, Driver, LoadLog, Service, start};
 
 /// The interval between the core's ticks.
 const TICK: Duration = Duration::from_millis(50);
@@ -143,11 +143,9 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
         }
     }
     let admin_port = run.admin.bind(Some(admin::DEFAULT_ADDR))?;
-    let started = start::recover(run, (port, beyond_loopback), &startup)?;
+    let (started, audit_log) = recover(run, (port, beyond_loopback), &startup)?;
     let identity = started.identity;
-    let load_log = load_log(run)?;
-    let runtime = tokio::runtime::Handle::current();
-    let driver = Driver::new(started, load_log, runtime);
+    let driver = Driver::new(started, (load_log(run)?, audit_log), tokio::runtime::Handle::current());
     driver.follow_credential()?;
     driver.open_tool();
     tokio::spawn(Arc::clone(&driver).maintain_keys(Duration::from_millis(run.renew_after_ms)));
@@ -184,6 +182,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     driver.stop();
     let synced = tokio::task::spawn_blocking(move || sync.join()).await?;
     synced.map_err(|_| anyhow!("the sync thread panicked"))?;
+    driver.sync_audit_log(None);
     result?;
     match (driver.retirement(), driver.failure()) {
         (Some(retirement), _) => Ok(retirement?),
@@ -204,6 +203,22 @@ async fn hand_over(driver: &Arc<Driver>) {
 
 fn is_exposed(listener: &Listener) -> bool {
     matches!(listener.local_addr(), PeerAddr::Tcp(addr) if !addr.ip().to_canonical().is_loopback())
+}
+
+/// Recovers the state. The audit log starts first, because it gets the changes that it lacks from the replay.
+fn recover(
+    run: &Run,
+    listening: (u16, bool),
+    startup: &Startup,
+) -> anyhow::Result<(start::Started, Option<AuditLog>)> {
+    let mut audit_log = None;
+    let started = start::recover(run, listening, startup, |identity, log| {
+        let Some(dir) = &run.audit.audit_log else { return Ok(None) };
+        let (started, from) = AuditLog::start(&run.data.join(dir), &run.audit, identity.cluster, log)?;
+        audit_log = Some(started);
+        Ok(Some(from))
+    })?;
+    Ok((started, audit_log))
 }
 
 fn load_log(run: &Run) -> anyhow::Result<Option<LoadLog>> {

@@ -7,7 +7,7 @@ mod resources;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::resources::{MasterUsage, Resources, Shortage};
+pub use self::resources::{AuditHealth, MasterUsage, Resources, Shortage};
 use crate::admin::OrderReport;
 use crate::control::ClusterFacts;
 use crate::ids::{LogIndex, NodeId, PrincipalId, Term};

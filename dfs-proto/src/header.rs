@@ -98,7 +98,7 @@ pub struct CallId(pub u64);
 ///
 /// | | word0 | word1 | word2 | word3 |
 /// |---|---|---|---|---|
-/// | request to the master | request id | lowest request id without a reply | 0 | 0 |
+/// | request to the master | request id | lowest request id without a reply | the [`Sender`](crate::actor::Sender)'s uid + 1 | its job and urgency |
 /// | the master's reply | log index | [`MasterMs`](crate::units::MasterMs) | low half of the term | index minus durable index |
 /// | the reply to WRITE | chunk id | sequence number | size epoch, if word3 is 1 | 1: applied earlier, then truncated |
 /// | chunk operations | chunk id | version in the high half, configuration in the low | offset | length |

@@ -12,6 +12,7 @@
 //! | [`group`] | Finding the leader of a group of masters, and changing its members |
 //! | [`security`] | Identities, tokens, the check of roles, and credential management |
 //! | [`protect`] | Usage, quotas, the trash and snapshots |
+//! | [`actor`], [`users`] | The user and job behind a request; accounting and rate limits |
 //! | [`relay`] | The exchange between a tool and a mount that relays its requests |
 //! | [`locks`], [`acl`] | POSIX rules that the master and the client share |
 //! | [`listing`] | Chunk headers dumped from an offline server |
@@ -49,6 +50,8 @@ pub mod values;
 pub mod wal_index;
 pub mod words;
 pub mod trace;
+pub mod actor;
+pub mod users;
 pub mod permission;
 pub mod planted;
 pub mod profile;

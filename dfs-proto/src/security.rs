@@ -11,7 +11,7 @@ mod token;
 mod trust;
 
 pub use access::allows;
-pub use export::{CROSS_EXPORT, Export, NOBODY, Squash};
+pub use export::{CROSS_EXPORT, Export, NOBODY, SQUASH_GROUPS_MAX, Squash, SquashGroups};
 pub use identity::{Authn, BadRole, Identity, PrincipalRole};
 pub use keys::{AuthorityKey, Blob, Credential, Fingerprint, KeyError, KeyProof, PrivateKey, random_bytes};
 pub use messages::*;

@@ -13,6 +13,8 @@ use std::pin::pin;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use crate::actor::Actor;
+
 /// The ID of an application request. Each client starts at a random value, so that collisions are rare.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Trace(std::num::NonZeroU32);
@@ -95,13 +97,13 @@ impl Drop for Entered {
     }
 }
 
-/// Attaches this thread's current trace to `future`, on whichever thread it is polled.
+/// Attaches this thread's current trace and [`Actor`] to `future`, on whichever thread it is polled.
 pub fn carry<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let trace = current();
+    let (trace, actor) = (current(), Actor::current());
     async move {
         let mut future = pin!(future);
         std::future::poll_fn(|context| {
-            let _guard = enter(trace);
+            let _guards = (enter(trace), actor.enter());
             future.as_mut().poll(context)
         })
         .await

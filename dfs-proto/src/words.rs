@@ -88,6 +88,20 @@ pub fn duration_in_words(duration: std::time::Duration) -> String {
     if text.is_empty() { "0s".to_owned() } else { text }
 }
 
+/// Escapes the control characters that JSON allows in strings. The result parses to the same value.
+#[must_use]
+pub fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c > '~' && printable(c.encode_utf8(&mut [0; 4])).starts_with('\\') {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
 #[cfg(test)]
 mod tests {
     use std::io;

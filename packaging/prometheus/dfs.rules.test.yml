@@ -183,6 +183,18 @@ tests:
       - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="DfsMasterMemoryLow", instance="a"}', value: 1}]}
       - {expr: *firing, eval_time: 28m, exp_samples: []}
 
+  - name: an audit log grows to 79 % of its limit, then to 80 %, and is emptied after a gap
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x30}
+      - {series: 'dfs_master_audit_limit_bytes{instance="a"}', values: 100x30}
+      - {series: 'dfs_master_audit_used_bytes{instance="a"}', values: 79x9 80x9 1x10}
+      - {series: 'dfs_master_audit_incomplete_state{instance="a"}', values: 0x19 1x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 8m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="DfsAuditLogNearlyFull", instance="a"}', value: 1}]}
+      - {expr: *firing, eval_time: 28m, exp_samples: [{labels: '{alertname="DfsAuditLogIncomplete", instance="a"}', value: 1}]}
+
   - name: a master's disk has 1 GiB free, then less, is full, and then has too little for the memory in use
     interval: 1m
     input_series:

@@ -234,6 +234,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The dfs master {{ $labels.instance }} is near its memory limit and refuses new files as the leader"
+      - alert: DfsAuditLogIncomplete
+        expr: dfs_master_audit_incomplete_state == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The audit log of the dfs master {{ $labels.instance }} lacks changes"
+      - alert: DfsAuditLogNearlyFull
+        expr: dfs_master_audit_used_bytes / dfs_master_audit_limit_bytes >= 0.8
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The audit log of the dfs master {{ $labels.instance }} is nearly full, and all users' changes are slowed"
       - alert: DfsMasterDiskLow
         expr: dfs_master_disk_free_bytes < clamp_min(2 * dfs_master_memory_used_bytes, 2 ^ 30) unless dfs_master_disk_full_state == 1
         for: 5m

@@ -42,6 +42,7 @@ mod security;
 pub mod coding;
 pub mod protection;
 pub mod work;
+mod users;
 pub mod verify;
 pub mod watch;
 pub mod world;
@@ -91,6 +92,8 @@ pub struct Outcome {
     pub calls_after_reopen: u64,
     pub successors: Successors,
     pub cache_use: caches::CacheUse,
+    /// The changes of the audit log that were checked.
+    pub audited: u64,
     /// Changes of replicas that were packed.
     pub unpackings: u64,
     /// Replicas that moved between the disks of a server.
@@ -259,5 +262,9 @@ async fn run_world(world: World) -> Outcome {
     let found = register::check(&world.history, min_write);
     let appended = world.appends.check();
     world.violations.extend(found.into_iter().chain(appended));
-    world.outcome()
+    // A restore of the metadata undoes audited changes.
+    let state = world.masters.state().filter(|_| world.violations.is_empty() && !world.is_rolled_back);
+    let audited = state.map_or(Ok(0), |state| world.fabric.audit.check(state));
+    world.violations.extend(audited.clone().err().map(|why| Violation::new("audit", None, why)));
+    Outcome { audited: audited.unwrap_or(0), ..world.outcome() }
 }

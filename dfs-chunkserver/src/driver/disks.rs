@@ -22,8 +22,8 @@ use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 
 use self::device::{Latency, Runs};
-pub(crate) use self::queue::Ticket;
 use self::queue::{Class, Queue};
+pub(crate) use self::queue::{Reader, Ticket};
 use crate::clock;
 use crate::config::{Config, DiskType};
 use crate::core::io::{DiskDone, DiskFault, DiskIx, DiskOp};
@@ -237,7 +237,7 @@ impl DiskHandle {
         );
     }
 
-    /// Runs another job on one of the disk's threads. Drops it and returns false if the queue is full or closed.
+    /// Runs another job on one of the disk's threads. Returns false if the queue is full or closed, and has dropped a job.
     #[must_use]
     pub(crate) fn try_submit(&self, ticket: Ticket, job: impl FnOnce() + Send + 'static) -> bool {
         let whom = trace::current();
@@ -498,6 +498,7 @@ fn ticket_of(op: &DiskOp, is_background: bool) -> Ticket {
         is_optional: false,
         chunk: op.replica(),
         written_bytes: written_bytes as u64,
+        reader: None,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dfs_proto::actor::reader_class;
 use dfs_proto::chunk::{Capability, Range, ReadRequest, SEEKED, Stamp};
 use dfs_proto::conn::{Conn, Responder};
 use dfs_proto::frame::{Frame, Outgoing};
@@ -14,7 +15,7 @@ use dfs_proto::units::Micros;
 use crate::clock;
 use crate::core::io::{Input, Reply};
 use crate::core::{ReadEnd, ReadStart, ReadTicket, relay};
-use crate::driver::disks::Ticket;
+use crate::driver::disks::{Reader, Ticket};
 use crate::driver::load::ReadId;
 use crate::driver::server::Server;
 use crate::exec::{fault_of, wire_crcs};
@@ -132,9 +133,11 @@ impl Server {
             return self.finish_read(read, &ticket, cached);
         }
         let (server, waits) = (Arc::clone(self), Arc::clone(&disk));
-        // A full queue drops the job, and dropping `held` refuses the request.
+        // A full queue may drop the job, and dropping `held` refuses the request.
+        let client = Reader::Client(read.request.capability.session);
+        let reader = Some((reader_class(read.header.flags).map_or(client, Reader::Users), len));
         let mut held = HeldRead { server: Arc::clone(self), read: Some(read) };
-        let queued = disk.try_submit(Ticket::READ, move || {
+        let queued = disk.try_submit(Ticket { reader, ..Ticket::READ }, move || {
             if let Some(read) = held.read.take() {
                 let (blocks, has_seeked) = waits.read(ticket.chunk, ticket.range);
                 server.finish_read(ReadCall { has_seeked, ..read }, &ticket, blocks);

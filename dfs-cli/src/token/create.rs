@@ -12,8 +12,8 @@ use dfs_proto::conn::{Endpoint, PeerAddr, host_name, port};
 use dfs_proto::group::ListMasters;
 use dfs_proto::ids::PrincipalId;
 use dfs_proto::security::{
-    CREDENTIALS_MAX, CreateToken, Fingerprint, ListCredentials, PrincipalRole, Squash, TOKEN_LIFETIME_MAX_S,
-    Token, TokenCreated, TokenSecret,
+    CREDENTIALS_MAX, CreateToken, Fingerprint, ListCredentials, PrincipalRole, Squash, SquashGroups,
+    TOKEN_LIFETIME_MAX_S, Token, TokenCreated, TokenSecret,
 };
 use rustix::fs::FileType;
 use tempfile::NamedTempFile;
@@ -41,9 +41,10 @@ pub(crate) struct Args {
     /// Make a client read-only
     #[arg(long)]
     ro: bool,
-    /// Map a client's root user to nobody, no user, or all users to one (default: root with --path, otherwise none)
-    #[arg(long, value_name = "root|none|UID:GID", value_parser = squash)]
-    squash: Option<Squash>,
+    /// Map a client's root user to nobody, no user, or all users to one. Further GIDs, up to 32, are that user's supplementary
+    /// groups (default: root with --path, otherwise none)
+    #[arg(long, value_name = "root|none|UID:GID[,GID...]", value_parser = squash)]
+    squash: Option<(Squash, SquashGroups)>,
     /// Number of machines that can join with the token
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(CREDENTIALS_MAX)))]
@@ -56,18 +57,22 @@ pub(crate) struct Args {
     output: Option<PathBuf>,
 }
 
-fn squash(text: &str) -> anyhow::Result<Squash> {
+fn squash(text: &str) -> anyhow::Result<(Squash, SquashGroups)> {
     // The largest value is no ID, but "unchanged" in `chown`.
     let id = |text: &str| text.parse().ok().filter(|id| *id != u32::MAX);
-    match text.to_ascii_lowercase().as_str() {
-        "root" => Ok(Squash::Root),
-        "none" => Ok(Squash::None),
-        ids => {
-            let all =
-                ids.split_once(':').and_then(|(uid, gid)| Some(Squash::All { uid: id(uid)?, gid: id(gid)? }));
-            all.context("use root, none, or numeric IDs such as 1000:1000")
-        }
-    }
+    let all = |(uid, gids): (&str, &str)| {
+        let mut gids: Vec<u32> = gids.split(',').map(id).collect::<Option<_>>()?;
+        Some((Squash::All { uid: id(uid)?, gid: gids.remove(0) }, gids))
+    };
+    let (squash, groups) = match text.to_ascii_lowercase().as_str() {
+        "root" => (Squash::Root, Vec::new()),
+        "none" => (Squash::None, Vec::new()),
+        ids => ids
+            .split_once(':')
+            .and_then(all)
+            .context("use root, none, or numeric IDs such as 1000:1000 or 1000:1000,5000")?,
+    };
+    Ok((squash, groups.try_into().map_err(anyhow::Error::msg)?))
 }
 
 fn lifetime(text: &str) -> anyhow::Result<u64> {
@@ -86,6 +91,8 @@ impl Args {
             self.path.as_ref().is_none_or(|path| path.is_absolute()),
             "--path must start at the root of the filesystem, such as /projects/a"
         );
+        let default = if self.path.is_some() { Squash::Root } else { Squash::None };
+        let (squash, squash_groups) = self.squash.unwrap_or((default, SquashGroups::default()));
         Ok(CreateToken {
             hash,
             role: self.role,
@@ -94,7 +101,8 @@ impl Args {
             lifetime_s: self.lifetime_s,
             path: self.path.as_ref().map(|path| path.as_os_str().as_bytes().into()),
             read_only: self.ro,
-            squash: self.squash.unwrap_or(if self.path.is_some() { Squash::Root } else { Squash::None }),
+            squash,
+            squash_groups,
         })
     }
 }
@@ -108,6 +116,10 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 
     let conn = admin_connection(target)?;
     let created = log(&conn, &request)?;
+    ensure!(
+        created.squash_groups == request.squash_groups,
+        "the leader is too old to keep supplementary groups; upgrade all masters"
+    );
     let token = assemble(target, &conn, (args.role, secret), &created)?;
     let id = PrincipalId(request.hash.short());
     if let Some((file, path)) = output.zip(path) {
@@ -281,8 +293,14 @@ mod tests {
 
     #[test]
     fn squash_values_are_parsed() {
-        assert_eq!(squash("Root").unwrap(), Squash::Root);
-        assert_eq!(squash("10:20").unwrap(), Squash::All { uid: 10, gid: 20 });
+        assert_eq!(squash("Root").unwrap().0, Squash::Root);
+        assert_eq!(squash("10:20").unwrap(), (Squash::All { uid: 10, gid: 20 }, SquashGroups::default()));
+        assert_eq!(squash("10:20,30,40").unwrap().1.as_slice(), [30, 40]);
+        assert_eq!(
+            [32, 33].map(|count| squash(&format!("1:2{}", ",3".repeat(count))).is_ok()),
+            [true, false]
+        );
+        assert!(squash("10:20,").is_err() && squash("root,5").is_err());
         for bad in ["", "all", "10", "a:b", "-1:0", "4294967295:0"] {
             assert!(squash(bad).is_err(), "{bad}");
         }

@@ -94,7 +94,7 @@ fn summarise<'a>(items: &'a [Item], path: &Path) -> Vec<Row<'a>> {
 
 fn print(location: &Location, rows: &[Row]) {
     let mut users = HashMap::new();
-    let mut table = Table::new(&["ID", "TIME", "CAUSE", "BY", "EXPIRES IN", "SIZE", "PATH"]);
+    let mut table = Table::new(&["ID", "TIME", "CAUSE", "BY", "EXPIRES IN", "SIZE", "CLIENT", "PATH"]);
     for Row { item: Item { path, entry }, below, size } in rows {
         let mut name = shown(location.spell(path));
         if entry.kind == FileKind::Dir && !name.ends_with('/') {
@@ -116,6 +116,7 @@ fn print(location: &Location, rows: &[Row]) {
             users.entry(entry.deleted_by).or_insert_with(|| user_name(entry.deleted_by)).clone(),
             span(entry.expires_in_s.max(1).saturating_mul(1000)),
             bytes(*size),
+            entry.client.clone().unwrap_or_else(|| "-".to_owned()),
             name,
         ]);
     }
@@ -144,6 +145,7 @@ fn json(Item { path, entry }: &Item) -> serde_json::Value {
         "modified": date(entry.mtime.sec),
         "deleted": date(entry.deleted.sec),
         "deleted_by": entry.deleted_by,
+        "client": entry.client,
         "cause": entry.cause,
         "expires_in_s": entry.expires_in_s,
     })

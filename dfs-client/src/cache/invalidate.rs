@@ -40,6 +40,7 @@ impl<N: Net> Caches<N> {
         parents.clone().for_each(|dir| self.dir_changed(dir));
         inos.iter().copied().chain(parents).for_each(|ino| self.invalidate_attrs(ino));
         let (ack, done) = Ack::new();
+        let paged = if self.env.activity.has_limits() { files.clone() } else { Vec::new() };
         if !planted!(KernelNotCalled) {
             let names = names.into_iter().map(|(dir, name)| (dir, name.into_vec())).collect();
             self.env.upcalls.changed(Changed { inos, names, dirs, files }, ack);
@@ -47,8 +48,11 @@ impl<N: Net> Caches<N> {
         let (cache, rpc) = (Arc::clone(self), Arc::clone(rpc));
         let incarnation = self.session.incarnation();
         self.env.spawn(async move {
+            let hurry: Vec<_> =
+                paged.into_iter().map(|(ino, _)| cache.env.activity.invalidating(ino)).collect();
             // A dropped ack counts too: the kernel is gone, or has nothing cached.
             let _ = done.await;
+            drop(hurry);
             for ino in opened {
                 cache.invalidate(ino).await;
             }
@@ -123,6 +127,7 @@ impl<N: Net> Caches<N> {
     /// has expired anyway.
     pub(crate) async fn invalidate(&self, ino: Ino) {
         let (ack, done) = Ack::new();
+        let _hurry = self.env.activity.invalidating(ino);
         self.env.upcalls.invalidate(ino, ack);
         let limit = Duration::from_millis(self.session.facts().lease_ms);
         if tokio::time::timeout(limit, done).await.is_err() {

@@ -3,6 +3,7 @@
 //! Only a change that the master is certain to allow is queued. Every function returns `None`, and changes nothing, for any
 //! other. Its caller then sends a request, which also finds the right error.
 
+use dfs_proto::actor::Actor;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::meta::{
     Attr, Change, Creds, FileKind, GrantTerms, Name, NewMode, QUEUED_TARGET_MAX, QueuedChange, QuotaClass,
@@ -168,7 +169,8 @@ impl<N: Net> Dirs<N> {
         let is_checked = changes_names || matches!(change, Change::Setattr { .. });
         let groups = (is_checked && self.env.is_kernel_checked()).then(|| vec![Creds::KERNEL_CHECKED]);
         let change = QueuedChange { change, at, creds: Creds { uid: by.uid, gid: by.gid, groups } };
-        Entry { change, dirs, inos, is_visible: true, queued: now, verdict: Some(Verdict::Written) }
+        let (actor, verdict) = (Actor::current(), Some(Verdict::Written));
+        Entry { change, dirs, inos, is_visible: true, queued: now, actor, verdict }
     }
 
     pub(super) fn enqueue(

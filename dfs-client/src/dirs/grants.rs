@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::actor::Actor;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
     Change, Creds, DirGranted, DirView, FileKind, GrantTerms, Name, QueuedChange, QuotaClass, RecallDirs,
@@ -243,7 +244,15 @@ impl<N: Net> Dirs<N> {
         let (queued, verdict) = (self.env.now(), Some(Verdict::Written));
         self.push(
             state,
-            Entry { change, dirs: vec![dir], inos: Vec::new(), is_visible: false, queued, verdict },
+            Entry {
+                change,
+                dirs: vec![dir],
+                inos: Vec::new(),
+                is_visible: false,
+                queued,
+                actor: Actor::default(),
+                verdict,
+            },
         );
     }
 

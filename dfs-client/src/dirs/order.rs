@@ -90,6 +90,7 @@ impl<N: Net> Dirs<N> {
             let mut state = self.state.lock();
             let seen = subjects.all_inos().filter_map(|ino| state.queue.last_change(ino)).max();
             if reach != Reach::Reads {
+                state.queue.note_user(self.env.now());
                 state.forget(&subjects);
                 distinct_inos(&subjects).into_iter().for_each(|ino| state.tables.begin_request(ino));
                 fence.changes = Some(Box::new(subjects));

@@ -6,11 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use dfs_proto::actor::{Actor, Sender};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{ApplyChanges, CHANGES_MAX, Change, QueuedChange};
 use dfs_proto::units::Micros;
 
 use super::{Dirs, State};
+use crate::activity::Resource;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::handover::QueueAtRisk;
@@ -22,6 +24,10 @@ const GATHER: Duration = Duration::from_millis(5);
 const AGE_MAX_MS: u64 = 100;
 /// New changes wait while this many are queued.
 const QUEUED_MAX: usize = 4096;
+/// The most queued changes of one user while several change something. The queue is ordered, so the others wait for these.
+const SHARED_MAX: usize = 64;
+/// A user counts as active for this long after a change.
+const ACTIVE_MS: u64 = 5_000;
 /// The losses that are remembered for tasks that have yet to learn the outcome of their change.
 const LOSSES_KEPT: usize = 64;
 
@@ -49,6 +55,7 @@ pub(crate) struct Entry {
     /// An application has seen it succeed, and notices its loss.
     pub(crate) is_visible: bool,
     pub(super) queued: Micros,
+    pub(super) actor: Actor,
     /// `None` while it waits for data.
     pub(super) verdict: Option<Verdict>,
 }
@@ -83,6 +90,8 @@ pub(super) struct Queue {
     visible_losses: u64,
     /// The last change that has returned to an application.
     last_visible: Ticket,
+    /// The last two users that have changed something, the latest first, and when.
+    users: [Option<(u32, Micros)>; 2],
 }
 
 impl Queue {
@@ -103,6 +112,25 @@ impl Queue {
     pub(super) fn admits(&self, now: Micros) -> bool {
         let is_young = |oldest: &Entry| now.ms_since(oldest.queued) < AGE_MAX_MS;
         self.entries.len() < QUEUED_MAX && self.entries.front().is_none_or(is_young)
+    }
+
+    /// Records that the current actor is about to change something.
+    pub(super) fn note_user(&mut self, now: Micros) {
+        let Some(uid) = Actor::current().uid else { return };
+        if self.users[0].is_some_and(|(last, _)| last != uid) {
+            self.users.swap(0, 1);
+        }
+        self.users[0] = Some((uid, now));
+    }
+
+    fn is_shared(&self, now: Micros) -> bool {
+        self.users[1].is_some_and(|(_, last)| now.ms_since(last) < ACTIVE_MS)
+    }
+
+    /// Returns whether the user has less than its share of the queue.
+    fn has_share(&self, uid: Option<u32>, now: Micros) -> bool {
+        let mut own = self.entries.iter().filter(|entry| entry.actor.uid == uid);
+        !self.is_shared(now) || own.nth(SHARED_MAX - 1).is_none()
     }
 
     pub(super) fn has_unreported_loss(&self) -> bool {
@@ -268,6 +296,24 @@ impl<N: Net> Dirs<N> {
     /// Waits until the queue takes another change.
     pub(crate) async fn admit(&self, until: Until) -> Result<()> {
         until.bound(self.until(|state| state.queue.admits(self.env.now()).then_some(()))).await
+    }
+
+    /// Waits until the current actor may queue a change in `dir`: within its rate limit, and within its share of the queue.
+    pub(crate) async fn admit_change(&self, dir: Ino, until: Until) -> Result<()> {
+        self.env.pace(Resource::QueuedChanges, dir, 1).await;
+        self.state.lock().queue.note_user(self.env.now());
+        let uid = Actor::current().uid;
+        let admits = |queue: &Queue, now| queue.admits(now) && queue.has_share(uid, now);
+        until.bound(self.until(|state| admits(&state.queue, self.env.now()).then_some(()))).await
+    }
+
+    /// Returns the sender of the batch in flight. It is urgent if another user or a recall may wait behind it.
+    pub(crate) fn batch_sender(&self) -> Sender {
+        let queue = &self.state.lock().queue;
+        let mut actors = queue.entries.iter().take(queue.in_flight).map(|entry| entry.actor);
+        let actor = actors.find(|actor| actor.uid.is_some()).unwrap_or_default();
+        let returns = || queue.entries.iter().any(|it| matches!(it.change.change, Change::Return { .. }));
+        Sender { actor, is_urgent: actor.uid.is_none() || queue.is_shared(self.env.now()) || returns() }
     }
 
     /// Decides on a size that waits for its data.

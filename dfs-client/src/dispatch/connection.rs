@@ -117,6 +117,7 @@ impl<N: Net> Shared<N> {
     async fn new_link(self: &Arc<Self>, notices: &Notices) {
         let mut backoff = Backoff::default();
         let (mut logged, mut denial) = (None, None);
+        self.env.activity.hurry(None);
         self.files.register_all();
         while !self.session.view().closed {
             let (error, reached) = match self.env.net.dial_master(notices.clone()).await {
@@ -196,6 +197,7 @@ impl<N: Net> Shared<N> {
         self.leases.lock().hold_for(self.session.facts().metadata_lease_ms());
         self.rpc.replace_servers(opened.servers);
         self.session.publish_new(link);
+        self.env.activity.refetch_limits();
         Ok(())
     }
 
@@ -245,6 +247,7 @@ impl<N: Net> Shared<N> {
                 self.leases.lock().hold_for(self.session.facts().metadata_lease_ms());
                 self.rpc.replace_servers(resumed.servers);
                 self.session.publish(link);
+                self.env.activity.refetch_limits();
                 Ok(())
             }
             // `Access`: the session belongs to the previous credential.

@@ -42,6 +42,6 @@ impl View {
 
     /// Returns the user as the master sees it.
     pub(super) fn mapped_user(&self) -> Credentials {
-        self.user.credentials.mapped(self.client().export().squash)
+        self.user.credentials.mapped(self.client())
     }
 }

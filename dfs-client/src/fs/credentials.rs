@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Creds;
-use dfs_proto::security::Squash;
 use parking_lot::Mutex;
 use rustix::process::{getegid, geteuid, getgroups};
 
-use crate::{Ack, Caller, Changed, Upcalls};
+use crate::net::Net;
+use crate::{Ack, Caller, Changed, Client, Upcalls};
 
 /// A user and its groups. User 0 has the privileges of root.
 ///
@@ -42,9 +42,9 @@ impl Credentials {
     }
 
     /// Returns the user as the master sees it.
-    pub(super) fn mapped(&self, squash: Squash) -> Credentials {
+    pub(super) fn mapped(&self, client: &Client<impl Net>) -> Credentials {
         let mut creds = Creds { uid: self.uid, gid: self.gid, groups: Some(self.groups.clone()) };
-        squash.apply(&mut creds);
+        client.export().squash.apply_with(&client.shared.env.net.squash_groups(), &mut creds);
         Credentials::new(creds.uid, creds.gid).groups(creds.groups.unwrap_or_default())
     }
 

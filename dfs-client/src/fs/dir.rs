@@ -35,7 +35,7 @@ impl ReadDir {
     /// Returns the next entry, or `None` at the end. Cancelling the call loses no entry.
     pub async fn next_entry(&mut self) -> Result<Option<DirEntry>> {
         while let Some(request) = self.listing.refill(&self.view) {
-            let page = self.view.session.run(request).await.map_err(|cause| cause.at("list", &self.path))?;
+            let page = self.view.run_task(request).await.map_err(|cause| cause.at("list", &self.path))?;
             self.listing.accept(&self.view, page);
         }
         Ok(self.listing.pop().map(|(entry, xattr)| DirEntry {
@@ -99,7 +99,7 @@ impl DirEntry {
         }
         let (view, dir, name) = (self.view.clone(), self.dir, self.entry.name.clone());
         let lookup = async move { unless_gone(view.lookup(dir, &name).await)?.ok_or(Error::NotFound) };
-        self.view.session.run(lookup).await.map(Metadata).map_err(|cause| cause.at("stat", &self.path()))
+        self.view.run_task(lookup).await.map(Metadata).map_err(|cause| cause.at("stat", &self.path()))
     }
 }
 

@@ -94,7 +94,7 @@ impl File {
         drop(self.turn().await);
         let read = match self.open.try_read(offset, len) {
             Some(read) => read,
-            None => self.open.view.session.run(Arc::clone(&self.open).read(offset, len)).await,
+            None => self.open.view.run_task(Arc::clone(&self.open).read(offset, len)).await,
         };
         read.map_err(self.error("read"))
     }
@@ -201,7 +201,7 @@ impl File {
         {
             return Ok(Metadata(attr.attr));
         }
-        view.session.run(self.stat()).await.map_err(self.error("stat"))
+        view.run_task(self.stat()).await.map_err(self.error("stat"))
     }
 
     fn stat(&self) -> impl Future<Output = crate::Result<Metadata>> + use<> {
@@ -261,7 +261,7 @@ impl File {
             let _turn = turn;
             operation.await
         };
-        self.open.view.session.run(task)
+        self.open.view.run_task(task)
     }
 
     fn error(&self, verb: &str) -> impl Fn(Cause) -> Error {

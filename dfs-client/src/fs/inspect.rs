@@ -47,7 +47,7 @@ impl Filesystem {
     /// `ENOENT` if the inode was deleted, is in the trash or lies outside the root. `EACCES` if the user cannot reach it.
     pub async fn path_of(&self, ino: u64) -> Result<PathBuf> {
         let view = self.view.clone();
-        let found = self.view.session.run(async move { view.path_of(Ino(ino)).await }).await;
+        let found = self.view.run_task(async move { view.path_of(Ino(ino)).await }).await;
         found.map_err(|cause| {
             let cause = cause.needing_new_master();
             Error::without_path(cause.errno(), format!("cannot find the path of inode {ino}: {cause}"))

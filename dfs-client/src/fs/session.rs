@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use dfs_proto::actor::Actor;
 use dfs_proto::meta::Name;
+use dfs_proto::trace;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -71,7 +73,7 @@ impl Session {
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         let running = self.tasks.subscribe();
-        let task = Box::pin(task);
+        let task = trace::carry(Box::pin(task));
         self.runtime.spawn(async move {
             let output = task.await;
             // Last, because a file that the task dropped may have started its own task.
@@ -83,11 +85,13 @@ impl Session {
     /// Starts an operation unless the session is closing.
     pub(super) fn start<T: Send + 'static>(
         &self,
+        actor: Actor,
         operation: impl Future<Output = T> + Send + 'static,
     ) -> Result<JoinHandle<T>, Cause> {
         // Registered before the check, so that a concurrent `close` either refuses the operation or waits for it.
         let _starting = self.tasks.subscribe();
         self.check_open()?;
+        let _actor = actor.enter();
         Ok(self.spawn(operation))
     }
 
@@ -97,9 +101,10 @@ impl Session {
     /// operation's, and the compiler would walk all of the client's futures for each one that must be `Send`.
     pub(super) fn run<T: Send + 'static>(
         &self,
+        actor: Actor,
         operation: impl Future<Output = crate::Result<T>> + Send + 'static,
     ) -> BoxFuture<'_, Result<T, Cause>> {
-        Box::pin(async { Ok(joined(self.start(operation)?.await)??) })
+        Box::pin(async move { Ok(joined(self.start(actor, operation)?.await)??) })
     }
 
     /// Like [`Session::run`], but starts only after the changes that this user abandoned before the call.
@@ -111,7 +116,8 @@ impl Session {
         Box::pin(async move {
             let earlier = self.abandoned.lock().get(&uid).cloned();
             ended(earlier).await;
-            let mut change = Change { session: self, uid, task: Some(self.start(operation)?) };
+            let mut change =
+                Change { session: self, uid, task: Some(self.start(Actor::user(uid), operation)?) };
             let result = change.task.as_mut().expect("the task was just set").await;
             change.task = None;
             Ok(joined(result)??)

@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dfs_proto::actor::Actor;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::NewMode;
 use futures_util::future::BoxFuture;
+use tokio::task::JoinHandle;
 
 use super::credentials::User;
 use super::error::Cause;
@@ -68,9 +70,30 @@ impl View {
         let (view, path) = (self.clone(), path.to_owned());
         let attempts = async move { view.until_stable(move |view| operation(view, path.clone())).await };
         match kind {
-            Kind::Query => self.session.run(attempts),
+            Kind::Query => self.run_task(attempts),
             Kind::Change => self.session.run_change(self.caller().uid, attempts),
         }
+    }
+
+    /// Returns the actor to which this view's work is charged.
+    pub(super) fn actor(&self) -> Actor {
+        Actor::user(self.caller().uid)
+    }
+
+    /// Calls [`Session::run`] for this view's user.
+    pub(super) fn run_task<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = crate::Result<T>> + Send + 'static,
+    ) -> BoxFuture<'_, Result<T, Cause>> {
+        self.session.run(self.actor(), operation)
+    }
+
+    /// Calls [`Session::start`] for this view's user.
+    pub(super) fn start_task<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = T> + Send + 'static,
+    ) -> Result<JoinHandle<T>, Cause> {
+        self.session.start(self.actor(), operation)
     }
 
     /// Repeats an operation while it fails with `Stale`.

@@ -52,7 +52,7 @@ impl Filesystem {
             return Ok(false);
         }
         let (view, ino) = (self.view.clone(), file.0.ino);
-        let names = self.view.session.run(async move { unless_gone(view.xattr_names(ino).await) }).await;
+        let names = self.view.run_task(async move { unless_gone(view.xattr_names(ino).await) }).await;
         let names = names.map_err(|cause| {
             let message = format!("cannot list the attributes of inode {}: {cause}", ino.0);
             error::Error::without_path(cause.errno(), message)

@@ -41,7 +41,7 @@ impl<N: Net> Namespace<N> {
                 Readiness::Unavailable => return Ok(false),
             }
         }
-        self.dirs.admit(until).await.map(|()| true)
+        self.dirs.admit_change(dirs[0], until).await.map(|()| true)
     }
 
     /// Lists one more page of a granted directory, if a change of `target` cannot be queued without that. A run of changes in a

@@ -20,7 +20,7 @@ use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, OsBootId, PrincipalId, ServerNum};
 use dfs_proto::meta::ServerAddr;
 use dfs_proto::request::Op;
-use dfs_proto::security::{Export, PrincipalRole};
+use dfs_proto::security::{Export, PrincipalRole, SquashGroups};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
@@ -227,6 +227,10 @@ impl Net for TcpNet {
 
     fn export(&self) -> Export {
         self.inner.holder.export()
+    }
+
+    fn squash_groups(&self) -> SquashGroups {
+        self.inner.keyring.squash_groups()
     }
 
     fn hang_up(&self, link: LinkId) {

@@ -3,11 +3,13 @@
 
 use dfs_proto::units::{BLOCK_SIZE, IO_MAX};
 
+use crate::activity::Resource;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inode::FileHandle;
 use crate::io::{OpenPlace, PARTS, Prepared};
 use crate::net::Net;
+use crate::pacing::Moved;
 
 /// An open file and an offset in it.
 pub type Place<'a> = (&'a FileHandle, u64);
@@ -100,10 +102,15 @@ impl<N: Net> Client<N> {
     ) -> Result<Step> {
         let before = *mover;
         if before != Mover::Mount {
+            let env = &self.shared.env;
+            let prepare = async {
+                env.pace(Resource::Bytes, to.0.inode.ino, 0).await;
+                self.shared.io.prepare_relay(from, to, len).await
+            };
             let prepared = tokio::select! {
                 biased;
                 _ = &mut *stop => return Ok(Step::Copied(0)),
-                prepared = Box::pin(self.shared.io.prepare_relay(from, to, len)) => prepared?,
+                prepared = Box::pin(prepare) => prepared?,
             };
             *mover = Mover::Servers;
             match prepared {
@@ -114,6 +121,8 @@ impl<N: Net> Client<N> {
                         *mover = Mover::Mount;
                     }
                     if relayed.bytes > 0 {
+                        env.count(Moved::Read(relayed.bytes), 0);
+                        env.count(Moved::Written(relayed.bytes), 0);
                         return Ok(Step::Copied(relayed.bytes));
                     }
                 }

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dfs_proto::units::BLOCK_SIZE;
 
+use crate::activity::Resource;
 use crate::client::Client;
 use crate::config::Queueing;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, OpenFile};
 use crate::io::{Placed, Seek};
 use crate::net::Net;
+use crate::pacing::Moved;
 
 impl<N: Net> Client<N> {
     /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
@@ -30,14 +32,19 @@ impl<N: Net> Client<N> {
     }
 
     async fn read_as(&self, handle: &FileHandle, offset: u64, len: u32, follows: bool) -> Result<Bytes> {
-        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
+        let (shared, expected) = (&self.shared, handle.known_size().saturating_sub(offset).min(len.into()));
+        let prepaid = shared.env.pace(Resource::Bytes, handle.ino(), expected).await;
+        let until = shared.env.default_deadline();
         shared.files.check_lease(handle);
         loop {
             let (is_leased, open) = (handle.lease().is_some(), handle.open());
             match shared.io.read_in_session(Arc::clone(&open), offset, len, follows, until).await {
                 // The file may have changed during the read.
                 Ok(_) if is_leased && (shared.files.check_lease(handle) || handle.lease().is_none()) => {}
-                Ok(data) => return Ok(data),
+                Ok(data) => {
+                    shared.env.count(Moved::Read(data.len() as u64), prepaid);
+                    return Ok(data);
+                }
                 Err(error) => Box::pin(shared.files.recover(handle, &open, error, until)).await?,
             }
         }
@@ -46,8 +53,10 @@ impl<N: Net> Client<N> {
     /// Reads without waiting if the data is cached. On `None`, call [`Client::read`].
     #[must_use]
     pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
+        let env = &self.shared.env;
         self.shared.files.check_lease(handle);
-        self.shared.io.try_read(handle, offset, len)
+        let read = env.may_move_data().then(|| self.shared.io.try_read(handle, offset, len))??;
+        Some(read.inspect(|data| env.count(Moved::Read(data.len() as u64), 0)))
     }
 
     /// Writes all of `data` at `offset`, or at the end of the file if `append`. Under a write grant the data is
@@ -56,7 +65,9 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
-        let until = self.shared.env.default_deadline();
+        let env = &self.shared.env;
+        let prepaid = env.pace(Resource::Bytes, handle.ino(), data.len() as u64).await;
+        let until = env.default_deadline();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
             match self.shared.io.write_in_session(&open, offset, &data, append, &mut done, until).await {
@@ -64,7 +75,7 @@ impl<N: Net> Client<N> {
                 Err(error) if !append || done.is_empty() => {
                     Box::pin(self.shared.files.recover(handle, &open, error, until)).await?;
                 }
-                result => return result,
+                result => return result.inspect(|len| env.count(Moved::Written(*len as u64), prepaid)),
             }
         }
     }
@@ -78,7 +89,10 @@ impl<N: Net> Client<N> {
         data: &[u8],
         append: bool,
     ) -> Option<Result<usize>> {
-        self.shared.io.try_write(handle, offset, data, append)
+        let env = &self.shared.env;
+        let written =
+            env.may_move_data().then(|| self.shared.io.try_write(handle, offset, data, append))??;
+        Some(written.inspect(|len| env.count(Moved::Written(*len as u64), 0)))
     }
 
     /// Sends buffered data to all replicas and commits the size and mtime. Call it for each close(2) of a descriptor.

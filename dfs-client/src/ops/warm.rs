@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Access;
 
+use crate::activity::Resource;
 use crate::client::Client;
 use crate::config::Caller;
 use crate::data_cache::{DataCache, WarmAction, Warmed};
@@ -13,6 +14,7 @@ use crate::error::Result;
 use crate::file::OpenMode;
 use crate::inode::FileHandle;
 use crate::net::Net;
+use crate::pacing::Moved;
 
 impl<N: Net> Client<N> {
     /// Makes reads try `cache` before the servers, and fill it. Reads still see every write that has returned. The client then also
@@ -38,6 +40,9 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// Those of [`Client::read`], and [`Error::NotSupported`](crate::Error::NotSupported) without a data cache.
     pub async fn warm(&self, handle: &FileHandle, range: Range<u64>, action: WarmAction) -> Result<Warmed> {
+        if action == WarmAction::Fetch {
+            self.shared.env.pace(Resource::Bytes, handle.ino(), 0).await;
+        }
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         shared.files.check_lease(handle);
         loop {
@@ -45,7 +50,10 @@ impl<N: Net> Client<N> {
             match shared.io.warm(&open, range.clone(), action, until).await {
                 // The directory's lease has ended, which says nothing about the file's chunks.
                 Ok(_) if is_leased && shared.files.check_lease(handle) => {}
-                Ok(warmed) => return Ok(warmed),
+                Ok(warmed) => {
+                    shared.env.count(Moved::Read(warmed.fetched), 0);
+                    return Ok(warmed);
+                }
                 Err(error) => shared.files.recover(handle, &open, error, until).await?,
             }
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_proto::actor::Actor;
 use dfs_proto::chunk::{Member, SEEKED};
 use dfs_proto::conn::Timeouts;
 use dfs_proto::frame::{Frame, Outgoing};
@@ -168,11 +169,14 @@ impl<N: Net> Rpc<N> {
     pub(crate) async fn call_server(
         &self,
         num: ServerNum,
-        out: Outgoing,
+        mut out: Outgoing,
         timeouts: Timeouts,
     ) -> Result<Frame, NetError> {
         let addr = self.server_addr(num).await.ok_or(NetError::Unreachable { dead: false })?;
         let (sent_bytes, is_read) = (out.payload.len(), out.op == Op::Read);
+        if is_read {
+            out.flags = out.flags.with(Actor::current().reader_flags());
+        }
         self.servers.lock().routes.started(num);
         let mut running = Running { rpc: self, server: num, ended: false };
         let sent = self.env.now();

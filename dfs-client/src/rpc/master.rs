@@ -4,6 +4,7 @@
 //! it takes a new id, so that a long wait does not pin the master's reply cache. That cache ends with the session, so
 //! an outcome that is unknown then becomes an error.
 
+use dfs_proto::actor::Sender;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{LogIndex, RequestId};
@@ -119,7 +120,12 @@ impl<N: Net> Rpc<N> {
             if R::MUTATION && ticket.is_none() {
                 ticket = Some(until.bound(self.session.take_request_id()).await?);
             }
-            let out = out.clone().with_words(self.words(ticket.as_ref().map(|ticket| ticket.id)));
+            let sender = match R::OP {
+                Op::ApplyChanges => self.dirs.batch_sender(),
+                _ if is_for_data => Sender { is_urgent: true, ..Sender::current() },
+                _ => Sender::current(),
+            };
+            let out = out.clone().with_words(self.words(ticket.as_ref().map(|ticket| ticket.id), sender));
             let sent = self.env.now();
             let count = self.leases.lock().count();
             let deadline = until.cap(self.env.config.master_deadline);
@@ -166,7 +172,7 @@ impl<N: Net> Rpc<N> {
         }
         let ticket =
             if R::MUTATION { Some(until.bound(self.session.take_request_id()).await?) } else { None };
-        let out = out.with_words(self.words(ticket.as_ref().map(|ticket| ticket.id)));
+        let out = out.with_words(self.words(ticket.as_ref().map(|ticket| ticket.id), Sender::current()));
         let sent = self.env.now();
         let deadline = until.cap(self.env.config.master_deadline);
         match self.env.net.call(&Peer::Master(link), out, deadline).await {
@@ -182,11 +188,11 @@ impl<N: Net> Rpc<N> {
         }
     }
 
-    fn words(&self, id: Option<RequestId>) -> Words {
+    fn words(&self, id: Option<RequestId>, sender: Sender) -> Words {
         Words {
             word0: id.map_or(0, |id| id.0),
             word1: id.map_or(0, |_| self.session.lowest_unanswered().0),
-            ..Words::default()
+            ..sender.to_words()
         }
     }
 

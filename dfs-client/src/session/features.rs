@@ -14,6 +14,8 @@ pub(crate) struct Features {
     pub(crate) finalizes_written: bool,
     /// The holder of a write grant may decide the file's locks.
     pub(crate) local_locks: bool,
+    /// The master takes reports of activity, and has rate limits.
+    pub(crate) takes_reports: bool,
 }
 
 impl Features {
@@ -28,6 +30,7 @@ impl Features {
             Op::LeaseDir | Op::RenewDirs | Op::GrantDir | Op::ApplyChanges => self.directory_leases,
             Op::ListKeys | Op::UnlinkIf | Op::ChargeUpload | Op::JoinUpload => self.object_requests,
             Op::FinalizeWritten => self.finalizes_written,
+            Op::ReportActivity => self.takes_reports,
             _ => true,
         }
     }
@@ -35,15 +38,28 @@ impl Features {
 
 impl From<&SessionOpened> for Features {
     fn from(opened: &SessionOpened) -> Features {
-        let SessionOpened { directory_leases, object_requests, finalizes_written, local_locks, .. } = *opened;
-        Features { directory_leases, object_requests, finalizes_written, local_locks }
+        let SessionOpened {
+            directory_leases,
+            object_requests,
+            finalizes_written,
+            local_locks,
+            takes_reports,
+            ..
+        } = *opened;
+        Features { directory_leases, object_requests, finalizes_written, local_locks, takes_reports }
     }
 }
 
 impl From<&SessionResumed> for Features {
     fn from(resumed: &SessionResumed) -> Features {
-        let SessionResumed { directory_leases, object_requests, finalizes_written, local_locks, .. } =
-            *resumed;
-        Features { directory_leases, object_requests, finalizes_written, local_locks }
+        let SessionResumed {
+            directory_leases,
+            object_requests,
+            finalizes_written,
+            local_locks,
+            takes_reports,
+            ..
+        } = *resumed;
+        Features { directory_leases, object_requests, finalizes_written, local_locks, takes_reports }
     }
 }

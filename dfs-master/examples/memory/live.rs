@@ -185,7 +185,15 @@ impl Live {
         };
         let req = ReqId(self.number());
         self.wall_steps += 1;
-        self.input(Input::Request { conn, req, op: R::OP, rid: RequestId(rid), done: RequestId(done), body });
+        self.input(Input::Request {
+            conn,
+            req,
+            op: R::OP,
+            rid: RequestId(rid),
+            done: RequestId(done),
+            sender: Default::default(),
+            body,
+        });
         if R::OP == Op::SetTrash {
             // Its reply waits for a sync of the log.
             self.tick();
@@ -246,6 +254,8 @@ impl Live {
                 self.inputs.push_back(Input::CallResult { call, result });
             }
             Effect::Notify { .. } | Effect::CloseConn { .. } | Effect::LogLoad { .. } => {}
+            Effect::Audit { .. } | Effect::AuditSkipped { .. } => {}
+            Effect::EndTurn => self.inputs.push_back(Input::NextTurn),
             Effect::SendPeer { .. } | Effect::FetchCheckpoint { .. } | Effect::Retire { .. } => {
                 unreachable!("a single master has no peers")
             }

@@ -236,7 +236,7 @@ fn restart(run: &Run, hash: u64) -> anyhow::Result<bool> {
     meter::reset_peak();
     let before = allocated();
     let start = Instant::now();
-    let started = start::recover(run, (0, false), &Startup::silent())?;
+    let started = start::recover(run, (0, false), &Startup::silent(), |_, _| Ok(None))?;
     let recovered = start.elapsed().as_secs_f64();
     let (peak, held) = ((meter::peak() - before) >> 20, (allocated() - before) >> 20);
     assert_eq!(started.core.state().hash(), hash, "a restart changes nothing");
@@ -269,7 +269,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let run = init(dir.path())?;
     let mut work = Work::new(files, per_dir);
     let before = allocated();
-    let mut live = Live::new(start::recover(&run, (0, false), &Startup::silent())?);
+    let mut live = Live::new(start::recover(&run, (0, false), &Startup::silent(), |_, _| Ok(None))?);
     live.populate();
     println!("| what | figure |\n|---|---|");
     let costs = fill(&mut live, &mut work, files, (before, resident()));

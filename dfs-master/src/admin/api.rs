@@ -18,6 +18,7 @@ use dfs_proto::admin::{
 use dfs_proto::group::{GroupReport, ListMasters, MasterRole};
 use dfs_proto::ids::{Ino, NodeId};
 use dfs_proto::request::Request;
+use dfs_proto::users::{GroupBy, ListRateLimits, ShowActivity};
 use serde::{Deserialize, Serialize};
 
 use super::role::{self, Refusal};
@@ -70,6 +71,12 @@ struct LimitQuery {
     inode: Option<u64>,
 }
 
+#[derive(Deserialize)]
+struct ActivityQuery {
+    by: Option<GroupBy>,
+    most: Option<u32>,
+}
+
 /// The query parameters of a paged list.
 #[derive(Deserialize)]
 struct PageQuery {
@@ -86,6 +93,8 @@ pub(super) fn routes(client: CoreClient) -> Router {
         .route("/api/v1/scrub", report(ScrubStatus {}))
         .route("/api/v1/policy", report(Policy::default()))
         .route("/api/v1/heat", get(heat))
+        .route("/api/v1/activity", get(activity))
+        .route("/api/v1/limits", report(ListRateLimits {}))
         .route("/api/v1/changes", get(changes))
         .route("/api/v1/damaged", get(damaged))
         .route("/api/v1/event-log", get(event_log))
@@ -103,6 +112,12 @@ where
 async fn heat(State(client): State<CoreClient>, Query(query): Query<LimitQuery>) -> Response {
     let request = Heat { ino: query.inode.map(Ino), most: query.most.unwrap_or(DEFAULT_LIMIT) };
     json_response(client.call(request).await.map(|report| report.shown()))
+}
+
+async fn activity(State(client): State<CoreClient>, Query(query): Query<ActivityQuery>) -> Response {
+    let request =
+        ShowActivity { by: query.by.unwrap_or(GroupBy::User), most: query.most.unwrap_or(DEFAULT_LIMIT) };
+    json_response(client.call(request).await)
 }
 
 async fn changes(State(client): State<CoreClient>, Query(query): Query<LimitQuery>) -> Response {

@@ -4,6 +4,7 @@ mod group;
 mod protection;
 mod storage;
 mod security;
+mod users;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,6 +17,7 @@ use dfs_proto::admin::{
     SessionReports,
 };
 use dfs_proto::group::{GroupReport, ListMasters};
+use dfs_proto::users::ActivityReport;
 use dfs_proto::words::printable;
 
 use super::role::is_single;
@@ -31,6 +33,7 @@ struct Reports {
     servers: ServerReports,
     sessions: SessionReports,
     policy: PolicyReport,
+    users: ActivityReport,
 }
 
 /// Collects the current metrics. A master that does not lead reports only those of its process, because its view of the
@@ -56,6 +59,7 @@ pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> MetricsWrite
         protection::write_mirrors(page, &reports.status.mirrors)?;
         chunks(page, &reports.status)?;
         load(page, reports)?;
+        users::write(page, &reports.users)?;
         directories(page, &driver)?;
         servers(page, &reports.servers.servers)?;
         server_loads(page, &reports.servers.servers)?;
@@ -73,6 +77,7 @@ async fn reports_in_group(driver: &Arc<Driver>, masters: &GroupReport) -> Option
 async fn reports(driver: &Arc<Driver>) -> Result<Reports, String> {
     Ok(Reports {
         status: driver.call(&ClusterStatus {}).await?,
+        users: driver.call(&users::REQUEST).await?,
         servers: driver.call(&ServerList {}).await?,
         sessions: driver.call(&SessionList {}).await?,
         policy: driver.call(&Policy::default()).await?,

@@ -10,8 +10,9 @@ const HTML: &str = include_str!("page/page.html");
 const LOGIN: &str = include_str!("page/login.html");
 const STYLE: &str = include_str!("page/page.css");
 /// The JavaScript modules by route. The page loads the first, which imports the others.
-const SCRIPTS: [(&str, &str); 8] = [
+const SCRIPTS: [(&str, &str); 9] = [
     ("/page.js", include_str!("page/page.js")),
+    ("/activity.js", include_str!("page/activity.js")),
     ("/chart.js", include_str!("page/chart.js")),
     ("/dom.js", include_str!("page/dom.js")),
     ("/format.js", include_str!("page/format.js")),

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use dfs_master::core::state::command::USERS_VERSION;
 use dfs_proto::admin::{
     ChangeReport, ChunkChanges, ChunkHeatShown, ClusterReport, ClusterStatus, EventList, Events, Heat,
     HeatShown, Policy, PolicyReport, ServerList, ServerReports, SessionList, SessionReports,
 };
 use dfs_proto::ids::ChunkId;
 use dfs_proto::request::Request;
+use dfs_proto::users::{ActivityReport, GroupBy, ShowActivity};
 use serde::Serialize;
 
 use super::alerts::{Alert, alerts};
@@ -18,6 +20,8 @@ use crate::driver::{Driver, clock};
 /// The numbers of hot chunks and of replica changes that the page shows.
 const HOT: u32 = 12;
 const CHANGES: u32 = 50;
+/// The number of users, of clients and of jobs that it shows.
+const BUSIEST: u32 = 20;
 
 /// The master that has the reports.
 pub(super) struct Source {
@@ -45,6 +49,8 @@ pub(super) struct View {
     event_log: EventList,
     policy: PolicyReport,
     sessions: SessionReports,
+    /// By user, client and job. Empty while the leader may be too old to know them.
+    activity: Vec<ActivityReport>,
     /// `None` on a follower.
     pub(super) master: Option<MasterStats>,
     /// The name of the follower that serves the page.
@@ -90,7 +96,13 @@ impl View {
         let status = source.call(&ClusterStatus {}).await?;
         let servers = source.call(&ServerList {}).await?;
         let sessions = source.call(&SessionList {}).await?;
+        let is_current = status.group.as_ref().is_none_or(|group| group.record_version >= USERS_VERSION);
+        let mut activity = Vec::new();
+        for by in [GroupBy::User, GroupBy::Client, GroupBy::Job].into_iter().filter(|_| is_current) {
+            activity.push(source.call(&ShowActivity { by, most: BUSIEST }).await?);
+        }
         Ok(View {
+            activity,
             alerts: alerts(&status, &servers, &sessions, elections),
             status,
             servers,

@@ -69,6 +69,18 @@ pub(super) fn load_log_bytes(text: &str) -> Result<u64> {
     Ok(bytes)
 }
 
+pub(super) fn audit_log_bytes(text: &str) -> Result<u64> {
+    let bytes = values::size(text, 1)?;
+    ensure!(bytes >= MIB, "use at least 1MiB, such as 10G");
+    Ok(bytes)
+}
+
+pub(super) fn audit_keep(text: &str) -> Result<Duration> {
+    let keep = values::duration(text, None)?;
+    ensure!(keep >= Duration::from_secs(3600), "use at least 1h, such as 30d");
+    Ok(keep)
+}
+
 pub(super) fn snapshot_records(text: &str) -> Result<u64> {
     text.parse().ok().filter(|count| *count >= 10).context("use an integer of at least 10, such as 400000")
 }

@@ -86,6 +86,10 @@ pub struct CoreConfig {
     pub checkpoint_records: u64,
     /// The most proposals that are not applied yet. Further mutations get `Overloaded`.
     pub inflight_max: usize,
+    /// The units of users' work after which the driver gets to its other inputs. A simple request is one unit.
+    pub turn_units: u64,
+    /// The first record whose changes go to the audit log, if there is one.
+    pub audit_from: Option<LogIndex>,
     /// The seed for all random choices.
     pub seed: u64,
     /// The number of terms that a single master skips at startup. If it is random, masters that start from copies of
@@ -148,6 +152,8 @@ impl CoreConfig {
             checkpoint_bytes: 256 << 20,
             checkpoint_records: 1_000_000,
             inflight_max: 4096,
+            turn_units: 64,
+            audit_from: None,
             seed: 1,
             term_skip: 0,
             secret: [0; 16],

@@ -9,8 +9,10 @@ mod start;
 mod role;
 pub(crate) mod continuations;
 mod router;
+mod schedule;
 pub(crate) mod apply;
 
+use dfs_proto::actor::Sender;
 use dfs_proto::ids::{ChunkId, Term};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -45,8 +47,8 @@ impl Core {
         match input {
             Input::Connected { conn, peer } => self.engine.add_link(conn, peer),
             Input::Disconnected { conn } => self.disconnected(conn),
-            Input::Request { conn, req, op, rid, done, body } => {
-                self.admit(Deferred { caller: Caller::new(conn, req, op, rid), rid, done, body });
+            Input::Request { conn, req, op, rid, done, sender, body } => {
+                self.admit(Deferred { caller: Caller::new(conn, req, op, rid), rid, done, body }, sender);
             }
             Input::CallResult { call, result } => self.call_completed(call, result),
             Input::Persisted { number } => self.persisted(number),
@@ -66,6 +68,8 @@ impl Core {
             }
             Input::Memory(memory) => self.memory_measured(memory),
             Input::Disk(disk) => self.disk_measured(disk),
+            Input::Audit(health) => self.engine.audit_measured(health),
+            Input::NextTurn => self.begin_turn(),
             Input::Resign => self.resign(),
             Input::Tick => self.tick(),
         }
@@ -77,7 +81,7 @@ impl Core {
     }
 
     /// Serves a request, defers it until this leader can serve, or refuses it on a follower.
-    fn admit(&mut self, request: Deferred) {
+    fn admit(&mut self, request: Deferred, sender: Sender) {
         let caller = request.caller;
         self.note_reached_by(caller.conn);
         match caller.op {
@@ -89,16 +93,19 @@ impl Core {
             _ => self.engine.mark_served(caller.conn),
         }
         if self.is_serving() {
-            self.request(caller, request.rid, request.done, &request.body);
+            self.schedule(request, sender);
         } else {
-            self.park(request, Wait::Leader);
+            self.park(request, Wait::Leader(sender));
         }
     }
 
     fn serve_deferred(&mut self) {
         if self.engine.waiting().has(Reason::Leader) && self.is_serving() {
-            for Waiter { request, .. } in self.engine.waiting().take(Reason::Leader, |_| true) {
-                self.admit(request);
+            for Waiter { request, wait, .. } in self.engine.waiting().take(Reason::Leader, |_| true) {
+                let Wait::Leader(sender) = wait else {
+                    unreachable!("{wait:?} does not wait for the leader")
+                };
+                self.admit(request, sender);
             }
         }
     }
@@ -153,6 +160,7 @@ impl Core {
         self.gc_tick(&self.balancing.load().raising());
         self.reconcile_group();
         self.security_tick();
+        self.sharing_tick();
         self.flush_events();
         self.checkpoint_tick(self.replication.gc().is_urgent(self.now.mono));
     }

@@ -17,6 +17,7 @@ pub(crate) mod request;
 mod checkpoints;
 mod chunk_ids;
 pub(crate) mod labels;
+mod audit;
 mod held_replies;
 pub(crate) mod waiting;
 
@@ -26,6 +27,7 @@ use dfs_proto::control::Register;
 use dfs_proto::ids::{Generation, LogIndex, RequestId, ServerNum, SessionId, Term};
 use dfs_proto::units::{MasterMs, Micros};
 
+use self::audit::AuditQueue;
 use self::chunk_ids::Ids;
 use self::events::Recorder;
 use self::growth::Growth;
@@ -40,6 +42,7 @@ use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::{CallNum, ConnId, Effect};
 use crate::core::raft::RaftNode;
 use crate::core::state::State;
+use crate::core::state::audit::Audited;
 
 /// The state of consensus and messaging.
 #[derive(Debug)]
@@ -60,6 +63,7 @@ pub(crate) struct Engine {
     hold: Hold,
     growth: Growth,
     space: LogSpace,
+    audit: AuditQueue,
     /// Whether the last event about the disk said that it was full.
     was_full: bool,
     /// The log reserve that a majority of the voters has, while this master leads a group.
@@ -72,7 +76,13 @@ pub(crate) struct Engine {
 }
 
 impl Engine {
-    pub(super) fn new(raft: RaftNode, log: LogProgress, state: &State, now: Micros) -> Engine {
+    pub(super) fn new(
+        raft: RaftNode,
+        log: LogProgress,
+        state: &State,
+        audited: Vec<Audited>,
+        now: Micros,
+    ) -> Engine {
         Engine {
             raft,
             log,
@@ -86,6 +96,7 @@ impl Engine {
             hold: Hold::default(),
             growth: Growth::default(),
             space: LogSpace::default(),
+            audit: AuditQueue { records: audited.into(), health: None },
             was_full: false,
             quorum_reserve: None,
             elected: now,

@@ -6,7 +6,9 @@
 //! themselves and with later effects.
 
 use bytes::Bytes;
+use dfs_proto::actor::Sender;
 use dfs_proto::conn::Role;
+use dfs_proto::group::AuditHealth;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{BootId, LogIndex, RequestId, ServerNum, Term};
 use dfs_proto::meta::Creds;
@@ -18,6 +20,7 @@ use dfs_proto::units::{Micros, Timespec};
 
 use crate::core::policy::LoadSecond;
 use crate::core::raft::Envelope;
+use crate::core::state::audit::Audited;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::wal::entry::EntryId;
 use crate::wal::record::Record;
@@ -105,13 +108,14 @@ pub enum Input {
     Disconnected {
         conn: ConnId,
     },
-    /// A request; `rid` and `done` are the header's first two words.
+    /// A request; `rid` and `done` are the header's first two words, and `sender` the others.
     Request {
         conn: ConnId,
         req: ReqId,
         op: Op,
         rid: RequestId,
         done: RequestId,
+        sender: Sender,
         body: Bytes,
     },
     /// The result of a call. A call that timed out or lost its connection also gets one.
@@ -153,6 +157,10 @@ pub enum Input {
     Memory(Memory),
     /// A measurement of the disk.
     Disk(DiskSpace),
+    /// The state of this master's audit log.
+    Audit(AuditHealth),
+    /// See [`Effect::EndTurn`].
+    NextTurn,
     /// The process is about to stop. A leader hands over.
     Resign,
     /// A timer tick, every 50 to 100 ms.
@@ -203,6 +211,13 @@ pub enum Effect {
     Checkpoint { index: LogIndex, term: Term, image: StateCheckpoint },
     /// Append to the load log, for later analysis. Nothing depends on the entry, so it may be lost.
     LogLoad { second: Box<LoadSecond> },
+    /// Append to the audit log. It must be synced before a later [`Effect::Checkpoint`] is complete, because a restart repeats only
+    /// the changes after that.
+    Audit { records: Vec<Audited> },
+    /// The changes since the last [`Effect::Audit`] and up to this record are unknown.
+    AuditSkipped { index: LogIndex },
+    /// Pass on the inputs that are ready on all connections, then [`Input::NextTurn`]. Users' requests are queued meanwhile.
+    EndTurn,
     /// Close the connection after the messages that were sent before.
     CloseConn { conn: ConnId },
     /// Send to another master, or drop it if that is not possible now.

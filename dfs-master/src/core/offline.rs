@@ -7,6 +7,7 @@ use dfs_proto::ids::{LogIndex, NodeId, Term};
 
 use crate::core::config::{Recovered, StartError};
 use crate::core::state::State;
+use crate::core::state::audit::Audited;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::Record;
 use crate::wal::entry::{ConfState, EntryId, EntryKind, LogEntry};
@@ -49,15 +50,17 @@ impl Replayed {
         Ok(replayed)
     }
 
-    pub(crate) fn apply(&mut self, entry: &LogEntry) -> Result<(), StartError> {
+    /// Applies an entry. Returns its changes if the state is being audited.
+    pub(crate) fn apply(&mut self, entry: &LogEntry) -> Result<Option<Audited>, StartError> {
         self.advance(entry.id());
-        if entry.kind == EntryKind::Command {
-            let index = entry.index;
-            let record = Record::decode(&entry.data).map_err(|why| StartError::BadCommand { index, why })?;
-            self.state.apply(index, &record);
-            self.last_command = entry.id();
+        if entry.kind != EntryKind::Command {
+            return Ok(None);
         }
-        Ok(())
+        let index = entry.index;
+        let record = Record::decode(&entry.data).map_err(|why| StartError::BadCommand { index, why })?;
+        self.state.apply(index, &record);
+        self.last_command = entry.id();
+        Ok(self.state.take_audited(&record, &entry.data))
     }
 
     fn advance(&mut self, id: EntryId) {
@@ -70,7 +73,7 @@ impl Replayed {
 
 fn replay_all(mut recovered: Recovered) -> Result<Replayed, StartError> {
     let mut replayed = Replayed::from_checkpoint(&mut recovered)?;
-    recovered.entries.into_iter().try_for_each(|entry| replayed.apply(&entry))?;
+    recovered.entries.into_iter().try_for_each(|entry| replayed.apply(&entry).map(drop))?;
     Ok(replayed)
 }
 

@@ -36,6 +36,7 @@ use self::schedules::Scheduler;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
+use crate::core::state::audit::Requester;
 use crate::core::state::command::{
     Command, CommandResult, GATEWAY_VERSION, PROTECTION_VERSION, SAFETY_VERSION,
 };
@@ -195,7 +196,7 @@ impl Core {
         Ok(())
     }
 
-    fn propose_step(&mut self, command: ProtectCommand, step: Step) -> Result<(), Refusal> {
+    fn propose_step(&mut self, command: ProtectCommand, mut step: Step) -> Result<(), Refusal> {
         self.check_protection_version()?;
         let command = match command {
             ProtectCommand::CreateSnapshot(new)
@@ -206,8 +207,20 @@ impl Core {
             }
             command => command,
         };
-        self.propose(None, Command::Protect(command), Then::Protect(Box::new(step)))?;
+        let caller = if command.new_snapshot().is_some() {
+            self.snapshot_caller()
+        } else {
+            step.caller_mut().copied()
+        };
+        let requester = caller.and_then(|caller| self.requester_of(caller));
+        self.propose_for(None, requester, Command::Protect(command), Then::Protect(Box::new(step)))?;
         Ok(())
+    }
+
+    fn requester_of(&self, caller: Caller) -> Option<Requester> {
+        let peer = &self.engine.link(caller.conn)?.peer;
+        let uid = self.tool_user(caller, self.admit_peer(caller.conn).ok()?).uid;
+        Some(Requester { uid, client: peer.name.as_str().into(), credential: peer.authn.principal() })
     }
 
     /// Proposes background work. Returns whether it was accepted.

@@ -26,6 +26,8 @@ pub mod comparison;
 pub mod durability;
 pub mod adoption;
 pub mod uploads;
+pub mod users;
+pub mod audit;
 mod contents;
 mod sparse;
 mod queries;
@@ -87,6 +89,7 @@ pub struct State {
     pub storage: Storage,
     pub comparison: Comparison,
     pub durability: Durability,
+    pub users: users::Users,
     /// See [`Command::KeepContentEpochs`](command::Command::KeepContentEpochs).
     pub keeps_content_epochs: bool,
     /// Part of every content ID. Each adoption of a stripe changes it.
@@ -129,6 +132,7 @@ impl State {
             storage: Storage::default(),
             comparison: Comparison::default(),
             durability: Durability::default(),
+            users: users::Users::default(),
             keeps_content_epochs: false,
             content_salt: 0,
             security: Arc::default(),

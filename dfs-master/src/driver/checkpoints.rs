@@ -82,6 +82,7 @@ impl Driver {
         store.check_free_space(crate::config::log_config().segment_bytes)?;
         let mut writer = store.begin(id, image.conf(), image.sections())?;
         image.write(&mut |section, block| writer.block(section, block))?;
+        self.sync_audit_log(Some(id.index));
         writer.finish()?;
         // The log must be durable up to this checkpoint before the older checkpoint's log is deleted.
         if let Some(older) = store.prune(id.index)? {

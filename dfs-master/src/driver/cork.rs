@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use dfs_master::core::{Input, Now};
 
-use crate::driver::{Driver, Inner};
+use crate::driver::{Driver, Inner, clock};
 
 impl Driver {
     /// Feeds an input from a connection to the core. Its records are written and sent with those of the same batch.
@@ -26,6 +26,15 @@ impl Driver {
                 driver.uncork(&mut inner);
             });
         }
+    }
+
+    /// Begins the core's next turn, once the runtime has polled its sockets and run the tasks that they woke.
+    pub(super) fn end_turn(self: &Arc<Driver>) {
+        let driver = Arc::clone(self);
+        self.runtime.spawn(async move {
+            tokio::task::yield_now().await;
+            driver.input_corked(&mut driver.lock(), Input::NextTurn, clock::now());
+        });
     }
 
     fn uncork(self: &Arc<Driver>, inner: &mut Inner) {

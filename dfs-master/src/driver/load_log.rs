@@ -4,24 +4,22 @@
 //! Invariant: the master never blocks on this disk I/O. Records are dropped if the queue is full or a write fails. The
 //! loss is reported once, and the load log records how many seconds are missing.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::{fs, io};
 
 use dfs_master::core::LoadSecond;
 use dfs_master::load_log::{Begins, Encoder};
+
+use super::line_file::LineFile;
 
 /// The queue's capacity in seconds, enough for a transient disk stall. A busy second takes a few hundred KiB.
 const QUEUE: usize = 30;
 /// The number of files that share the size limit, so that a rotation deletes only a small part of the log.
 const FILES: u64 = 8;
 const NAME: &str = "load.jsonl";
-/// How far back from the end of a file to search for the start of a torn line. If the line is longer, the whole file is
-/// discarded.
-const TAIL: u64 = 64 << 20;
 
 /// Queues the core's per-second records for the writer thread.
 #[derive(Debug)]
@@ -105,35 +103,31 @@ struct Files {
     dir: PathBuf,
     /// The size at which a file is rotated.
     max_bytes: u64,
-    open: Option<Open>,
-}
-
-struct Open {
-    file: File,
-    bytes: u64,
+    open: Option<LineFile>,
 }
 
 impl Files {
     fn is_full(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.bytes >= self.max_bytes)
+        self.open.as_ref().is_some_and(|open| open.bytes() >= self.max_bytes)
     }
 
     /// Returns the file to append to, after opening or rotating it if necessary.
-    fn ready(&mut self) -> io::Result<&mut Open> {
+    fn ready(&mut self) -> io::Result<&mut LineFile> {
         if self.is_full() {
             self.open = None;
             self.rotate()?;
         }
         if self.open.is_none() {
-            let open = Open::without_torn_line(&self.dir, NAME)?;
-            if open.bytes >= self.max_bytes {
+            fs::create_dir_all(&self.dir)?;
+            let open = LineFile::open(&self.dir, NAME, 0o666)?;
+            if open.bytes() >= self.max_bytes {
                 drop(open);
                 self.rotate()?;
             }
         }
         match &mut self.open {
             Some(open) => Ok(open),
-            none => Ok(none.insert(Open::without_torn_line(&self.dir, NAME)?)),
+            none => Ok(none.insert(LineFile::open(&self.dir, NAME, 0o666)?)),
         }
     }
 
@@ -154,34 +148,11 @@ fn rename_if_exists(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-impl Open {
-    /// Opens the file, and removes a partial last line left by a crash or a full disk.
-    fn without_torn_line(dir: &Path, name: &str) -> io::Result<Open> {
-        fs::create_dir_all(dir)?;
-        let at = dir.join(name);
-        let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(at)?;
-        let bytes = file.metadata()?.len();
-        let from = bytes.saturating_sub(TAIL);
-        file.seek(SeekFrom::Start(from))?;
-        let mut tail = Vec::new();
-        file.read_to_end(&mut tail)?;
-        let kept = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end as u64 + 1);
-        let bytes = if kept == 0 { 0 } else { from + kept };
-        file.set_len(bytes)?;
-        file.seek(SeekFrom::Start(bytes))?;
-        Ok(Open { file, bytes })
-    }
-
-    /// Appends a line. After a partial write, the next open removes the fragment.
-    fn append(&mut self, line: &[u8]) -> io::Result<()> {
-        self.file.write_all(line)?;
-        self.bytes += line.len() as u64;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs::{File, OpenOptions};
+    use std::io::Write;
+
     use dfs_master::core::Rest;
     use dfs_master::core::policy::{Limits, Pace, Thresholds};
     use dfs_master::load_log::Decoder;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dfs_master::core::{ConnId, Input, Peer};
+use dfs_proto::actor::Sender;
 use dfs_proto::conn::{Conn, Handler, PeerAddr, PeerSaid, Responder, Role};
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::RequestId;
@@ -67,6 +68,7 @@ impl Handler for Service {
             op,
             rid: RequestId(words.word0),
             done: RequestId(words.word1),
+            sender: Sender::from_words(&words),
             body: frame.meta,
         });
     }

@@ -22,6 +22,7 @@ impl Driver {
         let reserve = (inner.log.reserve() + coming) * (LogConfig::default().segment_bytes / segment);
         let disk = DiskSpace { free: space.free, total: space.total, reserve };
         inner.inputs.push_back(Input::Disk(disk));
+        inner.inputs.extend(self.audit_log.as_ref().map(|log| Input::Audit(log.health())));
         self.drive(&mut inner);
     }
 }

@@ -124,11 +124,12 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
     Ok(Read { log, state: Recovered { checkpoint, entries, hard_state } })
 }
 
-/// Recovers the log and builds the core from it. `port` is the listening port.
+/// Recovers the log and builds the core from it. `port` is the listening port, and `audit_from` gives [`CoreConfig::audit_from`].
 pub(crate) fn recover(
     run: &Run,
     (port, beyond_loopback): (u16, bool),
     startup: &Startup,
+    audit_from: impl FnOnce(&Identity, &Recovered) -> anyhow::Result<Option<LogIndex>>,
 ) -> anyhow::Result<Started> {
     let at = run.data.display();
     if !run.data.is_dir() {
@@ -169,8 +170,8 @@ pub(crate) fn recover(
     let identity = *log.identity();
     let log = log.into_writer(crate::config::log_config())?;
     startup.stage(&format!("replaying {} log records", state.entries.len()));
-    let config =
-        CoreConfig { beyond_loopback, ..config(run, &identity, member.unwrap_or_else(Member::first), port)? };
+    let config = config(run, &identity, member.unwrap_or_else(Member::first), port)?;
+    let config = CoreConfig { beyond_loopback, audit_from: audit_from(&identity, &state)?, ..config };
     let core = Core::new(config, state, clock::now())?;
     let keys = open_keys(&run.data, &core)?;
     Ok(Started { core, log, disk, identity, keys })

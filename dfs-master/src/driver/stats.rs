@@ -24,6 +24,7 @@ impl StepCause {
         StepCause::Other(match input {
             Input::Request { op, .. } => return StepCause::Request(*op),
             Input::Tick => "background work",
+            Input::NextTurn => "queued requests",
             Input::Peer { .. } | Input::Persisted { .. } | Input::Durable { .. } => "log records",
             Input::CallResult { .. } => "a reply",
             _ => "other input",

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_master::core::{ConnId, Input, Peer};
+use dfs_proto::actor::Sender;
 use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::RequestId;
@@ -77,8 +78,8 @@ impl Driver {
             let mut inner = self.lock();
             let req = inner.number();
             inner.pending.insert((CONN, req), PendingReply::Local(Tool(sender)));
-            let (rid, done) = (RequestId(0), RequestId(0));
-            inner.inputs.push_back(Input::Request { conn: CONN, req, op: R::OP, rid, done, body });
+            let (rid, done, sender) = (RequestId(0), RequestId(0), Sender::default());
+            inner.inputs.push_back(Input::Request { conn: CONN, req, op: R::OP, rid, done, sender, body });
             self.drive(&mut inner);
         }
         match receiver.await {

@@ -66,6 +66,11 @@ pub(crate) struct Cluster {
     pub(crate) notified: Vec<(ConnId, Op, Bytes)>,
     pub(crate) closed: Vec<ConnId>,
     pub(crate) loads: Vec<LoadSecond>,
+    pub(crate) audited: Vec<dfs_master::core::state::audit::Audited>,
+    /// The test itself begins each turn.
+    pub(crate) turns_held: bool,
+    /// The sender of the requests of [`Cluster::send`].
+    pub(crate) sender: dfs_proto::actor::Sender,
     replies: BTreeMap<(ConnId, ReqId), Reply>,
     inputs: VecDeque<Input>,
     next: u64,
@@ -170,6 +175,9 @@ impl Cluster {
             notified: Vec::new(),
             closed: Vec::new(),
             loads: Vec::new(),
+            audited: Vec::new(),
+            turns_held: false,
+            sender: Default::default(),
             replies: BTreeMap::new(),
             inputs: VecDeque::new(),
             next: 1,
@@ -269,6 +277,10 @@ impl Cluster {
                 panic!("a single master has no peers: {effect:?}")
             }
             Effect::LogLoad { second } => self.loads.push(*second),
+            Effect::Audit { records } => self.audited.extend(records),
+            Effect::AuditSkipped { .. } => panic!("a single master installs no checkpoint"),
+            Effect::EndTurn if self.turns_held => {}
+            Effect::EndTurn => self.inputs.push_back(Input::NextTurn),
         }
     }
 
@@ -279,7 +291,15 @@ impl Cluster {
             let (req, op) = (ReqId(self.number()), Op::CalledBack);
             let (rid, done) = (RequestId(0), RequestId(0));
             let body = encode(&CalledBack { numbers: vec![number], ..CalledBack::default() });
-            self.inputs.push_back(Input::Request { conn, req, op, rid, done, body });
+            self.inputs.push_back(Input::Request {
+                conn,
+                req,
+                op,
+                rid,
+                done,
+                sender: Default::default(),
+                body,
+            });
         }
     }
 
@@ -350,7 +370,15 @@ impl Cluster {
     pub(crate) fn send<R: Request>(&mut self, conn: ConnId, request: &R, rid: u64, done: u64) -> ReqId {
         let req = ReqId(self.number());
         let body = encode(request);
-        self.input(Input::Request { conn, req, op: R::OP, rid: RequestId(rid), done: RequestId(done), body });
+        self.input(Input::Request {
+            conn,
+            req,
+            op: R::OP,
+            rid: RequestId(rid),
+            done: RequestId(done),
+            sender: self.sender,
+            body,
+        });
         req
     }
 
@@ -361,7 +389,15 @@ impl Cluster {
         *last += 2;
         let second = *last;
         let (op, req, body) = (A::OP, ReqId(self.number()), encode(a));
-        self.inputs.push_back(Input::Request { conn: client.conn, req, op, rid, done, body });
+        self.inputs.push_back(Input::Request {
+            conn: client.conn,
+            req,
+            op,
+            rid,
+            done,
+            sender: Default::default(),
+            body,
+        });
         self.send(client.conn, b, second, done.0)
     }
 
@@ -369,7 +405,7 @@ impl Cluster {
     pub(crate) fn send_before<R: Request>(&mut self, conn: ConnId, request: &R) {
         let (op, req, body) = (R::OP, ReqId(self.number()), encode(request));
         let (rid, done) = (RequestId(0), RequestId(0));
-        self.inputs.push_back(Input::Request { conn, req, op, rid, done, body });
+        self.inputs.push_back(Input::Request { conn, req, op, rid, done, sender: Default::default(), body });
     }
 
     /// Sends a tick, and a request that arrives before the replies to any calls that the tick starts.
@@ -555,7 +591,15 @@ impl Cluster {
         let body = encode(&self.servers[at].register());
         let (req, op) = (ReqId(self.number()), Op::Register);
         let (rid, done) = (RequestId(0), RequestId(0));
-        self.inputs.push_back(Input::Request { conn: joins, req, op, rid, done, body });
+        self.inputs.push_back(Input::Request {
+            conn: joins,
+            req,
+            op,
+            rid,
+            done,
+            sender: Default::default(),
+            body,
+        });
         self.call(conn, request).unwrap();
         let registered = self.take_reply(joins, req).unwrap();
         self.joined(at, rmp_serde::from_slice(&registered.body).unwrap()).unwrap();

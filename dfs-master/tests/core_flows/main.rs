@@ -46,6 +46,12 @@ mod fs {
     mod writers;
 }
 
+mod users {
+    mod audit;
+    mod fairness;
+    mod limits;
+}
+
 mod protect {
     mod allowances;
     mod limits;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 pub use self::members::Configured;
 use super::tls::config::{Configs, verify_signature};
 use crate::ids::ClusterId;
-use crate::security::{Credential, Export, Fingerprint, Identity, Mode, Trust};
+use crate::security::{Credential, Export, Fingerprint, Identity, Mode, SquashGroups, Trust};
 
 /// Persistent storage of one credential, which several processes may share.
 pub trait CredentialStore: fmt::Display + Send + Sync + 'static {
@@ -45,6 +45,7 @@ struct Shared {
 struct Current {
     configs: Option<Arc<Configs>>,
     export: Export,
+    squash_groups: SquashGroups,
     /// The last error of the store, which is logged once.
     failure: String,
 }
@@ -112,6 +113,12 @@ impl Keyring {
         self.0.as_ref().map(|shared| shared.current().export).unwrap_or_default()
     }
 
+    /// Returns the groups that belong to [`Keyring::export`].
+    #[must_use]
+    pub fn squash_groups(&self) -> SquashGroups {
+        self.0.as_ref().map(|shared| shared.current().squash_groups).unwrap_or_default()
+    }
+
     #[must_use]
     pub fn trust(&self) -> Arc<Trust> {
         self.0.as_ref().map(|shared| Arc::clone(&shared.trust.borrow())).unwrap_or_default()
@@ -140,9 +147,10 @@ impl Keyring {
         self.0.as_ref()?.store.as_deref()
     }
 
-    pub(super) fn set_export(&self, export: Export) {
+    pub(super) fn set_export(&self, export: Export, squash_groups: SquashGroups) {
         if let Some(shared) = &self.0 {
-            shared.current().export = export;
+            let mut current = shared.current();
+            (current.export, current.squash_groups) = (export, squash_groups);
         }
     }
 

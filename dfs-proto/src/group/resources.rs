@@ -1,4 +1,4 @@
-//! A master's disk space and memory, and the levels at which every report warns of them.
+//! A master's disk space, memory and audit log, and the levels at which every report warns of them.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +8,8 @@ use crate::ids::NodeId;
 const DISK_LOW_BYTES: u64 = 1 << 30;
 /// Memory is short from this percentage of the limit. The leader refuses growth from 70 %.
 const MEMORY_LOW_PERCENT: u64 = 60;
+/// An audit log is nearly full from this percentage of its size limit.
+const AUDIT_LOW_PERCENT: u64 = 80;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Resources {
@@ -19,6 +21,36 @@ pub struct Resources {
     pub memory_used_bytes: u64,
     /// The tightest limit: the machine, a cgroup, a resource limit or `--memory-limit`. 0 if it is unknown.
     pub memory_limit_bytes: u64,
+    /// `None` if this master keeps no audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub audit: Option<AuditHealth>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct AuditHealth {
+    pub used_bytes: u64,
+    pub limit_bytes: u64,
+    /// Changes are being omitted, because the log is full or its disk fails.
+    pub is_failing: bool,
+    /// This process has written a `gap` line in the last hour.
+    pub has_recent_gap: bool,
+}
+
+impl AuditHealth {
+    /// Returns whether changes should be slowed, so that no user can fill the log and then act unrecorded. That would be in vain
+    /// once it fails.
+    #[must_use]
+    pub fn is_nearly_full(&self) -> bool {
+        !self.is_failing && self.used_bytes >= self.limit_bytes / 100 * AUDIT_LOW_PERCENT
+    }
+
+    fn shortage(self) -> Option<Shortage> {
+        match self {
+            AuditHealth { is_failing: true, .. } => Some(Shortage::AuditFailing),
+            _ if self.is_nearly_full() => Some(Shortage::AuditLow),
+            _ => self.has_recent_gap.then_some(Shortage::AuditGap),
+        }
+    }
 }
 
 /// A master and its resources.
@@ -34,6 +66,9 @@ pub enum Shortage {
     DiskFull,
     DiskLow,
     MemoryLow,
+    AuditFailing,
+    AuditLow,
+    AuditGap,
 }
 
 impl Resources {
@@ -46,7 +81,8 @@ impl Resources {
         } else {
             is_disk_low.then_some(Shortage::DiskLow)
         };
-        disk.into_iter().chain((percent >= Some(MEMORY_LOW_PERCENT)).then_some(Shortage::MemoryLow)).collect()
+        let memory = (percent >= Some(MEMORY_LOW_PERCENT)).then_some(Shortage::MemoryLow);
+        [disk, memory, self.audit.and_then(AuditHealth::shortage)].into_iter().flatten().collect()
     }
 }
 
@@ -57,6 +93,9 @@ impl Shortage {
             Shortage::DiskFull => "its disk is full",
             Shortage::DiskLow => "its disk is low on free space",
             Shortage::MemoryLow => "its memory is running short",
+            Shortage::AuditFailing => "its audit log is not being written",
+            Shortage::AuditLow => "its audit log is nearly full",
+            Shortage::AuditGap => "its audit log has a new gap",
         }
     }
 
@@ -69,6 +108,15 @@ impl Shortage {
             Shortage::DiskLow => "free space on that disk, or enlarge it",
             Shortage::MemoryLow => {
                 "add memory, or delete files and snapshots; new files are refused from 70 % of the limit"
+            }
+            Shortage::AuditFailing => {
+                "see that master's log for the cause; repair its disk, or move old files out of the audit directory"
+            }
+            Shortage::AuditLow => {
+                "move old files out of the audit directory, or raise --audit-log-size; each user's changes are slowed meanwhile"
+            }
+            Shortage::AuditGap => {
+                "read the `gap` line there; the audit logs of the other masters may have the missing changes"
             }
         }
     }

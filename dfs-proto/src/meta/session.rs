@@ -70,6 +70,9 @@ pub struct SessionOpened {
     /// The master knows [`FinalizeWritten`](super::FinalizeWritten).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finalizes_written: bool,
+    /// The master knows [`ReportActivity`](crate::users::ReportActivity).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_reports: bool,
 }
 
 /// Resumes a session on a new connection. It reclaims the session's opens and grants, which are not in the master's
@@ -148,6 +151,9 @@ pub struct SessionResumed {
     /// See [`SessionOpened::finalizes_written`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finalizes_written: bool,
+    /// See [`SessionOpened::takes_reports`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_reports: bool,
 }
 
 /// Ends a session and releases its opens, locks and grants.

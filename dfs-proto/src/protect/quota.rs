@@ -256,6 +256,9 @@ pub struct QuotaNotice {
     /// Files that the client uses without a grant, and for which an open would now get one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offers: Vec<Ino>,
+    /// The rate limits have changed. The reply to a [`ReportActivity`](crate::users::ReportActivity) has the new ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rate_limits: bool,
 }
 
 impl Request for QuotaNotice {

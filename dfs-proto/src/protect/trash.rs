@@ -145,6 +145,9 @@ pub struct TrashEntry {
     /// The full path exceeds [`REPORTED_PATH_MAX`], so `inode-PARENT` replaces the last directories in `path`.
     #[serde(default)]
     pub is_abbreviated: bool,
+    /// The name of the client through which it was deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client: Option<String>,
 }
 
 /// Gives entries a name again, in order, and never overwrites. A repeated request gives the same results.

@@ -33,6 +33,7 @@ ops! {
     KeepAlive = 19:         Client Safe     No      Serve    No     No      No      CLIENT | ADMIN | OPEN;
     Servers = 20:           Client Reads    No      Serve    No     No      No      PRINCIPALS | OPEN;
     RenewDirs = 21:         Client Safe     No      Refuse   No     No      No      CLIENT | ADMIN | OPEN;
+    ReportActivity = 22:    Client Once     No      Serve    No     No      No      CLIENT | ADMIN | OPEN;
 
     // Client to master: uploads in parts.
     //                      route  retry    audit   hold     freeze export  subject callers
@@ -217,6 +218,9 @@ ops! {
     ReadConflict = 249:     Tool   Reads    No      Serve    No     Path    No      ADMIN | OPEN;
     ResolveConflict = 250:  Tool   Safe     Command Serve    No     Path    No      ADMIN | OPEN;
     AdoptChunk = 251:       Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
+    ShowActivity = 252:     Tool   Reads    No      Serve    No     No      No      MASTER | ADMIN | MONITOR | OPEN;
+    SetRateLimit = 253:     Tool   Safe     Command Serve    No     No      No      ADMIN | OPEN;
+    ListRateLimits = 254:   Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
 
     // Tools to chunk servers.
     //                      route  retry    audit   hold     freeze export  subject callers

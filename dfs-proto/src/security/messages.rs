@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AuthorityKey, Blob, DataPath, Export, Fingerprint, KeyProof, Mode, PrincipalRole, Squash, TokenSecret,
-    Trust,
+    AuthorityKey, Blob, DataPath, Export, Fingerprint, KeyProof, Mode, PrincipalRole, Squash, SquashGroups,
+    TokenSecret, Trust,
 };
 use crate::admin::OrderReport;
 use crate::ids::{ClusterId, PrincipalId};
@@ -57,6 +57,8 @@ pub struct Entitlement {
     pub export: Export,
     /// The time until its key is due for renewal.
     pub renew_in_ms: u64,
+    #[serde(default, skip_serializing_if = "SquashGroups::is_empty")]
+    pub squash_groups: SquashGroups,
 }
 
 /// A one-way message from the leader. It precedes every reply that follows the change, such as a renewed lease.
@@ -77,10 +79,12 @@ pub struct CreateToken {
     pub name: Option<String>,
     pub uses: u32,
     pub lifetime_s: u64,
-    /// The export's directory, from the root of the filesystem. This field and the next two are for clients only.
+    /// The export's directory, from the root of the filesystem. This field and the next three are for clients only.
     pub path: Option<Name>,
     pub read_only: bool,
     pub squash: Squash,
+    #[serde(default, skip_serializing_if = "SquashGroups::is_empty")]
+    pub squash_groups: SquashGroups,
 }
 request!(CreateToken => TokenCreated);
 
@@ -98,6 +102,9 @@ pub struct TokenCreated {
     pub port: Option<u16>,
     /// By the master's clock, in seconds since 1970.
     pub expires_unix_s: i64,
+    /// The request's groups. An older master ignores them.
+    #[serde(default, skip_serializing_if = "SquashGroups::is_empty")]
+    pub squash_groups: SquashGroups,
 }
 
 /// Lists tokens, and credentials in order of their ids.
@@ -149,6 +156,8 @@ pub struct ExportReport {
     pub path: Option<String>,
     pub read_only: bool,
     pub squash: Squash,
+    #[serde(default, skip_serializing_if = "SquashGroups::is_empty")]
+    pub squash_groups: SquashGroups,
 }
 
 /// Revokes a credential or a token. The reply follows the sync of the log.

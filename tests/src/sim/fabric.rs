@@ -168,6 +168,7 @@ pub struct Fabric {
     pub labels: BTreeMap<Node, Vec<(String, String)>>,
     /// The replicas whose deletion a master has ordered since the oracles last ran.
     pub ordered_deletions: Vec<dfs_proto::ids::ChunkId>,
+    pub(super) audit: super::users::AuditOracle,
     pub beats_during_inventory: u64,
     /// Without these, links have only latency.
     pub rates: Option<Rates>,
@@ -204,6 +205,7 @@ impl Fabric {
             disk_moves: 0,
             labels: BTreeMap::new(),
             ordered_deletions: Vec::new(),
+            audit: Default::default(),
             beats_during_inventory: 0,
             rates: None,
             has_bulk_connections: seed % 2 == 1,

@@ -17,6 +17,7 @@ use dfs_master::wal::{
     self, CheckpointStore, EntryId, Identity, LogConfig, LogEntry, LogWriter, Marker, NodeId, Options,
     Record, RecordNum,
 };
+use dfs_proto::actor::Sender;
 use dfs_proto::control::Delete;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{CallId, Flags};
@@ -47,6 +48,7 @@ const TIMER_FETCH: u64 = 3;
 const TIMER_RESIGN: u64 = 4;
 const TIMER_UNCORK: u64 = 5;
 const TIMER_TRANSFER: u64 = 6;
+const TIMER_TURN: u64 = 7;
 
 /// Returns the log's settings, which are the same in every run.
 #[must_use]
@@ -237,7 +239,7 @@ impl Master {
         let seed = fabric.rng.bits();
         let mut secret = self.config.secret;
         secret[..8].copy_from_slice(&seed.to_le_bytes());
-        let config = CoreConfig { seed, secret, ..self.config.clone() };
+        let config = CoreConfig { seed, secret, audit_from: Some(LogIndex(0)), ..self.config.clone() };
         let unapplied = recovered.entries.iter().map(|entry| (entry.index, entry.clone())).collect();
         let now = self.now(fabric);
         let core = Core::new(config, recovered, now).map_err(|error| MasterError::Core(error.to_string()))?;
@@ -349,6 +351,7 @@ impl Master {
             NodeEvent::Timer(TIMER_CHECKPOINT) => running.write_checkpoint(&self.disk),
             NodeEvent::Timer(TIMER_FETCH) => running.finish_fetch(&self.disk, source),
             NodeEvent::Timer(TIMER_RESIGN) => running.inputs.push_back(Input::Resign),
+            NodeEvent::Timer(TIMER_TURN) => running.inputs.push_back(Input::NextTurn),
             NodeEvent::Timer(TIMER_UNCORK) => {
                 let mut effects = Vec::new();
                 running.core.uncork(&mut effects);
@@ -386,6 +389,7 @@ impl Running {
             op: header.op,
             rid: RequestId(header.words.word0),
             done: RequestId(header.words.word1),
+            sender: Sender::from_words(&header.words),
             body: frame.meta,
         });
     }
@@ -468,7 +472,12 @@ impl Running {
             Effect::SendPeer { address, envelope } => self.send_peer(fabric, &address, &envelope),
             Effect::FetchCheckpoint { address, id } => self.start_fetch(fabric, &address, id),
             Effect::Retire { rolled_back } => self.retired = Some(rolled_back),
-            Effect::LogLoad { .. } => {}
+            Effect::Audit { records } => fabric.audit.add(records),
+            Effect::EndTurn => {
+                let delay = fabric.between(0, 2_000);
+                fabric.timer(self.node, delay, TIMER_TURN);
+            }
+            Effect::LogLoad { .. } | Effect::AuditSkipped { .. } => {}
         }
     }
 

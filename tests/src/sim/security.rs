@@ -55,6 +55,7 @@ fn token_request(rng: &mut Rng, role: PrincipalRole) -> CreateToken {
         path: None,
         read_only: false,
         squash: Squash::None,
+        squash_groups: Default::default(),
     }
 }
 

@@ -43,6 +43,7 @@ use super::membership::Membership;
 use super::operator;
 use super::protection::{self, JOURNALS, Quotas};
 use super::security;
+use super::users;
 use super::verify;
 use super::world::NewClient;
 use crate::model::{Actor, FileNum};
@@ -233,6 +234,9 @@ pub(super) async fn script(shared: Arc<Shared>) {
     let duties = operator::Duties { drains, heat, maintains, goals, evicts, secure };
     if drains || heat || maintains || goals || evicts || secure {
         slots.spawn(operator::run(Arc::clone(&shared), duties));
+    }
+    if shape.rate_limits {
+        slots.spawn(users::change_limits(Arc::clone(&shared)));
     }
     if let Some(settings) = shape.coding {
         slots.spawn(super::coding::run(Arc::clone(&shared), settings));
@@ -488,11 +492,11 @@ async fn run_programs(shared: &Arc<Shared>, slot: Slot, new: &NewClient) {
     };
     match slot {
         Slot::Mixed(_) => spawn_mixed(shared, &mut programs, program, rng, (new.node, kernel)),
-        Slot::Builder => _ = programs.spawn(trees::build::run(program(40, &mut rng))),
-        Slot::Watcher => _ = programs.spawn(trees::visit::run(program(41, &mut rng), true)),
+        Slot::Builder => users::spawn(&mut programs, trees::build::run(program(40, &mut rng))),
+        Slot::Watcher => users::spawn(&mut programs, trees::visit::run(program(41, &mut rng), true)),
         Slot::Restarted => {
             let config = config_of(new, soft, shared.act(|world| world.shape.geometry));
-            programs.spawn(restarts::run(program(0, &mut rng), new.node, config));
+            users::spawn(&mut programs, restarts::run(program(0, &mut rng), new.node, config));
         }
     }
     drop(closed);
@@ -511,47 +515,47 @@ fn spawn_mixed(
 ) {
     let more = if shared.act(|world| world.shape.crowded) { 2 } else { 0 };
     for stream in 0..=u8::from(rng.coin()) + more {
-        programs.spawn(data::run(program(stream, &mut rng)));
+        users::spawn(programs, data::run(program(stream, &mut rng)));
     }
     if shared.act(|world| world.shape.protection.snapshots) {
         // These run instead of the lock programs, which keeps the cost of a seed about the same.
         for stream in 30..=30 + u8::from(rng.coin()) {
-            programs.spawn(journal::run(program(stream, &mut rng)));
+            users::spawn(programs, journal::run(program(stream, &mut rng)));
         }
-        programs.spawn(inspect::run(program(32, &mut rng)));
+        users::spawn(programs, inspect::run(program(32, &mut rng)));
     } else {
         for stream in 10..10 + u8::try_from(rng.below(3)).unwrap_or(0) {
-            programs.spawn(locks::run(program(stream, &mut rng), node));
+            users::spawn(programs, locks::run(program(stream, &mut rng), node));
         }
     }
     if rng.coin() {
-        programs.spawn(names::run(program(9, &mut rng)));
+        users::spawn(programs, names::run(program(9, &mut rng)));
     }
     if rng.coin() {
-        programs.spawn(shared::run(program(8, &mut rng), kernel));
+        users::spawn(programs, shared::run(program(8, &mut rng), kernel));
     }
     if rng.below(3) == 0 {
-        programs.spawn(copies::run(program(7, &mut rng)));
+        users::spawn(programs, copies::run(program(7, &mut rng)));
     }
     if shared.act(|world| world.shape.caches) {
-        programs.spawn(data::reread(program(5, &mut rng)));
+        users::spawn(programs, data::reread(program(5, &mut rng)));
     }
     if shared.act(|world| world.shape.appends) {
         for stream in [20, 21] {
-            programs.spawn(appends::run(program(stream, &mut rng)));
+            users::spawn(programs, appends::run(program(stream, &mut rng)));
         }
     }
     if rng.below(3) == 0 {
-        programs.spawn(publish::run(program(6, &mut rng)));
+        users::spawn(programs, publish::run(program(6, &mut rng)));
     }
     if shared.act(|world| world.shape.trees) && rng.coin() {
-        programs.spawn(trees::visit::run(program(41, &mut rng), false));
+        users::spawn(programs, trees::visit::run(program(41, &mut rng), false));
     }
     if shared.act(|world| world.shape.sharing) {
-        programs.spawn(teams::run(program(42, &mut rng)));
-        programs.spawn(logs::follow(program(43, &mut rng)));
+        users::spawn(programs, teams::run(program(42, &mut rng)));
+        users::spawn(programs, logs::follow(program(43, &mut rng)));
         if rng.coin() {
-            programs.spawn(logs::write(program(44, &mut rng)));
+            users::spawn(programs, logs::write(program(44, &mut rng)));
         }
     }
 }

@@ -83,6 +83,8 @@ pub struct Shape {
     pub goals: bool,
     /// The operator evicts healthy clients.
     pub evicts: bool,
+    /// The operator sets rate limits.
+    pub rate_limits: bool,
     /// A further client hands over to successors.
     pub restarts: bool,
     /// A client loses its link to the master for longer than the session lease.
@@ -266,6 +268,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         maintains: seed % 5 == 3,
         goals: seed % 5 == 2,
         evicts: seed % 7 == 4,
+        rate_limits: seed % 53 % 4 == 3,
         restarts: seed % 23 % 5 == 1 && !outage,
         outage,
         appends: seed % 9 == 2,
@@ -308,6 +311,7 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
         metadata_sync: shape.metadata_sync,
         checkpoint_records: 20 + fabric.rng.below(300),
         cold_min_bytes: 1,
+        turn_units: 1 << (2 * fabric.rng.below(4)),
         trash_keep_s: shape.protection.trash_keep_s,
         ..CoreConfig::new(ClusterId(0x0df5))
     }
@@ -797,6 +801,7 @@ impl World {
             crowd_us: self.crowd_us,
             calls_after_reopen: self.calls_after_reopen,
             successors: self.successors,
+            audited: 0,
             cache_use: self.caches.used,
             unpackings: self.fabric.unpackings,
             disk_moves: self.fabric.disk_moves,

@@ -2,12 +2,14 @@
 //!
 //! Each [`Class`] has its own queue and limit, so slow syncs never take the threads of reads. Background jobs run freely on
 //! a disk that clients do not use. Otherwise they run one at a time, with pauses that leave them a minimum share.
+//!
+//! Reads are ordered by the work that their readers have queued, so one reader's backlog does not delay another's read.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, SessionId};
 use dfs_proto::units::Micros;
 use parking_lot::{Condvar, Mutex};
 
@@ -28,6 +30,8 @@ const BACKGROUND_WAIT_MAX_MS: u64 = 3_000;
 const ROTATING_BYTES_PER_US: u64 = 200;
 /// On a rotating disk, this many background jobs of one chunk may overtake others, which saves their seeks.
 const RUN_MAX: u32 = 16;
+/// In the order of reads, each costs as much as this many bytes more than it has.
+const READ_OVERHEAD_BYTES: u64 = 64 << 10;
 /// A disk counts as stuck while this many of its jobs, or all of one class, have been running for this long.
 const STUCK_JOBS: usize = 3;
 const STUCK_MS: u64 = 2_000;
@@ -55,6 +59,17 @@ pub(crate) struct Ticket {
     pub(crate) is_optional: bool,
     pub(crate) chunk: Option<ChunkId>,
     pub(crate) written_bytes: u64,
+    /// For a read: who reads, and how many bytes.
+    pub(crate) reader: Option<(Reader, u32)>,
+}
+
+/// Whose reads share a place in the order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Reader {
+    /// See [`dfs_proto::actor::reader_class`].
+    Users(u16),
+    /// The client has named no user.
+    Client(SessionId),
 }
 
 impl Ticket {
@@ -64,6 +79,7 @@ impl Ticket {
         is_optional: true,
         chunk: None,
         written_bytes: 0,
+        reader: None,
     };
     pub(crate) const REQUIRED_UPKEEP: Ticket = Ticket { is_optional: false, ..Ticket::UPKEEP };
     pub(crate) const READ: Ticket = Ticket { class: Class::Read, is_for_client: true, ..Ticket::UPKEEP };
@@ -75,6 +91,8 @@ struct Job {
     work: Work,
     ticket: Ticket,
     queued: Micros,
+    /// For a read, its position in the order: the work of its reader up to its end.
+    turn: u64,
 }
 
 pub(super) struct Queue {
@@ -97,6 +115,8 @@ struct Jobs {
     paused_until: Micros,
     /// The chunk of the last background job, and the length of that run.
     run: (Option<ChunkId>, u32),
+    /// The turn of the last read that has started. A reader without a backlog begins there.
+    read_turn: u64,
     threads: usize,
     idle_threads: usize,
     /// Jobs that wait because all threads of their class are busy.
@@ -116,6 +136,7 @@ impl Jobs {
             contended_until: Micros(0),
             paused_until: Micros(0),
             run: (None, 0),
+            read_turn: 0,
             threads: 0,
             idle_threads: 0,
             backlog: Waits::of(1),
@@ -149,6 +170,20 @@ impl Jobs {
         CLASSES.iter().filter_map(|class| self.due(*class, now)).min()
     }
 
+    /// Queues a job. Returns the job that is refused, if an optional one meets a full queue: the last of the longest backlog.
+    fn add(&mut self, mut job: Job) -> Option<Job> {
+        let (ticket, waiting) = (job.ticket, &mut self.waiting[job.ticket.class as usize]);
+        let is_full = ticket.is_optional && waiting.len() >= QUEUE_MAX;
+        if ticket.class == Class::Read {
+            let reader = |ticket: &Ticket| ticket.reader.map(|(reader, _)| reader);
+            let own = waiting.iter().rfind(|other| reader(&other.ticket) == reader(&ticket));
+            let cost = READ_OVERHEAD_BYTES + ticket.reader.map_or(0, |(_, bytes)| u64::from(bytes));
+            job.turn = own.map_or(self.read_turn, |last| last.turn) + cost;
+        }
+        waiting.insert(waiting.partition_point(|other| other.turn <= job.turn), job);
+        if is_full { waiting.pop_back() } else { None }
+    }
+
     /// Dequeues a job that may start now.
     fn start(&mut self, now: Micros) -> Option<Job> {
         let class = CLASSES.into_iter().find(|class| self.due(*class, now).is_some_and(|due| due <= now))?;
@@ -161,6 +196,7 @@ impl Jobs {
             self.run = (waiting[at].ticket.chunk, next.map_or(0, |_| self.run.1) + 1);
         }
         let job = waiting.remove(at)?;
+        self.read_turn = self.read_turn.max(job.turn);
         self.running[class as usize].push(now);
         self.for_clients += usize::from(job.ticket.is_for_client);
         self.count_backlog(now);
@@ -218,17 +254,16 @@ impl Queue {
         }
     }
 
-    /// Queues a job. Drops it and returns false if the queue is closed, or full for an optional job.
+    /// Queues a job. Returns false if the queue is closed or full, and has dropped this job or another optional one.
     pub(super) fn push(self: &Arc<Self>, ticket: Ticket, work: Work) -> bool {
         let (now, mut jobs) = (clock::now(), self.jobs.lock());
-        if jobs.closed || (ticket.is_optional && jobs.waiting[ticket.class as usize].len() >= QUEUE_MAX) {
-            drop(jobs);
-            return false;
-        }
-        jobs.waiting[ticket.class as usize].push_back(Job { work, ticket, queued: now });
+        let job = Job { work, ticket, queued: now, turn: 0 };
+        let refused = if jobs.closed { Some(job) } else { jobs.add(job) };
         jobs.count_backlog(now);
         self.rouse(&mut jobs, now);
-        true
+        // Dropping a job replies to its request.
+        drop(jobs);
+        refused.is_none()
     }
 
     /// Queues the last job, unless another runs or waits.
@@ -238,7 +273,7 @@ impl Queue {
             return false;
         }
         let ticket = Ticket::UPKEEP;
-        jobs.waiting[ticket.class as usize].push_back(Job { work, ticket, queued: clock::now() });
+        jobs.waiting[ticket.class as usize].push_back(Job { work, ticket, queued: clock::now(), turn: 0 });
         jobs.closed = true;
         self.wake.notify_all();
         true
@@ -299,9 +334,45 @@ mod tests {
     }
 
     fn add(jobs: &mut Jobs, ticket: Ticket, count: usize, queued: Micros) {
-        (0..count).for_each(|_| {
-            jobs.waiting[ticket.class as usize].push_back(Job { work: Box::new(|| {}), ticket, queued })
-        });
+        (0..count).for_each(|_| assert!(jobs.add(job(ticket, queued)).is_none()));
+    }
+
+    fn job(ticket: Ticket, queued: Micros) -> Job {
+        Job { work: Box::new(|| {}), ticket, queued, turn: 0 }
+    }
+
+    fn read(user: u16, bytes: u32) -> Ticket {
+        Ticket { reader: Some((Reader::Users(user), bytes)), ..Ticket::READ }
+    }
+
+    /// Runs the next reads one at a time, and returns their readers.
+    fn serve(jobs: &mut Jobs, count: usize) -> Vec<Reader> {
+        let serve = |_| {
+            let ticket = jobs.start(ms(0)).unwrap().ticket;
+            jobs.finish(ticket, ms(0), ms(0));
+            ticket.reader.unwrap().0
+        };
+        (0..count).map(serve).collect()
+    }
+
+    #[test]
+    fn read_overtakes_the_backlog_of_another_user_and_displaces_its_last() {
+        let mut jobs = Jobs::new(1, false);
+        add(&mut jobs, read(1, 1 << 20), QUEUE_MAX, ms(0));
+        for user in [1, 2] {
+            let refused = jobs.add(job(read(user, 4096), ms(0))).unwrap();
+            assert_eq!(refused.ticket.reader.unwrap().0, Reader::Users(1));
+        }
+        assert_eq!(serve(&mut jobs, 2), [Reader::Users(2), Reader::Users(1)]);
+    }
+
+    #[test]
+    fn users_with_backlogs_share_the_disk_by_work() {
+        let mut jobs = Jobs::new(1, false);
+        add(&mut jobs, read(1, 192 << 10), 500, ms(0));
+        serve(&mut jobs, 300);
+        add(&mut jobs, read(2, 0), 500, ms(0));
+        assert_eq!(serve(&mut jobs, 100).iter().filter(|reader| **reader == Reader::Users(1)).count(), 20);
     }
 
     fn start_all(jobs: &mut Jobs, now: Micros) -> Vec<Class> {

@@ -68,6 +68,7 @@ impl Cluster {
             path: None,
             read_only: false,
             squash: Squash::None,
+            squash_groups: Default::default(),
         };
         let created = crate::token::create::log(&conn, &request).with_context(failed)?;
         let token = Token {

@@ -21,7 +21,7 @@ pub async fn permits<N: Net>(
             value => value.map(Some),
         }
     };
-    permits_with(&user.mapped(client.export().squash), attr, rights, fetch_acl).await
+    permits_with(&user.mapped(client), attr, rights, fetch_acl).await
 }
 
 /// Like [`permits`], for a user that is mapped already. Calls `fetch_acl` only if the inode's ACL can matter.

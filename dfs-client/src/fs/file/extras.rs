@@ -33,7 +33,7 @@ impl File {
                 }
                 open.view.read_xattr(&open.view.attr(ino).await?.attr, &name).await
             };
-            view.session.run(fetch).await
+            view.run_task(fetch).await
         };
         read.await.map_err(self.error("get an attribute of"))
     }
@@ -131,7 +131,7 @@ impl File {
         let open = Arc::clone(&self.open);
         let locate =
             async move { open.view.client().locations(&open.handle, offset.min(FILE_SIZE_MAX), len).await };
-        self.open.view.session.run(locate).await.map_err(self.error("locate the chunks of"))
+        self.open.view.run_task(locate).await.map_err(self.error("locate the chunks of"))
     }
 
     /// Returns the first offset at or after `offset` that is not in a hole, as `SEEK_DATA` does, or `None` if there is none.
@@ -139,7 +139,7 @@ impl File {
         drop(self.turn().await);
         let open = Arc::clone(&self.open);
         let seek = async move { open.view.client().seek(&open.handle, offset, crate::Seek::Data).await };
-        self.open.view.session.run(seek).await.map_err(self.error("find the data of"))
+        self.open.view.run_task(seek).await.map_err(self.error("find the data of"))
     }
 
     /// Stops reads through this file from prefetching at or beyond `end`. Reading there still works.

@@ -43,6 +43,7 @@ impl OpenFile {
 
     /// Reads from the read-ahead cache. Returns `None` if the read must wait.
     pub(super) fn try_read(&self, offset: u64, len: usize) -> Option<Result<Bytes, Cause>> {
+        let _actor = self.view.actor().enter();
         let attempt = || {
             self.view.session.check_open()?;
             Ok(self.view.client().try_read(&self.handle, offset, request_len(offset, len)?).transpose()?)
@@ -56,7 +57,7 @@ impl OpenFile {
 
     /// Copies `data` into the client's write buffer. Returns `None` if the write must wait.
     pub(super) fn try_write(&self, offset: u64, data: &[u8]) -> Option<Result<usize>> {
-        let client = self.view.client();
+        let (client, _actor) = (self.view.client(), self.view.actor().enter());
         client
             .is_unprivileged(self.handle.ino())
             .then(|| client.try_write(&self.handle, offset, data, self.append))?

@@ -43,7 +43,7 @@ impl File {
                 open.check_failure().map(|()| turn)
             };
             let (view, open) = (&self.open.view, Arc::clone(&self.open));
-            let turn = view.session.run(sync).await?;
+            let turn = view.run_task(sync).await?;
             let name = async move {
                 let _turn = turn;
                 let attempt = |view: View| {

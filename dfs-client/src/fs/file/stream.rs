@@ -82,7 +82,7 @@ impl File {
             SeekFrom::Current(delta) => current.checked_add_signed(delta),
             SeekFrom::End(delta) => {
                 if self.stream.stat.is_none() {
-                    self.stream.stat = Some(self.open.view.session.start(self.stat())?);
+                    self.stream.stat = Some(self.open.view.start_task(self.stat())?);
                 }
                 ready!(poll_task(&mut self.stream.stat, cx))?.len().checked_add_signed(delta)
             }
@@ -106,7 +106,7 @@ impl File {
             None => {
                 if self.stream.read.is_none() {
                     let read = Arc::clone(&self.open).read(turn.position, buf.remaining());
-                    self.stream.read = Some(self.open.view.session.start(read)?);
+                    self.stream.read = Some(self.open.view.start_task(read)?);
                 }
                 ready!(poll_task(&mut self.stream.read, cx))?
             }
@@ -133,7 +133,7 @@ impl File {
             return Poll::Ready(Ok(len));
         }
         let data = Bytes::copy_from_slice(data);
-        self.stream.busy = Some(self.open.view.session.start(async move {
+        self.stream.busy = Some(self.open.view.start_task(async move {
             match Arc::clone(&open).write(offset, data).await {
                 Ok(_) => turn.position = open.position_after_write(end),
                 Err(error) => _ = open.failure.set(error),
@@ -149,7 +149,7 @@ impl File {
             if let Some(flushed) = self.open.try_flush() {
                 return Poll::Ready(Ok(flushed?));
             }
-            self.stream.flush = Some(self.open.view.session.start(Arc::clone(&self.open).flush())?);
+            self.stream.flush = Some(self.open.view.start_task(Arc::clone(&self.open).flush())?);
         }
         poll_task(&mut self.stream.flush, cx)
     }

@@ -26,7 +26,7 @@ pub(crate) async fn uncancellable<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, JoinError> {
     let caller = Arc::new(());
-    tokio::spawn(CALLER.scope(Arc::downgrade(&caller), work)).await
+    tokio::spawn(dfs_proto::trace::carry(CALLER.scope(Arc::downgrade(&caller), work))).await
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use dfs_admin::{Page, number, state};
-use dfs_proto::group::{GroupReport, MasterReport, MasterRole, Resources};
+use dfs_proto::group::{AuditHealth, GroupReport, MasterReport, MasterRole, Resources};
 use dfs_proto::words::printable;
 
 use super::ms;
@@ -58,6 +58,21 @@ fn resources(page: &mut Page<'_>, own: &Resources) -> fmt::Result {
         "dfs_master_disk_full_state",
         "1 if this master lacks the disk space for changes",
         state(own.is_disk_full),
+    )?;
+    own.audit.iter().try_for_each(|log| audit_log(page, log))
+}
+
+fn audit_log(page: &mut Page<'_>, log: &AuditHealth) -> fmt::Result {
+    page.gauge("dfs_master_audit_used_bytes", "Size of this master's audit log", number(log.used_bytes))?;
+    page.gauge(
+        "dfs_master_audit_limit_bytes",
+        "Size limit of this master's audit log",
+        number(log.limit_bytes),
+    )?;
+    page.gauge(
+        "dfs_master_audit_incomplete_state",
+        "1 if this master's audit log cannot be written, or got a gap in the last hour",
+        state(log.is_failing || log.has_recent_gap),
     )
 }
 

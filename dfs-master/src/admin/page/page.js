@@ -1,5 +1,6 @@
 // Renders the updates from /api/v1/events. Names are untrusted, so all cluster data is inserted as text.
 
+import { showActivity } from "./activity.js";
 import { byId, make, prose, setText, shortened, update } from "./dom.js";
 import { bytes, count, duration, latency, localTime, rate } from "./format.js";
 import { addSample, interruptHistory, recentSamples } from "./history.js";
@@ -208,6 +209,7 @@ function show(view) {
   if (status.group) showGroup(status.group, via);
   else showSingleMaster(status);
   showServers(view.servers.servers, onHold);
+  showActivity(view.activity);
   showHeat(view.heat.chunks, policy);
   changeTable.show(view.changes.changes);
   eventTable.show(view.event_log.events.reverse());

@@ -9,6 +9,7 @@ use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
 use dfs_proto::ids::{DiskId, ServerNum};
 use dfs_proto::request::CommandOp;
 use dfs_proto::status::Status;
+use dfs_proto::users::{Limited, SetRateLimit};
 
 use crate::core::engine::labels::chunks;
 use crate::core::engine::request::{Caller, decode};
@@ -113,6 +114,7 @@ impl Core {
             CommandOp::SetGoal => self.describe_goal(caller, decode::<SetGoal>(body).ok()?.into())?,
             CommandOp::SetStorage => self.describe_goal(caller, decode(body).ok()?)?,
             CommandOp::Policy => describe_policy(decode(body).ok()?)?,
+            CommandOp::SetRateLimit => describe_limit(decode(body).ok()?),
         })
     }
 
@@ -160,6 +162,16 @@ impl Core {
             .collect();
         Some(format!("goal set {} {}", self.path_label(ino), words.join(" ")))
     }
+}
+
+fn describe_limit(SetRateLimit { subject, rate }: SetRateLimit) -> String {
+    let subject = match subject {
+        Limited::User(uid) => format!("user {uid}"),
+        Limited::Credential(id) => format!("credential {id}"),
+    };
+    let [ops, bytes] =
+        [rate.ops_per_s, rate.bytes_per_s].map(|it| it.map_or("none".to_owned(), |it| it.to_string()));
+    format!("limit set {subject} --ops {ops} --bytes {bytes}")
 }
 
 fn describe_policy(policy: Policy) -> Option<String> {

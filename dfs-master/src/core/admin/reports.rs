@@ -135,7 +135,7 @@ impl Core {
             let live = self.coherence.sessions().get(session);
             SessionReport {
                 session,
-                name: logged.name.clone(),
+                name: logged.name.to_string(),
                 os_boot: logged.os_boot,
                 connected: live.is_some_and(|live| live.conn.is_some()),
                 silent_ms: live.map_or(0, |live| self.now.mono.ms_since(live.heard)),

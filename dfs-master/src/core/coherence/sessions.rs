@@ -84,6 +84,7 @@ impl Core {
             directory_leases: true,
             object_requests: true,
             finalizes_written: true,
+            takes_reports: true,
         }
     }
 
@@ -128,6 +129,7 @@ impl Core {
             directory_leases: true,
             object_requests: true,
             finalizes_written: true,
+            takes_reports: true,
         };
         self.reply(caller, &resumed);
         self.reader_resumed(session);

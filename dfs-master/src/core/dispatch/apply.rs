@@ -59,6 +59,7 @@ impl Core {
                 self.release_inventories();
                 self.reply_to_hole_waiters();
                 quiet &= !(self.is_serving() && self.serve_parked());
+                quiet &= !(self.is_serving() && self.serve_scheduled());
                 quiet &= !(self.is_serving() && self.snapshot_pump());
             }
             // Followers sync a record while this master does.
@@ -105,6 +106,8 @@ impl Core {
             _ => None,
         };
         let outcome = self.state.0.apply(entry.index, &record);
+        let audited = self.state.0.take_audited(&record, &entry.data);
+        self.engine.audit(audited.filter(|_| self.config.audit_from.is_some_and(|from| entry.index >= from)));
         match &record.command {
             Command::StateHash(_) if self.dispatcher.leading => self.hold_on_hash_mismatch(),
             Command::Group(command) => self.group_applied(command, last_master),
@@ -259,6 +262,7 @@ impl Core {
                 self.offer_finalized(chunks);
                 self.wake_snapshot();
             }
+            Command::Users(command) => self.users_applied(*command),
             Command::Protect(command) => self.protect_applied(command),
             Command::DropHoles { chunks } => self.holes_applied(chunks),
             Command::Reopen { chunk, .. } => self.replication.finalizer_mut().opened(*chunk, index),

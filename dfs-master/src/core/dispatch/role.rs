@@ -23,6 +23,7 @@ use crate::core::scan::Scan;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::{Command, PROTECTION_VERSION};
 use crate::core::state::protect::ProtectCommand;
+use crate::core::users::Sharing;
 use crate::wal::entry::EntryId;
 
 /// Exceeds the number of inodes that the records lost in a power cut can have created.
@@ -113,7 +114,12 @@ impl Core {
         self.follow_role();
         log::info!("continuing from the leader's checkpoint at record {}", id.index);
         self.engine.checkpoint_installed(id, image.terms());
-        self.state = AppliedState::new(image.into_state());
+        let mut state = image.into_state();
+        if self.config.audit_from.is_some() {
+            state.ns.start_audit();
+            self.engine.skip_audit(id.index);
+        }
+        self.state = AppliedState::new(state);
         self.note_members_changed();
     }
 
@@ -129,6 +135,7 @@ impl Core {
             dispatcher: _,
             admin,
             protection,
+            sharing,
             guard: _,
             control,
             scan,
@@ -143,6 +150,7 @@ impl Core {
         } = self;
         *admin = Admin::default();
         *protection = Protection::default();
+        *sharing = Sharing::default();
         *control = Control::default();
         *scan = Scan::default();
         *fs = Fs::default();

@@ -69,7 +69,7 @@ impl Core {
     ) -> Result<(), Status> {
         let is_limited = limits != Limits::default();
         if is_limited {
-            self.engine.set_export(caller.conn, self.export_of(limits));
+            self.engine.set_export(caller.conn, self.export_of(limits), &limits.groups);
         }
         match caller.op {
             Op::OpenSession => return self.open_session(caller, &decode(body)?),
@@ -205,7 +205,12 @@ impl Core {
                 Ok(())
             }
             Op::GrantDir => self.grant_dir(client, decode(body)?),
-            Op::ApplyChanges => self.apply_changes(client, decode(body)?),
+            Op::ReportActivity => self.take_report(client, decode(body)?),
+            Op::ApplyChanges => {
+                let batch = decode(body)?;
+                self.charge_batch(client.session, &batch);
+                self.apply_changes(client, batch)
+            }
             Op::Open => self.open(client, &decode(body)?),
             Op::Create => self.create(client, &decode(body)?),
             Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),
@@ -250,15 +255,21 @@ impl Core {
             Op::ReturnAllowances => self.return_allowances(client, &decode(body)?),
             Op::Paused => self.paused(client, decode(body)?),
             Op::Setattr => self.setattr(client, &decode(body)?),
-            Op::Suspect => {
-                let meta::Suspect { mut reports } = decode(body)?;
-                self.screen_client_reports(client.caller.conn, limits, &mut reports);
-                self.suspected(None, &reports);
-                self.reply(client.caller, &Done {});
-                Ok(())
-            }
+            Op::Suspect => self.client_suspects(client, limits, decode(body)?),
             _ => self.name_request(client, body),
         }
+    }
+
+    fn client_suspects(
+        &mut self,
+        client: &Client,
+        limits: Limits,
+        mut request: meta::Suspect,
+    ) -> Result<(), Status> {
+        self.screen_client_reports(client.caller.conn, limits, &mut request.reports);
+        self.suspected(None, &request.reports);
+        self.reply(client.caller, &Done {});
+        Ok(())
     }
 
     /// Serves a request if the caller may use this server id.

@@ -23,6 +23,7 @@ use crate::core::replication::Replication;
 use crate::core::scan::Scan;
 use crate::core::security::Guard;
 use crate::core::state::command::{BadCommand, version_of};
+use crate::core::users::Sharing;
 use crate::wal::entry::{ConfState, EntryKind, HardState, LogEntry};
 
 /// Returns the hard state with which a sole voter starts, `skip` terms later. No other member counts its vote.
@@ -55,17 +56,23 @@ impl Core {
             None => ConfState::of(&[config.node]),
         };
         let mut replayed = Replayed::from_checkpoint(&mut recovered)?;
-        let checkpoint = replayed.last;
+        let (checkpoint, mut audited) = (replayed.last, Vec::new());
         let Recovered { mut entries, mut hard_state, .. } = recovered;
         if conf.is_sole_voter(config.node) {
             // All entries that a sole voter has written are committed. Replaying them here avoids a second copy in
             // memory.
             let plain = entries.iter().take_while(|entry| entry.kind != EntryKind::ConfChange).count();
-            entries.drain(..plain).try_for_each(|entry| replayed.apply(&entry))?;
+            for entry in entries.drain(..plain) {
+                if config.audit_from.is_some_and(|from| entry.index >= from) {
+                    replayed.state.ns.start_audit();
+                }
+                audited.extend(replayed.apply(&entry)?);
+            }
             if entries.is_empty() {
                 hard_state = skip_terms(hard_state, config.term_skip);
             }
         }
+        config.audit_from.iter().for_each(|_| replayed.state.ns.start_audit());
         check_versions(&entries, config.record_version)?;
         let Replayed { state, last: base, last_command, terms } = replayed;
         if let Some(cluster) = state.cluster.filter(|cluster| cluster.id != config.cluster) {
@@ -86,6 +93,7 @@ impl Core {
             dispatcher: Dispatcher { elected_in: None, leading: false, last_tick: now.mono },
             admin: Admin::default(),
             protection: Protection::default(),
+            sharing: Sharing::default(),
             guard: Guard::default(),
             control: Control::default(),
             scan: Scan::default(),
@@ -96,7 +104,7 @@ impl Core {
             coherence: Coherence::new(&state, &config, hard_state.term, now.mono),
             cluster: Cluster::new(&state, &config, hard_state.term, now.mono),
             group: Group::new(&config, now.mono),
-            engine: Engine::new(raft, log, &state, now.mono),
+            engine: Engine::new(raft, log, &state, audited, now.mono),
             state: AppliedState::new(state),
             started: now.mono,
             now,

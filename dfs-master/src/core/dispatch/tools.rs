@@ -11,7 +11,11 @@ use crate::core::state::security::Limits;
 
 impl Core {
     pub(super) fn tool_request(&mut self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Status> {
-        if let Err((status, why)) = self.check_tool(caller, limits, body) {
+        let checked = self.check_tool(caller, limits, body).and_then(|()| match caller.op {
+            Op::SetRateLimit => decode(body).map_or(Ok(()), |request| self.check_rate_limit(request)),
+            _ => Ok(()),
+        });
+        if let Err((status, why)) = checked {
             self.record_command(caller, body, Err(status));
             self.fail_with(caller, status, why);
             return Ok(());
@@ -91,6 +95,16 @@ impl Core {
             Op::RemoveMaster => return self.remove_master(caller, decode(body)?),
             Op::HandOver => return self.hand_over(caller, decode(body)?),
             Op::PromoteMasters => return self.promote_masters(caller),
+            _ => return self.serve_users(caller, limits, body),
+        }
+        Ok(())
+    }
+
+    fn serve_users(&mut self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Status> {
+        match caller.op {
+            Op::ShowActivity => self.reply(caller, &self.show_activity(decode(body)?)),
+            Op::ListRateLimits => self.reply(caller, &self.list_rate_limits()),
+            Op::SetRateLimit => return self.set_rate_limit(caller, decode(body)?),
             _ => return self.serve_security(caller, limits, body),
         }
         Ok(())

@@ -71,8 +71,10 @@ impl Core {
         self.release_checkpoint();
     }
 
+    /// Emits what waited for the log to be durable. The audit log must get a checkpoint's changes before that is written.
     pub(crate) fn release_checkpoint(&mut self) {
         let durable = self.engine.log.durable;
+        self.engine.release_audited(durable);
         if let Some((index, term, image)) = self.engine.log.held.take_if(|(index, ..)| *index <= durable) {
             self.engine.effects.push(Effect::Checkpoint { index, term, image });
         }

@@ -1,7 +1,7 @@
 //! The table of connections, with the session or chunk server that each belongs to.
 
 use dfs_proto::ids::{Ino, ServerNum, SessionId};
-use dfs_proto::security::{Export, Squash};
+use dfs_proto::security::{Export, Squash, SquashGroups};
 
 use super::Engine;
 use crate::core::io::{ConnId, Peer};
@@ -30,6 +30,7 @@ pub(crate) struct Link {
     pub(crate) root: Ino,
     /// The user mapping of that export.
     pub(crate) squash: Squash,
+    pub(crate) squash_groups: SquashGroups,
 }
 
 impl Engine {
@@ -51,6 +52,7 @@ impl Engine {
             watches_trust: false,
             root: Ino::ROOT,
             squash: Squash::None,
+            squash_groups: SquashGroups::default(),
         };
         self.links.insert(conn, link);
     }
@@ -67,8 +69,10 @@ impl Engine {
         self.links.entry(conn).and_modify(|link| link.watches_trust = true);
     }
 
-    pub(crate) fn set_export(&mut self, conn: ConnId, export: Export) {
-        self.links.entry(conn).and_modify(|link| (link.root, link.squash) = (export.root, export.squash));
+    pub(crate) fn set_export(&mut self, conn: ConnId, export: Export, groups: &SquashGroups) {
+        if let Some(link) = self.links.get_mut(&conn) {
+            (link.root, link.squash, link.squash_groups) = (export.root, export.squash, *groups);
+        }
     }
 
     pub(crate) fn mark_served(&mut self, conn: ConnId) {

@@ -11,6 +11,7 @@ use super::persist::Syncing;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::offline::TERMS_KEPT;
+use crate::core::state::audit::Requester;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::{Command, Origin, Record};
 use crate::core::state::durability::DurabilityCommand;
@@ -218,6 +219,17 @@ impl Core {
         command: Command,
         then: Then,
     ) -> Result<LogIndex, Status> {
+        self.propose_for(origin, None, command, then)
+    }
+
+    /// Works like [`Core::propose`], and names the tool that asked for the command.
+    pub(crate) fn propose_for(
+        &mut self,
+        origin: Option<Origin>,
+        requester: Option<Requester>,
+        command: Command,
+        then: Then,
+    ) -> Result<LogIndex, Status> {
         if self.engine.hold.is_active() {
             return Err(Status::Hold);
         }
@@ -236,6 +248,7 @@ impl Core {
             _ => None,
         };
         let record = Record { origin, wall: self.now.wall, command }.encode();
+        let record = requester.iter().fold(record, |record, requester| requester.append_to(record));
         if group.is_formed() && record.len() > REPLICATED_RECORD_MAX {
             return Err(Status::TooBig);
         }

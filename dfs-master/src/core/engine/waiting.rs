@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::actor::Sender;
 use dfs_proto::admin::WaitingRequest;
 use dfs_proto::ids::{ChunkId, Ino, SessionId};
 use dfs_proto::locks::Locked;
@@ -19,7 +20,7 @@ use crate::core::io::ConnId;
 
 /// A request that has waited this long for a recall or a truncation is refused, well before its sender would consider
 /// the master unresponsive. The sender repeats it.
-const REFUSE_AFTER_MS: u64 = 1_000;
+pub(crate) const REFUSE_AFTER_MS: u64 = 1_000;
 
 /// The kinds of [`Wait`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,6 +30,7 @@ pub(crate) enum Reason {
     Truncation,
     WriterSize,
     Holes,
+    RateLimit,
     ClosingLock,
 }
 
@@ -39,6 +41,7 @@ impl Reason {
     fn bound(self) -> usize {
         match self {
             Reason::ClosingLock => 1024,
+            Reason::RateLimit => 16_384,
             // This exceeds the servers and clients of a cluster that reconnect together.
             Reason::Leader | Reason::DirRecall => 4096,
             // All requests in flight of many clients can concern one file.
@@ -54,6 +57,7 @@ impl Reason {
             Reason::Truncation => "truncation",
             Reason::WriterSize => "writer-size",
             Reason::Holes => "hole-removal",
+            Reason::RateLimit => "rate-limit",
             Reason::ClosingLock => "closing-lock",
         }
     }
@@ -63,7 +67,7 @@ impl Reason {
 #[derive(Debug)]
 pub(crate) enum Wait {
     /// This master is elected, but cannot serve yet.
-    Leader,
+    Leader(Sender),
     /// The end of a directory grant or of a pending size.
     DirRecall,
     /// The end of a truncation or of a writer's turn. `truncates`: the request is a truncation itself.
@@ -77,6 +81,11 @@ pub(crate) enum Wait {
     Holes {
         ino: Ino,
         pending: BTreeSet<ChunkId>,
+    },
+    /// The time at which a rate limit allows it. Without a `sender` that is too far away, and the request is refused at `until`.
+    RateLimit {
+        until: Micros,
+        sender: Option<Sender>,
     },
     ClosingLock(LockQuery),
 }
@@ -109,7 +118,8 @@ impl Wait {
     /// Returns the reason, and the number that orders its requests before their arrival does.
     fn key(&self) -> (Reason, u64) {
         match self {
-            Wait::Leader => (Reason::Leader, 0),
+            Wait::Leader(_) => (Reason::Leader, 0),
+            Wait::RateLimit { until, .. } => (Reason::RateLimit, until.0),
             Wait::DirRecall => (Reason::DirRecall, 0),
             Wait::Truncation { ino, .. } => (Reason::Truncation, ino.0),
             Wait::WriterSize(query) => (Reason::WriterSize, query.number),
@@ -120,7 +130,7 @@ impl Wait {
 
     fn ino(&self) -> Option<Ino> {
         match *self {
-            Wait::Leader | Wait::DirRecall => None,
+            Wait::Leader(_) | Wait::DirRecall | Wait::RateLimit { .. } => None,
             Wait::Truncation { ino, .. }
             | Wait::Holes { ino, .. }
             | Wait::WriterSize(SizeQuery { ino, .. })
@@ -141,7 +151,8 @@ impl Waiter {
     fn deadline(&self) -> Option<Micros> {
         match self.wait {
             // A leader that cannot serve steps down, and the calls of a finalization have their own deadlines.
-            Wait::Leader | Wait::Holes { .. } => None,
+            Wait::Leader(_) | Wait::Holes { .. } => None,
+            Wait::RateLimit { until, .. } => Some(until),
             Wait::DirRecall | Wait::Truncation { .. } => Some(self.since.plus_ms(REFUSE_AFTER_MS)),
             Wait::WriterSize(SizeQuery { until, .. }) | Wait::ClosingLock(LockQuery { until, .. }) => {
                 Some(until)
@@ -203,6 +214,12 @@ impl Waiting {
         let waiters = &mut self.by_reason[reason as usize];
         let picked = waiters.extract_if((subject, 0)..=(subject, u64::MAX), move |_, waiter| pick(waiter));
         picked.map(|(_, waiter)| waiter)
+    }
+
+    /// Removes the first request whose wait for a rate limit has ended.
+    pub(crate) fn take_within_limit(&mut self, now: Micros) -> Option<Waiter> {
+        let first = self.by_reason[Reason::RateLimit as usize].first_entry()?;
+        first.get().is_overdue(now).then(|| first.remove())
     }
 
     pub(crate) fn note_query_sent(&mut self, number: u64, now: Micros) {
@@ -304,7 +321,13 @@ mod tests {
 
     #[test]
     fn requests_leave_by_reason_subject_and_arrival() {
-        let mut waiting = table([truncation(9), Wait::Leader, truncation(7), truncation(9), truncation(9)]);
+        let mut waiting = table([
+            truncation(9),
+            Wait::Leader(Sender::default()),
+            truncation(7),
+            truncation(9),
+            truncation(9),
+        ]);
         assert_eq!(numbers(waiting.take_for(Reason::Truncation, 9, |_| true).next()), [0]);
         assert_eq!(numbers(waiting.take(Reason::Truncation, |_| true)), [2, 3, 4]);
         assert!(waiting.has(Reason::Leader) && !waiting.has(Reason::Truncation));
@@ -312,14 +335,17 @@ mod tests {
 
     #[test]
     fn bound_applies_to_each_reason_alone() {
-        let mut waiting = table((0..Reason::Leader.bound()).map(|_| Wait::Leader));
-        assert_eq!(waiting.park(request(1, 0), Wait::Leader, Micros(0)), Err(Status::Overloaded));
+        let mut waiting = table((0..Reason::Leader.bound()).map(|_| Wait::Leader(Sender::default())));
+        assert_eq!(
+            waiting.park(request(1, 0), Wait::Leader(Sender::default()), Micros(0)),
+            Err(Status::Overloaded)
+        );
         assert_eq!(waiting.park(request(1, 0), Wait::DirRecall, Micros(0)), Ok(()));
     }
 
     #[test]
     fn request_that_is_parked_again_keeps_its_deadline() {
-        let (mut waiting, later) = (table([Wait::Leader]), Micros(600_000));
+        let (mut waiting, later) = (table([Wait::Leader(Sender::default())]), Micros(600_000));
         waiting.park(request(1, 1), Wait::DirRecall, later).unwrap();
         let arrivals = waiting.arrivals();
         waiting.park(request(1, 2), Wait::DirRecall, later).unwrap();

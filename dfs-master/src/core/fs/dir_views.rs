@@ -34,8 +34,8 @@ fn summarize(ns: &Namespace, attr: &Attr, summaries: &mut Vec<XattrSummary>) -> 
 
 /// Returns whether the client's export gives it these rights on an inode that it can reach.
 fn may(cx: &Context<'_>, client: &Client, ino: Ino, rights: u16) -> bool {
-    let squash = cx.engine.link(client.caller.conn).map_or(Squash::None, |link| link.squash);
-    squash == Squash::None || cx.state.ns.allows_squashed(squash, ino, rights)
+    let squashed = cx.engine.link(client.caller.conn).filter(|link| link.squash != Squash::None);
+    squashed.is_none_or(|link| cx.state.ns.allows_squashed((link.squash, &link.squash_groups), ino, rights))
 }
 
 /// Lists a directory. Omits the attributes that a client may have changed unseen, which the caller then requests singly.

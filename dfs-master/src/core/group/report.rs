@@ -62,6 +62,7 @@ impl Core {
             is_disk_full: is_full(disk.reserve),
             memory_used_bytes: memory.used,
             memory_limit_bytes: memory.limit,
+            audit: self.engine.audit_health(),
         })
     }
 

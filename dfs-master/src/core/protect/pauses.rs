@@ -80,7 +80,7 @@ impl Core {
         {
             pauses
                 .names
-                .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.clone())));
+                .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.to_string())));
             pauses.add(session, part.to_vec(), self.now.mono);
         }
     }
@@ -158,7 +158,7 @@ impl Core {
         for session in holders {
             pauses
                 .names
-                .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.clone())));
+                .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.to_string())));
             let heard = self.coherence.sessions().get(session).map_or(since, |live| live.heard.max(since));
             if now.ms_since(heard) >= UNRESPONSIVE_MS {
                 pauses.unresponsive.insert(session);

@@ -9,8 +9,10 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::Done;
 use dfs_proto::protect::{PurgeTrash, RestoreTrash, SetTrash, Subject, TRASH_BATCH, TrashRestored, Undelete};
 use dfs_proto::status::Status;
+use dfs_proto::words::path_in_words;
 
 use self::reach::Reach;
+use super::paths::Paths;
 use super::{Refusal, Request, Step};
 use crate::core::Core;
 use crate::core::state::protect::ProtectCommand;
@@ -32,6 +34,21 @@ impl Core {
         };
         let event = format!("trash set {} --keep {keep}", self.path_label(dir));
         self.propose_step(ProtectCommand::SetRetention { dir, keep_s }, Step::Reply(request.caller, event))
+    }
+
+    /// Returns " in PATH" for the lowest directory that contains all of these, or nothing if there is none.
+    fn common_place(&self, dirs: impl Iterator<Item = Ino>) -> String {
+        let (ns, dirs) = (&self.state.ns, BTreeSet::from_iter(dirs));
+        let mut common = Vec::from_iter(dirs.first().into_iter().flat_map(|dir| ns.charged_dirs(*dir)));
+        let mut seen = BTreeSet::from_iter(common.iter().copied());
+        for dir in dirs {
+            // A walk ends where an earlier one has passed.
+            let met = ns.charged_dirs(dir).find(|above| !seen.insert(*above));
+            common.drain(..common.iter().position(|it| Some(*it) == met).unwrap_or(0));
+        }
+        let path =
+            common.first().map(|dir| Paths::new(ns, [*dir]).shown(*dir)).filter(|path| !path.is_empty());
+        path.map(|path| format!(" in {}", path_in_words(&path))).unwrap_or_default()
     }
 
     /// Returns how many of these entries one record can purge or restore: at least one.
@@ -100,7 +117,8 @@ impl Core {
             self.trash_restored(&request, &entries);
             return Ok(());
         }
-        self.command_event(request.caller, &format!("trash restore ({} entries)", allowed.len()));
+        let place = self.common_place(allowed.iter().map(|entry| entry.parent));
+        self.command_event(request.caller, &format!("trash restore ({} entries){place}", allowed.len()));
         let command = ProtectCommand::Undelete { entries: allowed, by: request.user.clone() };
         self.propose_step(command, Step::Restored(request, entries))
     }
@@ -145,7 +163,9 @@ impl Core {
         self.tool_confinement(request.caller, request.limits).writable()?;
         let (ns, mut reach) = (&self.state.ns, Reach::new(&self.state.ns, request));
         ids.retain(|id| ns.trash().get(*id).is_some_and(|entry| reach.may_purge(entry)));
-        self.command_event(request.caller, &format!("trash purge ({} entries)", ids.len()));
+        let dirs = ids.iter().filter_map(|id| ns.trash().get(*id)).map(|entry| entry.parent);
+        let event = format!("trash purge ({} entries){}", ids.len(), self.common_place(dirs));
+        self.command_event(request.caller, &event);
         self.continue_purge(request.clone(), ids)
     }
 

@@ -132,7 +132,10 @@ impl Core {
         // A clock that went back also makes the key due, which resets its age.
         let age_s = known.map_or(0, |known| known.renewed_s.abs_diff(self.now.wall.sec));
         let renew_in_ms = self.config.renew_after_ms.saturating_sub(age_s.saturating_mul(1000));
-        self.reply(caller, &Entitlement { export: self.export_of(limits), renew_in_ms });
+        self.reply(
+            caller,
+            &Entitlement { export: self.export_of(limits), renew_in_ms, squash_groups: limits.groups },
+        );
         Ok(())
     }
 
@@ -192,6 +195,7 @@ impl Core {
             path: self.state.ns.path_of(self.export_of(limits).root).map(|path| path_in_words(&path)),
             read_only: limits.read_only,
             squash: limits.squash,
+            squash_groups: limits.groups,
         })
     }
 

@@ -227,7 +227,7 @@ impl Confinement<'_> {
             return Ok(());
         }
         self.ns.inode(ino)?;
-        if self.ns.reaches_squashed(self.limits.squash, self.root, ino) {
+        if self.ns.reaches_squashed((self.limits.squash, &self.limits.groups), self.root, ino) {
             Ok(())
         } else {
             Err(Status::Access)
@@ -239,7 +239,7 @@ impl Confinement<'_> {
     }
 
     fn by(self, creds: &mut Creds) -> Self {
-        self.limits.squash.apply(creds);
+        self.limits.squash.apply_with(&self.limits.groups, creds);
         self
     }
 
@@ -258,7 +258,7 @@ impl Confinement<'_> {
         let is_allowed = self.limits.squash == Squash::None
             || self.grants.is_open(ino, self.session, right == WRITE)
             || self.grants.held(ino, self.session).kind == GrantKind::Write
-            || self.ns.allows_squashed(self.limits.squash, ino, right);
+            || self.ns.allows_squashed((self.limits.squash, &self.limits.groups), ino, right);
         if is_allowed { Ok(()) } else { Err(Status::Access) }
     }
 

@@ -31,7 +31,7 @@ pub(super) fn user_of(peer: Option<&Peer>, limits: Limits) -> User {
     // An older tool names no user, and has the rights that it always had.
     let mut creds = peer.and_then(|peer| peer.user.clone()).unwrap_or_default();
     creds.groups.get_or_insert_default();
-    limits.squash.apply(&mut creds);
+    limits.squash.apply_with(&limits.groups, &mut creds);
     User::from(&creds).unchecked()
 }
 

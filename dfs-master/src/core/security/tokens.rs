@@ -14,7 +14,7 @@ use dfs_proto::words::path_in_words;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
-use crate::core::state::command::Command;
+use crate::core::state::command::{Command, USERS_VERSION};
 use crate::core::state::namespace::{Phase, SubtreeId};
 use crate::core::state::security::{Limits, SecurityCommand, TOKENS_MAX, Token};
 
@@ -45,6 +45,7 @@ impl Core {
             authority: self.security().settings.authority.unwrap_or_default(),
             masters: self.state.group.addresses().into_iter().map(|master| master.address).collect(),
             port: self.config.port,
+            squash_groups: request.squash_groups,
             ..TokenCreated::default()
         };
         if !self.state.group.is_replicated() {
@@ -52,7 +53,9 @@ impl Core {
         }
         match self.next_token_step(&request) {
             Ok(Step::Log(command)) => {
-                if let SecurityCommand::AddToken { hash, token } = &command {
+                if let SecurityCommand::AddToken { hash, token }
+                | SecurityCommand::AddTokenWithGroups { hash, token, .. } = &command
+                {
                     let message = format!("token create {} --role {}", PrincipalId(hash.short()), token.role);
                     self.record_order(caller, Severity::Info, &message);
                 }
@@ -103,12 +106,20 @@ impl Core {
         let token = Token {
             role: request.role,
             name: request.name.clone(),
-            limits: Limits { subtree, read_only: request.read_only, squash: request.squash },
+            limits: Limits {
+                subtree,
+                read_only: request.read_only,
+                squash: request.squash,
+                ..Limits::default()
+            },
             uses_left: request.uses,
             expires_s: now_s.saturating_add_unsigned(request.lifetime_s + u64::from(self.now.wall.nsec > 0)),
             revoked: false,
         };
-        Ok(Step::Log(SecurityCommand::AddToken { hash: request.hash, token }))
+        Ok(Step::Log(match (request.hash, request.squash_groups) {
+            (hash, groups) if groups.is_empty() => SecurityCommand::AddToken { hash, token },
+            (hash, groups) => SecurityCommand::AddTokenWithGroups { hash, token, groups: Box::new(groups) },
+        }))
     }
 
     fn check_token(&self, request: &CreateToken) -> Result<(), String> {
@@ -116,15 +127,22 @@ impl Core {
         request.name.as_deref().map_or(Ok(()), check_name)?;
         let security = self.security();
         let is_limited = request.path.is_some() || request.read_only || request.squash != Squash::None;
-        let missing = self.masters_to_join();
+        let (missing, groups) = (self.masters_to_join(), request.squash_groups.as_slice());
         Err(if !(1..=CREDENTIALS_MAX).contains(&request.uses) {
             format!("a token must have 1 to {CREDENTIALS_MAX} uses")
         } else if !(1..=TOKEN_LIFETIME_MAX_S).contains(&request.lifetime_s) {
             format!("a token's lifetime must be between 1 second and {} days", TOKEN_LIFETIME_MAX_S / 86_400)
         } else if is_limited && request.role != PrincipalRole::Client {
             "only a client can be limited to a path, made read-only or squashed".to_owned()
-        } else if matches!(request.squash, Squash::All { uid, gid } if uid == u32::MAX || gid == u32::MAX) {
+        } else if matches!(request.squash, Squash::All { uid, gid } if uid == u32::MAX || gid == u32::MAX)
+            || groups.contains(&u32::MAX)
+        {
             format!("{} is not a valid uid or gid", u32::MAX)
+        } else if !groups.is_empty() && !matches!(request.squash, Squash::All { .. }) {
+            "only a client whose users are all mapped to one can keep supplementary groups".to_owned()
+        } else if !groups.is_empty() && !self.supports_version(USERS_VERSION) {
+            "a master of the group is too old to keep supplementary groups; upgrade and start all masters"
+                .to_owned()
         } else if security.settings.mode == Mode::Mixed
             && missing > 0
             && request.role != PrincipalRole::Master

@@ -15,6 +15,7 @@ use dfs_proto::units::{ChunkIndex, Timespec};
 use super::chunks::{ChunkMeta, ChunkSlot, Members};
 use super::command::{Command, CommandResult, CommitFile, FinalizedChunk, NewChunk, Record, Unshare, Unused};
 use super::dir_grants::DirCommand;
+use super::namespace::Namespace;
 use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, Publish, SetChunk, Share, Stage, TruncateStep};
 use super::servers::Maintenance;
 use super::storage::StorageCommand;
@@ -80,8 +81,10 @@ impl State {
             // The session ended while the record was in flight. Its client has been or will be notified.
             return Outcome::of(CommandResult::Failed(Status::NoSession));
         }
+        let first_trashed = self.ns.trash.clock.next_id;
         let outcome = self.apply_command(at, &record.command);
         if let Some(origin) = &record.origin {
+            self.note_deleter(origin.session, first_trashed);
             if let Some(ino) = outcome.created_by(&record.command) {
                 self.claims.add(origin.session, ino);
             }
@@ -107,7 +110,7 @@ impl State {
                 let (id, generation) = (*cluster, *generation);
                 self.cluster =
                     Some(Cluster { id, generation, chunk_size: *chunk_size, goal: *goal, ids_below: 0 });
-                self.ns = namespace(*chunk_size, at.wall);
+                self.ns = Namespace { audit: self.ns.audit.take(), ..namespace(*chunk_size, at.wall) };
                 Outcome::of(CommandResult::Done)
             }
             Command::Ns(command) => {
@@ -136,6 +139,7 @@ impl State {
                 self.keeps_content_epochs = true;
                 Outcome::of(CommandResult::Done)
             }
+            Command::Users(command) => Outcome::of(self.users.apply(*command)),
             Command::Upload(command) => Outcome::of(self.apply_upload(command)),
             Command::Create { create, first } => self.create(create, first.as_ref()),
             Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),

@@ -74,6 +74,8 @@ const DURABILITY: u16 = 25;
 const RESERVATIONS: u16 = 26;
 /// The salt of content IDs, and the chunks whose content epoch is older than their write epoch. Declared only once content epochs are kept.
 const CONTENT_EPOCHS: u16 = 27;
+/// The rate limits. Declared only once a record of format 17 was applied.
+const USERS: u16 = 28;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -213,6 +215,7 @@ impl StateCheckpoint {
             .chain(self.state.durability.has_begun().then_some(DURABILITY))
             .chain(self.state.ns.reservations.is_used.then_some(RESERVATIONS))
             .chain(self.state.keeps_content_epochs.then_some(CONTENT_EPOCHS))
+            .chain(self.state.users.has_begun.then_some(USERS))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -322,7 +325,10 @@ impl State {
         let mut content_epochs = Blocks::new(CONTENT_EPOCHS, sink);
         let salt = self.keeps_content_epochs.then_some(contents::Entry::Salt(self.content_salt));
         salt.iter().chain(&unwritten_epochs).try_for_each(|entry| content_epochs.put(entry))?;
-        content_epochs.end()
+        content_epochs.end()?;
+        let mut limits = Blocks::new(USERS, sink);
+        self.users.limits.iter().try_for_each(|entry| limits.put(&entry))?;
+        limits.end()
     }
 
     /// Writes the chunk map. Returns the entries of [`CONTENT_EPOCHS`], which saves a second pass over it.
@@ -544,6 +550,7 @@ impl CheckpointDecoder {
                             | DURABILITY
                             | RESERVATIONS
                             | CONTENT_EPOCHS
+                            | USERS
                     ))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
@@ -556,6 +563,7 @@ impl CheckpointDecoder {
         let (mut state, namespace) = (State::empty(), NamespaceReader::new());
         state.ns.reservations.is_used = sections.iter().any(|section| section.id == RESERVATIONS);
         state.keeps_content_epochs = sections.iter().any(|section| section.id == CONTENT_EPOCHS);
+        state.users.has_begun = sections.iter().any(|section| section.id == USERS);
         Ok(CheckpointDecoder {
             state,
             namespace,
@@ -636,6 +644,9 @@ impl CheckpointDecoder {
             DURABILITY => each(section, bytes, |entry| state.durability.restore(entry)),
             RESERVATIONS => each(section, bytes, |(ino, quotas)| state.ns.reservations.insert(ino, quotas)),
             CONTENT_EPOCHS => each(section, bytes, |entry| state.restore_contents(entry)),
+            USERS => each(section, bytes, |(subject, rate)| {
+                _ = Arc::make_mut(&mut state.users.limits).insert(subject, rate)
+            }),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }

@@ -25,11 +25,14 @@ use super::security::SecurityCommand;
 use super::servers::ServerInfo;
 use super::storage::StorageCommand;
 use super::uploads::UploadCommand;
+use super::users::UsersCommand;
 use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 16;
+pub const VERSION: u8 = 17;
+/// The version that introduced rate limits, the groups of squashed users and the clients of trash entries.
+pub const USERS_VERSION: u8 = 17;
 /// The version that keeps content epochs.
 pub const CONTENT_VERSION: u8 = 16;
 /// The version that introduced queued changes under quotas and ACLs.
@@ -269,6 +272,8 @@ pub enum Command {
     Durability(DurabilityCommand),
     /// From here on, membership changes keep a chunk's content epoch, and a writer must end it with [`Command::Reopen`].
     KeepContentEpochs,
+    /// A change of rate limits.
+    Users(UsersCommand),
 }
 
 impl Command {
@@ -277,6 +282,9 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Users(_) | Command::Security(SecurityCommand::AddTokenWithGroups { .. }) => {
+                USERS_VERSION
+            }
             Command::KeepContentEpochs => CONTENT_VERSION,
             Command::Dirs(DirCommand::Stage { .. }) => RESERVATION_VERSION,
             Command::Dirs(DirCommand::Batch { steps, .. })

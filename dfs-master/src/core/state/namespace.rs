@@ -15,6 +15,7 @@ mod depth;
 mod diff;
 mod directory;
 mod footprint;
+mod audit;
 mod block_counts;
 mod goals;
 mod settings;
@@ -53,6 +54,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, Timespec};
 
 pub use access::Caller;
+pub use audit::{AuditPath, Change};
 pub use checkpoint::{LoadError, NamespaceReader};
 pub use creators::USER_SNAPSHOTS_DEFAULT;
 pub use depth::DEPTH_MAX;
@@ -127,6 +129,8 @@ pub struct Namespace {
     pub(crate) keeps_data_versions: bool,
     /// Stored in a checkpoint section of its own.
     pub(crate) reservations: Reservations,
+    /// `None` unless this master keeps an audit log. It is not stored.
+    pub(crate) audit: Option<audit::Audit>,
     /// This field and those below are stored in the checkpoint's protection section.
     pub(crate) uses_protection: bool,
     pub(crate) quotas: Arc<BTreeMap<Subject, Limit>>,
@@ -197,6 +201,7 @@ impl Namespace {
             totals: Totals::default(),
             keeps_data_versions: false,
             reservations: Reservations::default(),
+            audit: None,
             uses_protection: false,
             quotas: Arc::default(),
             trash: Trash::default(),

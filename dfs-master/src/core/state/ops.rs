@@ -230,7 +230,9 @@ impl Namespace {
             // A rejected command must not save a version.
             self.check_without_quotas(command)?;
         }
-        self.tracked(self.changed_by(command), command.parents(), |ns| ns.execute(command))
+        let outcome = self.tracked(self.changed_by(command), command.parents(), |ns| ns.execute(command))?;
+        self.audit(|ns| ns.describe_command(command, &outcome));
+        Ok(outcome)
     }
 
     /// Checks the rules that all commands share: snapshots are read-only, and exports and inode flags limit changes.

@@ -127,7 +127,10 @@ impl State {
             ProtectCommand::CreateSnapshot(ref new) => self.create_snapshot(new, 0, now)?,
             ProtectCommand::CreateUserSnapshot(ref new, uid) => self.create_snapshot(new, uid, now)?,
             ProtectCommand::DeleteSnapshots { ref ids } => {
-                ids.iter().for_each(|id| self.ns.delete_snapshot(*id))
+                for id in ids {
+                    self.ns.audit(|ns| ns.describe_snapshot("snapshot-delete", *id));
+                    self.ns.delete_snapshot(*id);
+                }
             }
             ProtectCommand::Sweep => return Ok(self.ns.sweep()),
             ProtectCommand::SetSchedule { dir, schedule } => self.set_schedule(dir, schedule, 0)?,
@@ -193,6 +196,7 @@ impl State {
             usage,
             unresponsive,
         });
+        self.ns.audit(|ns| ns.describe_snapshot("snapshot-create", id));
         Ok(())
     }
 
@@ -210,6 +214,7 @@ impl State {
             }
         }
         step.apply(&mut self.ns, uid, now)?.into_iter().for_each(|ino| self.reference_chunks(ino));
+        self.ns.audit(|ns| ns.describe_copy(step, uid));
         if let CopyStep::Remove { ino, .. } = *step {
             self.dir_grants.remove(ino);
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use dfs_proto::ids::{Ino, OsBootId, PrincipalId, ServerId, SessionId};
 use dfs_proto::security::{
-    Bootstrap, CREDENTIALS_MAX, DataPath, Fingerprint, Mode, PrincipalRole, Squash, Trust,
+    Bootstrap, CREDENTIALS_MAX, DataPath, Fingerprint, Mode, PrincipalRole, Squash, SquashGroups, Trust,
 };
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,9 @@ pub struct Limits {
     pub subtree: SubtreeId,
     pub read_only: bool,
     pub squash: Squash,
+    /// The log and checkpoints store these separately, because they arrived in format 17.
+    #[serde(skip)]
+    pub groups: SquashGroups,
 }
 
 /// The holder of a credential.
@@ -161,6 +164,12 @@ pub enum SecurityCommand {
     MarkSubtree,
     /// Dissolves the subtrees that nothing uses any more.
     DissolveSubtrees,
+    /// [`SecurityCommand::AddToken`] with [`Limits::groups`].
+    AddTokenWithGroups {
+        hash: Fingerprint,
+        token: Token,
+        groups: Box<SquashGroups>,
+    },
 }
 
 impl Security {

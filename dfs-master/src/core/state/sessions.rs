@@ -18,7 +18,7 @@ pub const REPLY_CACHE_MAX: u64 = 1 << 16;
 /// A session.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Session {
-    pub name: String,
+    pub name: Arc<str>,
     pub os_boot: OsBootId,
     /// The client has received the replies to all lower request ids.
     done: RequestId,
@@ -50,7 +50,7 @@ impl Session {
     /// Returns whether this client opened the session.
     #[must_use]
     pub fn is_of(&self, name: &str, os_boot: OsBootId) -> bool {
-        (self.name.as_str(), self.os_boot) == (name, os_boot)
+        (&*self.name, self.os_boot) == (name, os_boot)
     }
 
     /// Returns the number of cached replies.
@@ -112,7 +112,7 @@ impl Sessions {
 
     pub fn open(&mut self, name: String, os_boot: OsBootId) -> SessionId {
         self.last = SessionId(self.last.0 + 1);
-        let session = Session { name, os_boot, done: RequestId(0), replies: BTreeMap::new() };
+        let session = Session { name: name.into(), os_boot, done: RequestId(0), replies: BTreeMap::new() };
         self.table.insert(self.last, Arc::new(session));
         self.last
     }

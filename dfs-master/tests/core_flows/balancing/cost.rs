@@ -72,7 +72,10 @@ fn second_of(servers: usize, load_log: bool) -> Cost {
             let (conn, body) = heartbeat(&cluster, at, &hot, second);
             let req = ReqId(1_000_000_000 + second * 1000 + at as u64);
             let (rid, done) = (RequestId(0), RequestId(0));
-            let took = step(&mut cluster, Input::Request { conn, req, op: Op::Heartbeat, rid, done, body });
+            let took = step(
+                &mut cluster,
+                Input::Request { conn, req, op: Op::Heartbeat, rid, done, sender: Default::default(), body },
+            );
             cost.heartbeats += if second > 0 { took } else { Duration::ZERO };
         }
         for _ in 0..1000 / TICK_MS {

@@ -254,7 +254,7 @@ fn group_records_match_their_fixture() {
 fn security_records_match_their_fixture() {
     let (hash, principal, generation) = (Fingerprint([1; 32]), PrincipalId(2), 3);
     let token = |role, squash| {
-        let limits = Limits { subtree: SubtreeId(4), read_only: true, squash };
+        let limits = Limits { subtree: SubtreeId(4), read_only: true, squash, ..Limits::default() };
         let token =
             Token { role, name: Some("t".into()), limits, uses_left: 5, expires_s: 6, revoked: false };
         SecurityCommand::AddToken { hash, token }
@@ -875,6 +875,58 @@ fn adopted_stripe_has_a_new_content_id_even_with_the_same_epoch_and_digest() {
     );
     assert!(state.content_id(chunk, &state.chunks.get(chunk).unwrap()).is_some_and(|id| Some(id) != before));
     checkpoint_lines(&state);
+}
+
+#[test]
+fn rate_limit_records_and_checkpoint_match_their_fixtures() {
+    use dfs_master::core::state::audit::Requester;
+    use dfs_master::core::state::protect::ProtectCommand;
+    use dfs_master::core::state::users::UsersCommand;
+    use dfs_proto::users::{Limited, Rate};
+
+    let (hash, principal) = (Fingerprint([1; 32]), PrincipalId(2));
+    let limits = Limits { squash: Squash::All { uid: 3, gid: 4 }, ..Limits::default() };
+    let token =
+        Token { role: PrincipalRole::Client, name: None, limits, uses_left: 5, expires_s: 6, revoked: false };
+    let groups = Box::new(vec![7, 8].try_into().unwrap());
+    let commands = [
+        Command::Users(UsersCommand::Begin),
+        Command::Users(UsersCommand::SetRateLimit(
+            Limited::User(3),
+            Rate { ops_per_s: Some(9), bytes_per_s: None },
+        )),
+        Command::Users(UsersCommand::SetRateLimit(
+            Limited::Credential(principal),
+            Rate { ops_per_s: None, bytes_per_s: Some(10) },
+        )),
+        Command::Security(SecurityCommand::AddTokenWithGroups { hash, token, groups }),
+    ];
+    let mut state = directory_state();
+    let (join, trash) = (
+        SecurityCommand::Join { token: hash, principal, name: "c".into() },
+        ProtectCommand::SetRetention { dir: Ino::ROOT, keep_s: Some(11) },
+    );
+    apply_all(&mut state, commands.iter().cloned().chain([Command::Security(join), Command::Protect(trash)]));
+    let rmdir =
+        ops::Rmdir { parent: Ino::ROOT, name: "d".into(), now: Timespec::default(), by: Caller::default() };
+    let origin = Some(Origin { session: SessionId(1), rid: RequestId(1), done: RequestId(1) });
+    let record =
+        Record { origin, wall: Timespec::default(), command: Command::Ns(ops::NsCommand::Rmdir(rmdir)) };
+    state.apply(LogIndex(state.applied.0 + 1), &record);
+    assert_eq!(state.ns.trash().get(0).unwrap().client.as_deref(), Some("host:/mnt"));
+    assert_eq!(state.security.principals[&principal].limits.groups.as_slice(), [7, 8]);
+
+    let requester = Requester { uid: 3, client: "t".into(), credential: Some(principal) };
+    let named = requester.append_to(record.encode());
+    assert_eq!(
+        (&named[record.encode().len()..], Requester::of(&named)),
+        (&[3, 1, b't', 1, 2][..], Some(requester))
+    );
+    assert_eq!((Record::decode(&named), Requester::of(&record.encode())), (Ok(record), None));
+    assert_eq!(
+        [include_str!("../../fixtures/record.v17"), include_str!("../../fixtures/checkpoint.v17")],
+        [hex_lines(17, commands), checkpoint_lines(&state)]
+    );
 }
 
 /// Returns a state with one finalized chunk, which has a content ID.

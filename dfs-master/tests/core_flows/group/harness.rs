@@ -212,7 +212,18 @@ impl Group {
     pub(super) fn send<R: Request>(&mut self, Link(id, conn): Link, request: &R) -> ReqId {
         self.next += 1;
         let (req, rid) = (ReqId(self.next), RequestId(if R::MUTATION { self.next } else { 0 }));
-        self.input(id, Input::Request { conn, req, op: R::OP, rid, done: rid, body: encode(request) });
+        self.input(
+            id,
+            Input::Request {
+                conn,
+                req,
+                op: R::OP,
+                rid,
+                done: rid,
+                sender: Default::default(),
+                body: encode(request),
+            },
+        );
         req
     }
 
@@ -333,7 +344,9 @@ impl Group {
                 assert!(!rolled_back);
                 self.retired.insert(id);
             }
+            Effect::EndTurn => self.inputs.push_back((id, Input::NextTurn)),
             Effect::Call { .. } | Effect::Notify { .. } | Effect::LogLoad { .. } => {}
+            Effect::Audit { .. } | Effect::AuditSkipped { .. } => {}
         }
     }
 }

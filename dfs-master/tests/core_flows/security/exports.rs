@@ -19,7 +19,7 @@ fn export(site: &mut Site, read_only: bool, squash: Squash) {
         cluster.call(client.conn, &CloseSession { settled: true }).unwrap();
     }
     let (hash, principal, role) = (Fingerprint([1; 32]), PrincipalId(2), PrincipalRole::Client);
-    let limits = Limits { subtree: SubtreeId(1), read_only, squash };
+    let limits = Limits { subtree: SubtreeId(1), read_only, squash, ..Limits::default() };
     let token = Token { role, name: None, limits, uses_left: 1, expires_s: i64::MAX, revoked: false };
     for command in [
         SecurityCommand::BeginSubtree { root: site.dir, token: hash },

@@ -26,7 +26,7 @@ pub(super) async fn check(leader: &Conn, hello: &Hello, limit: Duration) -> Resu
         return Ok(JOIN_POLL);
     };
     let entitlement = leader.call(&WatchTrust {}, limit).await?.body;
-    keyring.set_export(entitlement.export);
+    keyring.set_export(entitlement.export, entitlement.squash_groups);
     // A master certifies its own keys.
     let Some(store) = keyring.store().filter(|_| own.role != PrincipalRole::Master) else {
         return Ok(CHECK_MAX);

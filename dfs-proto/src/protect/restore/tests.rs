@@ -28,6 +28,7 @@ fn trash(entries: &[(&str, u64, u64)]) -> Vec<Item> {
             created: None,
             remover: None,
             is_abbreviated: false,
+            client: None,
         },
     };
     (1..).zip(entries).map(item).collect()

@@ -64,6 +64,7 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage SnapshotLimit StatfsAt Unpause;
     security: CreateToken ExportAuthority IssueTicket Join ListCredentials Renew Revoke SetSecurity TrustChanged
         WatchTrust;
+    users: ListRateLimits ReportActivity SetRateLimit ShowActivity;
 };
 
 const HEADER: Header = Header {

@@ -68,7 +68,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         | Removexattr | Statfs | CreateUnnamed | LinkUnnamed | RenameWhiteout | Open | Release | MapRead | MapWrite
         | Commit | Suspect | GrantBack | OpenChunks | DropHoles | SetLock | TestLock | CancelLock | CalledBack
         | TellSize | ShareChunk | StatfsAt | Reserve | ReturnAllowances | Paused | CreateStaged | Publish | PathOf
-        | ChargeUpload | JoinUpload | FinalizeWritten
+        | ChargeUpload | JoinUpload | FinalizeWritten | ReportActivity
         | ListKeys | UnlinkIf | ReaddirXattr | RenewDirs | LeaseDir | GrantDir | ApplyChanges => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         // A listing of the trash shows the names of users' files.
         SetGoal | SetStorage | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
@@ -89,11 +89,11 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         // A chunk server takes this number as the request to probe its peers.
         ServerList => (BOTH, &[MASTER, ADMIN, MONITOR, PLAIN]),
         // A follower shows these on its status page.
-        ClusterStatus | SessionList | ChunkChanges | Events | Policy => (AT_MASTER, &[MASTER, ADMIN, MONITOR, PLAIN]),
+        ClusterStatus | SessionList | ChunkChanges | Events | Policy | ShowActivity => (AT_MASTER, &[MASTER, ADMIN, MONITOR, PLAIN]),
         Heat => (AT_MASTER, &[MASTER, CLIENT, ADMIN, MONITOR, PLAIN]),
-        Damaged | ScrubStatus | Ops | ListUnknown | Recover | ListConflicts => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
+        Damaged | ScrubStatus | Ops | ListUnknown | Recover | ListConflicts | ListRateLimits => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
         Fsck | FsckServer | RepairChunk | ScrubNow | ExamineChunk | DrainServer | MaintainServer | EvictSession
-        | ReadConflict | ResolveConflict | AdoptChunk
+        | ReadConflict | ResolveConflict | AdoptChunk | SetRateLimit
         | RemoveServer | AdoptStripe | DeleteUnknown | RemoveMaster | HandOver | PromoteMasters => (AT_MASTER, &[ADMIN, PLAIN]),
 
         // A master sends these on connections that it has accepted. No port serves them, not even to a master.

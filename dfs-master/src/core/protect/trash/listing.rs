@@ -198,6 +198,7 @@ impl Core {
             expires_in_s: self.time_left_s(id, entry),
             created: Some(inode.btime),
             remover: entry.remover,
+            client: entry.client.as_deref().map(str::to_owned),
             is_abbreviated,
         })
     }

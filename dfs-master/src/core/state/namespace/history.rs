@@ -177,6 +177,11 @@ impl Namespace {
 
     /// Changes the entry `name` of a directory that was preserved, and saves the old entry if snapshots need it.
     pub(crate) fn edit_entry(&mut self, dir: Ino, name: &[u8], change: impl FnOnce(&mut Directory)) {
+        self.edit_preserved(dir, name, change);
+        self.index_name(dir, name);
+    }
+
+    fn edit_preserved(&mut self, dir: Ino, name: &[u8], change: impl FnOnce(&mut Directory)) {
         let newest =
             self.versions(dir).last().and_then(|version| version.spans.iter().map(|span| span.last).max());
         let Some(newest) = newest else { return self.entries_mut(dir, change) };

@@ -30,6 +30,9 @@ pub struct Trashed {
     /// Checkpoints store this separately, because it arrived in format 8.
     #[serde(skip)]
     pub remover: Option<Remover>,
+    /// The name of the client that removed it. Checkpoints store this separately, because it arrived in format 17.
+    #[serde(skip)]
+    pub client: Option<Arc<str>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -119,6 +122,19 @@ impl Trash {
         self.entries.get_mut(id).map(|entry| entry.remover = Some(remover))
     }
 
+    /// Records an entry's client. Returns `None` if there is no such entry.
+    pub(crate) fn set_client(&mut self, id: u64, client: &Arc<str>) -> Option<()> {
+        self.entries.get_mut(id).map(|entry| entry.client = Some(Arc::clone(client)))
+    }
+
+    /// Returns the ids of each client's entries.
+    pub(crate) fn ids_by_client(&self) -> BTreeMap<&Arc<str>, Vec<u64>> {
+        let mut ids: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+        let named = self.iter_from(0).filter_map(|(id, entry)| Some((entry.client.as_ref()?, id)));
+        named.for_each(|(client, id)| ids.entry(client).or_default().push(id));
+        ids
+    }
+
     /// Advances the clock, and starts the retention of the entries made since the last call.
     pub(crate) fn advance(&mut self, now_s: u64) {
         self.clock.now_s = self.clock.now_s.max(now_s);
@@ -194,6 +210,7 @@ impl Namespace {
             clock_s: now_s,
             keep_s,
             remover: None,
+            client: None,
         };
         self.trash.insert(next_id, entry);
     }
@@ -215,6 +232,7 @@ impl Namespace {
 
     /// Removes an entry. Its inode becomes an orphan if nothing else keeps it.
     pub(crate) fn purge(&mut self, id: u64) {
+        self.audit(|ns| ns.describe_purge(id));
         let Some(ino) = self.trash.get(id).map(|entry| entry.ino) else { return };
         if !self.is_trashed(ino) {
             // The live inode does not change, so snapshots need no version of it.

@@ -44,6 +44,7 @@ impl FreeInodes {
                 ns.snapshots.set_schedule(*ino, Schedule::default());
             }
             ns.inodes.remove(*ino);
+            ns.unindex_name(*ino);
             ns.release_settings(*ino);
             inos.push(*ino);
         }

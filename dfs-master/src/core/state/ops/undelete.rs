@@ -44,6 +44,7 @@ impl Namespace {
             ns.trash.remove(id);
             add_name(ns, ino, parent, name, now);
         });
+        self.audit(|ns| ns.added(Some("restore"), by.uid, parent, name));
         Ok(())
     }
 }

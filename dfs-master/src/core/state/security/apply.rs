@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dfs_proto::ids::PrincipalId;
 use dfs_proto::security::{Fingerprint, Mode};
 
-use super::{Principal, Security, SecurityCommand, TOKENS_MAX, Token};
+use super::{Limits, Principal, Security, SecurityCommand, TOKENS_MAX, Token};
 use crate::core::state::State;
 use crate::core::state::command::CommandResult;
 use crate::core::state::namespace::{Phase, SubtreeId};
@@ -35,6 +35,11 @@ impl State {
             }
             SecurityCommand::MarkSubtree => self.ns.mark_subtree(now_s),
             SecurityCommand::DissolveSubtrees => self.dissolve_unused(now_s),
+            SecurityCommand::AddTokenWithGroups { hash, token, groups } => {
+                self.users.has_begun = true;
+                let token = Token { limits: Limits { groups: **groups, ..token.limits }, ..token.clone() };
+                self.apply_security(&SecurityCommand::AddToken { hash: *hash, token }, now_s);
+            }
             SecurityCommand::AddToken { token, .. } if !self.is_active(token.limits.subtree) => {}
             SecurityCommand::Revoke(_) | SecurityCommand::RevokeToken(_) => {
                 Arc::make_mut(&mut self.security).apply(command, now_s);
@@ -127,6 +132,7 @@ impl Security {
             SecurityCommand::OpenSession { .. }
             | SecurityCommand::AdoptSession { .. }
             | SecurityCommand::BeginSubtree { .. }
+            | SecurityCommand::AddTokenWithGroups { .. }
             | SecurityCommand::MarkSubtree
             | SecurityCommand::DissolveSubtrees => {}
         }

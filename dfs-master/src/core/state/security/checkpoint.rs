@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, PrincipalId, ServerId, SessionId};
-use dfs_proto::security::Fingerprint;
+use dfs_proto::security::{Fingerprint, SquashGroups};
 use serde::{Deserialize, Serialize};
 
-use super::{Principal, Settings, Token};
+use super::{Limits, Principal, Settings, Token};
 use crate::core::state::State;
 use crate::core::state::namespace::{Marking, Subtree, SubtreeId};
 
@@ -24,6 +24,9 @@ pub(in crate::core::state) enum Entry {
     Marking(SubtreeId, u64),
     MarkingDirectory(Ino, u64),
     MarkingLinks(Ino, u32),
+    /// This variant and the next arrived in format 17.
+    PrincipalGroups(PrincipalId, SquashGroups),
+    TokenGroups(Fingerprint, SquashGroups),
 }
 
 impl State {
@@ -35,6 +38,8 @@ impl State {
                 .chain(marking.directories.iter().map(|(dir, from)| Entry::MarkingDirectory(*dir, *from)))
                 .chain(marking.links.iter().map(|(ino, found)| Entry::MarkingLinks(*ino, *found)))
         });
+        let kept = |limits: Limits| Some(limits.groups).filter(|groups| !groups.is_empty());
+        let (principals, tokens) = (security.principals.iter(), security.tokens.iter());
         (security.settings.authority.iter().map(|_| Entry::Settings(security.settings)))
             .chain(security.principals.iter().map(|(id, principal)| Entry::Principal(*id, principal.clone())))
             .chain(security.tokens.iter().map(|(hash, token)| Entry::Token(*hash, token.clone())))
@@ -43,6 +48,8 @@ impl State {
             .chain(subtrees.iter().map(|(id, subtree)| Entry::Subtree(id, *subtree)))
             .chain(subtrees.marks.iter().map(|(ino, id)| Entry::Mark(Ino(ino), *id)))
             .chain(marking)
+            .chain(principals.filter_map(move |(id, it)| Some(Entry::PrincipalGroups(*id, kept(it.limits)?))))
+            .chain(tokens.filter_map(move |(hash, it)| Some(Entry::TokenGroups(*hash, kept(it.limits)?))))
     }
 
     pub(in crate::core::state) fn restore_security(&mut self, entry: Entry) {
@@ -52,6 +59,12 @@ impl State {
             Entry::Settings(settings) => security.settings = settings,
             Entry::Principal(id, principal) => security.principals.extend([(id, principal)]),
             Entry::Token(hash, token) => security.tokens.extend([(hash, token)]),
+            Entry::PrincipalGroups(id, groups) => {
+                security.principals.entry(id).and_modify(|it| it.limits.groups = groups);
+            }
+            Entry::TokenGroups(hash, groups) => {
+                security.tokens.entry(hash).and_modify(|it| it.limits.groups = groups);
+            }
             Entry::Server(server, owner) => security.servers.extend([(server, owner)]),
             Entry::Session(session, owner) => {
                 Arc::make_mut(&mut self.session_owners).extend([(session, owner)])

@@ -22,7 +22,7 @@ use crate::core::state::table::CowTable;
 
 /// Snapshot and trash ids stay below this, so arithmetic on them cannot overflow.
 const ID_END: u64 = 1 << 62;
-/// Changes of a chunk list in one entry, so that a list of any size streams.
+/// Changes of a chunk list, or trash ids, in one entry, so that a list of any size streams.
 const CHANGES_MAX: usize = 4096;
 
 /// One entry of the section.
@@ -60,6 +60,8 @@ enum Kind {
     Upload(Ino, Upload),
     /// A draft and its upload.
     Draft(Ino, Ino),
+    /// A client and some of its trash entries. It arrived in format 17.
+    Client(Arc<str>, Vec<u64>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -123,6 +125,11 @@ impl Namespace {
             .chain(self.creators.limit.map(Kind::UserSnapshotLimit))
             .chain(self.uploads.iter().map(|(dir, upload)| Kind::Upload(dir, upload)))
             .chain(self.uploads.drafts.iter().map(|(draft, dir)| Kind::Draft(Ino(draft), *dir)))
+            .chain(trash.ids_by_client().into_iter().flat_map(|(client, ids)| {
+                Vec::from_iter(
+                    ids.chunks(CHANGES_MAX).map(|ids| Kind::Client(Arc::clone(client), ids.to_vec())),
+                )
+            }))
             .map(Entry)
     }
 
@@ -186,6 +193,7 @@ impl Namespace {
                 self.loaded_past(dir)?.entries.insert(key, old);
             }
             Kind::Remover(id, remover) => self.trash.set_remover(id, remover)?,
+            Kind::Client(client, ids) => ids.iter().try_for_each(|id| self.trash.set_client(*id, &client))?,
             Kind::SnapshotCreator(id, uid) => {
                 assign(&mut self.creators.snapshots, (self.snapshots.get(id)?.root, id), uid)
             }

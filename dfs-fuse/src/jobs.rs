@@ -1,0 +1,86 @@
+//! Finds the job of a calling thread in its cgroup: a Slurm job, a Kubernetes pod or a systemd unit.
+
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+use dfs_proto::actor::JobTag;
+
+use crate::{clock, procfs};
+
+/// The threads whose jobs each reader remembers, and for how long. The master needs a job's name again about this often.
+const CACHED: usize = 256;
+const VALID: Duration = Duration::from_secs(1);
+/// The length of a pod's UID.
+const POD_UID_LEN: usize = 36;
+
+thread_local! {
+    static KNOWN: RefCell<[Option<(u32, Instant, JobTag)>; CACHED]> = const { RefCell::new([None; CACHED]) };
+}
+
+/// Returns the job of a thread. `tag` converts a name that was not cached.
+pub(crate) fn job_of(pid: u32, tag: impl FnOnce(&str) -> JobTag) -> JobTag {
+    let now = clock::now();
+    KNOWN.with_borrow_mut(|known| match &mut known[pid as usize % CACHED] {
+        Some((cached, since, job)) if *cached == pid && now.duration_since(*since) < VALID => *job,
+        slot => {
+            let name = procfs::cgroups(pid).and_then(|text| parse(&text));
+            slot.insert((pid, now, name.map(|name| tag(&name)).unwrap_or_default())).2
+        }
+    })
+}
+
+/// Parses `/proc/PID/cgroup`, which has one line for cgroup v2 and one for each hierarchy of v1.
+fn parse(text: &str) -> Option<String> {
+    let paths = || text.lines().filter_map(|line| line.splitn(3, ':').nth(2));
+    paths().find_map(slurm_job).or_else(|| paths().find_map(pod)).or_else(|| paths().rev().find_map(unit))
+}
+
+fn slurm_job(path: &str) -> Option<String> {
+    let mut below = path.split('/').skip_while(|part| !part.contains("slurm")).skip(1);
+    below.find_map(|part| part.strip_prefix("job_")).map(|id| format!("slurm:{id}"))
+}
+
+/// The cgroupfs driver names a pod's cgroup `podUID`, and the systemd driver `kubepods-CLASS-podUID.slice`.
+fn pod(path: &str) -> Option<String> {
+    path.split('/').find_map(|part| {
+        let uid = part.trim_end_matches(".slice").rsplit_once("pod")?.1.replace('_', "-");
+        let is_uid = uid.len() == POD_UID_LEN && uid.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
+        is_uid.then(|| format!("pod:{uid}"))
+    })
+}
+
+fn unit(path: &str) -> Option<String> {
+    path.rsplit('/').find(|part| part.ends_with(".service") || part.ends_with(".scope")).map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_is_found_in_either_cgroup_version() {
+        let uid = "0f3c5a1e-7b2d-4c8e-9a61-5d4e3f2a1b0c";
+        let (pod, slice) = (format!("pod:{uid}"), uid.replace('-', "_"));
+        for (text, job) in [
+            ("0::/system.slice/slurmstepd.scope/job_42/step_0/user/task_0\n".to_owned(), Some("slurm:42")),
+            (
+                "4:memory:/slurm_n1/uid_7/job_42/step_batch\n0::/system.slice/slurmd.service\n".to_owned(),
+                Some("slurm:42"),
+            ),
+            (
+                format!("0::/kubepods.slice/kubepods-besteffort-pod{slice}.slice/cri-containerd-1a.scope\n"),
+                Some(&pod),
+            ),
+            (format!("0::/../../pod{uid}/1a\n"), Some(&pod)),
+            (
+                "0::/user.slice/user-7.slice/user@7.service/app.slice/train.service\n".to_owned(),
+                Some("train.service"),
+            ),
+            ("0::/system.slice/podman.service/job_1\n".to_owned(), Some("podman.service")),
+            ("0::/user.slice/user-7.slice/session-3.scope\n".to_owned(), Some("session-3.scope")),
+            ("0::/\n".to_owned(), None),
+        ] {
+            assert_eq!(parse(&text).as_deref(), job, "{text}");
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! A file of lines that is only appended to.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+/// How far back from the end of a file to search for the start of a torn line. If the line is longer, the whole file is
+/// discarded.
+const TAIL: u64 = 64 << 20;
+
+pub(super) struct LineFile {
+    file: File,
+    bytes: u64,
+}
+
+impl LineFile {
+    /// Opens or creates the file, and removes a partial last line left by a crash or a full disk.
+    pub(super) fn open(dir: &Path, name: &str, mode: u32) -> io::Result<LineFile> {
+        let mut file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(mode)
+            .open(dir.join(name))?;
+        let len = file.metadata()?.len();
+        let from = len.saturating_sub(TAIL);
+        file.seek(SeekFrom::Start(from))?;
+        let mut tail = Vec::new();
+        file.read_to_end(&mut tail)?;
+        let bytes = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| from + end as u64 + 1);
+        if bytes < len {
+            file.set_len(bytes)?;
+        }
+        Ok(LineFile { file, bytes })
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Appends whole lines. A failed write leaves no fragment, which would make the file unreadable to a JSON parser.
+    pub(super) fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(lines, self.bytes).inspect_err(|_| _ = self.file.set_len(self.bytes))?;
+        self.bytes += lines.len() as u64;
+        Ok(())
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+}

@@ -1,0 +1,139 @@
+//! The user and the job for which a client makes a request. The master and the chunk servers account and queue by them.
+//!
+//! Like a [trace](crate::trace), the current actor is thread-local, and [`crate::trace::carry`] attaches it to a task. It decides
+//! only when a request is served, never whether it is permitted.
+
+use std::cell::Cell;
+
+use crate::header::{Flags, Words};
+
+/// The bit of `word3` for [`Sender::is_urgent`]. The lower bits hold the job.
+const URGENT: u32 = 1 << 31;
+/// The position in a READ's flags of the seven bits that tell its users apart.
+const READER_SHIFT: u16 = 9;
+const READER_CLASSES: u32 = 127;
+
+/// A hash of a job's name, or 0 for none.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
+)]
+pub struct JobTag(u32);
+
+impl JobTag {
+    #[must_use]
+    pub fn of(name: &str) -> JobTag {
+        JobTag((crate::checksum::crc32c(name.as_bytes()).0 & !URGENT).max(1))
+    }
+}
+
+/// The default is a client's own work, or that of a caller who is not known.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
+)]
+pub struct Actor {
+    pub uid: Option<u32>,
+    pub job: JobTag,
+}
+
+thread_local! {
+    static CURRENT: Cell<Actor> = const { Cell::new(Actor { uid: None, job: JobTag(0) }) };
+}
+
+/// A guard that restores the thread's previous actor when it is dropped.
+#[must_use]
+#[derive(Debug)]
+pub struct Entered(Actor);
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        CURRENT.set(self.0);
+    }
+}
+
+impl Actor {
+    /// Returns a user without a job.
+    #[must_use]
+    pub fn user(uid: u32) -> Actor {
+        Actor { uid: Some(uid), job: JobTag::default() }
+    }
+
+    #[must_use]
+    pub fn current() -> Actor {
+        CURRENT.get()
+    }
+
+    /// Makes this the thread's current actor until the guard is dropped.
+    pub fn enter(self) -> Entered {
+        Entered(CURRENT.replace(self))
+    }
+
+    /// Returns the flags that name this user in a READ. Older servers ignore them. User IDs that differ by a multiple of 127
+    /// share a disk's queue.
+    #[must_use]
+    pub fn reader_flags(self) -> Flags {
+        let class = self.uid.map_or(0, |uid| uid % READER_CLASSES + 1);
+        Flags(u16::try_from(class).unwrap_or(0) << READER_SHIFT)
+    }
+}
+
+/// Returns the class of users in a READ's flags, if it names one.
+#[must_use]
+pub fn reader_class(flags: Flags) -> Option<u16> {
+    Some(flags.0 >> READER_SHIFT).filter(|class| *class != 0)
+}
+
+/// What the header of a request to the master says about its origin. The default is that of an older client or a tool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Sender {
+    pub actor: Actor,
+    /// A recall or another user may wait for the request, so it must not wait for its actor's turn or limit.
+    pub is_urgent: bool,
+}
+
+impl Sender {
+    /// Returns the sender of a request that this thread makes. A client's own work is urgent.
+    #[must_use]
+    pub fn current() -> Sender {
+        let actor = Actor::current();
+        Sender { actor, is_urgent: actor.uid.is_none() }
+    }
+
+    #[must_use]
+    pub fn from_words(words: &Words) -> Sender {
+        let actor = Actor { uid: words.word2.checked_sub(1), job: JobTag(words.word3 & !URGENT) };
+        Sender { actor, is_urgent: words.word3 & URGENT != 0 }
+    }
+
+    /// Returns header words with only the two that name the sender.
+    #[must_use]
+    pub fn to_words(self) -> Words {
+        let word2 = self.actor.uid.map_or(0, |uid| uid.wrapping_add(1));
+        Words { word2, word3: self.actor.job.0 | if self.is_urgent { URGENT } else { 0 }, ..Words::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sender_survives_the_header() {
+        let job = JobTag::of("slurm:1");
+        for uid in [None, Some(0), Some(u32::MAX - 1)] {
+            for is_urgent in [false, true] {
+                let sender = Sender { actor: Actor { uid, job }, is_urgent };
+                assert_eq!(Sender::from_words(&sender.to_words()), sender);
+            }
+        }
+        assert_eq!(Sender::from_words(&Words::default()), Sender::default());
+    }
+
+    #[test]
+    fn reader_flags_leave_the_other_flags_alone() {
+        assert_eq!(reader_class(Actor::default().reader_flags().with(Flags(0x01ff))), None);
+        for (uid, class) in [(0, 1), (126, 127), (127, 1)] {
+            let flags = Actor::user(uid).reader_flags();
+            assert_eq!((reader_class(flags), flags.0 & 0x01ff), (Some(class), 0));
+        }
+    }
+}
