@@ -70,7 +70,7 @@ page_metrics() {
 }
 
 # The directory cannot be created. The client still shows the metrics of its disk cache.
-start_cluster --replicas 3 --gateway -o cachedir=/proc/dfs
+start_cluster --replicas 3 --gateway -o cachedir=/proc/dfs -- master --audit-log=audit
 echo data >"$mnt/file"
 sync "$mnt/file"
 for page in cli configuration metrics; do

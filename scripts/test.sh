@@ -203,6 +203,7 @@ system_tests() {
   beside disks scripts/test-disks.sh
   beside streams scripts/test-streams.sh
   beside disk-cache scripts/test-cache.sh
+  beside users scripts/test-users.sh
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: it asserts how soon a killed client is back.
