@@ -180,6 +180,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     }
     let Ok(ended) = running.join() else { bail!("the programs panicked") };
     let mut report = at.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let ended = ended.and_then(|()| if options.faults { Ok(()) } else { check_no_crash_loss(&nodes) });
     report.difference = ended.err().map(|error| format!("{error:#}\nseed {}: {geometry:?}", options.seed));
     report.took = clock::now().saturating_sub(began);
     if report.difference.is_some() {
@@ -187,6 +188,14 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         eprintln!("state is left in {}\n{}", root.display(), nodes.logs(15));
     }
     Ok(report)
+}
+
+/// Fails if the master has logged the event `crash-loss`.
+fn check_no_crash_loss(nodes: &Nodes) -> anyhow::Result<()> {
+    match nodes.logs(usize::MAX).lines().find(|line| line.contains("a crash may have lost")) {
+        Some(line) => bail!("data is reported as lost, although nothing has crashed: {line}"),
+        None => Ok(()),
+    }
 }
 
 /// Executes the workload's commands until it ends. Fails if a step hangs.

@@ -1,4 +1,4 @@
-//! Checks invariants across the whole cluster after every event: I7, I8, I17, E1 to E3, the equality of members, and those
+//! Checks invariants across the whole cluster after every event: I7, I8, I17, F5, E1 to E3, the equality of members, and those
 //! that the nodes' own oracles report.
 
 use dfs_master::core::state::chunks::ChunkMeta;
@@ -21,6 +21,7 @@ impl World {
                 let mut broken = self.watch_group(node);
                 if has_advanced {
                     broken = broken.or_else(|| self.unfenced_server()).or_else(|| self.watch_members());
+                    broken = broken.or_else(|| self.false_crash_loss());
                 }
                 let broken = broken.or_else(|| self.watch_layouts());
                 broken.or_else(|| self.lease_wrongly_expired(node)).or_else(|| self.check_state())
@@ -90,6 +91,17 @@ impl World {
             // A server that has not run since the last check serves what it served then.
             if has_run { map.all.iter().find_map(check) } else { map.changed().find_map(check) }
         })
+    }
+
+    /// Finds a chunk that is reported as lost in a crash, although no server has stopped or lost data, and the log is intact.
+    fn false_crash_loss(&self) -> Option<(&'static str, String)> {
+        let state = self.masters.state().filter(|_| self.history.losses.is_empty())?;
+        // A new leader cannot tell whether a server that is not reconciled has restarted.
+        let is_known = state.servers.iter().all(|server| server.reconciled);
+        let is_reported = |chunk| is_known && state.durability.loss(chunk).is_some();
+        let (chunk, meta) =
+            self.chunk_map.changed().find(|(chunk, meta)| !meta.synced && is_reported(*chunk))?;
+        Some(("F5", format!("{chunk} is reported as lost, although nothing has crashed: {meta:?}")))
     }
 
     /// Finds a server that has a valid lease which the master considers expired.

@@ -131,7 +131,7 @@ impl Core {
         }
         replica.open_num = request.open_num;
         if !replica.has_file {
-            // A power cut on every member lost all of its data before a sync, so there is nothing to persist.
+            // The chunk was never written, or a power cut on every member lost all of it. There is nothing to persist.
             let digest = digest_of(&[]).0;
             (replica.finalized, replica.digest) = (true, Some(digest));
             return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None, extent: None }));

@@ -91,7 +91,7 @@ struct Plan {
     has_file: bool,
     ops: Vec<OpRecord>,
     seq: Seq,
-    /// The base's kernel rebooted, no member has a file any more, or bad blocks were zeroed.
+    /// Acknowledged data may be lost: the base's kernel rebooted, no member has a file any more, or bad blocks were zeroed.
     lossy: bool,
     /// The disputes whose winning blocks are on all members.
     repaired: Vec<(ConflictId, Dispute)>,

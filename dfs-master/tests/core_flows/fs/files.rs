@@ -340,9 +340,9 @@ fn extending_by_a_hole_does_not_mark_the_chunk_written() {
     assert_eq!(attr.size, 30_000);
     let both = Commit { hole: true, synced: vec![chunk], ..grow(40_000) };
     assert_eq!(cluster.call(client.conn, &both), Err(Status::Invalid));
-    // The chunk therefore needs no finalization, and its replica files are not missed.
+    // Its replica files are not missed, and its finalization leaves a hole.
     cluster.call(client.conn, &Release { handles: vec![(ino, Handle(1))], unsettled: Vec::new() }).unwrap();
     cluster.run(120_000);
-    assert!(!cluster.meta(chunk).written);
+    assert!(!cluster.core.state().chunks.contains(chunk));
     cluster.core.state().check().unwrap();
 }

@@ -3,12 +3,15 @@
 use dfs_proto::admin::{CrashLoss, Damaged, DamagedPart, Events, RemoveServer, RepairChunk, RepairWay};
 use dfs_proto::conn::Role;
 use dfs_proto::control::Settle;
-use dfs_proto::ids::{ChunkId, ChunkVersion};
-use dfs_proto::meta::{Attr, ChunkPlace, Commit, FinalizeWritten, MapRead, WrittenChunk, WrittenState};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino};
+use dfs_proto::meta::{
+    Attr, ChunkPlace, CloseSession, Commit, FinalizeWritten, MapRead, WrittenChunk, WrittenState,
+};
+use dfs_proto::protect::CreateSnapshot;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
-use crate::cluster::{Client, Cluster, commit};
+use crate::cluster::{Client, Cluster, commit, set_size};
 
 fn damage(cluster: &mut Cluster) -> DamagedPart {
     let tool = cluster.connect(Role::Tool);
@@ -73,9 +76,101 @@ fn growth_since_the_last_sync_is_reported_after_a_power_cut() {
 #[test]
 fn file_that_was_sized_before_its_writes_is_reported_after_a_power_cut() {
     let (mut cluster, client, attr, location) = cluster_with_file();
-    cluster.call(client.conn, &crate::cluster::set_size(attr.ino, 5_000)).unwrap();
+    cluster.call(client.conn, &set_size(attr.ino, 5_000)).unwrap();
     restart_servers(&mut cluster, location.chunk(), true);
     assert_eq!(ranges(&mut cluster), [((0, 5_000), false)]);
+}
+
+/// Creates a file of 5,000 bytes whose first chunk is allocated, but has no replicas.
+fn cluster_with_sparse_file() -> (Cluster, Client, Attr, ChunkPlace) {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.until(60_000, |cluster| cluster.core.state().servers.iter().all(|server| server.reconciled));
+    let client = cluster.client();
+    let opened = cluster.create(client, "sparse", 1).unwrap().opened;
+    let attr = cluster.call(client.conn, &set_size(opened.attr.ino, 5_000)).unwrap();
+    (cluster, client, attr, opened.first.unwrap())
+}
+
+fn end_session(cluster: &mut Cluster, client: Client) {
+    cluster.call(client.conn, &CloseSession { settled: true }).unwrap();
+    cluster.clients.pop();
+}
+
+fn assert_no_loss(cluster: &mut Cluster) {
+    cluster.run(3_000);
+    assert_eq!(ranges(cluster), []);
+    let tool = cluster.connect(Role::Tool);
+    let events = cluster.call(tool, &Events { most: 100 }).unwrap().events;
+    assert!(events.iter().all(|event| event.kind != "crash-loss"), "{events:?}");
+}
+
+#[test]
+fn unwritten_chunk_of_a_sparse_file_is_recovered_without_a_loss() {
+    for restarts_master in [false, true] {
+        let (mut cluster, client, _, location) = cluster_with_sparse_file();
+        end_session(&mut cluster, client);
+        if restarts_master {
+            cluster.restart(0);
+            cluster.rejoin_all();
+        }
+        // The finalization finds no replica, and starts the recovery.
+        cluster.until(120_000, |cluster| cluster.meta(location.chunk()).version > ChunkVersion(1));
+        assert_eq!(cluster.meta(location.chunk()).lossy, ChunkVersion(0));
+        assert_no_loss(&mut cluster);
+    }
+}
+
+#[test]
+fn empty_chunk_of_a_snapshot_has_nothing_to_lose_in_a_power_cut() {
+    for has_files in [false, true] {
+        let (mut cluster, client, _, location) = cluster_with_sparse_file();
+        end_session(&mut cluster, client);
+        let (chunk, tool) = (location.chunk(), cluster.connect(Role::Tool));
+        cluster.start(tool, &CreateSnapshot { root: Ino::ROOT, name: Some("s".into()), token: 1 });
+        cluster.until(120_000, |cluster| !cluster.meta(chunk).open);
+        assert_no_loss(&mut cluster);
+
+        for server in &mut cluster.servers {
+            server.replicas.retain(|_, _| has_files);
+            server.replicas.values_mut().for_each(|replica| replica.closed = false);
+        }
+        restart_servers(&mut cluster, chunk, true);
+        assert_no_loss(&mut cluster);
+    }
+}
+
+#[test]
+fn write_that_missed_a_running_member_is_no_loss_after_the_other_reboots() {
+    for has_arrived in [false, true] {
+        let (mut cluster, client, attr, location) = cluster_with_sparse_file();
+        let (chunk, primary) = (location.chunk(), location.members[0].server);
+        if has_arrived {
+            cluster.write(&location, 1, 11);
+            cluster.server_mut(location.members[1].server).replicas.clear();
+        }
+        cluster.kill(primary);
+        cluster.revive(primary, true);
+        cluster.until(60_000, |cluster| cluster.map_write(client, attr.ino, 0).is_ok());
+        assert!(cluster.meta(chunk).version > ChunkVersion(1));
+        assert_no_loss(&mut cluster);
+    }
+}
+
+#[test]
+fn chunk_without_replicas_is_reported_after_a_power_cut() {
+    let (mut cluster, _, _, location) = cluster_with_sparse_file();
+    restart_servers(&mut cluster, location.chunk(), true);
+    assert_eq!(ranges(&mut cluster), [((0, 5_000), false)]);
+}
+
+#[test]
+fn write_that_was_punched_out_of_the_buffer_is_no_loss() {
+    let (mut cluster, client, attr, location) = cluster_with_sparse_file();
+    let written = Commit { size_epoch: attr.size_epoch, size_at_least: Some(100), ..commit(attr.ino) };
+    cluster.call(client.conn, &written).unwrap();
+    end_session(&mut cluster, client);
+    cluster.until(120_000, |cluster| cluster.meta(location.chunk()).version > ChunkVersion(1));
+    assert_no_loss(&mut cluster);
 }
 
 #[test]
@@ -177,7 +272,7 @@ fn calls_fail_once_every_server_of_their_chunk_is_removed() {
     let read = MapRead { ino: attr.ino, first: ChunkIndex(0), count: 1, follow: None };
     assert_eq!(cluster.call(client.conn, &read).map(drop), Err(Status::DiskFailed));
     assert_eq!(cluster.map_write(client, attr.ino, 0).map(drop), Err(Status::DiskFailed));
-    assert_eq!(cluster.call(client.conn, &crate::cluster::set_size(attr.ino, 10)).map(drop), Err(Status::Io));
+    assert_eq!(cluster.call(client.conn, &set_size(attr.ino, 10)).map(drop), Err(Status::Io));
 }
 
 #[test]

@@ -89,6 +89,17 @@ impl Context<'_> {
             && (meta.open_num, meta.lossy) == (OpenNum(1), ChunkVersion(0))
             && self.state.may_hold_bytes(chunk, meta)
     }
+
+    /// Returns whether the chunk is proven to have no acknowledged data, so that its recovery loses none (F5). A new file's
+    /// first chunk is allocated before any write, and stays empty if the file begins with a hole or its writes are refused.
+    fn has_nothing_to_lose(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &Tally<'_>) -> bool {
+        // `meta.written` proves nothing: a client also commits the end of a buffered write that a hole punch has discarded.
+        // In records that a restored log lacks, a running member may have been told to delete its file.
+        let is_unwritten = tally.untouched && chunk.generation() == self.generation();
+        let is_finalized_empty = meta.content_epoch().is_some()
+            && tally.holders.iter().all(|(_, state)| is_of_nothing(state.digest));
+        !meta.synced && (is_unwritten || is_finalized_empty)
+    }
 }
 
 impl ReplicaView<'_> {
@@ -282,6 +293,8 @@ impl ReplicaView<'_> {
         if members.len() < self.state.min_write(meta) && fencing.synced != Some(process) {
             return Verdict::Reconcile { base: process, settle: Settle::Keep };
         }
+        let may_lack_writes =
+            base.class == ReplicaClass::Rebooted && !self.has_nothing_to_lose(chunk, meta, tally);
         Verdict::Activate(Plan {
             version: fencing.version,
             left: left_behind(meta, &members, tally),
@@ -292,7 +305,7 @@ impl ReplicaView<'_> {
             members,
             ops: base.ops.clone(),
             seq: base.applied,
-            lossy: (base.class == ReplicaClass::Rebooted && !planted!(LossNotRecorded)) || zeroing,
+            lossy: (may_lack_writes && !planted!(LossNotRecorded)) || zeroing,
         })
     }
 
@@ -360,7 +373,7 @@ impl ReplicaView<'_> {
             has_file: false,
             ops: Vec::new(),
             seq: Seq(0),
-            lossy: true,
+            lossy: !self.has_nothing_to_lose(chunk, meta, tally),
             repaired: Vec::new(),
             is_compared: false,
             is_contested: false,
