@@ -20,8 +20,7 @@ stop_shared() {
   local code=$? at
   set +e
   [ $code = 0 ] || tail -n 15 "$work"/*.log >&2
-  jobs -p | xargs -r kill -KILL
-  wait 2>/dev/null
+  { jobs -p | xargs -r kill -KILL; wait; } 2>/dev/null
   for at in second laptop small; do umount --lazy --quiet "$work/$at" 2>/dev/null; done
   [ ! -d "${unit:-}" ] || within 20 "the job's cgroup is empty" rmdir "$unit"
   (exit $code)
