@@ -5,7 +5,7 @@
 # Usage: scripts/bench-users.sh [fairness | limits | throughput [MASTER OPTION...] | disk]
 #   DFS_BIN     the directory of the programs to measure; without it the packages' optimised build is made
 #   STORM       the program tests/examples/storm.rs; without it, it is built
-# shellcheck source=scripts/lib.sh
+# shellcheck source=scripts/lib.sh disable=SC2016
 . "$(dirname "$0")/lib.sh"
 # shellcheck source=scripts/disks.sh
 . "$root/scripts/disks.sh"

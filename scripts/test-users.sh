@@ -3,7 +3,7 @@
 # Usage: scripts/test-users.sh [load | audit]
 #   load    `dfs top --by` finds a storm, and limits hold across mounts, a dead server and a failover
 #   audit   the audit log explains the tree after failovers and a full disk, and a squashed client gains only its listed groups
-# shellcheck source=scripts/lib.sh
+# shellcheck source=scripts/lib.sh disable=SC2016
 . "$(dirname "$0")/lib.sh"
 # shellcheck source=scripts/disks.sh
 . "$root/scripts/disks.sh"
@@ -43,7 +43,7 @@ finds_the_storm() {
 }
 
 limits_hold() {
-  local rate
+  local rate file readers=()
   say "limits hold across mounts and faults, and only for their user"
   refused as $ann "$work/dfs" limit set --user $ann --ops 1
   refused dfs --credential "$work/second.credential" limit set --user $ann --ops 1
@@ -66,10 +66,23 @@ limits_hold() {
   as $bob timeout 60 cp "$work/data" "$team/fast"
   as $bob timeout 60 cmp -n 1M "$work/data" "$team2/slow"
   timeout 60 "$bin/dfs" snapshot create "$team" limited
+  for file in $(seq 100); do head -c 64k "$work/data" | as $bob tee "$team2/storm.$file" >/dev/null; done
+  for file in $(seq 100); do as $ann cmp -n 64k "$work/data" "$team/storm.$file" & readers+=($!); done
+  within 30 "the readers wait" top_is user "any(.uid == $ann and .activity.waited_us_per_s > 80000000)"
+  as $bob cp "$work/data" "$team2/other"
+  as $bob timeout 60 cmp "$work/data" "$team/other"
   kill -0 $rate || die "the limited writer has ended"
   dfs limit remove --user $ann
-  wait $rate
+  for file in $rate "${readers[@]}"; do wait "$file"; done
   cmp "$work/data" "$team2/slow"
+
+  dfs limit set --user $ann --bytes 100
+  as $ann dd if="$work/data" of="$team2/restarted" bs=1M status=none & rate=$!
+  within 20 "the first block is written" test -s "$team2/restarted"
+  DFS_STATE_DIR=$work/second.state "$bin/dfs-fuse" --restart "$work/second"
+  dfs limit remove --user $ann
+  wait $rate
+  cmp "$work/data" "$team/restarted"
 
   say "a credential's limit covers all its users"
   dfs limit set --client second --bytes 2MB/s
@@ -81,6 +94,11 @@ limits_hold() {
 
 load() {
   start_shared
+  # As systemd does at boot.
+  if ! mountpoint -q /sys/fs/fuse/connections; then
+    mount -t fusectl none /sys/fs/fuse/connections
+    fusectl=/sys/fs/fuse/connections
+  fi
   finds_the_storm
   limits_hold
 }

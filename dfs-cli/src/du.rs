@@ -172,7 +172,7 @@ impl Report {
             );
         }
         let mut table = Table::new(match self.changed_before {
-            Some(_) => &["UNCHANGED", "INODES", "USED", "INODES", "PATH"],
+            Some(_) => &["UNCHANGED", "UNCHANGED INODES", "USED", "INODES", "PATH"],
             None => &["USED", "LENGTH", "INODES", "TRASH", "PATH"],
         });
         for Row { path, usage, unchanged, .. } in &self.rows {

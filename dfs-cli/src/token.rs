@@ -16,7 +16,7 @@ use crate::secure::{admin_connection, order};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a token with which a machine can join. The token is a secret
-    Create(create::Args),
+    Create(Box<create::Args>),
     /// List the tokens that can still be used
     List,
     /// Revoke a token. Credentials that were obtained with it stay valid

@@ -5,6 +5,7 @@
 //! divides a limit among any number of clients.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -139,6 +140,8 @@ pub(crate) struct Activity {
     has_limits: AtomicBool,
     gate_changed: Notify,
     report_due: Notify,
+    /// Each read or write that waits holds a clone.
+    pub(crate) paused: Arc<()>,
 }
 
 impl Activity {

@@ -139,6 +139,11 @@ impl<N: Net> Client<N> {
         JobTag::of(name)
     }
 
+    /// Lets the calls that wait for a rate limit finish, for the next 2 s. Call it before waiting for all calls, as for a handover.
+    pub fn hurry_limited_calls(&self) {
+        self.shared.env.activity.hurry(None);
+    }
+
     /// Returns how often queued changes were lost. Only one call fails for each loss, so this tells all other callers of it.
     #[must_use]
     pub fn lost_queues(&self) -> u64 {

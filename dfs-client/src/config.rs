@@ -147,6 +147,9 @@ pub trait Upcalls: Send + Sync + 'static {
         true
     }
 
+    /// Reports that one more read or write waits for a rate limit, and how many do now.
+    fn transfers_paused(&self, _count: usize) {}
+
     /// Reports a new session before any request uses it. See [`Handover::after_crash`](crate::Handover::after_crash).
     fn session_opened(&self, _session: SessionId) {}
 

@@ -81,10 +81,7 @@ impl<N: Net> Shared<N> {
     fn notice(self: &Arc<Self>, link: LinkId, frame: &Frame) {
         match frame.header.op {
             Op::Recall => match frame.decode::<Recall>() {
-                Ok(recall) => {
-                    self.env.activity.hurry(Some(recall.ino));
-                    self.files.recalled(recall.ino, recall.grant);
-                }
+                Ok(recall) => self.files.recalled(recall.ino, recall.grant),
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::LockGiven => match frame.decode::<LockGiven>() {
@@ -118,7 +115,10 @@ impl<N: Net> Shared<N> {
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::RecallDirs => match frame.decode::<RecallDirs>() {
-                Ok(recall) => self.dirs.recalled(recall),
+                Ok(recall) => {
+                    recall.dirs.iter().for_each(|dir| self.env.activity.hurry(Some(*dir)));
+                    self.dirs.recalled(recall);
+                }
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::Unpause => self.pauses.unpause_writers(),

@@ -1,5 +1,7 @@
 //! Charges reads, writes and queued changes to the current actor, as the master sees it.
 
+use std::sync::Arc;
+
 use dfs_proto::actor::Actor;
 use dfs_proto::ids::Ino;
 
@@ -26,6 +28,9 @@ impl<N: Net> Env<N> {
         if !self.activity.has_limits() {
             return 0;
         }
+        let paused =
+            (resource == Resource::Bytes && !self.may_move_data()).then(|| Arc::clone(&self.activity.paused));
+        paused.iter().for_each(|paused| self.upcalls.transfers_paused(Arc::strong_count(paused) - 1));
         Box::pin(self.activity.admit(self.mapped_actor(), resource, ino, amount)).await;
         amount
     }

@@ -34,6 +34,7 @@ mod restart;
 mod saved;
 mod serve;
 mod sizing;
+mod slots;
 mod stats;
 mod supervise;
 mod unmount;

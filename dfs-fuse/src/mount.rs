@@ -181,12 +181,17 @@ impl Mount {
         self.is_visible() && point::dead_at(self.path()) == Some(self.device)
     }
 
+    /// Returns the connection's directory in fusectl.
+    pub(crate) fn connection(&self) -> PathBuf {
+        format!("/sys/fs/fuse/connections/{}", self.device.connection()).into()
+    }
+
     /// Makes the kernel fail all pending and future requests. This is the last resort, after which no thread of an
     /// application or of this process hangs in the mount.
     pub(crate) fn abort(&self) {
-        let path = format!("/sys/fs/fuse/connections/{}/abort", self.device.connection());
-        if let Err(error) = write_setting(Path::new(&path), "1") {
-            log::debug!("cannot abort the FUSE connection through {path}: {error}");
+        let path = self.connection().join("abort");
+        if let Err(error) = write_setting(&path, "1") {
+            log::debug!("cannot abort the FUSE connection through {}: {error}", path.display());
         }
     }
 }
@@ -213,6 +218,6 @@ fn unmount(path: &Path, mode: UnmountMode) -> io::Result<()> {
     Ok(rustix::mount::unmount(path.as_c_str(), flags | rustix::mount::UnmountFlags::NOFOLLOW)?)
 }
 
-fn write_setting(path: &Path, value: &str) -> io::Result<()> {
+pub(crate) fn write_setting(path: &Path, value: &str) -> io::Result<()> {
     OpenOptions::new().write(true).open(path)?.write_all(value.as_bytes())
 }

@@ -207,6 +207,7 @@ impl Base {
             callbacks,
             saved,
             changes: Default::default(),
+            slots: Arc::default(),
             runtime: runtime.clone(),
         };
         Base { recalls, page_jobs, name_jobs, channel }
@@ -243,6 +244,7 @@ impl Base {
         session: Session,
         supports_epoch: bool,
     ) -> anyhow::Result<Live> {
+        self.recalls.slots.attach(mount.connection(), config.options.max_background);
         self.page_jobs.serve(session.kernel(shared)?).context("cannot start a thread")?;
         shared.mount_flags.watch(&mount).context("cannot watch the mount table")?;
         shared.mount_flags.refresh();

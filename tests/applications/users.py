@@ -6,11 +6,14 @@ import os
 import stat
 import sys
 import time
+from collections.abc import Callable, Iterable
+from typing import Any
 
 BLOCK = 256 << 10
+Line = dict[str, Any]
 
 
-def repeat(seconds, call):
+def repeat(seconds: str, call: Callable[[], int]) -> None:
     """Prints how much the calls have done per second."""
     began, done = time.monotonic(), 0
     while time.monotonic() - began < float(seconds):
@@ -18,9 +21,9 @@ def repeat(seconds, call):
     print(int(done / (time.monotonic() - began)))
 
 
-def storm(directory, seconds):
+def storm(directory: str, seconds: str) -> None:
     """Creates, renames and removes names. Each is one operation."""
-    def call():
+    def call() -> int:
         os.symlink("target", f"{directory}/a")
         os.rename(f"{directory}/a", f"{directory}/b")
         os.unlink(f"{directory}/b")
@@ -28,10 +31,10 @@ def storm(directory, seconds):
     repeat(seconds, call)
 
 
-def stream(path, seconds):
+def stream(path: str, seconds: str) -> None:
     """Writes blocks and reads them back, past the page cache."""
     file, offsets = os.open(path, os.O_RDWR | os.O_CREAT | os.O_DIRECT), iter(range(1 << 62))
-    def call():
+    def call() -> int:
         data, offset = os.urandom(BLOCK), next(offsets) % 16 * BLOCK
         assert os.pwrite(file, data, offset) == BLOCK and os.pread(file, BLOCK, offset) == data
         return 2 * BLOCK
@@ -40,9 +43,10 @@ def stream(path, seconds):
     os.close(file)
 
 
-def probe(path, seconds):
+def probe(path: str, seconds: str) -> None:
     """Prints the median and the 99th percentile in ms: of small direct reads of a file, or of synced changes in a directory."""
-    file, times, began = os.open(path, os.O_RDONLY if os.path.isdir(path) else os.O_DIRECT), [], time.monotonic()
+    file, began = os.open(path, os.O_RDONLY if os.path.isdir(path) else os.O_DIRECT), time.monotonic()
+    times: list[float] = []
     size = os.fstat(file).st_size
     while (start := time.monotonic()) - began < float(seconds):
         if os.path.isdir(path):
@@ -56,12 +60,12 @@ def probe(path, seconds):
     print(f"{times[len(times) // 2]:.1f} {times[len(times) * 99 // 100]:.1f}")
 
 
-def path_of(line, key):
-    return bytes.fromhex(line[f"{key}_hex"]) if f"{key}_hex" in line else line[key].encode()
+def path_of(line: Line, key: str) -> bytes:
+    return bytes.fromhex(line[f"{key}_hex"]) if f"{key}_hex" in line else str(line[key]).encode()
 
 
-def merged(directories):
-    lines = {}
+def merged(directories: Iterable[str]) -> list[Line]:
+    lines: dict[tuple[int, int], Line] = {}
     for name in (name for directory in directories for name in glob.glob(f"{directory}/*.jsonl")):
         assert stat.S_IMODE(os.stat(name).st_mode) == 0o600, name
         with open(name, encoding="utf-8") as file:
@@ -72,7 +76,7 @@ def merged(directories):
     return [lines[key] for key in sorted(lines)]
 
 
-def replay(mount, *directories):
+def replay(mount: str, *directories: str) -> None:
     """Checks that the audit logs lead from an empty filesystem to the mounted tree."""
     names, attrs, top = {}, {}, os.fsencode(mount)
     for line in merged(directories):
@@ -100,4 +104,5 @@ def replay(mount, *directories):
 
 
 if __name__ == "__main__":
-    {call.__name__: call for call in (storm, stream, probe, replay)}[sys.argv[1]](*sys.argv[2:])
+    calls: list[Callable[..., None]] = [storm, stream, probe, replay]
+    {call.__name__: call for call in calls}[sys.argv[1]](*sys.argv[2:])

@@ -2,6 +2,8 @@
 //!
 //! `storm MASTERS CREDENTIAL DIRECTORY_INODE UID lookups|listings|changes|batches|probe SECONDS`
 
+#![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};

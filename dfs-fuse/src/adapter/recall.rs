@@ -15,6 +15,7 @@ use crate::notify::KernelCache;
 use crate::page_cache::PageCache;
 use crate::procfs;
 use crate::saved::{ChangeRecords, Saved};
+use crate::slots::Slots;
 
 /// Receives the library's upcalls. It is created before the mount.
 #[derive(Clone, Debug)]
@@ -24,6 +25,7 @@ pub(crate) struct Recalls {
     pub(crate) callbacks: Callbacks,
     pub(crate) saved: Saved,
     pub(crate) changes: ChangeRecords,
+    pub(crate) slots: Arc<Slots>,
     pub(crate) runtime: Handle,
 }
 
@@ -66,6 +68,10 @@ impl Upcalls for Recalls {
 
     fn caller_waits(&self) -> bool {
         super::tasks::caller_waits()
+    }
+
+    fn transfers_paused(&self, count: usize) {
+        self.slots.make_room(count);
     }
 
     fn session_opened(&self, session: SessionId) {

@@ -166,6 +166,7 @@ async fn stop_in_rounds(live: &Live, passes_waits: bool, leave: impl Fn() -> any
 /// Waits until nothing is in progress but lock waits.
 async fn quiesce(live: &Live, gate: &Closed<'_>) {
     let shared = &live.shared;
+    shared.client.hurry_limited_calls();
     for _ in 0..gate.running_readers() {
         let mount = Arc::clone(&live.mount);
         // A probe that stays in the kernel's queue does not keep this process from ending.

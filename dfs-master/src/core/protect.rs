@@ -100,6 +100,8 @@ pub(crate) struct Request {
     limits: Limits,
     /// The directory from which a relayed user reaches inodes.
     relayed_from: Option<Ino>,
+    /// For the audit log. A purge continues after its tool has disconnected.
+    requester: Option<Requester>,
 }
 
 impl Request {
@@ -135,7 +137,13 @@ impl Core {
     /// Serves one of the requests in [`dfs_proto::protect`] that tools send.
     pub(crate) fn protect_request(&mut self, caller: Caller, limits: Limits, body: &[u8]) {
         let relayed_from = self.engine.link(caller.conn).and_then(|link| Some(link.peer.relayed?.top));
-        let request = Request { caller, user: self.tool_user(caller, limits), limits, relayed_from };
+        let request = Request {
+            caller,
+            user: self.tool_user(caller, limits),
+            limits,
+            relayed_from,
+            requester: self.requester_of(caller),
+        };
         if let Err(Refusal(status, why)) = self.serve_protect(request, body) {
             self.fail_with(caller, status, why);
         }
@@ -212,7 +220,12 @@ impl Core {
         } else {
             step.caller_mut().copied()
         };
-        let requester = caller.and_then(|caller| self.requester_of(caller));
+        let requester = match &step {
+            Step::Restored(request, _) | Step::Purged(request, _) | Step::Copied(request, ..) => {
+                request.requester.clone()
+            }
+            _ => caller.and_then(|caller| self.requester_of(caller)),
+        };
         self.propose_for(None, requester, Command::Protect(command), Then::Protect(Box::new(step)))?;
         Ok(())
     }

@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::Context;
 use dfs_master::core::Recovered;
 use dfs_master::core::state::audit::Audited;
+use dfs_master::core::state::namespace::Change;
 use dfs_proto::group::AuditHealth;
 use dfs_proto::ids::{ClusterId, LogIndex};
 use dfs_proto::units::Micros;
@@ -28,7 +29,7 @@ use self::files::Files;
 use super::clock;
 use crate::config::AuditArgs;
 
-/// The most changes that wait for the writer: some seconds of a storm, and about 60 MB.
+/// The most ordinary lines that wait for the writer: some seconds of a storm, and about 60 MB.
 const QUEUED_MAX: usize = 1 << 18;
 const WRITE_EVERY: Duration = Duration::from_millis(100);
 const SYNC_EVERY_MS: u64 = 1_000;
@@ -94,7 +95,8 @@ impl AuditLog {
     pub(crate) fn push(&self, records: Vec<Audited>) {
         let (mut inbox, Some(last)) = (self.0.inbox.lock(), records.last()) else { return };
         if inbox.changes < QUEUED_MAX {
-            inbox.changes += records.iter().map(|record| record.changes.len()).sum::<usize>();
+            inbox.changes +=
+                records.iter().flat_map(|record| &record.changes).map(Change::lines).sum::<usize>();
             return inbox.items.push(Item::Records(records));
         }
         inbox.items.pop_if(|item| matches!(item, Item::Skipped(..)));

@@ -125,6 +125,7 @@ struct Sums {
     disk_moves: u64,
     cache_hits: u64,
     revoked_calls: u64,
+    audited: u64,
     judged: Judged,
     conversions: Conversions,
     reached: Reached,
@@ -148,6 +149,7 @@ impl Sums {
         self.simulated_us += outcome.simulated_us;
         self.failovers += outcome.failovers;
         self.revoked_calls += outcome.revoked_calls;
+        self.audited += outcome.audited;
         self.conversions += outcome.conversions;
         self.judged += outcome.judged;
         self.reached += outcome.reached;
@@ -173,6 +175,7 @@ impl Sums {
             "disk_moves": self.disk_moves,
             "cache_hits": self.cache_hits,
             "revoked_calls": self.revoked_calls,
+            "audited": self.audited,
             "snapshots": self.judged.snapshots,
             "degraded_changes": self.judged.degraded_changes,
             "encoded": self.conversions.encoded,

@@ -63,6 +63,7 @@ fn assert_grant_states_were_reached(mut reached: Reached) {
 #[test]
 fn seeds_violate_no_guarantee() {
     let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
+    let mut audited = 0;
     let (mut judged, mut reached) = (Judged::default(), Reached::default());
     let (mut conversions, mut mirroring, mut large_paths) =
         (Conversions::default(), Mirroring::default(), [false; 5]);
@@ -85,6 +86,7 @@ fn seeds_violate_no_guarantee() {
         beats_during_inventory += outcome.beats_during_inventory;
         failovers += outcome.failovers;
         revoked_calls += outcome.revoked_calls;
+        audited += outcome.audited;
         parallel_copies += outcome.parallel_copies;
     }
     // Few runs reopen a file, and nearly all of them have an outage.
@@ -114,6 +116,7 @@ fn seeds_violate_no_guarantee() {
     assert!(unpackings > 0, "no seed changed a packed replica");
     assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");
     assert!(failovers > 0, "no seed changed its leader");
+    assert!(audited > 0, "no seed checked an audit log");
     assert!(revoked_calls > 0, "no seed had a request from a revoked client");
     assert!(parallel_copies > 0, "no seed had several learners of one chunk");
 }

@@ -20,11 +20,14 @@ use crate::core::state::security::SecurityCommand;
 
 /// Marks the ids of recovery sessions. The log never assigns an id with this bit.
 const RECOVERY_SESSION_BIT: u64 = 1 << 63;
+/// Bounds a client's name, which listings of the trash repeat for each entry.
+const NAME_MAX: usize = 1024;
 
 impl Core {
     pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
-        let OpenSession { name, os_boot, recover, promises, seen_term, seen_index, cache_lease } =
+        let OpenSession { mut name, os_boot, recover, promises, seen_term, seen_index, cache_lease } =
             request.clone();
+        name.truncate(name.floor_char_boundary(NAME_MAX));
         self.engine.set_cache_lease(caller.conn, cache_lease);
         self.engine.set_client_options(caller.conn, recover, promises);
         if recover && self.engine.hold().is_active() {

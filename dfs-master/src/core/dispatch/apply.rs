@@ -92,13 +92,7 @@ impl Core {
         };
         let removed = self.entries_removed_by(&record.command);
         if self.dispatcher.leading {
-            self.note_goals(&record.command);
-            self.replication.finalizer_mut().note_reconfigured(&self.state, &record.command);
-        }
-        if let (Command::DropHoles { chunks }, true) = (&record.command, self.dispatcher.leading) {
-            let files: Vec<Ino> =
-                chunks.iter().filter_map(|hole| Some(self.state.chunks.get(hole.chunk)?.ino)).collect();
-            files.into_iter().for_each(|ino| self.block_count_changed(ino));
+            self.before_apply(&record.command);
         }
         let trust = self.trust_version();
         let converted = match &record.command {
@@ -106,8 +100,7 @@ impl Core {
             _ => None,
         };
         let outcome = self.state.0.apply(entry.index, &record);
-        let audited = self.state.0.take_audited(&record, &entry.data);
-        self.engine.audit(audited.filter(|_| self.config.audit_from.is_some_and(|from| entry.index >= from)));
+        self.audit_applied(entry, &record);
         match &record.command {
             Command::StateHash(_) if self.dispatcher.leading => self.hold_on_hash_mismatch(),
             Command::Group(command) => self.group_applied(command, last_master),
@@ -145,6 +138,23 @@ impl Core {
             assert_eq!(pending.term, entry.term, "G2: a proposal outlived its leader's term");
             self.then(entry.index, pending.origin, pending.then, &outcome);
         }
+    }
+
+    /// Notes on the leader what a record is about to change.
+    fn before_apply(&mut self, command: &Command) {
+        self.note_goals(command);
+        self.replication.finalizer_mut().note_reconfigured(&self.state, command);
+        if let Command::DropHoles { chunks } = command {
+            let files: Vec<Ino> =
+                chunks.iter().filter_map(|hole| Some(self.state.chunks.get(hole.chunk)?.ino)).collect();
+            files.into_iter().for_each(|ino| self.block_count_changed(ino));
+        }
+    }
+
+    fn audit_applied(&mut self, entry: &LogEntry, record: &Record) {
+        let audited = self.state.0.take_audited(record, &entry.data);
+        audited.iter().for_each(|audited| self.charge_audited(audited, record.origin.is_some()));
+        self.engine.audit(audited.filter(|_| self.config.audit_from.is_some_and(|from| entry.index >= from)));
     }
 
     /// Notes the goals that a record is about to change.

@@ -24,7 +24,7 @@ const SUBTREES_MAX: usize = 65_536;
 /// The next step of a request for a token.
 enum Step {
     Done(i64),
-    Log(SecurityCommand),
+    Log(Box<SecurityCommand>),
     Wait(u64),
 }
 
@@ -54,14 +54,14 @@ impl Core {
         match self.next_token_step(&request) {
             Ok(Step::Log(command)) => {
                 if let SecurityCommand::AddToken { hash, token }
-                | SecurityCommand::AddTokenWithGroups { hash, token, .. } = &command
+                | SecurityCommand::AddTokenWithGroups { hash, token, .. } = &*command
                 {
                     let message = format!("token create {} --role {}", PrincipalId(hash.short()), token.role);
                     self.record_order(caller, Severity::Info, &message);
                 }
                 self.log_bootstrap()?;
                 let then = Then::Again(caller, Bytes::copy_from_slice(body));
-                return self.propose(None, Command::Security(command), then).map(drop);
+                return self.propose(None, Command::Security(*command), then).map(drop);
             }
             Ok(Step::Done(expires_s)) => reply.expires_unix_s = expires_s,
             Ok(Step::Wait(marked)) => {
@@ -101,7 +101,7 @@ impl Core {
                     "{SUBTREES_MAX} directories are exported already; revoke unused credentials"
                 ));
             }
-            _ => return Ok(Step::Log(SecurityCommand::BeginSubtree { root, token: request.hash })),
+            _ => return Ok(Step::Log(Box::new(SecurityCommand::BeginSubtree { root, token: request.hash }))),
         };
         let token = Token {
             role: request.role,
@@ -116,10 +116,10 @@ impl Core {
             expires_s: now_s.saturating_add_unsigned(request.lifetime_s + u64::from(self.now.wall.nsec > 0)),
             revoked: false,
         };
-        Ok(Step::Log(match (request.hash, request.squash_groups) {
+        Ok(Step::Log(Box::new(match (request.hash, request.squash_groups) {
             (hash, groups) if groups.is_empty() => SecurityCommand::AddToken { hash, token },
             (hash, groups) => SecurityCommand::AddTokenWithGroups { hash, token, groups: Box::new(groups) },
-        }))
+        })))
     }
 
     fn check_token(&self, request: &CreateToken) -> Result<(), String> {

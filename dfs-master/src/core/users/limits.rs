@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use dfs_proto::actor::{Actor, Sender};
 use dfs_proto::ids::{PrincipalId, SessionId};
-use dfs_proto::meta::{ApplyChanges, Change};
+use dfs_proto::meta::{ApplyChanges, Change, Open, Setattr};
 use dfs_proto::protect::QuotaNotice;
+use dfs_proto::request::Op;
 use dfs_proto::security::PrincipalRole;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -21,8 +22,9 @@ use super::turns::Arrival;
 use super::{Class, Kind, Work};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
-use crate::core::engine::request::{Caller, Client};
+use crate::core::engine::request::{Caller, Client, Deferred, decode};
 use crate::core::engine::waiting::{REFUSE_AFTER_MS, Wait};
+use crate::core::state::audit::Audited;
 use crate::core::state::command::{Command, USERS_VERSION};
 use crate::core::state::users::UsersCommand;
 
@@ -30,6 +32,12 @@ use crate::core::state::users::UsersCommand;
 const BURST_US: u64 = 100_000;
 /// Each user's changes per second while an audit log is nearly full. That leaves about a day for a fifth of the default size.
 const AUDIT_CHANGES_PER_S: u64 = 100;
+/// The commands that can write an audit line for each entry of a tree.
+const MANY_LINES: [Op; 3] = [Op::CopyTree, Op::RestoreTrash, Op::PurgeTrash];
+/// Debts beyond this time are forgiven, so that one wrong report does not stop a user for good.
+const DEBT_MAX_US: u64 = 3_600_000_000;
+/// A larger request is not kept while it waits. Its client repeats it.
+const PARKED_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Account {
@@ -69,7 +77,11 @@ impl Limiter {
         for (account, per_s) in accounts.into_iter().flatten() {
             let cost_ns = u64::try_from(u128::from(amount) * 1_000_000_000 / u128::from(per_s.max(1)));
             let at = self.earned_at_ns.entry(account).or_default();
-            *at = (*at).max(now.0.saturating_mul(1000)).saturating_add(cost_ns.unwrap_or(u64::MAX));
+            let latest_ns = (now.0 + DEBT_MAX_US).saturating_mul(1000);
+            *at = (*at)
+                .max(now.0.saturating_mul(1000))
+                .saturating_add(cost_ns.unwrap_or(u64::MAX))
+                .min(latest_ns);
         }
     }
 }
@@ -83,19 +95,28 @@ impl Core {
                 Spending::Bytes => Some((Account::Bytes(*subject), rate.bytes_per_s?)),
             }
         };
-        let is_slowed = self.sharing.limiter.slows_changes && spending == Spending::Ops(Kind::Change);
-        let audited = is_slowed.then_some((Account::AuditedChanges(uid), AUDIT_CHANGES_PER_S));
+        let audited = self.audit_account(uid).filter(|_| spending == Spending::Ops(Kind::Change));
         [account(uid.map(Limited::User)), account(credential.map(Limited::Credential)), audited]
     }
 
     /// Returns the request if its rate limits allow it now. Otherwise parks it, or refuses it so that its client repeats it.
     pub(crate) fn await_limits(&mut self, arrival: Arrival) -> Option<Arrival> {
         let Work { class, sender, session, credential } = arrival.work;
-        let (Class::Operation(kind), false) = (class, sender.is_urgent) else { return Some(arrival) };
-        let (accounts, now) =
-            (self.accounts_of(sender.actor.uid, credential, Spending::Ops(kind)), self.now.mono);
-        let pause_us = self.sharing.limiter.pause_us(accounts, now);
-        let is_refused = pause_us > REFUSE_AFTER_MS * 1000;
+        let (uid, now) = (sender.actor.uid, self.now.mono);
+        let accounts = match class {
+            Class::Operation(kind) if !sender.is_urgent => {
+                self.accounts_of(uid, credential, Spending::Ops(kind))
+            }
+            Class::Command if MANY_LINES.contains(&arrival.request.caller.op) => {
+                [self.audit_account(uid), None, None]
+            }
+            _ => return Some(arrival),
+        };
+        let pause_us = Some(self.sharing.limiter.pause_us(accounts, now))
+            .filter(|us| *us > 0 && !self.cannot_wait(&arrival))
+            .unwrap_or(0);
+        let is_refused = pause_us > REFUSE_AFTER_MS * 1000
+            || pause_us > 0 && arrival.request.body.len() > PARKED_BYTES_MAX;
         if !is_refused {
             self.sharing.limiter.charge(accounts, 1, now);
         }
@@ -104,8 +125,37 @@ impl Core {
         }
         session.into_iter().for_each(|session| _ = self.renew_session(session));
         let until = Micros(now.0 + pause_us.min(REFUSE_AFTER_MS * 1000));
-        self.park(arrival.request, Wait::RateLimit { until, sender: (!is_refused).then_some(sender) });
+        let request = if is_refused { Deferred::reply_to(arrival.request.caller) } else { arrival.request };
+        self.park(request, Wait::RateLimit { until, sender: (!is_refused).then_some(sender) });
         None
+    }
+
+    /// Returns whether a delay would do harm. A reopen must arrive before the master frees a removed file, and a client returns a
+    /// recalled grant only after its truncation.
+    fn cannot_wait(&self, Arrival { request, work, .. }: &Arrival) -> bool {
+        let is_recalled =
+            |ino| work.session.is_some_and(|session| self.coherence.grants().is_recalled(ino, session));
+        match request.caller.op {
+            Op::Open => decode::<Open>(&request.body)
+                .is_ok_and(|open| open.handle.is_reopen() || open.truncate && is_recalled(open.ino)),
+            Op::Setattr => {
+                decode::<Setattr>(&request.body).is_ok_and(|set| set.size.is_some() && is_recalled(set.ino))
+            }
+            _ => false,
+        }
+    }
+
+    fn audit_account(&self, uid: Option<u32>) -> Option<(Account, u64)> {
+        self.sharing.limiter.slows_changes.then_some((Account::AuditedChanges(uid), AUDIT_CHANGES_PER_S))
+    }
+
+    /// Charges the lines that no request has paid for: those of a command on a tree, and the excess of long paths.
+    pub(crate) fn charge_audited(&mut self, record: &Audited, is_from_client: bool) {
+        for change in record.changes.iter().filter(|change| change.uid.is_some()) {
+            let (account, lines) =
+                (self.audit_account(change.uid), change.lines() - usize::from(is_from_client));
+            self.sharing.limiter.charge([account, None, None], lines as u64, self.now.mono);
+        }
     }
 
     /// Charges each queued change of a new batch to its user.

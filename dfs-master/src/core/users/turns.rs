@@ -78,6 +78,7 @@ struct Backlog {
     /// The units that the flow has had, on the scale of [`Turns::served`].
     served: u64,
     len: usize,
+    bytes: usize,
     /// No lane is empty.
     lanes: BTreeMap<Lane, VecDeque<Arrival>>,
     last_lane: Option<Lane>,
@@ -136,6 +137,7 @@ impl Turns {
         self.order.insert((backlog.served, flow));
         (backlog.len, self.len, self.bytes) =
             (backlog.len + 1, self.len + 1, self.bytes + arrival.request.body.len());
+        backlog.bytes += arrival.request.body.len();
         let lane = (arrival.request.caller.conn, arrival.work.sender.actor.job);
         backlog.lanes.entry(lane).or_default().push_back(arrival);
     }
@@ -154,6 +156,7 @@ impl Turns {
         }
         (backlog.len, self.len, self.bytes) =
             (backlog.len - 1, self.len - 1, self.bytes - arrival.request.body.len());
+        backlog.bytes -= arrival.request.body.len();
         if backlog.len == 0 {
             self.order.remove(&(backlog.served, flow));
             self.backlogs.remove(&flow);
@@ -166,7 +169,10 @@ impl Turns {
         if self.len <= QUEUED_MAX && self.bytes <= QUEUED_BYTES_MAX {
             return None;
         }
-        let (flow, backlog) = self.backlogs.iter().max_by_key(|(_, backlog)| backlog.len)?;
+        let (flow, backlog) = self
+            .backlogs
+            .iter()
+            .max_by_key(|(_, it)| if self.len > QUEUED_MAX { it.len } else { it.bytes })?;
         let (lane, _) = backlog.next()?;
         self.remove(*flow, lane, VecDeque::pop_back)
     }

@@ -11,6 +11,8 @@ use dfs_proto::words::escape_json;
 use serde::Serialize;
 use serde_json::json;
 
+/// A client chooses its name, and each of its lines repeats it.
+const CLIENT_MAX: usize = 256;
 /// The last second of the year 9999, where RFC 3339 ends.
 const TIME_MAX_S: u64 = 253_402_300_799;
 
@@ -75,7 +77,7 @@ pub(super) fn changes(out: &mut Vec<u8>, record: &Audited) {
             index: record.index.0,
             step,
             uid: *uid,
-            client: record.client.as_deref(),
+            client: record.client.as_deref().map(|name| &name[..name.floor_char_boundary(CLIENT_MAX)]),
             credential: credential.as_deref(),
             op,
             ino: ino.0,

@@ -90,7 +90,7 @@ fn full_log_deletes_nothing_and_reports_its_gap_once_files_have_expired() {
     assert_eq!(states.iter().position(|health| health.is_failing), Some(11));
     assert!(write(&mut writer, unlink(13, b"/a")).is_failing);
     assert_eq!(summary(dir.path()).len(), 12);
-    let old = std::time::SystemTime::now() - Duration::from_secs(3601);
+    let old = std::time::UNIX_EPOCH;
     files(dir.path()).iter().for_each(|path| std::fs::File::open(path).unwrap().set_modified(old).unwrap());
     assert!(!write(&mut writer, unlink(14, b"/a")).is_failing);
     assert_eq!(summary(dir.path()), ["gap 11-13", "unlink 14"]);

@@ -4,7 +4,8 @@ use dfs_master::core::{ConnId, DiskSpace, Input};
 use dfs_proto::actor::{Actor, Sender};
 use dfs_proto::conn::Role;
 use dfs_proto::group::AuditHealth;
-use dfs_proto::ids::{Ino, PrincipalId};
+use dfs_proto::ids::{Handle, Ino, PrincipalId};
+use dfs_proto::meta::{Creds, Open};
 use dfs_proto::status::Status;
 use dfs_proto::users::{
     GroupBy, Limited, ListRateLimits, RATE_LIMITS_MAX, REPORT_ROWS_MAX, Rate, ReportActivity, SetRateLimit,
@@ -12,7 +13,7 @@ use dfs_proto::users::{
 };
 
 use super::fairness::{as_user, replied, stats};
-use crate::cluster::{Cluster, TICK_MS};
+use crate::cluster::{Cluster, RW, TICK_MS, set_size};
 use crate::dir_site::{Site, chmod, mkdir};
 
 fn set(
@@ -76,8 +77,29 @@ fn bytes_and_queued_changes_are_repaid_by_a_pause_until_the_limit_is_removed() {
     let (first, second) = (site.holder.conn, site.other.conn);
     assert_eq!(pauses(&mut site, first, 600), [[2_000_000, 500_000], [0, 0]]);
     assert_eq!(pauses(&mut site, second, 500), [[2_000_000, 1_000_000], [0, 0]]);
+    assert_eq!(pauses(&mut site, second, u64::MAX)[0][1], 3_599_900_000, "a debt lasts at most an hour");
     set(&mut site.cluster, Limited::User(0), None, None).unwrap();
     assert_eq!(pauses(&mut site, second, u64::MAX), [[0, 0]; 2]);
+}
+
+#[test]
+fn reopens_and_truncations_under_a_recall_do_not_wait_for_a_debt() {
+    let mut cluster = Cluster::new(1, 1);
+    let (client, other) = (cluster.client(), cluster.client());
+    let ino = cluster.create(client, "file", 1).unwrap().opened.attr.ino;
+    set(&mut cluster, Limited::User(1), Some(1), None).unwrap();
+    as_user(&mut cluster, 1);
+    stats(&mut cluster, client.conn, 10);
+    let open = |handle| Open { ino, handle, access: RW, truncate: false, creds: Creds::default() };
+    let mut waiting = vec![(client.conn, cluster.start(client.conn, &set_size(ino, 0)))];
+    waiting.push((client.conn, cluster.start(client.conn, &open(Handle(2)))));
+    assert_eq!(replied(&mut cluster, &mut waiting), []);
+    cluster.call(client.conn, &open(Handle(3).for_reopen())).unwrap();
+
+    as_user(&mut cluster, 2);
+    cluster.start(other.conn, &open(Handle(1)));
+    as_user(&mut cluster, 1);
+    cluster.call(client.conn, &set_size(ino, 0)).unwrap();
 }
 
 #[test]

@@ -128,7 +128,7 @@ impl Grants {
     }
 
     /// Returns whether the session's grant has been recalled.
-    pub(in crate::core::coherence) fn is_recalled(&self, ino: Ino, session: SessionId) -> bool {
+    pub(crate) fn is_recalled(&self, ino: Ino, session: SessionId) -> bool {
         self.inodes
             .get(&ino)
             .and_then(|inode| inode.held_by(session))

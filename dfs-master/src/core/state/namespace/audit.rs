@@ -44,6 +44,16 @@ pub struct Change {
     pub size: Option<u64>,
 }
 
+impl Change {
+    /// Returns the size of this change, in ordinary lines of the audit log.
+    #[must_use]
+    pub fn lines(&self) -> usize {
+        // JSON needs up to 8 bytes for a byte that is not printable ASCII.
+        let bytes = self.path.iter().chain(self.new_path.iter().flatten());
+        1 + bytes.map(|byte| if (b' '..=b'~').contains(byte) { 1 } else { 8 }).sum::<usize>() / 512
+    }
+}
+
 impl Audit {
     fn index(&mut self, ino: Ino, cookie: u64) {
         self.names.insert(ino.0, u32::try_from(cookie >> COOKIE_SHIFT).unwrap_or(u32::MAX));
