@@ -56,7 +56,7 @@ fairness() {
   done
   echo "elections: $(dfs --json status | jq ".term != $term")"
   echo "p50 and p99 in ms of a synced mkdir on a mount: idle $(workload $bob probe "$team/probe" 8)"
-  as $ann bash -c 'cd "$1"; mkdir 0 1 2 3; for n in 0 1 2 3; do timeout 12 perl -e "mkdir qq($n/\$_) for 1..1e9" & done; wait' - "$team/storm" &
+  as $ann bash -c 'cd "$1"; mkdir 0 1 2 3; for n in 0 1 2 3; do nice timeout 12 perl -e "mkdir qq($n/\$_) for 1..1e9" & done; wait' - "$team/storm" &
   storm=$! began=$(now_ms)
   top_is user ".[0].uid" >/dev/null 2>&1 && within 10 "the storm leads" top_is user ".[0] | .uid == $ann and .activity.changes_per_s > 100" &&
     echo "the storm is in dfs top after $(($(now_ms) - began)) ms"
@@ -91,15 +91,19 @@ disk() {
   install -m 755 "$root/tests/applications/users.py" "$work"
   as $ann dd if=/dev/urandom of="$team/ann" bs=1M count=1536 conv=fsync status=none
   as $bob dd if=/dev/urandom of="$team/bob" bs=1M count=512 conv=fsync status=none
+  need_fusectl
   throttle cs1 1 riops 1000
   echo 3 >/proc/sys/vm/drop_caches
   echo "p50 and p99 in ms of a 4 KiB read from a disk with 1,000 reads/s: idle $(workload $bob probe "$team/bob" 8)"
   echo 3 >/proc/sys/vm/drop_caches
   need_packages fio
-  as $ann fio --name scan --filename "$team/ann" --rw randread --bs 4k --direct 1 --numjobs 200 --thread --runtime 14 --readonly >/dev/null & scan=$!
+  as $ann fio --name scan --filename "$team/ann" --rw randread --bs 4k --direct 1 --numjobs 800 --thread --runtime 20 --readonly >/dev/null & scan=$!
   sleep 3
-  echo "beside 200 readers of another user on the same mount: $(workload $bob probe "$team/bob" 8)"
+  # The mount and the server learn from these reads that they are shared.
+  workload $bob probe "$team/bob" 3 >/dev/null
+  echo "beside 800 readers of another user on the same mount: $(workload $bob probe "$team/bob" 8)"
   wait $scan
+  [ -z "${fusectl:-}" ] || umount "$fusectl"
 }
 
 "$@"

@@ -94,11 +94,7 @@ limits_hold() {
 
 load() {
   start_shared
-  # As systemd does at boot.
-  if ! mountpoint -q /sys/fs/fuse/connections; then
-    mount -t fusectl none /sys/fs/fuse/connections
-    fusectl=/sys/fs/fuse/connections
-  fi
+  need_fusectl
   finds_the_storm
   limits_hold
 }

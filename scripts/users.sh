@@ -28,6 +28,11 @@ stop_shared() {
   stop_cluster
 }
 
+# Mounts fusectl, as systemd does at boot.
+need_fusectl() {
+  mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none "${fusectl:=/sys/fs/fuse/connections}"
+}
+
 # mount_as NAME [TOKEN OPTION...]: joins a client, and mounts it on $work/NAME.
 mount_as() {
   mkdir "$work/$1"

@@ -115,6 +115,7 @@ pub(crate) struct Shared {
     /// Set by the handshake, which precedes all requests.
     features: OnceLock<Features>,
     max_background: u16,
+    slots: Arc<crate::slots::Slots>,
     /// The threads that read requests.
     readers: usize,
     busy_poll: bool,
@@ -172,6 +173,7 @@ impl Shared {
             relays: relay::Relays::default(),
             features: OnceLock::new(),
             max_background: options.max_background,
+            slots: Arc::clone(&recalls.slots),
             readers,
             busy_poll: options.busy_poll,
             locks: options.locks,

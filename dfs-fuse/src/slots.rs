@@ -1,11 +1,11 @@
-//! Adds background slots to the mount while calls wait for a rate limit.
+//! Adds background slots to the mount when one user's requests could take them all.
 //!
-//! The kernel sends at most `max_background` requests for read-ahead and asynchronous I/O. A limited user's requests would otherwise
-//! sleep in all of those slots, and stop the reads of every other user.
+//! The kernel sends at most `max_background` requests for read-ahead and direct I/O, and queues the rest in order. Every other user's
+//! reads would wait there, behind a backlog or behind calls that sleep for a rate limit.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::mount::write_setting;
 
@@ -18,11 +18,26 @@ pub(crate) struct Slots {
     /// The connection's directory in fusectl, and its configured slots.
     connection: OnceLock<(PathBuf, usize)>,
     added: AtomicUsize,
+    first_reader: OnceLock<u32>,
+    /// Two users have read from the servers.
+    is_shared: AtomicBool,
 }
 
 impl Slots {
     pub(crate) fn attach(&self, dir: PathBuf, max_background: u16) {
         self.connection.get_or_init(|| (dir, max_background.into()));
+    }
+
+    /// Notes a user's read that must wait, with the number of calls that are in progress.
+    pub(crate) fn note_read(&self, uid: u32, in_progress: usize) {
+        if *self.first_reader.get_or_init(|| uid) != uid {
+            self.is_shared.store(true, Ordering::Relaxed);
+        }
+        if self.is_shared.load(Ordering::Relaxed) {
+            self.make_room(
+                in_progress.saturating_sub(self.connection.get().map_or(0, |(_, slots)| slots / 2)),
+            );
+        }
     }
 
     /// Keeps the configured slots free beside this many waiting calls. The slots never shrink.
@@ -38,7 +53,7 @@ impl Slots {
             if let (Err(error), 0) = (write_setting(&path, &(value + added).to_string()), before) {
                 let path = path.display();
                 return log::warn!(
-                    "cannot raise {path}: {error}; a user with a rate limit and many readers can delay other users. \
+                    "cannot raise {path}: {error}; a user with many readers can delay other users. \
                      Mount fusectl, or raise the option max_background"
                 );
             }

@@ -3,6 +3,7 @@
 import glob
 import json
 import os
+import random
 import stat
 import sys
 import time
@@ -53,7 +54,7 @@ def probe(path: str, seconds: str) -> None:
             (os.rmdir if len(times) % 2 else os.mkdir)(f"{path}/{began}")
             os.fsync(file)
         else:
-            os.pread(file, 4096, len(times) * 7919 * 65536 % size)
+            os.pread(file, 4096, random.randrange(size >> 12) << 12)
         times.append(1000 * (time.monotonic() - start))
         time.sleep(0.005)
     times.sort()

@@ -27,6 +27,8 @@ use tokio::task::JoinSet;
 const CONNECTIONS: usize = 32;
 /// The requests in flight on each connection.
 const DEPTH: usize = 32;
+/// The entries of a listed directory.
+const LISTED: u32 = 512;
 const TEAM: u32 = 5000;
 
 /// A session without caches, with a directory of its own.
@@ -89,7 +91,7 @@ impl Session {
         match kind {
             "lookups" => self.call(&Getattr { ino: self.dir }).await.map(|_| 1),
             "listings" => {
-                self.call(&Readdir { dir: self.dir, cookie: 0, max: 64, plus: true }).await.map(|_| 1)
+                self.call(&Readdir { dir: self.dir, cookie: 0, max: LISTED, plus: true }).await.map(|_| 1)
             }
             "changes" => self.mkdir(name).await.and(self.rmdir(name).await).map(|_| 2),
             "batches" => {
@@ -172,7 +174,7 @@ async fn main() -> Result<()> {
     for number in 0..if kind == "probe" { 1 } else { CONNECTIONS } {
         let name = format!("storm-{}-{number}", std::process::id());
         let mut session = Session::open(&net, uid, parent, &name, false).await?;
-        for entry in 0..if kind == "listings" && number == 0 { 64 } else { 0 } {
+        for entry in 0..if kind == "listings" && number == 0 { LISTED } else { 0 } {
             session.mkdir(&entry.to_string()).await?;
         }
         if kind == "listings" {

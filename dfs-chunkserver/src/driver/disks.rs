@@ -248,6 +248,11 @@ impl DiskHandle {
         self.queue.push(ticket, Box::new(job))
     }
 
+    /// Returns whether this reader has a backlog of reads while others use the disk too.
+    pub(crate) fn is_crowded_by(&self, reader: Reader, now: Micros) -> bool {
+        self.queue.is_crowded_by(reader, now)
+    }
+
     fn run(&self, op: &DiskOp) -> DiskDone {
         let context = Context { os_boot: self.os_boot, now_s: clock::wall_s() };
         if !matches!(op, DiskOp::Write { .. }) {

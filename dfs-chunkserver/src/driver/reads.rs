@@ -128,14 +128,17 @@ impl Server {
             return self.end_read_with(read, Status::Overloaded);
         };
         let Range { offset, len } = ticket.range;
-        let cached = disk.store.read(ticket.chunk, offset, len, ReadMode::CachedOnly);
-        if !matches!(cached, Err(StoreError::WouldBlock)) {
-            return self.finish_read(read, &ticket, cached);
-        }
-        let (server, waits) = (Arc::clone(self), Arc::clone(&disk));
-        // A full queue may drop the job, and dropping `held` refuses the request.
         let client = Reader::Client(read.request.capability.session);
-        let reader = Some((reader_class(read.header.flags).map_or(client, Reader::Users), len));
+        let reader = reader_class(read.header.flags).map_or(client, Reader::Users);
+        // A read that misses the page cache starts its I/O even so. A backlog would then wait in the kernel's queue, ahead of others.
+        if !disk.is_crowded_by(reader, read.began) {
+            let cached = disk.store.read(ticket.chunk, offset, len, ReadMode::CachedOnly);
+            if !matches!(cached, Err(StoreError::WouldBlock)) {
+                return self.finish_read(read, &ticket, cached);
+            }
+        }
+        let (server, waits, reader) = (Arc::clone(self), Arc::clone(&disk), Some((reader, len)));
+        // A full queue may drop the job, and dropping `held` refuses the request.
         let mut held = HeldRead { server: Arc::clone(self), read: Some(read) };
         let queued = disk.try_submit(Ticket { reader, ..Ticket::READ }, move || {
             if let Some(read) = held.read.take() {

@@ -304,6 +304,9 @@ pub(crate) fn read(
         Some(Err(error)) => return reply.error(code(error)),
         None => {}
     }
+    if let Some(uid) = dfs_proto::actor::Actor::current().uid {
+        shared.slots.note_read(uid, shared.tasks.in_progress());
+    }
     // An invalidation waits for reads into the page cache. A direct read leaves nothing to invalidate.
     let token = (fills_pages && file.cached()).then(|| shared.inodes.read_begins(file.ino()));
     let reader = Arc::clone(shared);

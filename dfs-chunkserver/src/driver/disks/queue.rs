@@ -32,6 +32,9 @@ const ROTATING_BYTES_PER_US: u64 = 200;
 const RUN_MAX: u32 = 16;
 /// In the order of reads, each costs as much as this many bytes more than it has.
 const READ_OVERHEAD_BYTES: u64 = 64 << 10;
+/// A reader crowds the disk while this many of its reads wait, and another reader has queued one within this time.
+const CROWDING_READS: usize = 8;
+const SHARED_MS: u64 = 2_000;
 /// A disk counts as stuck while this many of its jobs, or all of one class, have been running for this long.
 const STUCK_JOBS: usize = 3;
 const STUCK_MS: u64 = 2_000;
@@ -117,6 +120,8 @@ struct Jobs {
     run: (Option<ChunkId>, u32),
     /// The turn of the last read that has started. A reader without a backlog begins there.
     read_turn: u64,
+    last_reader: Option<Reader>,
+    shared_until: Micros,
     threads: usize,
     idle_threads: usize,
     /// Jobs that wait because all threads of their class are busy.
@@ -137,6 +142,8 @@ impl Jobs {
             paused_until: Micros(0),
             run: (None, 0),
             read_turn: 0,
+            last_reader: None,
+            shared_until: Micros(0),
             threads: 0,
             idle_threads: 0,
             backlog: Waits::of(1),
@@ -179,9 +186,20 @@ impl Jobs {
             let own = waiting.iter().rfind(|other| reader(&other.ticket) == reader(&ticket));
             let cost = READ_OVERHEAD_BYTES + ticket.reader.map_or(0, |(_, bytes)| u64::from(bytes));
             job.turn = own.map_or(self.read_turn, |last| last.turn) + cost;
+            if reader(&ticket)
+                .is_some_and(|new| self.last_reader.replace(new).is_some_and(|last| last != new))
+            {
+                self.shared_until = job.queued.plus_ms(SHARED_MS);
+            }
         }
         waiting.insert(waiting.partition_point(|other| other.turn <= job.turn), job);
         if is_full { waiting.pop_back() } else { None }
+    }
+
+    fn is_crowded_by(&self, reader: Reader, now: Micros) -> bool {
+        let is_own = |job: &&Job| job.ticket.reader.is_some_and(|(other, _)| other == reader);
+        now < self.shared_until
+            && self.waiting[Class::Read as usize].iter().filter(is_own).nth(CROWDING_READS - 1).is_some()
     }
 
     /// Dequeues a job that may start now.
@@ -226,6 +244,10 @@ impl Jobs {
 }
 
 impl Queue {
+    pub(super) fn is_crowded_by(&self, reader: Reader, now: Micros) -> bool {
+        self.jobs.lock().is_crowded_by(reader, now)
+    }
+
     /// Creates a queue that runs up to `limit` jobs of each class at once. It starts further threads as they are needed.
     pub(super) fn start(limit: usize, is_rotating: bool) -> std::io::Result<Arc<Queue>> {
         let jobs = Mutex::new(Jobs::new(limit, is_rotating));
@@ -364,6 +386,16 @@ mod tests {
             assert_eq!(refused.ticket.reader.unwrap().0, Reader::Users(1));
         }
         assert_eq!(serve(&mut jobs, 2), [Reader::Users(2), Reader::Users(1)]);
+    }
+
+    #[test]
+    fn only_a_backlog_beside_another_reader_crowds_the_disk() {
+        let mut jobs = Jobs::new(1, false);
+        let crowds = |jobs: &Jobs, at| [1, 2].map(|user| jobs.is_crowded_by(Reader::Users(user), ms(at)));
+        add(&mut jobs, read(1, 4096), CROWDING_READS, ms(0));
+        assert_eq!(crowds(&jobs, 0), [false; 2]);
+        add(&mut jobs, read(2, 4096), 1, ms(0));
+        assert_eq!([crowds(&jobs, 1), crowds(&jobs, SHARED_MS)], [[true, false], [false; 2]]);
     }
 
     #[test]
