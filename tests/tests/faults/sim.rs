@@ -124,7 +124,11 @@ fn seeds_violate_no_guarantee() {
 #[test]
 fn disk_caches_serve_current_data_through_faults_and_rewrites() {
     let (mut hits, mut inherited_hits) = (0, 0);
-    for seed in 1..=12 {
+    // About one seed in a hundred has a hit on an earlier client's data.
+    for seed in 60..600 {
+        if seed >= 72 && inherited_hits > 0 {
+            break;
+        }
         let outcome =
             sim::run(seed, &Options { caches: Some(true), degraded: Some(false), ..Options::default() });
         assert!(

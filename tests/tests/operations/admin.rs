@@ -67,7 +67,8 @@ fn is_exported(all: &BTreeMap<String, Family>, name: &str) -> bool {
 
 #[test]
 fn daemons_export_valid_metrics_for_all_rules_and_dashboards() {
-    let cluster = Cluster::up(&["--servers", "3", "--replicas", "2", "--chunk-size", "65536", "--gateway"]);
+    let shape = ["--servers", "3", "--replicas", "2", "--chunk-size", "65536", "--gateway"];
+    let cluster = Cluster::up(&[&shape[..], &["--", "master", "--audit-log=audit"]].concat());
     work(&cluster);
     let mut all = scrape(&cluster, "master");
     let created =

@@ -39,7 +39,8 @@ renamed   one/ -> two/' dfs snapshot diff p a b
 
         # The manual's command updates a copy completely, and leaves the other files alone.
         kept=$(stat -c '%i %z' "$LOCAL/copy/kept"); dfs snapshot diff p a b --null > "$LOCAL/changes"
-        rsync -aHAXSI --numeric-ids --from0 --files-from="$LOCAL/changes" --delete-missing-args --force p/.snapshots/b/ "$LOCAL/copy/"
+        (cd p/.snapshots/b && while IFS= read -rd '' f; do [[ -e $f || -L $f ]] || rm -rf "$LOCAL/copy/$f"; done) < "$LOCAL/changes"
+        rsync -aHAXSI --numeric-ids --from0 --files-from="$LOCAL/changes" --ignore-missing-args --force p/.snapshots/b/ "$LOCAL/copy/"
         touch -r p/.snapshots/b "$LOCAL/copy"; is '' rsync -naHAXci --delete p/.snapshots/b/ "$LOCAL/copy"; is "$kept" stat -c '%i %z' "$LOCAL/copy/kept"
         is $'odd\n\xef\xbf\xbd' json '.changes[].path | select(startswith("odd"))' snapshot diff p a b
 

@@ -42,7 +42,8 @@ fn synchronous(rig: &Rig) -> f64 {
 fn work_is_queued_and_matches_a_local_directory(rig: &Rig, writer: &Path, mode: &str) {
     let [ours, theirs, local] =
         [writer, &rig.cluster.mount(), &rig.cluster.local("")].map(|top| top.join(format!("teams/{mode}")));
-    rig.wait_for_grants(writer);
+    // Setting its quota has withheld the grants of this tree.
+    rig.wait_for_grants(&writer.join("teams"));
     for dir in [&ours, &local] {
         fs::create_dir_all(dir).unwrap();
         sh(dir, SETUP);
