@@ -120,6 +120,11 @@ def group(**changes):
     return {"me": 1, "term": 7, "leader": 1, "serving": True, "masters": [master(n) for n in (1, 2, 3)], **changes}
 
 
+def busy_row():
+    rates = dict.fromkeys(["ops_per_s", "changes_per_s", "read_bytes_per_s", "written_bytes_per_s", "waited_us_per_s"], 12_000)
+    return {"uid": 4001, "client": "node7:/mnt/dfs", "job": "slurm:42", "activity": {**rates, "master_permille": 930}}
+
+
 def view(servers=3, clients=2, down=(), alerts=(), **status_changes):
     """Returns a leader's `view` event, with an alert for each server number in `down`."""
     zeros = """servers_waiting chunks_below_goal chunks_recovering chunks_unavailable blocks_damaged blocks_hopeless
@@ -153,6 +158,7 @@ def view(servers=3, clients=2, down=(), alerts=(), **status_changes):
         "status": status,
         "servers": {"servers": [server(number, number not in down) for number in range(1, servers + 1)]},
         "sessions": {"sessions": [session(number) for number in range(1, clients + 1)]},
+        "activity": [{"by": by, "rows": [busy_row()]} for by in ("user", "client", "job")],
         "heat": {"chunks": []},
         "changes": {"changes": []},
         "event_log": {"events": [{**event, "message": "server cs2 (s2) is down: connection lost"}]},

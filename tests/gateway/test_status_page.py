@@ -304,6 +304,14 @@ def test_verdict_follows_the_alerts_and_the_connection(browser):
         assert tab.page.locator(FAULTS).count() == 0
 
 
+def test_activity_is_shown_by_user_client_and_job(browser):
+    with MockMaster(view()) as master, status_page(browser, master.url) as tab:
+        shows(tab, ["uid 4001", "12,000/s", "93 %", "12 ms/s"], [], "#activity", SOON_MS)
+        for by, name in [("client", "node7:/mnt/dfs"), ("job", "slurm:42 (uid 4001)")]:
+            tab.page.click(f"#by-{by}")
+            starts_with(tab, "#activity-table", name)
+
+
 def test_lost_racks_fit_a_phone(browser):
     others = [alert("warning", f"Problem {'W' * 40}", f"Remedy {number}.") for number in range(30)]
     degraded = view(1000, 1000, down=range(1, 301))
