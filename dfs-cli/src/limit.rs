@@ -6,6 +6,7 @@ use dfs_proto::users::{Limited, ListRateLimits, Rate, RateLimitReport, SetRateLi
 
 use crate::connect::{Connection, Target};
 use crate::output::{Table, print_json, say, throughput};
+use crate::values::{Bound, bound};
 use crate::{accounts, credentials};
 
 #[derive(Debug, Subcommand)]
@@ -39,22 +40,18 @@ pub(crate) struct SubjectArgs {
     client: Option<String>,
 }
 
-/// A limit, or `none`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Bound(Option<u64>);
-
-fn bound(text: &str, parse: impl Fn(&str) -> anyhow::Result<u64>) -> anyhow::Result<Bound> {
-    let limit = (!text.eq_ignore_ascii_case("none")).then(|| parse(text)).transpose()?;
-    ensure!(limit != Some(0), "a limit of 0 would stop every call; use at least 1, or `none` for no limit");
-    Ok(Bound(limit))
+fn positive_bound(text: &str, parse: impl Fn(&str) -> anyhow::Result<u64>) -> anyhow::Result<Bound> {
+    let limit = bound(text, parse)?;
+    ensure!(limit.0 != Some(0), "a limit of 0 would stop every call; use at least 1, or `none` for no limit");
+    Ok(limit)
 }
 
 fn ops_limit(text: &str) -> anyhow::Result<Bound> {
-    bound(text, |text| crate::values::count(text.trim_end_matches("/s")))
+    positive_bound(text, |text| crate::values::count(text.trim_end_matches("/s")))
 }
 
 fn byte_limit(text: &str) -> anyhow::Result<Bound> {
-    bound(text, |text| Ok(dfs_proto::values::rate(text, 1)?))
+    positive_bound(text, |text| Ok(dfs_proto::values::rate(text, 1)?))
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {

@@ -13,6 +13,7 @@ use dfs_proto::words::path_in_words;
 use crate::connect::{Connection, Refused, Target, status_of};
 use crate::location::Resolver;
 use crate::output::{Table, Tone, bytes, from_root, print_json, say, shown, warn};
+use crate::values::{Bound, bound};
 use crate::{accounts, mounts};
 
 #[derive(Debug, Subcommand)]
@@ -55,14 +56,6 @@ pub(crate) struct SubjectArgs {
     /// A group name or ID
     #[arg(long, value_parser = accounts::gid)]
     group: Option<u32>,
-}
-
-/// A limit, or `none`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Bound(Option<u64>);
-
-fn bound(text: &str, parse: impl Fn(&str) -> anyhow::Result<u64>) -> anyhow::Result<Bound> {
-    Ok(Bound(if text.eq_ignore_ascii_case("none") { None } else { Some(parse(text)?) }))
 }
 
 fn byte_limit(text: &str) -> anyhow::Result<Bound> {

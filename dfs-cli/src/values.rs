@@ -82,3 +82,11 @@ pub(crate) fn journal_time(text: &str) -> Result<String, BadValue> {
     }
     values::duration(text, None).map(|age| format!("-{}s", age.as_secs()))
 }
+
+/// A limit, or `none`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bound(pub(crate) Option<u64>);
+
+pub(crate) fn bound(text: &str, parse: impl Fn(&str) -> anyhow::Result<u64>) -> anyhow::Result<Bound> {
+    Ok(Bound(if text.eq_ignore_ascii_case("none") { None } else { Some(parse(text)?) }))
+}

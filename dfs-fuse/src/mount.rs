@@ -183,7 +183,7 @@ impl Mount {
 
     /// Returns the connection's directory in fusectl.
     pub(crate) fn connection(&self) -> PathBuf {
-        format!("/sys/fs/fuse/connections/{}", self.device.connection()).into()
+        self.device.control_dir()
     }
 
     /// Makes the kernel fail all pending and future requests. This is the last resort, after which no thread of an

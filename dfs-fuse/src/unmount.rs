@@ -66,9 +66,7 @@ fn unmount(args: &Args) -> anyhow::Result<ExitCode> {
     let waits = !(args.lazy || args.force || args.namespace.is_some());
     let device = Device::at(&args.target).filter(|_| waits && is_last_mount(&args.target));
     let client = if device.is_some() { sync_in_time(&args.target)? } else { None };
-    let connection =
-        device.map(|device| PathBuf::from(format!("/sys/fs/fuse/connections/{}", device.connection())));
-    let connection = connection.filter(|path| path.exists());
+    let connection = device.map(Device::control_dir).filter(|path| path.exists());
     let code = detach(args)?;
     if let Some(pid) = client.filter(|_| code == 0 && connection.as_ref().is_none_or(|path| !path.exists())) {
         wait_for_exit(pid, if connection.is_some() { EXIT_LIMIT } else { UNCERTAIN_EXIT_LIMIT });

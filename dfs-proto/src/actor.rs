@@ -6,6 +6,7 @@
 use std::cell::Cell;
 
 use crate::header::{Flags, Words};
+use crate::units::Micros;
 
 /// The bit of `word3` for [`Sender::is_urgent`]. The lower bits hold the job.
 const URGENT: u32 = 1 << 31;
@@ -82,6 +83,27 @@ pub fn reader_class(flags: Flags) -> Option<u16> {
     Some(flags.0 >> READER_SHIFT).filter(|class| *class != 0)
 }
 
+/// The last two users of a queue, the latest first, each with the time of its last use.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RecentUsers([Option<(u32, Micros)>; 2]);
+
+impl RecentUsers {
+    /// Records a use by this actor, if it has a user.
+    pub fn note(&mut self, actor: Actor, now: Micros) {
+        let Some(uid) = actor.uid else { return };
+        if self.0[0].is_some_and(|(last, _)| last != uid) {
+            self.0.swap(0, 1);
+        }
+        self.0[0] = Some((uid, now));
+    }
+
+    /// Returns whether two users have used the queue in the last `window_ms`.
+    #[must_use]
+    pub fn are_several(&self, now: Micros, window_ms: u64) -> bool {
+        self.0[1].is_some_and(|(_, last)| now.ms_since(last) < window_ms)
+    }
+}
+
 /// What the header of a request to the master says about its origin. The default is that of an older client or a tool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sender {
@@ -126,6 +148,15 @@ mod tests {
             }
         }
         assert_eq!(Sender::from_words(&Words::default()), Sender::default());
+    }
+
+    #[test]
+    fn users_are_several_until_the_earlier_one_leaves_the_window() {
+        let (mut users, at) = (RecentUsers::default(), |ms| Micros(0).plus_ms(ms));
+        [Actor::user(1), Actor::default(), Actor::user(1)].into_iter().for_each(|it| users.note(it, at(0)));
+        assert!(!users.are_several(at(0), 10));
+        [5, 9].into_iter().for_each(|ms| users.note(Actor::user(2), at(ms)));
+        assert_eq!([9, 10].map(|ms| users.are_several(at(ms), 10)), [true, false]);
     }
 
     #[test]

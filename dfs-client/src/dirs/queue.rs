@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use dfs_proto::actor::{Actor, Sender};
+use dfs_proto::actor::{Actor, RecentUsers, Sender};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{ApplyChanges, CHANGES_MAX, Change, QueuedChange};
 use dfs_proto::units::Micros;
@@ -90,8 +90,8 @@ pub(super) struct Queue {
     visible_losses: u64,
     /// The last change that has returned to an application.
     last_visible: Ticket,
-    /// The last two users that have changed something, the latest first, and when.
-    users: [Option<(u32, Micros)>; 2],
+    /// The users that have changed something.
+    users: RecentUsers,
 }
 
 impl Queue {
@@ -116,15 +116,11 @@ impl Queue {
 
     /// Records that the current actor is about to change something.
     pub(super) fn note_user(&mut self, now: Micros) {
-        let Some(uid) = Actor::current().uid else { return };
-        if self.users[0].is_some_and(|(last, _)| last != uid) {
-            self.users.swap(0, 1);
-        }
-        self.users[0] = Some((uid, now));
+        self.users.note(Actor::current(), now);
     }
 
     fn is_shared(&self, now: Micros) -> bool {
-        self.users[1].is_some_and(|(_, last)| now.ms_since(last) < ACTIVE_MS)
+        self.users.are_several(now, ACTIVE_MS)
     }
 
     /// Returns whether the user has less than its share of the queue.

@@ -1,6 +1,6 @@
 //! Creates and checks the cache's private directory.
 //!
-//! Whoever can write there can forge cached data, because the checksums are not keyed. Whoever can read there bypasses all permissions.
+//! Write access to it is enough to forge cached data, because the checksums are not keyed. Read access bypasses all permissions.
 
 use std::io;
 use std::os::fd::AsRawFd;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 pub(super) use dfs_daemon::mountinfo::PATH;
 use dfs_daemon::mountinfo::{Entry, parse};
@@ -41,8 +41,13 @@ impl Device {
 
     /// Returns the name of this device's FUSE connection under `/sys/fs/fuse/connections`. It is the kernel's internal
     /// device number: 12 bits of major above 20 bits of minor.
-    pub(crate) fn connection(self) -> u32 {
+    fn connection(self) -> u32 {
         (self.major << 20) | self.minor
+    }
+
+    /// Returns the connection's directory in fusectl.
+    pub(crate) fn control_dir(self) -> PathBuf {
+        format!("/sys/fs/fuse/connections/{}", self.connection()).into()
     }
 }
 

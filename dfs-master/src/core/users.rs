@@ -46,7 +46,7 @@ enum Class {
     Operation(Kind),
     /// It waits only for its turn: it prepares changes, or carries some that the client has already limited.
     Preparation,
-    /// An operator's command on a path. It waits only for its turn.
+    /// An operator's command on a path. It waits for its turn, and some also while an audit log is nearly full.
     Command,
     /// It never waits, because written data, a lock or a recall may depend on it.
     Support,

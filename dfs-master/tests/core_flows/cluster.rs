@@ -288,18 +288,7 @@ impl Cluster {
     fn callback(&mut self, conn: ConnId, body: &[u8]) {
         let number = rmp_serde::from_slice::<Callback>(body).unwrap().number;
         if !self.ignoring_callbacks.contains(&conn) {
-            let (req, op) = (ReqId(self.number()), Op::CalledBack);
-            let (rid, done) = (RequestId(0), RequestId(0));
-            let body = encode(&CalledBack { numbers: vec![number], ..CalledBack::default() });
-            self.inputs.push_back(Input::Request {
-                conn,
-                req,
-                op,
-                rid,
-                done,
-                sender: Default::default(),
-                body,
-            });
+            self.queue(conn, &CalledBack { numbers: vec![number], ..CalledBack::default() }, RequestId(0));
         }
     }
 
@@ -385,27 +374,22 @@ impl Cluster {
     /// Sends two requests that both arrive before either's record is written. Returns the ID of the second.
     pub(crate) fn send_both<A: Request, B: Request>(&mut self, client: Client, a: &A, b: &B) -> ReqId {
         let last = self.rids.entry(client.session).or_default();
-        let (rid, done) = (RequestId(*last + 1), RequestId(*last + 1));
-        *last += 2;
-        let second = *last;
-        let (op, req, body) = (A::OP, ReqId(self.number()), encode(a));
-        self.inputs.push_back(Input::Request {
-            conn: client.conn,
-            req,
-            op,
-            rid,
-            done,
-            sender: Default::default(),
-            body,
-        });
-        self.send(client.conn, b, second, done.0)
+        let (first, second) = (*last + 1, *last + 2);
+        *last = second;
+        self.queue(client.conn, a, RequestId(first));
+        self.send(client.conn, b, second, first)
     }
 
     /// Queues a request from a peer without a session. The next input arrives before this request's record is written.
     pub(crate) fn send_before<R: Request>(&mut self, conn: ConnId, request: &R) {
-        let (op, req, body) = (R::OP, ReqId(self.number()), encode(request));
-        let (rid, done) = (RequestId(0), RequestId(0));
-        self.inputs.push_back(Input::Request { conn, req, op, rid, done, sender: Default::default(), body });
+        self.queue(conn, request, RequestId(0));
+    }
+
+    /// Queues a request that names no user, and is its session's lowest without a reply.
+    fn queue<R: Request>(&mut self, conn: ConnId, request: &R, rid: RequestId) -> ReqId {
+        let (op, req, body, sender) = (R::OP, ReqId(self.number()), encode(request), Default::default());
+        self.inputs.push_back(Input::Request { conn, req, op, rid, done: rid, sender, body });
+        req
     }
 
     /// Sends a tick, and a request that arrives before the replies to any calls that the tick starts.
@@ -588,18 +572,8 @@ impl Cluster {
     pub(crate) fn join_while<R: Request>(&mut self, at: usize, conn: ConnId, request: &R) {
         let joins = self.connect(Role::ChunkServer);
         self.servers[at].conn = joins;
-        let body = encode(&self.servers[at].register());
-        let (req, op) = (ReqId(self.number()), Op::Register);
-        let (rid, done) = (RequestId(0), RequestId(0));
-        self.inputs.push_back(Input::Request {
-            conn: joins,
-            req,
-            op,
-            rid,
-            done,
-            sender: Default::default(),
-            body,
-        });
+        let register = self.servers[at].register();
+        let req = self.queue(joins, &register, RequestId(0));
         self.call(conn, request).unwrap();
         let registered = self.take_reply(joins, req).unwrap();
         self.joined(at, rmp_serde::from_slice(&registered.body).unwrap()).unwrap();

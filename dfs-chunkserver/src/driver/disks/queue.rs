@@ -62,7 +62,7 @@ pub(crate) struct Ticket {
     pub(crate) is_optional: bool,
     pub(crate) chunk: Option<ChunkId>,
     pub(crate) written_bytes: u64,
-    /// For a read: who reads, and how many bytes.
+    /// For a read: its reader and its length in bytes.
     pub(crate) reader: Option<(Reader, u32)>,
 }
 

@@ -151,6 +151,9 @@ impl Core {
 
     /// Charges the lines that no request has paid for: those of a command on a tree, and the excess of long paths.
     pub(crate) fn charge_audited(&mut self, record: &Audited, is_from_client: bool) {
+        if !self.sharing.limiter.slows_changes {
+            return;
+        }
         for change in record.changes.iter().filter(|change| change.uid.is_some()) {
             let (account, lines) =
                 (self.audit_account(change.uid), change.lines() - usize::from(is_from_client));

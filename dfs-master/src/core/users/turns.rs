@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-use dfs_proto::actor::JobTag;
+use dfs_proto::actor::{JobTag, RecentUsers};
 use dfs_proto::ids::LogIndex;
 use dfs_proto::request::Op;
 use dfs_proto::request::columns::Retry;
@@ -106,21 +106,13 @@ pub(super) struct Turns {
     /// The units of proposals, by record and by flow.
     proposed: VecDeque<(LogIndex, Flow, u64)>,
     unapplied: BTreeMap<Flow, u64>,
-    /// The last two active users, the latest first.
-    users: [Option<(u32, Micros)>; 2],
+    users: RecentUsers,
 }
 
 impl Turns {
-    fn note_user(&mut self, uid: u32, now: Micros) {
-        if self.users[0].is_some_and(|(last, _)| last != uid) {
-            self.users.swap(0, 1);
-        }
-        self.users[0] = Some((uid, now));
-    }
-
     fn must_await_log(&self, arrival: &Arrival, now: Micros) -> bool {
         arrival.may_propose()
-            && self.users[1].is_some_and(|(_, last)| now.ms_since(last) < ACTIVE_MS)
+            && self.users.are_several(now, ACTIVE_MS)
             && self.unapplied.get(&arrival.flow()).is_some_and(|units| *units >= UNAPPLIED_MAX)
     }
 
@@ -226,7 +218,7 @@ impl Core {
         if arrival.work.class == Class::Support {
             return Some(arrival);
         }
-        arrival.work.sender.actor.uid.into_iter().for_each(|uid| turns.note_user(uid, now));
+        turns.users.note(arrival.work.sender.actor, now);
         if turns.len == 0 && turns.spent < self.config.turn_units && !turns.must_await_log(&arrival, now) {
             return Some(arrival);
         }
