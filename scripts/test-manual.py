@@ -15,10 +15,19 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 GUIDE = ROOT / "docs/guide"
 HOSTS = "master1 master2 master3 chunk1 chunk2 chunk3 chunk4 client1 client2 laptop".split()
+
+
+def with_rare_cases(page: Path) -> list[Path]:
+    """Returns a page of the guide, followed by the reference page of the same name, whose examples continue it."""
+    rare = ROOT / "docs/reference" / page.name
+    return [page, rare] if rare.exists() else [page]
+
+
 # These pages share one cluster and run in this order. All others, and all blocks for the laptop alone, run beside them.
 CLUSTER_PAGES = [
-    GUIDE / f"{name}.md"
+    page
     for name in "install mounting replication monitoring security operations troubleshooting disaster-recovery masters gateway".split()
+    for page in with_rare_cases(GUIDE / f"{name}.md")
 ]
 # Blocks that are not run here. The tests in tests/gateway run the Python ones.
 DATA_LANGUAGES = {"text", "toml", "ini", "yaml", "json", "fstab", "python"}
@@ -298,11 +307,11 @@ def main() -> None:
     parser.add_argument("--update", nargs="*", default=[], type=lambda name: Path(name).resolve())
     parser.add_argument("--only", nargs="+", default=[], type=lambda name: Path(name).resolve())
     args = parser.parse_args()
-    known = [ROOT / "README.md", *sorted(GUIDE.rglob("*.md"))]
+    known = [ROOT / "README.md", *(page for guide in sorted(GUIDE.rglob("*.md")) for page in with_rare_cases(guide))]
     if unknown := {*args.update, *args.only, *CLUSTER_PAGES} - set(known):
         raise Failure(f"{min(unknown)} is not a page of the guide")
-    setup = CLUSTER_PAGES[:1] if set(args.only) & set(CLUSTER_PAGES) else []
-    pages = {page: parse_page(page) for page in known if not args.only or page in [*setup, *args.only]}
+    chosen = {page.name for page in args.only} | ({"install.md"} if set(args.only) & set(CLUSTER_PAGES) else set())
+    pages = {page: parse_page(page) for page in known if not chosen or page.name in chosen}
     sources = {page: page.read_text() for page in args.update}
     errors = check_links() + [error for page, blocks in pages.items() for error in check_coverage(page, blocks)]
     if args.hosts:
