@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The programs that are packed and measured, in target/optimised/bin: a release build that a profile guides. They are built with
 # counters, run as a cluster on this machine, and built again with what was counted. As root; it takes three release builds' time, and
-# seconds when nothing has changed. What it gains: docs/design/small-files.md.
+# seconds when nothing has changed.
 . "$(dirname "$0")/lib.sh"
 . "$root/scripts/release/toolchain.sh"
 cd "$root"
