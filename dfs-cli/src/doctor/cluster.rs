@@ -38,7 +38,7 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
             versions(&status, &servers, &sessions, findings);
             leftovers(target, &status, findings);
             record(status.protection.iter().flat_map(protection::statements), "protection", findings);
-            record(status.storage.iter().flat_map(storage::statements), "storage", findings);
+            record(status.storage.iter().flat_map(storage::statements), "erasure-coding", findings);
             record(status.security.iter().flat_map(statements), "security", findings);
             if let Some(group) = &status.group {
                 masters::check(target, Some(group), findings);
