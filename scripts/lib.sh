@@ -84,6 +84,9 @@ need_promtool() {
   )
 }
 
+# last_change PATHSPEC...: prints the last commit that changed these files, with a plus if they have changed since.
+last_change() { echo "$(git log -1 --format=%h --abbrev=8 -- "$@")$([ -z "$(git status --porcelain -- "$@")" ] || echo +)"; }
+
 need_fuse() { [ -c /dev/fuse ] || die "/dev/fuse is missing: load the fuse module, or give the container the device"; }
 
 daemons=(--bin dfs --bin dfs-master --bin dfs-chunkserver --bin dfs-fuse)

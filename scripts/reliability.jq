@@ -26,6 +26,7 @@ def section($title; $records; $text):
 | of($all; "flips") as $flips
 | of($all; "matrix") as $matrix
 | of($all; "planted") as $planted
+| of($all; "long") as $long
 | (
   (["Test", "Size", "Violations", "Date (commit)"] | head),
   ($sim | select(length > 0) | [
@@ -52,6 +53,10 @@ def section($title; $records; $text):
     "Mutations",
     "\(map(select(.figures.found)) | length) of \(length) detected",
     (map(select(.figures.found | not)) | length | verdict), runs] | row),
+  ($long | select(length > 0) | [
+    "Long tests",
+    "\(map(select(.figures.passed)) | length) of \(length) parts passed",
+    (map(select(.figures.passed | not)) | length | verdict), runs] | row),
 
   section("Simulated clusters"; $sim; "`simulate`, seeds \($sim | seed_ranges). Faults: "
     + ($sim | map(.figures.faults | to_entries) | add // [] | group_by(.key) | sort_by(-total(.value))
@@ -80,6 +85,11 @@ def section($title; $records; $text):
            "\(worst(.figures.still_s)) (\(worst(.figures.still_bound_s)))",
            "\(worst(.figures.read_s)), \(worst(.figures.write_s)), \(worst(.figures.name_s)) (\(worst(.figures.bound_s)))",
            worst(.figures.rest_s)] | row)),
+
+  section("Long tests"; $long; "`scripts/test-long.sh PART`. The script has each part's commands."),
+  ($long | select(length > 0)
+    | (["Part", "Minutes", "Result", "Date (commit)"] | head),
+      (sort_by(.figures.part)[] | [.figures.part, (.figures.seconds / 60 | ceil), (if .figures.passed then "passed" else "**failed**" end), ([.] | runs)] | row)),
 
   section("Mutations"; $planted; "`scripts/planted.sh`. [The records](reliability/planted.jsonl) give each injected bug, and the test or simulator seed that detected it."
     + ($planted | map(.figures | select(.found | not) | " **Missed: \(.mistake).**") | join("")))

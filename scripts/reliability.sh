@@ -5,7 +5,7 @@
 #        scripts/reliability.sh --render    only writes the tables anew, from the records in docs/evidence/reliability/
 #        scripts/reliability.sh --check     fails if they are not what the records say
 # Sizes: SEED, SEEDS and SLICE (seeds per record), CUTS (for each of six configurations), IMAGES, FLIPS and TIMES (of the matrix).
-# No slice begins after SIMULATE_SECONDS. LANES clusters of the matrix or the power cuts run at once. SLACK_MS and PACE are the matrix's --slack-ms and --pace.
+# SHAPE has further options of the simulator. No slice begins after SIMULATE_SECONDS. LANES clusters of the matrix or the power cuts run at once. SLACK_MS and PACE are the matrix's --slack-ms and --pace.
 # DFS_BIN names programs that are already built. Each part replaces its records, but slices that are recorded of this build are not run again.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -53,7 +53,7 @@ readonly SLICE=${SLICE:-500}
 seeds_run=$records/simulate.jsonl
 # The last commit that changed what the simulator may be made of, with a plus if that was changed since: no other ends a run.
 sources=('*.rs' '*.toml' Cargo.lock :!dfs-fuse :!dfs-cli :!dfs-mirror :!tests/tests :!tests/src/real)
-build=$(git log -1 --format=%h --abbrev=8 -- "${sources[@]}")$([ -z "$(git status --porcelain -- "${sources[@]}")" ] || echo +)
+build=$(last_change "${sources[@]}")
 
 # keep_seeds FILTER: the records of which jq's FILTER is true.
 keep_seeds() {
@@ -68,7 +68,7 @@ slice() (
   trap 'rm -f "$report"' EXIT
   [ "$(date +%s)" -lt "$deadline" ] || exit 0
   # Violations are in the report; without one the slice has failed.
-  "$bin/simulate" --keep-going --seed "$1" --seeds $((last - $1 < SLICE ? last - $1 + 1 : SLICE)) --report "$report" || [ -s "$report" ] || exit
+  "$bin/simulate" --keep-going ${SHAPE:-} --seed "$1" --seeds $((last - $1 < SLICE ? last - $1 + 1 : SLICE)) --report "$report" || [ -s "$report" ] || exit
   jq -c --arg build "$build" '.commit = $build' "$report" >>"$seeds_run"
 )
 simulate() {

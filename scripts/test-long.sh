@@ -1,79 +1,123 @@
 #!/usr/bin/env bash
 # Runs the tests that do not fit into CI. Run it before a release, and after changing replication, the store, groups of masters or the mount.
-# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1950). Each run tries new seeds, and
-# SEED repeats those of an earlier one. target/test-long.log records the commit, the seed and the result of every run.
+# Needs the same machine as scripts/test.sh.
+# Usage: scripts/test-long.sh            runs the parts that have not passed with this code, so a stopped run continues
+#        scripts/test-long.sh PART...    runs these parts; --list prints their names
+# Each part's commit, seed and result go to docs/evidence/reliability/long.jsonl. `scripts/reliability.sh --render` publishes them.
+# SEEDS sets the number of simulated clusters (default 1950). Each run tries new seeds, and SEED repeats those of an earlier one.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
+parts=(simulator scale conversions protected mutations differential caches writebehind upgrades mirrors kernels release stress databases
+  applications restarts gateway kubernetes reexports systemd install rustdoc)
+
+long_tests() { test_cargo test --profile dev --workspace --locked --quiet "$@"; }
+
+part_simulator() {
+  local simulate=("$bin/simulate" --keep-going --seed "$seed")
+  "${simulate[@]}" --seeds "${SEEDS:-1950}"
+  "${simulate[@]}" --seeds 200 --degraded true
+  "${simulate[@]}" --seeds 400 --coding true
+  "${simulate[@]}" --seeds 200 --restore-metadata
+  "${simulate[@]}" --seeds 20 --crowd 6,6,16,40
+}
+part_scale() { PROFILE=dev scripts/bench-scale.sh --servers 300 --clients 300 --files 100000 --seconds 3; }
+part_conversions() {
+  for fs in ext4 xfs; do scripts/delay.sh 1 "$bin/powercut" --conversions --spread each --fs $fs --cuts 12; done
+}
+part_protected() {
+  mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
+  "$bin/matrix" "${rows[@]}"
+}
+part_mutations() { scripts/planted.sh --few; }
+part_differential() {
+  long_tests --test clients -- --ignored --test-threads 2 differential::
+  long_tests --test clients -- --ignored directories::
+}
+part_caches() {
+  scripts/test-cache.sh names 1000000
+  "$bin/differential" --disk-caches --files --seed 3 --steps 6000
+  "$bin/differential" --disk-caches --data --seed 6 --steps 800
+}
+part_writebehind() {
+  MOUNT_OPTIONS=writebehind scripts/posix.sh
+  # Two mounts contend for the same directories. One mount keeps its grants.
+  "$bin/differential" --writebehind --steps 15000
+  "$bin/differential" --writebehind --steps 15000 --mounts 1
+  "$bin/differential" --writebehind --files --seed 2 --steps 2000
+  "$bin/differential" --writebehind --data --defaults --steps 800
+}
+part_upgrades() {
+  scripts/test-compat.sh mounts
+  scripts/test-compat.sh upgrade
+}
+part_mirrors() {
+  long_tests --test protection -- --ignored --test-threads 2 mirror::
+  scripts/test-compat.sh mirror
+}
+part_kernels() { scripts/test-kernel.sh; }
+part_release() {
+  scripts/release.sh
+  scripts/test-release.sh
+}
+part_stress() { scripts/stress.sh; }
+part_databases() { MASTERS=3 scripts/databases.sh 6; }
+part_applications() { scripts/test-applications.sh --seed "$seed" --minutes 60; }
+part_restarts() { DFS_RESTARTS=200 long_tests --test faults -- --test-threads 1 restart::load; }
+part_gateway() {
+  scripts/test-gateway.sh long_webhdfs.py
+  scripts/test-gateway.sh long_uploads.py
+}
+part_kubernetes() { scripts/test-kubernetes.sh; }
+part_reexports() {
+  scripts/test-samba.sh
+  scripts/test-nfs.sh
+}
+part_systemd() { scripts/test-systemd.sh; }
+part_install() { scripts/test-install.sh; }
+part_rustdoc() { scripts/check.sh docs; }
+
+if [ "$*" = --list ]; then echo "${parts[*]}"; exit; fi
+for part in "$@"; do [[ " ${parts[*]} " == *" $part "* ]] || die "there is no part $part: choose among ${parts[*]}"; done
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems"
-build_for_tests
+need_packages jq
+records=docs/evidence/reliability/long.jsonl
+commit=$(last_change . :!docs ':!*.md')
 seed=${SEED:-$((SRANDOM + 1000))}
-# The scripts below have seeds of their own.
+# The scripts above have seeds of their own.
 unset SEED
-run="$(date -u +%FT%TZ) $(git describe --always --dirty) SEED=$seed"
-trap 'echo "$run exit=$? seconds=$SECONDS" | tee -a target/test-long.log' EXIT
-say "simulator, from seed $seed"
-"$bin/simulate" --seed "$seed" --seeds "${SEEDS:-1950}"
-say "protected files during lasting faults"
-"$bin/simulate" --seed "$seed" --seeds 200 --degraded true
-say "erasure coding amid faults"
-"$bin/simulate" --seed "$seed" --seeds 400 --coding true
-say "restores of the metadata"
-"$bin/simulate" --seed "$seed" --seeds 200 --restore-metadata
-say "crowds amid faults"
-"$bin/simulate" --seed "$seed" --seeds 20 --crowd 6,6,16,40
-say "large events with 300 simulated servers and clients"
-PROFILE=dev scripts/bench-scale.sh --servers 300 --clients 300 --files 100000 --seconds 3
-say "power cuts during conversions"
-for fs in ext4 xfs; do scripts/delay.sh 1 "$bin/powercut" --conversions --spread each --fs $fs --cuts 12; done
-mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
-"$bin/matrix" "${rows[@]}"
-scripts/planted.sh --few
-say "further differential runs"
-test_cargo test --profile dev --workspace --locked --quiet --test clients -- --ignored --test-threads 2 differential::
-say "a large directory"
-test_cargo test --profile dev --workspace --locked --quiet --test clients -- --ignored directories::
-say "disk caches"
-scripts/test-cache.sh names 1000000
-"$bin/differential" --disk-caches --files --seed 3 --steps 6000
-"$bin/differential" --disk-caches --data --seed 6 --steps 800
-say "POSIX suites and differential runs with writebehind"
-MOUNT_OPTIONS=writebehind scripts/posix.sh
-# Two mounts contend for the same directories. One mount keeps its grants.
-"$bin/differential" --writebehind --steps 15000
-"$bin/differential" --writebehind --steps 15000 --mounts 1
-"$bin/differential" --writebehind --files --seed 2 --steps 2000
-"$bin/differential" --writebehind --data --defaults --steps 800
-scripts/test-compat.sh mounts
-say "rolling upgrades from each release"
-scripts/test-compat.sh upgrade
-say "snapshot mirrors: long histories, many kills, and a cluster of 0.3.0"
-test_cargo test --profile dev --workspace --locked --quiet --test protection -- --ignored --test-threads 2 mirror::
-scripts/test-compat.sh mirror
-say "Linux 5.10 and 6.1"
-scripts/test-kernel.sh
-say "the release files on Debian 11 and on arm64"
-scripts/release.sh
-scripts/test-release.sh
-say "stress tools"
-scripts/stress.sh
-say "databases on a group of masters"
-MASTERS=3 scripts/databases.sh 6
-say "an hour of applications under faults"
-scripts/test-applications.sh --seed "$seed" --minutes 60
-say "200 restarts and 200 crashes of a client under load"
-DFS_RESTARTS=200 test_cargo test --profile dev --workspace --locked --quiet --test faults -- --test-threads 1 restart::load
-say "a gateway that is killed during a concat"
-scripts/test-gateway.sh long_webhdfs.py
-say "completions of uploads after the loss of a chunk server or a gateway"
-scripts/test-gateway.sh long_uploads.py
-say "Kubernetes and Podman"
-scripts/test-kubernetes.sh
-say "Samba and NFS"
-scripts/test-samba.sh
-scripts/test-nfs.sh
-say "automounts, and upgrades from the previous release under systemd"
-scripts/test-systemd.sh
-scripts/test-install.sh
-scripts/check.sh docs
+touch $records
+
+has_passed() {
+  [[ $commit != *+ ]] &&
+    jq -se --arg part "$1" --arg commit "$commit" 'any(.commit == $commit and .figures.part == $part and .figures.passed)' $records >/dev/null
+}
+
+# record PART PASSED SECONDS: replaces the part's record. Parts may run side by side.
+record() (
+  exec 9<"${records%/*}"
+  flock 9
+  jq -c --arg part "$1" 'select(.figures.part != $part)' $records >$records.new
+  jq -nc --arg part "$1" --argjson passed "$2" --argjson seconds "$3" --argjson seed "$seed" --arg date "$(date -u +%F)" --arg commit "$commit" \
+    '{tool: "long", $date, $commit, command: "scripts/test-long.sh \($part)", figures: {$part, $seed, $seconds, $passed}}' >>$records.new
+  mv $records.new $records
+)
+
+chosen=("$@") failed=()
+if [ $# = 0 ]; then
+  for part in "${parts[@]}"; do has_passed "$part" || chosen+=("$part"); done
+fi
+build_for_tests
+for part in "${chosen[@]}"; do
+  say "$part, with seed $seed"
+  began=$SECONDS passed=true
+  # In a condition, the shell would ignore the failures of the part's commands.
+  set +e
+  (set -e; "part_$part")
+  code=$?
+  set -e
+  [ $code = 0 ] || { passed=false; failed+=("$part"); }
+  record "$part" $passed $((SECONDS - began))
+done
+[ ${#failed[@]} = 0 ] || die "failed: ${failed[*]}"
 say "all passed"
