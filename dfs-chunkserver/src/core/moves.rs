@@ -177,6 +177,12 @@ impl Core {
             return Ok(true);
         }
         let Some(to) = self.best_target(from, |_| true) else { return Ok(false) };
+        // A recovery has given the replica a disk before its first write. It has nothing to copy.
+        let is_unwritten = |it: &&mut Replica| !it.has_file && it.disk_ops == 0 && !it.learner;
+        if let Some(replica) = self.replicas.get_mut(&chunk).filter(is_unwritten) {
+            replica.disk = to;
+            return Ok(false);
+        }
         let others = self.moves.running.values().filter(|it| it.from == from && it.reason == Reason::Space);
         if others.filter(|it| it.phase.holds()).count() >= FOR_SPACE_MAX {
             return Err(Status::Overloaded);

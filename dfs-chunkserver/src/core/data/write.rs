@@ -131,9 +131,10 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let chunk = meta.capability.chunk;
-        // A move may have ended while the disk checked the write.
+        let is_moving = self.make_room(now, chunk);
+        // The replica may have changed its disk just now, or while the old one checked the write.
         let has_space = self.replicas.get(&chunk).is_some_and(|it| self.disks.check_space(it.disk).is_ok());
-        match self.make_room(now, chunk) {
+        match is_moving {
             Ok(true) => self.park_for_move(chunk, Input::Write { call, meta, payload, durable: None }),
             Ok(false) => refuse(call, if has_space { Status::Overloaded } else { status }, out),
             Err(status) => refuse(call, status, out),

@@ -206,6 +206,20 @@ fn write_and_clone_on_full_disks_move_the_replicas() {
 }
 
 #[test]
+fn unwritten_replica_leaves_a_disk_that_has_filled_up() {
+    let mut bench = Bench::new(1).with_second_disks();
+    set_free(&mut bench, 1, [90, 0]);
+    bench.fence(1, 2);
+    bench.active(&[1], 2, 2, bench.members(&[1]));
+    set_free(&mut bench, 1, [0, 90]);
+    let refused = bench.write(1, bench.cap(2, 2), 1, block(0), 7);
+    assert_eq!(bench.replies[&refused], Reply::Failed(Status::Overloaded));
+    let retry = bench.write(1, bench.cap(2, 2), 1, block(0), 7);
+    assert!(matches!(bench.replies[&retry], Reply::Written { .. }));
+    assert_eq!(copies(&bench, 1), [None, Some(vec![7; BLOCK])]);
+}
+
+#[test]
 fn chunk_of_the_default_size_moves_whole_in_long_and_in_short_steps() {
     // The blocks lie on both sides of a step's end, after a hole of several steps, and at the chunk's end.
     let blocks = [0, 255, 256, 2047, 2048, 2049, 9000, CHUNK_SIZE_MAX / 4096 - 1];
