@@ -13,6 +13,7 @@ use dfs_proto::trace;
 use tokio::task::JoinSet;
 
 use crate::chunk::ChunkOps;
+use crate::chunk::write::Full;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped, SyncedChunk, Unsynced};
@@ -39,6 +40,7 @@ impl<N: Net> ChunkOps<N> {
         let mut left = chunks;
         let mut done = Vec::new();
         let mut failed: BTreeMap<ChunkId, FailedPlace> = BTreeMap::new();
+        let mut full = BTreeMap::new();
         let mut backoff = Backoff::default();
         loop {
             let mut groups: BTreeMap<ServerNum, Vec<(Unsynced, Arc<ChunkPlace>)>> = BTreeMap::new();
@@ -62,7 +64,7 @@ impl<N: Net> ChunkOps<N> {
                         left.push(unsynced);
                         continue;
                     };
-                    match self.after_sync(inode, &unsynced, &place, &result)? {
+                    match self.after_sync(inode, &unsynced, &place, &result, &mut full)? {
                         Some(again) => {
                             left.push(unsynced);
                             failed.extend(again.map(|place| (unsynced.chunk, place)));
@@ -207,6 +209,7 @@ impl<N: Net> ChunkOps<N> {
         unsynced: &Unsynced,
         place: &Arc<ChunkPlace>,
         result: &Result<(), NetError>,
+        full: &mut BTreeMap<ChunkId, Full>,
     ) -> Result<Option<Option<FailedPlace>>> {
         let version = place.capability.version;
         let Err(error) = result else {
@@ -226,9 +229,9 @@ impl<N: Net> ChunkOps<N> {
         }
         let cap = place.capability;
         let server = place.members.first().ok_or(Error::Io)?;
-        let failed =
-            FailedPlace { chunk: cap.chunk, version: cap.version, server: server.server, full: false };
-        match after_chunk(error) {
+        let (next, failed) =
+            full.entry(cap.chunk).or_default().after_refusal(after_chunk(error), place, server.server);
+        match next {
             ChunkNext::Again => Ok(Some(None)),
             ChunkNext::Fail(error) => Err(error),
             ChunkNext::OldEpoch => {

@@ -63,24 +63,26 @@ pub(crate) struct Written {
 }
 
 /// The last full primary that was reported to the master, and the remaining attempts.
-struct Full {
+pub(super) struct Full {
     reported: Option<FailedPlace>,
     tries: u32,
     reclaim_tries: u32,
 }
 
+impl Default for Full {
+    fn default() -> Full {
+        Full { reported: None, tries: FULL_TRIES, reclaim_tries: RECLAIM_TRIES }
+    }
+}
+
 impl Full {
     /// Allows no retries for zeros, which need no space.
     fn of(put: &Put) -> Full {
-        Full {
-            reported: None,
-            tries: if put.zeros_in.is_some() { 0 } else { FULL_TRIES },
-            reclaim_tries: RECLAIM_TRIES,
-        }
+        Full { tries: if put.zeros_in.is_some() { 0 } else { FULL_TRIES }, ..Full::default() }
     }
 
     /// Refers a refusal for lack of space to the master, which can expedite deletions or choose other servers.
-    fn after_refusal(
+    pub(super) fn after_refusal(
         &mut self,
         next: ChunkNext,
         place: &ChunkPlace,

@@ -25,6 +25,19 @@ async fn full_primary_is_referred_to_the_master_before_the_write_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn full_primary_is_referred_to_the_master_before_fsync_fails() {
+    for (refusals, result) in [(10, Ok(())), (100, Err(Error::NoSpace))] {
+        let net = FakeNet::new();
+        let client = net.client().await;
+        let file = make(&client, "a").await;
+        put(&client, &file, 0, &pattern(500, 1)).await;
+        client.flush(&file).await.unwrap();
+        (0..refusals).for_each(|_| net.fault(Op::Sync, Fault::Refuse(Status::NoSpace)));
+        assert_eq!(client.fsync(&file, false).await, result);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn retries_at_the_same_full_primary_are_bounded() {
     for (refusals, result) in [(10, Ok(())), (100, Err(Error::NoSpace))] {
         let net = FakeNet::new();

@@ -83,6 +83,7 @@ async fn failed_prefetch_is_read_again() {
 async fn fsync_succeeds_only_after_a_valid_reply() {
     let (net, client, file) = setup(false).await;
     net.fault(Op::Sync, Fault::Refuse(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::NoSpace));
     assert_eq!(client.fsync(&file, false).await, Err(Error::NoSpace));
     net.take_log();
     net.fault(Op::Sync, Fault::Refuse(Status::Overloaded));

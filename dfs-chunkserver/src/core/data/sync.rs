@@ -23,6 +23,8 @@ use crate::core::work::{Batch, DiskWork, PeerWork};
 /// How long requests to members are retried. A client waits five seconds.
 const SYNC_LIMIT_MS: u64 = 4_500;
 const SYNC_RETRY_MS: u64 = 50;
+/// How long a member may refuse a sync for lack of space before it is reported, so that the master excludes it.
+const FULL_WAIT_MS: u64 = 500;
 /// Most chunks of one SYNC.
 const SYNC_CHUNKS_MAX: usize = 4096;
 
@@ -180,7 +182,7 @@ impl Core {
             PeerReply::Synced { results, .. } => results,
             _ => &[],
         };
-        let mut retries = Vec::new();
+        let (mut retries, mut without_space) = (Vec::new(), Vec::new());
         for (at, request) in chunks.into_iter().enumerate() {
             let status = results.get(at).copied().unwrap_or(failed);
             let is_expired = self.data.syncs.get_mut(job).is_none_or(|job| now >= job.until);
@@ -194,7 +196,14 @@ impl Core {
                 _ if !self.has_to_sync(request.chunk, to.server) => {
                     self.sync_part(job, request.chunk, Status::Ok)
                 }
-                Status::NoSpace => self.sync_part(job, request.chunk, Status::NoSpace),
+                // If this server has no space either, the client refers that to the master.
+                Status::NoSpace if is_expired || self.has_sync_failed(job, request.chunk) => {
+                    self.sync_part(job, request.chunk, Status::NoSpace);
+                }
+                Status::NoSpace => {
+                    without_space.push(request.chunk);
+                    retries.push(request);
+                }
                 _ if is_expired => self.sync_part(job, request.chunk, Status::Recovering),
                 _ => retries.push(request),
             }
@@ -204,11 +213,24 @@ impl Core {
             let stalled = retries.iter().map(|request| request.chunk);
             self.suspect_of(now, stalled, to, what, out);
         }
+        if self
+            .data
+            .syncs
+            .get_mut(job)
+            .is_some_and(|job| now.plus_ms(SYNC_LIMIT_MS - FULL_WAIT_MS) >= job.until)
+        {
+            self.suspect_of(now, without_space.into_iter(), to, Suspicion::Silent, out);
+        }
         if let (false, Some(sync)) = (retries.is_empty(), self.data.syncs.get_mut(job)) {
             sync.retries.push((to, retries));
             self.timers.add(now.plus_ms(SYNC_RETRY_MS), Timer::RetrySync { job });
         }
         self.complete_sync(job, out);
+    }
+
+    fn has_sync_failed(&mut self, job: JobId, chunk: ChunkId) -> bool {
+        let has_failed = |part: &SyncPart| part.chunk == chunk && part.status != Status::Ok;
+        self.data.syncs.get_mut(job).is_none_or(|job| job.chunks.iter().any(has_failed))
     }
 
     /// Resends a sync to the members that have not confirmed it.

@@ -25,7 +25,14 @@ fn full_disk_fails_no_replica_and_recovers_with_free_space() {
         (2..40).for_each(|config| bench.active(&[1, 2], 1, config, members.clone()));
         let cap = bench.cap(1, 39);
         let call = bench.sync(1, cap);
+        (0..100).for_each(|_| bench.pass(50, &[1, 2]));
         assert_eq!(result(&bench, call), Some(Status::NoSpace));
+        let mut reports = bench.troubles.iter().flat_map(|(_, trouble)| &trouble.reports);
+        assert_eq!(
+            reports.any(|report| report.server == num(2)),
+            full == [2],
+            "only a full secondary is reported"
+        );
         bench.pass(5, &[1, 2]);
         assert_eq!(finalize(&mut bench, full[0], 1), CloseAnswer::Refused(Status::NoSpace));
         assert!(bench.troubles.iter().all(|(_, trouble)| trouble.failed.is_empty()));
