@@ -312,6 +312,22 @@ fn member_that_restarts_after_its_fence_keeps_its_vote() {
 }
 
 #[test]
+fn member_that_is_down_for_twenty_seconds_after_its_fence_keeps_its_vote() {
+    let mut site = Site::new(&[[9, 2, 3], [1, 2, 3]]);
+    let (chunk, server) = (site.chunk, site.servers[1]);
+    site.cluster.server_mut(server).hangs = true;
+    site.order(&ScrubNow { server: None }).unwrap();
+    site.cluster.until(5_000, |cluster| cluster.server(server).fences.contains_key(&chunk));
+    site.cluster.server_mut(server).hangs = false;
+    site.cluster.kill(server);
+    site.run(20);
+    site.cluster.revive(server, true);
+    site.run(120);
+    site.assert_serves([None, Some(2), Some(3)]);
+    assert_eq!(site.kept(0), [9, 1]);
+}
+
+#[test]
 fn member_that_missed_an_activation_keeps_its_vote() {
     let mut site = Site::new(&[[9, 2, 3], [1, 2, 3]]);
     let (chunk, server) = (site.chunk, site.servers[1]);

@@ -138,11 +138,14 @@ impl ReplicaView<'_> {
                         && waited_ms < VERIFY_WAIT_MS
                         && !self.held_continuously(chunk, at, server);
                     tally.absent += 1;
-                    tally.may_return |= !self.cluster.servers().is_absent_for(
+                    let may_return = !self.cluster.servers().is_absent_for(
                         server,
                         self.config.lossy_wait_ms,
                         self.now.mono,
                     );
+                    tally.may_return |= may_return;
+                    tally.pending |=
+                        may_return && waited_ms < self.config.lossy_wait_ms && self.needs_votes(chunk, meta);
                     tally.blocked |= !self.is_fenced(chunk, at, server)
                         && !self.can_do_without(chunk, at, server, fencing);
                 }
@@ -150,6 +153,12 @@ impl ReplicaView<'_> {
         }
         self.separate_outdated(chunk, meta, &mut tally);
         tally
+    }
+
+    /// Returns whether a finalized chunk's replicas are known to differ. An absent member may then have the only good version.
+    /// The hashes of an open chunk also differ because of writes, which must not wait.
+    fn needs_votes(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        self.replication.comparisons.is_known_to_differ(chunk) && meta.content_epoch().is_some()
     }
 
     /// Sets the holders from an older disk image apart if a current replica exists, even a torn one.
