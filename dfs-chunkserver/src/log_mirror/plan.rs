@@ -108,11 +108,13 @@ impl Contents {
             && !listing.snapshots.iter().any(|checkpoint| self.checkpoints.contains_key(&checkpoint.index))
     }
 
-    /// One checkpoint beyond `covered` is enough. Frequent checkpoints would otherwise keep the log from being fetched.
+    /// One checkpoint beyond `covered` is enough, unless the member has received a later one from the leader. Frequent
+    /// checkpoints would otherwise keep the log from being fetched.
     fn may_have_gap(&self, listing: &LogListing) -> bool {
-        listing.source.is_some()
-            && listing.snapshots.last().is_some_and(|newest| newest.index > self.covered)
-            && self.checkpoints.last_key_value().is_none_or(|(index, _)| *index <= self.covered)
+        let Some(source) = listing.source else { return false };
+        let ours = self.checkpoints.last_key_value().map(|(index, _)| *index).unwrap_or_default();
+        listing.snapshots.last().is_some_and(|newest| newest.index > self.covered)
+            && (ours <= self.covered || ours < source.gapless_after)
     }
 
     /// Returns whether the mirror has more checkpoints than a master keeps, including one that the master still has.

@@ -91,7 +91,11 @@ impl Master {
                 .map(|(first, bytes)| ListedSegment { first: *first, len: bytes.len() as u64 })
                 .collect(),
             durable: LogIndex(self.durable),
-            source: self.member.map(|id| LogSource { id: NodeId(id), term: Term(1) }),
+            source: self.member.map(|id| LogSource {
+                id: NodeId(id),
+                term: Term(1),
+                gapless_after: LogIndex(0),
+            }),
         }
     }
 

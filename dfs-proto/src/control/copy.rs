@@ -38,6 +38,9 @@ pub struct LogSource {
     pub id: NodeId,
     /// The member's current term. No listed record has a higher one.
     pub term: Term,
+    /// Up to here, the log may have a gap that only a checkpoint covers. Masters up to release 0.4.0 omit it.
+    #[serde(default)]
+    pub gapless_after: LogIndex,
 }
 
 /// The most files of one kind in a listing. This allows for 1 TiB of log.

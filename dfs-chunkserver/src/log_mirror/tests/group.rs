@@ -115,3 +115,21 @@ fn checkpoint_from_the_leader_is_fetched_before_the_log_that_depends_on_it() {
     follow(&mut set, &follower, 99).unwrap();
     assert_is(&disk, A, &follower);
 }
+
+#[test]
+fn later_checkpoint_from_the_leader_is_fetched_although_an_earlier_one_is_ahead_of_the_log() {
+    let disk = SimDisk::new(1, 64 << 20);
+    let mut follower = member(2, 5);
+    let mut set = mirrors(&[&disk]);
+    follow(&mut set, &follower, 99).unwrap();
+    follower.append(100);
+    follower.checkpoint(500);
+    follow(&mut set, &follower, 1).unwrap();
+    follower.durable += 1000;
+    follower.checkpoint(500);
+    follower.append(100);
+    let mut listing = follower.listing();
+    listing.source.as_mut().unwrap().gapless_after = LogIndex(1006);
+    let (_, next) = set.next(&listing).unwrap();
+    assert!(matches!(next, Next::Read(read) if read.file == LogFile::Snapshot(LogIndex(1006))), "{next:?}");
+}

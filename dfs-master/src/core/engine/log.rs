@@ -51,6 +51,8 @@ pub(crate) struct LogProgress {
     pub(crate) records: u64,
     /// The newest checkpoint on the disk.
     pub(crate) checkpoint: LogIndex,
+    /// The last checkpoint that came from a leader, or else the one that this process started from.
+    pub(crate) gapless_after: LogIndex,
     /// A checkpoint is being written, or waits to be.
     pub(super) checkpointing: bool,
     /// A checkpoint that waits until the log is durable up to its index. It must not get ahead of the log.
@@ -86,6 +88,7 @@ impl LogProgress {
             applied_term,
             written,
             checkpoint,
+            gapless_after: checkpoint,
             records,
             ..LogProgress::default()
         }
@@ -189,6 +192,7 @@ impl Engine {
         log.terms.clear();
         terms.iter().chain([&id]).for_each(|first| log.note_term(*first));
         (log.applied_term, log.checkpoint, log.bytes, log.records) = (id.term, id.index, 0, 0);
+        log.gapless_after = id.index;
     }
 
     /// Returns the continuation of a mutation that is in flight, so that a retry can take it over.

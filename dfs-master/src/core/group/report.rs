@@ -135,7 +135,11 @@ impl Core {
         if !is_current && !raft.members().is_sole_voter(self.config.node) {
             return Err(Status::NotLeader);
         }
-        let source = is_formed.then_some(LogSource { id: self.config.node, term: raft.term() });
+        let source = is_formed.then_some(LogSource {
+            id: self.config.node,
+            term: raft.term(),
+            gapless_after: log.gapless_after,
+        });
         Ok(Copyable {
             generation: self.generation(),
             checkpoint: log.checkpoint,
