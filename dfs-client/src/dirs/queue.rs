@@ -84,6 +84,8 @@ pub(super) struct Queue {
     losses: VecDeque<RangeInclusive<Ticket>>,
     /// A loss has not been reported to a change yet.
     fails_change: bool,
+    /// The changes that have failed in order to report a loss.
+    failed_changes: u64,
     /// A loss has not been reported to a directory's fsync or to the shutdown yet.
     fails_sync: bool,
     /// The losses of changes that had returned.
@@ -212,8 +214,14 @@ impl<N: Net> Dirs<N> {
             return Ok(());
         }
         state.queue.fails_change = !self.env.upcalls.caller_waits();
+        state.queue.failed_changes += 1;
         self.env.upcalls.queue_at_risk(state.queue.at_risk());
         Err(Error::Io)
+    }
+
+    /// Counts the reports of [`Dirs::report_to_change`]. A call that may have received one must not be retried.
+    pub(crate) fn failed_changes(&self) -> u64 {
+        self.state.lock().queue.failed_changes
     }
 
     /// Returns whether a loss is yet to be reported to a change, and to a directory's fsync.

@@ -117,9 +117,14 @@ impl<N: Net> Client<N> {
             else {
                 return Ok(shared.files.setattr_plain(ino, None, set, caller, Scope::Any, until).await?.body);
             };
+            let failed_changes = shared.dirs.failed_changes();
             let error =
                 match shared.files.setattr_open(&inode, open.map(|open| open.id), set, caller, until).await {
-                    Err(error) if inode.ended_with(error) => error,
+                    Err(error)
+                        if inode.ended_with(error) && shared.dirs.failed_changes() == failed_changes =>
+                    {
+                        error
+                    }
                     result => return result,
                 };
             if set.size.is_some() && Box::pin(shared.files.may_have_truncated(&inode, until)).await? {

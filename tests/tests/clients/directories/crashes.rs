@@ -1,7 +1,7 @@
 //! Killed and paused clients with queued changes, and unresponsive chunk servers.
 
-use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, symlink};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -112,6 +112,34 @@ fn lost_session_fails_one_change_and_one_sync(rig: &Rig) {
     panic!("no attempt lost a change");
 }
 
+/// A change of an open file is retried in the next session, but not if its error reports a loss.
+fn chmod_that_waits_for_a_lost_queue_fails(rig: &Rig) {
+    for attempt in 0..ATTEMPTS {
+        let name = format!("waiting{attempt}");
+        let mut victim = rig.mount(&name, "tcp");
+        let dir = victim.root().join(format!("{name}/d0"));
+        rig.queueing(|| Tree::at(victim.root(), &name).build(STEPS));
+        let file = File::create(dir.join("open")).unwrap();
+        file.sync_all().unwrap();
+        let link = pause_with_a_queued_change(rig, &mut victim, &dir);
+        let is_lost = !rig.cluster.path(&format!("{name}/d0/{link}")).is_symlink();
+        let chmod = || errno(file.set_permissions(Permissions::from_mode(0o2750)));
+        let first = thread::scope(|scope| {
+            let first = scope.spawn(chmod);
+            thread::sleep(Duration::from_millis(100));
+            victim.signal(Signal::CONT);
+            first.join().unwrap()
+        });
+        if is_lost {
+            assert_eq!([first, chmod()], [libc::EIO, 0]);
+            assert_eq!(errno(sync_dir(&dir)), libc::EIO);
+            drop(file);
+            return end(victim);
+        }
+    }
+    panic!("no attempt lost a change");
+}
+
 fn blocked_close_delays_no_other_directory(rig: &Rig) {
     let writer = rig.mount("writer", "tcp");
     let (blocked, other) = (Tree::at(writer.root(), "blocked"), Tree::at(writer.root(), "other"));
@@ -159,6 +187,7 @@ fn closed_files_survive_failures_of_clients_and_servers() {
     let rig = Rig::up(&SHORT_LEASES);
     killed_clients_leave_a_prefix(&rig);
     lost_session_fails_one_change_and_one_sync(&rig);
+    chmod_that_waits_for_a_lost_queue_fails(&rig);
     blocked_close_delays_no_other_directory(&rig);
     build_survives_a_dead_server(&rig);
 }
