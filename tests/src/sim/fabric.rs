@@ -154,6 +154,8 @@ pub struct Fabric {
     pub leaders: Vec<Node>,
     /// A client was told that the log has lost its tail.
     pub reported_tail_loss: bool,
+    /// A master has replied `DiskFailed` in the current event.
+    pub reported_failed_disks: bool,
     /// Servers report a high load.
     pub heat: bool,
     /// Servers with two disks drain and fill them in turn.
@@ -198,6 +200,7 @@ impl Fabric {
             identities: BTreeMap::new(),
             leaders: Vec::new(),
             reported_tail_loss: false,
+            reported_failed_disks: false,
             heat: false,
             moves_replicas: true,
             disks_of: None,

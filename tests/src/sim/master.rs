@@ -580,6 +580,7 @@ impl Running {
                     Status::Ok => out,
                     status => Outgoing { words, ..Outgoing::failure(out.op, status, &detail) },
                 };
+                fabric.reported_failed_disks |= out.status == Status::DiskFailed;
                 fabric.reply(self.node, at, call, out);
             }
             Send::Call { call, out, deadline_us } => {

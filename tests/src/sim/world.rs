@@ -196,6 +196,9 @@ pub struct World {
     lossy_power_cut: bool,
     /// The number of power cuts in which the master lost records.
     pub tails_lost: u64,
+    /// The master has refused a request because it needed a removed server. A delayed reply or a later `fsync` can
+    /// report that after the server was readmitted.
+    pub has_refused_for_removal: bool,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
     pub successors: super::Successors,
@@ -384,6 +387,7 @@ impl World {
             power_cuts: 0,
             lossy_power_cut: false,
             tails_lost: 0,
+            has_refused_for_removal: false,
             calls_after_reopen: 0,
             successors: super::Successors::default(),
             backfills: Backfills::default(),
@@ -487,6 +491,9 @@ impl World {
                         self.watch_security(node, &what);
                     }
                     self.handle_event(node, what);
+                    if std::mem::take(&mut self.fabric.reported_failed_disks) {
+                        self.has_refused_for_removal |= self.needs_removed_server();
+                    }
                     self.watch(node);
                 }
             }

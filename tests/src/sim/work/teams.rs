@@ -28,6 +28,8 @@ pub(in crate::sim) struct Team {
     seen: Option<(u64, u64)>,
     /// Counts the observations in which the limit was reached.
     times_full: u64,
+    /// The limit of bytes.
+    bytes: Option<u64>,
 }
 
 impl World {
@@ -36,6 +38,7 @@ impl World {
         let Some((subject, state)) = self.team.subject.zip(self.masters.state()) else { return };
         let now = state.ns.limit(subject).inodes.map(|limit| (limit, state.ns.used_by(subject).inodes));
         self.leases.reached.reservations += u64::from(state.ns.reservations().count(subject) > 0);
+        self.team.bytes = state.ns.limit(subject).bytes;
         let before = std::mem::replace(&mut self.team.seen, now);
         let Some((limit, used)) = now else { return };
         self.team.times_full += u64::from(used >= limit);
@@ -240,9 +243,11 @@ impl Member<'_> {
         let recorded = self.record(attr.ino).await;
         let Some(file) = file else { return recorded };
         let data = vec![1; usize::try_from(self.program.below(30_000)).unwrap_or(0)];
+        let limit = self.program.shared.act(|world| world.team.bytes);
         let written = client.write(&file, 0, data.into(), false).await;
         let closed = client.flush(&file).await;
-        if closed == Err(Error::Quota) {
+        // A lower limit can refuse the replacement of an unwritten chunk whose servers have failed.
+        if closed == Err(Error::Quota) && self.program.shared.act(|world| world.team.bytes) == limit {
             self.program.shared.act(|world| world.violate("quota", "close fails with EDQUOT".to_owned()));
         }
         self.program.release(file);
