@@ -108,6 +108,12 @@ if [ $# = 0 ]; then
   for part in "${parts[@]}"; do has_passed "$part" || chosen+=("$part"); done
 fi
 build_for_tests
+# A build during the run must not replace the programs under test.
+bin=$(mktemp -d "$root/target/long.XXXXXX")
+trap 'rm -rf "$bin"' EXIT
+chmod 755 "$bin"
+find "$DFS_BIN" -maxdepth 1 -type f -exec ln -t "$bin" {} +
+DFS_BIN=$bin
 for part in "${chosen[@]}"; do
   say "$part, with seed $seed"
   began=$SECONDS passed=true
