@@ -127,7 +127,14 @@ fn is_repaired(world: &World, Changed { chunk, members, original, .. }: &Changed
         state.chunks.get(*chunk).is_none_or(|meta| {
             let copied =
                 meta.layout.replicas().iter().find(|server| !members.contains(server)).and_then(read);
-            let expected = copied.as_ref().unwrap_or(original);
+            // The master may meanwhile zero uncommitted data beyond the file's end.
+            let size = state.ns.getattr(meta.ino).map_or(u64::MAX, |attr| attr.size);
+            let end = size.saturating_sub(state.ns.chunk_size().start_of(meta.index));
+            let trimmed =
+                meta.layout.replicas().primary().and_then(read).filter(|it| {
+                    it.differing_block(original).is_some_and(|block| block >= (end / 4096).max(1))
+                });
+            let expected = copied.as_ref().or(trimmed.as_ref()).unwrap_or(original);
             meta.is_active()
                 && !state.comparison.is_disputed(*chunk)
                 && meta.layout.replicas().iter().all(|server| read(server).as_ref() == Some(expected))
