@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the README's ways to build dfs, from the committed HEAD and outside the checkout: the quickstart in a fresh
+# Tests the manual's ways to build dfs, from the committed HEAD and outside the checkout: the quickstart in a fresh
 # clone, then `cargo install --git`. scripts/test-systemd.sh tests the packages.
 # Usage: scripts/test-install.sh [quickstart]     With the argument, only the quickstart.
 # lib.sh sets $root.
@@ -42,8 +42,8 @@ grep -q 'scripts/quickstart.sh --gateway' output || die "no advice on building t
 [ "${1:-}" != quickstart ] || exit 0
 
 say "cargo install"
-install=$(grep -m 1 '^cargo install ' clone/README.md | sed 's/ *#.*//')
-[ -n "$install" ] || die "README.md has no cargo install line"
+install=$(grep -m 1 '^cargo install ' clone/docs/reference/install.md | sed 's/ *#.*//')
+[ -n "$install" ] || die "the manual has no cargo install line"
 # The quickstart's profile and dependencies save a quarter of an hour.
 DFS_REPO=file://$work/clone quietly bash -c "$install --root installed --profile dev --target-dir clone/target"
 rm -rf clone

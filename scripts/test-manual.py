@@ -131,9 +131,9 @@ def parse_page(page: Path) -> list[Block]:
 def script_code(name: str) -> str:
     """Returns a script without its comments and the directory of its packages."""
     code = re.sub(r"(?m)(^|\s)#.*|/packages/(previous/)?", "", (ROOT / name).read_text())
-    # A script can also take a command from the README.
-    for pattern in re.findall(r"grep -m 1 '(.+?)' \S*README.md", code):
-        if line := re.search(pattern + ".*", (ROOT / "README.md").read_text(), re.MULTILINE):
+    # A script can also take a command from a page.
+    for pattern, page in re.findall(r"grep -m 1 '(.+?)' \S*?(docs/\S+\.md)", code):
+        if line := re.search(pattern + ".*", (ROOT / page).read_text(), re.MULTILINE):
             code += line[0] + "\n"
     return code
 
