@@ -35,6 +35,7 @@ pub(crate) enum Command {
     /// List a directory's snapshots, oldest first
     List {
         /// A directory on a dfs mount
+        #[arg(default_value = ".")]
         dir: PathBuf,
         /// Include the snapshots of the directories below
         #[arg(long)]

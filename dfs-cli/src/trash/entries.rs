@@ -72,9 +72,13 @@ impl Listing {
         if self.has_older {
             return Ok(format!("The trash has only older entries for {path}; use a longer --since."));
         }
-        let whose = if rustix::process::geteuid().is_root() { "" } else { " of yours" };
+        let (whose, others) = if rustix::process::geteuid().is_root() {
+            ("", "")
+        } else {
+            (" of yours", " Only its owner and root can see a deleted file.")
+        };
         Ok(format!(
-            "The trash has nothing{whose} for {path}. {}",
+            "The trash has nothing{whose} for {path}.{others} {}",
             Retention::fetch(location)?.describe(location)
         ))
     }

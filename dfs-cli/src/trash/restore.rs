@@ -1,5 +1,6 @@
 //! `dfs trash restore`: plans and executes a restore, and reports the entries that it could not restore.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -97,7 +98,27 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     })?;
     let Restore { restored, skipped, .. } = restore;
     let outcome = Outcome { destination, restored, skipped, left_out: plan.left_out, renamed: plan.renamed };
-    outcome.report(target.json, (&source, &path), to.as_deref().unwrap_or(&path))
+    let top = to.as_deref().unwrap_or(&path);
+    outcome.report(target.json, (&source, &path), top)?;
+    if !target.json && restored > 0 {
+        say_what_remains(&mut resolver, &destination.spell(top), to.is_some());
+    }
+    Ok(())
+}
+
+/// Points to entries that the user may miss after a restore to `path`. The restore has succeeded, so errors are ignored.
+fn say_what_remains(resolver: &mut Resolver, path: &Path, is_renamed: bool) {
+    let Ok(restored) = path.symlink_metadata() else { return };
+    // The master does not list the entries of other owners. An ACL that lets them write shows in the group's bits.
+    if restored.is_dir() && restored.mode() & 0o022 != 0 && !rustix::process::geteuid().is_root() {
+        say!("Only your own files were restored. If others had files there, they or root can restore those.");
+    }
+    if restored.is_file() && is_renamed {
+        let listing = resolver.entry(path).and_then(|file| Listing::fetch(&file, &file.path(), None));
+        if listing.is_ok_and(|listing| !listing.items.is_empty()) {
+            say!("Its earlier versions have followed it; see `dfs trash list {}`.", shell_word(path));
+        }
+    }
 }
 
 /// Returns the path to restore: that of the entry `id`, or else the one that was named.

@@ -90,6 +90,10 @@ fn users_reach_only_their_own_entries() {
         as 5002 dfs trash restore theirs; is secret cat theirs
         as 5001 mkdir -m 777 common; as 5002 sh -c 'echo v > common/v'; as 5001 rm -rf common
         as 5001 dfs trash purge common; as 5002 dfs trash restore common/v --to v; is v cat v
+        as 5001 sh -c 'mkdir -m 777 team; echo a > team/a'; as 5002 sh -c 'echo b > team/b'; as 5001 rm -rf team
+        says 'Only your own files' as 5001 dfs trash restore team; as 5002 dfs trash restore team; is $'a\nb' cat team/a team/b
+        as 5001 sh -c 'echo 1 > f; echo 2 > f; echo 3 > new; mv new f'
+        says 'dfs trash list f2' as 5001 dfs trash restore f --to f2; as 5001 dfs trash restore f2 --to f1; is $'1\n2\n3' cat f1 f2 f
         fails 'cannot set the retention' as 5001 dfs trash set . --keep off
         as 5001 dfs trash set mine --keep 7d"#,
     );
