@@ -220,12 +220,12 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
             || admin_credential(&args.dir.dir).is_some(),
         "--secure: this cluster was created open; start it without the flag and convert it with `dfs secure begin`"
     );
-    let spec = spec(args, before)?;
+    let spec = spec(args, before.clone())?;
     if spec.gateway {
         crate::programs::find_gateway()?;
     }
     let cluster = Cluster::prepare(&args.dir.dir, spec)?;
-    cluster.up()?;
+    cluster.up(before)?;
     let master = cluster.master_addr()?;
     wait_for_targets(&cluster.target()?)?;
     println!("master  {master}");

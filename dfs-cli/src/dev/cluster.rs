@@ -138,21 +138,38 @@ impl Cluster {
                 cluster.dir.display()
             );
         }
-        write_atomically(&cluster.dir.join(SPEC), &serde_json::to_vec_pretty(&cluster.spec)?)?;
+        cluster.store(&cluster.spec)?;
         cluster.number_first_master()?;
         Ok(cluster)
     }
 
-    /// Starts all processes. After a failure, stops those that have started.
-    pub(crate) fn up(&self) -> anyhow::Result<()> {
+    fn store(&self, spec: &Spec) -> anyhow::Result<()> {
+        write_atomically(&self.dir.join(SPEC), &serde_json::to_vec_pretty(spec)?)
+    }
+
+    /// Starts all processes. After a failure, stops those that have started. Unless the mount was among them, the mount
+    /// point and its options revert to those of `before`, the previous specification.
+    pub(crate) fn up(&self, before: Option<Spec>) -> anyhow::Result<()> {
+        let mut has_mounted = false;
         let mut others = self.members().into_iter().filter(|member| !member.is_master());
-        let started = self.start_masters().and_then(|()| others.try_for_each(|member| self.start(member)));
+        let started = self.start_masters().and_then(|()| {
+            others.try_for_each(|member| {
+                self.start(member).inspect(|()| has_mounted |= member == Member::Mount)
+            })
+        });
         if started.is_err() {
             for member in self.members().into_iter().rev() {
                 if matches!(self.daemon(member).pid(), Ok(Some(_))) {
                     self.stop(member)
                         .unwrap_or_else(|error| eprintln!("dfs: {member}: {}", in_words(error.as_ref())));
                 }
+            }
+            if self.spec.mount.is_some() && !has_mounted {
+                let (mount, mount_options) =
+                    before.map(|old| (old.mount, old.mount_options)).unwrap_or_default();
+                self.store(&Spec { mount, mount_options, ..self.spec.clone() }).unwrap_or_else(|error| {
+                    eprintln!("dfs: cannot forget the mount point: {}", in_words(error.as_ref()));
+                });
             }
         }
         started

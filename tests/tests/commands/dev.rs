@@ -6,9 +6,21 @@ use dfs_tests::cluster::{Cluster, binaries, refusal, sh};
 
 fn assert_refused(cluster: &Cluster, args: &[&str], reason: &str) {
     let mut command = Command::new(binaries().join("dfs"));
-    command.arg("dev").args(args).arg("--dir").arg(cluster.local("cluster"));
+    command.args(["dev", args[0], "--dir"]).arg(cluster.local("cluster")).args(&args[1..]);
     let message = refusal(&command.output().expect("dfs runs"));
     assert!(message.contains(reason), "{args:?}: {message}");
+}
+
+/// Asserts that `dfs dev up` fails to start `member`. Unlike a refusal, that also prints the end of its log.
+fn assert_start_fails(cluster: &Cluster, args: &[&str], member: &str) {
+    let mut command = cluster.command("dfs");
+    command.args(["dev", "up", "--dir"]).arg(cluster.local("cluster")).args(args);
+    let output = command.output().expect("dfs runs");
+    let reason = format!("{member} exited during startup");
+    assert!(
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(&reason),
+        "{output:?}"
+    );
 }
 
 /// Returns a process's line of `dfs dev status`.
@@ -89,4 +101,40 @@ fn single_master_keeps_its_name_until_the_cluster_grows() {
     cluster.dev("up", &["--masters", "5"]);
     assert_eq!((voters(&cluster), cluster.addr_of("master1")), (5, addr));
     assert_eq!(sh(&cluster.mount(), "cat file"), "data\n");
+}
+
+#[test]
+fn mount_point_is_remembered_only_once_it_has_worked() {
+    let cluster = Cluster::up(&["--servers", "2"]);
+    sh(&cluster.mount(), "echo data > file");
+    cluster.dev("down", &[]);
+    std::fs::write(cluster.local("obstacle"), "").expect("a local file");
+    let [blocked, other] = ["obstacle/mnt", "other"].map(|name| cluster.local(name).display().to_string());
+
+    // A failure leaves the previous mount point and its options.
+    assert_refused(&cluster, &["up", "--mount", &blocked], "Not a directory");
+    assert_start_fails(&cluster, &["--mount", &other, "-o", "cachesize=x"], "mount");
+    cluster.dev("up", &[]);
+    assert_eq!(sh(&cluster.mount(), "cat file"), "data\n");
+    cluster.dev("down", &[]);
+
+    // One that has worked survives its own failure.
+    cluster.dev("up", &["--mount", &other]);
+    cluster.dev("down", &[]);
+    sh(&cluster.local(""), "rmdir other && touch other");
+    assert_refused(&cluster, &["up"], "File exists");
+    sh(&cluster.local(""), "rm other");
+    cluster.dev("up", &[]);
+    assert_eq!(sh(&cluster.local("other"), "cat file"), "data\n");
+
+    // A new cluster is left without a mount, also if an earlier process failed first.
+    cluster.dev("down", &["--wipe"]);
+    assert_start_fails(&cluster, &["--mount", &blocked, "--", "cs", "--unknown"], "cs1");
+    assert_refused(
+        &cluster,
+        &["up", "--mount", &blocked, "--", "cs", "--io-threads", "2"],
+        "Not a directory",
+    );
+    cluster.dev("up", &[]);
+    assert_refused(&cluster, &["start", "mount"], "no mount in this cluster");
 }
