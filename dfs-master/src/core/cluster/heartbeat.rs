@@ -75,11 +75,13 @@ impl Core {
     }
 
     /// Renews a server's lease, and takes its load, disk, scrub and log mirror reports out of the heartbeat.
+    /// With `must_register`, it refuses the lease. The server then registers again, which ends its confirmations (L5).
     pub(crate) fn renew_server_lease(
         &mut self,
         caller: Caller,
         server: ServerNum,
         request: &mut Heartbeat,
+        must_register: bool,
     ) -> Result<Renewal, Status> {
         let (now, clock, term) = (self.now.mono, self.clock(), self.term());
         let (lease_ms, durable) = (self.config.server_lease_ms, self.engine.log().durable);
@@ -87,7 +89,8 @@ impl Core {
         let candidate = self.cluster.candidate_index(server);
         let (mirror, mirror_list) = self.mirror_order(server, request.copy.listed);
         let live = self.cluster.servers.get_mut(server).ok_or(Status::NotServing)?;
-        let granted = live.boot == Some(request.boot) && !live.dead_boots.contains(&request.boot);
+        let granted =
+            !must_register && live.boot == Some(request.boot) && !live.dead_boots.contains(&request.boot);
         let mut reply = HeartbeatReply {
             t_send: request.t_send,
             granted,

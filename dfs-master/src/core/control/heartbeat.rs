@@ -15,7 +15,9 @@ impl Core {
         server: ServerNum,
         mut request: Heartbeat,
     ) -> Result<(), Status> {
-        let Renewal { mut reply, index, came_up } = self.renew_server_lease(caller, server, &mut request)?;
+        let must_register = self.replicas().relies_on_expired_lease(server);
+        let Renewal { mut reply, index, came_up } =
+            self.renew_server_lease(caller, server, &mut request, must_register)?;
         if reply.granted {
             self.engine.end_registration_attempts(server);
             self.observe_heartbeat(server);

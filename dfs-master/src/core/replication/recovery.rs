@@ -197,6 +197,13 @@ impl Recovery {
         self.starting.insert(chunk);
     }
 
+    /// Returns the chunks whose next configuration lacks `server`, and is not applied yet.
+    fn activating_without(&self, server: ServerNum) -> impl Iterator<Item = ChunkId> {
+        let lacks =
+            move |phase: &Phase| matches!(phase, Phase::Activating(plan) if plan.left.contains(&server));
+        self.jobs.iter().filter(move |(_, phase)| lacks(phase)).map(|(chunk, _)| *chunk)
+    }
+
     /// Returns the members to exclude.
     fn to_exclude(&self, chunk: ChunkId) -> BTreeSet<ServerNum> {
         self.excluded.get(&chunk).into_iter().flat_map(|excluded| excluded.keys()).copied().collect()

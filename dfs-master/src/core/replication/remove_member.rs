@@ -76,6 +76,11 @@ impl Removals {
         self.jobs.remove(&chunk);
     }
 
+    /// Returns the chunks for which the end of `server`'s removal is proposed, but not applied.
+    pub(super) fn ending(&self, server: ServerNum) -> impl Iterator<Item = ChunkId> {
+        self.jobs.iter().filter(move |(_, job)| job.ending && job.server == server).map(|(chunk, _)| *chunk)
+    }
+
     /// Starts a job for the removal that the log records.
     fn begin(&mut self, chunk: ChunkId, meta: &ChunkMeta, since: Micros) {
         let Some(server) = meta.leaving else { return };
@@ -104,7 +109,8 @@ impl Removals {
             return false;
         };
         let current = (meta.version, meta.config.0 + 1) == (request.version, request.config.0);
-        if !current || job.requested != Some(process) {
+        // Once the end is proposed, the job must stay to notify the members.
+        if !current || job.ending || job.requested != Some(process) {
             return false;
         }
         job.requested = None;

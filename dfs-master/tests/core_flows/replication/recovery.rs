@@ -94,6 +94,30 @@ fn stalled_member_is_excluded_after_its_lease() {
     assert!(!cluster.servers[at].replicas[&location.chunk()].active);
 }
 
+#[test]
+fn expired_lease_is_not_renewed_while_an_exclusion_is_being_logged() {
+    let mut cluster = Cluster::new(3, 2);
+    let client = cluster.client();
+    let (_, location) = cluster.written_file(client, "f");
+    let (chunk, at) = (location.chunk(), cluster.at(location.members[1].server));
+    cluster.servers[at].cut_off = true;
+    cluster.until(10_000, |cluster| {
+        let _ = write_location(cluster, client, &location);
+        !cluster.meta(chunk).is_active()
+    });
+    // The recovery decides without the stalled member, but its record is not applied.
+    cluster.log_held = true;
+    cluster.run(1_000);
+    assert!(!cluster.meta(chunk).is_active());
+    cluster.servers[at].cut_off = false;
+    assert!(!cluster.heartbeat(at).unwrap().granted, "it would serve the old version");
+    cluster.log_held = false;
+    cluster.write_log();
+    assert_eq!(cluster.members(chunk).iter().collect::<Vec<_>>(), nums(&location)[..1]);
+    assert!(cluster.heartbeat(at).unwrap().granted);
+    assert!(!cluster.servers[at].replicas[&chunk].active);
+}
+
 /// Requests a write location until it has a newer version. Also returns how long that took.
 fn wait_moved(cluster: &mut Cluster, client: Client, location: &ChunkPlace) -> (ChunkPlace, u64) {
     let began = cluster.now_ms;

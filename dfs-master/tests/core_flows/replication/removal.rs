@@ -164,6 +164,21 @@ fn member_is_removed_only_after_it_confirms_the_withdrawal() {
 }
 
 #[test]
+fn expired_lease_is_not_renewed_while_the_end_of_a_removal_is_being_logged() {
+    let PendingRemoval { mut cluster, chunk, drained, .. } = pending_removal(2_000);
+    assert_eq!(cluster.meta(chunk).leaving, Some(drained));
+    let at = cluster.at(drained);
+    (cluster.servers[at].cut_off, cluster.log_held) = (true, true);
+    cluster.run(7_000);
+    (cluster.servers[at].cut_off, cluster.log_held) = (false, false);
+    assert!(!cluster.heartbeat(at).unwrap().granted, "it would serve without being a member");
+    cluster.write_log();
+    assert!(!cluster.members(chunk).contains(drained));
+    assert!(cluster.heartbeat(at).unwrap().granted);
+    assert!(!cluster.servers[at].replicas[&chunk].active);
+}
+
+#[test]
 fn leaving_member_is_not_reactivated_when_it_registers() {
     let PendingRemoval { mut cluster, chunk, drained, .. } = pending_removal(5_000);
     assert_eq!(cluster.meta(chunk).leaving, Some(drained));

@@ -88,6 +88,20 @@ impl ReplicaView<'_> {
         live.lease.is_over(self.now.mono) || (live.boot_is_new && !confirmed) || planted!(ExcludeUnfenced)
     }
 
+    /// Returns whether an exclusion that is not applied yet relies on the server's expired lease. A renewal could not carry the
+    /// `NotMember` event, so the server would serve that chunk again (I7).
+    pub(crate) fn relies_on_expired_lease(&self, server: ServerNum) -> bool {
+        let expired = self.cluster.servers().get(server).filter(|live| live.lease.is_over(self.now.mono));
+        let Some(live) = expired else { return false };
+        let is_confirmed = |chunk| {
+            let meta = self.state.chunks.get(chunk);
+            let at = meta.and_then(|meta| meta.layout.replicas().iter().position(|member| member == server));
+            at.is_some_and(|at| self.replication.confirmed.get(chunk, at) == Some(live.incarnation))
+        };
+        let recovering = self.replication.recovery.activating_without(server);
+        recovering.chain(self.replication.removals.ending(server)).any(is_confirmed)
+    }
+
     /// Returns whether this leader or a previous one confirmed the server's current process as the member at position
     /// `at`.
     pub(in crate::core::replication) fn held_continuously(
