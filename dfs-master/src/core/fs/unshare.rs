@@ -10,7 +10,7 @@
 
 mod plan;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::control::CloneChunk;
@@ -61,6 +61,8 @@ struct Job {
     attempts: u32,
     space_retries: u32,
     no_source_retries: u32,
+    /// The servers that could not read the fragments of a coded source.
+    cut_off: BTreeSet<ServerNum>,
     last_request: Micros,
     refused: Option<Micros>,
     /// No attempt begins before this time.
@@ -124,6 +126,7 @@ impl Job {
             attempts: 0,
             space_retries: 0,
             no_source_retries: 0,
+            cut_off: BTreeSet::new(),
             last_request: now,
             refused: None,
             not_before: now,
@@ -198,7 +201,7 @@ impl Job {
 /// The condition of an attempt.
 enum Review {
     Failed,
-    /// It fails because these members are slow.
+    /// It fails because these members are slow, or have lost their replica after refusing.
     Slow(Vec<ServerNum>),
     /// A change of its members has reopened the source. The clones that exist stay valid.
     Reopened,
@@ -210,9 +213,17 @@ enum Review {
 impl Attempt {
     fn review(&self, cx: &Context<'_>, from: ChunkId, source: &ChunkMeta) -> Review {
         let (now, comparison) = (cx.now.mono, &cx.state.comparison);
+        let has_left = |server: ServerNum, wait: &Wait| {
+            wait.due.is_some() && !source.is_coded() && !source.layout.replicas().contains(server)
+        };
+        // Re-replication may return the replica to the failing disk, where each further attempt would end like this one.
+        let failing =
+            self.waits.iter().find(|(server, wait)| wait.first_refusal.is_some() && has_left(**server, wait));
+        if let Some((server, _)) = failing {
+            return Review::Slow(vec![*server]);
+        }
         let is_lost = |(server, wait): (&ServerNum, &Wait)| {
-            !cx.cluster.servers().is_up(*server, now)
-                || (wait.due.is_some() && !source.is_coded() && !source.layout.replicas().contains(*server))
+            !cx.cluster.servers().is_up(*server, now) || has_left(*server, wait)
         };
         let Some(meta) = cx.state.chunks.get(self.own).filter(|_| !self.waits.iter().any(is_lost)) else {
             return Review::Failed;
@@ -269,14 +280,15 @@ impl Unsharing {
     fn note_fault(&mut self, job: &mut Job, server: ServerNum, status: Status, now: Micros) {
         match status {
             // The fragments of a coded source did not reply, although their servers are up. The next attempt avoids this
-            // server, which may be the one that is cut off.
+            // server, which may be the one that is cut off. Other jobs do not: one bad fragment server would make them avoid
+            // every server but itself.
             Status::NoSource => {
                 if now >= job.not_before && job.no_source_retries < NO_SOURCE_RETRIES {
                     (job.attempts, job.no_source_retries) =
                         (job.attempts.saturating_sub(1), job.no_source_retries + 1);
                 }
                 job.not_before = now.plus_ms(NO_SOURCE_PAUSE_MS);
-                self.avoid(server, now);
+                job.cut_off.insert(server);
             }
             Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),
             Status::Deadline | Status::Disconnected | Status::Overloaded => {
@@ -400,7 +412,7 @@ impl Core {
         let meta = match attempt.review(&self.fs_context(), from, source) {
             Review::Failed => return Progress::Failed,
             Review::Slow(servers) => {
-                log::warn!(chunk:% = from, servers:?; "copy-on-write continues without slow servers");
+                log::warn!(chunk:% = from, servers:?; "copy-on-write continues without slow or failing servers");
                 servers.into_iter().for_each(|server| self.fs.unsharing.avoid(server, now));
                 return Progress::Failed;
             }

@@ -300,6 +300,25 @@ fn slow_server_is_awaited_once_and_a_member_that_is_not_ready_briefly() {
 }
 
 #[test]
+fn member_that_loses_its_replica_while_it_refuses_is_avoided_after_its_repair() {
+    let mut site = site(2, 2);
+    let (attr, location) = held_file(&mut site);
+    let (chunk, bad) = (location.chunk(), location.members[1].server);
+    site.cluster.server_mut(bad).clone_error = Some(Status::Corrupt);
+    // Each replica on the bad disk fails before a refusal counts as final, and re-replication puts the next one there.
+    for _ in 0..3 {
+        if let Ok(own) = locate(&mut site, attr.ino, 2_000) {
+            return assert_ne!(own.chunk(), chunk);
+        }
+        inject(&mut site.cluster, bad, chunk, Fault::Unreadable);
+        let conn = site.cluster.server(bad).conn;
+        site.cluster.call(conn, &ReportTrouble { reports: Vec::new(), failed: vec![chunk] }).unwrap();
+        run(&mut site.cluster, 2_000);
+    }
+    panic!("every attempt waits for the bad disk");
+}
+
+#[test]
 fn clone_is_deleted_when_its_writer_or_its_leader_is_gone() {
     for restarts in [false, true] {
         let mut site = site(2, 2);

@@ -160,6 +160,25 @@ fn write_to_a_coded_chunk_avoids_servers_that_cannot_reach_its_fragments() {
 }
 
 #[test]
+fn write_to_a_coded_chunk_avoids_a_server_whose_disk_hangs() {
+    for hung in 0..3 {
+        let (mut cluster, chunk) = coded_chunk("2+1", 2);
+        cluster.servers[hung].stalled = true;
+        cluster.run(1_500);
+        // The others fail once. That must not leave the hung server as the only choice.
+        cluster.servers.iter_mut().for_each(|server| server.build_error = Some(Status::NoSource));
+        let (client, ino) = (cluster.client(), cluster.meta(chunk).ino);
+        cluster.open(client, ino, 1, RW).unwrap();
+        assert_eq!(cluster.map_write(client, ino, 0).map(drop), Err(Status::Recovering));
+        cluster.run(200);
+        cluster.servers.iter_mut().for_each(|server| server.build_error = None);
+        cluster.until(20_000, |cluster| cluster.map_write(client, ino, 0).is_ok());
+        let members = cluster.map_write(client, ino, 0).unwrap().members;
+        assert!(members.iter().all(|member| member.server != cluster.servers[hung].num), "{members:?}");
+    }
+}
+
+#[test]
 fn write_to_a_coded_chunk_fails_if_no_server_ever_reaches_its_fragments() {
     let (mut cluster, chunk) = coded_chunk("2+1", 2);
     cluster.servers.iter_mut().for_each(|server| server.build_error = Some(Status::NoSource));

@@ -199,8 +199,11 @@ impl Core {
                 self.rng_for(job.source),
             )
         };
-        let or_slow: Vec<ServerNum> = unfit.iter().chain(self.fs.unsharing.slow.keys()).copied().collect();
-        if let Some(members) = choose(&or_slow).or_else(|| choose(&unfit)) {
+        let or_stalled =
+            select(&servers, |server| unfit.contains(&server) || self.cluster.is_stalled(server));
+        let or_slow = or_stalled.iter().chain(self.fs.unsharing.slow.keys()).chain(&job.cut_off);
+        let or_slow: Vec<ServerNum> = or_slow.copied().collect();
+        if let Some(members) = choose(&or_slow).or_else(|| choose(&or_stalled)).or_else(|| choose(&unfit)) {
             return Ok(Plan::Clone(members));
         }
         if job.faults.values().any(|fault| *fault == Fault::Broken) {
