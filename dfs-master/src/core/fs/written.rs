@@ -8,6 +8,7 @@ use dfs_proto::status::Status;
 use super::context::Context;
 use crate::core::Core;
 use crate::core::engine::request::Client;
+use crate::core::replication::finalize::FinalizeReason;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::durability::DurabilityCommand;
 
@@ -61,7 +62,8 @@ impl Core {
                 _ => {}
             }
         }
-        self.finalize_now(pending);
+        // As in the scan, a chunk with nothing but holes is removed.
+        self.finalize_now_for(pending, FinalizeReason::Idle);
         // A finalization counts only once its record is durable.
         let (index, reply) = (self.state.applied, WrittenStates { states });
         let after = self.after_durable(index);

@@ -446,6 +446,15 @@ impl Core {
 
     /// Starts to finalize chunks although they may have writers. Starts a recovery where one must come first.
     pub(crate) fn finalize_now(&mut self, chunks: impl IntoIterator<Item = ChunkId>) {
+        self.finalize_now_for(chunks, FinalizeReason::Demanded);
+    }
+
+    /// Works like [`Core::finalize_now`]. `Idle` is only for chunks that are idle or cannot be finalized yet.
+    pub(crate) fn finalize_now_for(
+        &mut self,
+        chunks: impl IntoIterator<Item = ChunkId>,
+        why: FinalizeReason,
+    ) {
         let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for chunk in chunks {
             let Some(meta) = self.state.chunks.get(chunk).filter(|_| !self.engine.hold().is_active()) else {
@@ -454,9 +463,7 @@ impl Core {
             match self
                 .replicas()
                 .can_finalize(chunk, &meta)
-                .then(|| {
-                    self.replication.begin_finalize(context!(self), chunk, &meta, FinalizeReason::Demanded)
-                })
+                .then(|| self.replication.begin_finalize(context!(self), chunk, &meta, why))
                 .flatten()
             {
                 Some(primary) => by_server.entry(primary).or_default().push(chunk),

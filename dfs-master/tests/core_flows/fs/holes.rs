@@ -3,8 +3,8 @@
 use dfs_proto::checksum::digest_of;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, OpenNum};
 use dfs_proto::meta::{
-    Attr, ChunkPlace, Commit, DROP_MAX, DropHoles, GrantBack, GrantKind, HoleChunk, MapRead, OpenClaim,
-    Recall, Release,
+    Attr, ChunkPlace, Commit, DROP_MAX, DropHoles, FinalizeWritten, GrantBack, GrantKind, HoleChunk, MapRead,
+    OpenClaim, Recall, Release, WrittenChunk, WrittenState,
 };
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -134,6 +134,21 @@ fn punched_chunk_with_other_writers_is_dropped_when_idle() {
     assert!(!is_there(&cluster, location.chunk()));
     assert_eq!(cluster.core.state().ns.getattr(attr.ino).unwrap().blocks, 0);
     cluster.core.state().check().unwrap();
+}
+
+#[test]
+fn punched_chunk_is_dropped_when_its_client_syncs_it_after_the_close() {
+    let mut cluster = Cluster::new(3, 3);
+    let client = cluster.client();
+    let (attr, location) = punched_file(&mut cluster, client);
+    let other = share(&mut cluster, client, &attr);
+    release_both(&mut cluster, client, other, &attr);
+    let written = WrittenChunk { ino: attr.ino, chunk: location.chunk(), since: ChunkVersion(1) };
+    let request = FinalizeWritten { chunks: vec![written] };
+    assert_eq!(cluster.call(client.conn, &request).unwrap().states, [WrittenState::Pending]);
+    cluster.run(500);
+    assert!(!is_there(&cluster, location.chunk()));
+    assert!(matches!(cluster.call(client.conn, &request).unwrap().states[..], [WrittenState::Durable(_)]));
 }
 
 #[test]
