@@ -40,6 +40,9 @@ impl LogView {
                 request,
                 &LogListing { generation, about, snapshots, segments, durable, source },
             ),
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {
+                Outgoing::error(request, Status::Overloaded, &error.to_string())
+            }
             Err(error) => Outgoing::error(request, Status::Io, &error.to_string()),
         }
     }

@@ -45,7 +45,8 @@ pub enum Part {
 /// Lists `segments`, whose durable part ends at `end`, and the checkpoints up to `verified`.
 ///
 /// # Errors
-/// `InvalidData` if there are more files than a listing can hold, or an I/O error.
+/// `InvalidData` if there are more files than a listing can hold, `Interrupted` if all checkpoints up to `verified` have been
+/// pruned meanwhile, or an I/O error.
 pub fn list<D: Disk>(
     disk: &D,
     segments: &[RecordNum],
@@ -73,6 +74,13 @@ pub fn list<D: Disk>(
         })
         .filter(|checkpoint| checkpoint.index <= verified)
         .collect();
+    // A mirror would take an empty list for a log that was rolled back, and start again.
+    if checkpoints.is_empty() && verified.0 > 0 {
+        return Err(io::Error::new(
+            io::ErrorKind::Interrupted,
+            "newer checkpoints have replaced the listed ones",
+        ));
+    }
     if segments.len().max(checkpoints.len()) > LOG_FILES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "too many files to list"));
     }
@@ -201,4 +209,24 @@ fn bytes_at<F: DiskFile>(file: &F, offset: u64, len: u64) -> io::Result<Bytes> {
     let n = file.read_at(&mut bytes, offset)?;
     bytes.truncate(n);
     Ok(bytes.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_disk::Open;
+    use dfs_disk::sim::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn listing_fails_if_newer_checkpoints_have_replaced_the_verified_one() {
+        let disk = SimDisk::new(0, 1 << 20);
+        crate::wal::prepare(&disk).unwrap();
+        disk.open(&checkpoint::path(LogIndex(7)), Open::New).unwrap();
+        let end = SegmentOffset { segment: RecordNum(1), end: 0 };
+        let count = |verified| list(&disk, &[], end, LogIndex(verified)).map(|files| files.checkpoints.len());
+        assert_eq!(count(0).unwrap(), 0);
+        assert_eq!(count(6).unwrap_err().kind(), io::ErrorKind::Interrupted);
+        assert_eq!(count(7).unwrap(), 1);
+    }
 }
