@@ -30,6 +30,8 @@ use crate::model::{Actor, FileNum};
 /// The time limit for convergence after the programs have ended. It is ten times the longest single wait, a session
 /// lease, because waits can follow one another.
 const CONVERGE_LIMIT_US: u64 = 100_000_000;
+/// The load policy's time limit for the removal of one replica, and its next step.
+const LOWER_TIMEOUT_US: u64 = 31_000_000;
 /// The master's scans that convergence can need: one finds work, one finds the work that this enables, and one counts none.
 const CONVERGE_SCANS: u64 = 3;
 /// The time that each slice adds to a scan: a tick of the simulated master, and twice that in the rest before the next scan.
@@ -69,7 +71,11 @@ pub fn unfinished(world: &World) -> String {
 fn converge_limit_us(world: &mut World) -> u64 {
     let chunks = world.masters.state().map_or(0, |state| state.chunks.len());
     let slices = chunks / world.shape.geometry.scan_slice as u64;
-    CONVERGE_LIMIT_US + CONVERGE_SCANS * slices * SCAN_SLICE_US
+    // A replica without a file cannot withdraw, so a recovery removes it. The load policy notices that only at its timeout.
+    let unwritten = world.masters.state().into_iter().flat_map(|state| state.chunks.iter_from(ChunkId(0)));
+    let most = unwritten.filter(|(_, meta)| !meta.synced).map(|(_, meta)| meta.layout.replicas().len()).max();
+    let surplus = most.unwrap_or(0).saturating_sub(usize::from(world.shape.goal)) as u64;
+    CONVERGE_LIMIT_US + CONVERGE_SCANS * slices * SCAN_SLICE_US + surplus * LOWER_TIMEOUT_US
 }
 
 /// Runs all checks of the healed cluster.
