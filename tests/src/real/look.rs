@@ -121,6 +121,7 @@ pub fn verify(shared: &Arc<Shared>, nodes: &Nodes, options: &VerifyOptions) -> a
         bytes: (sectors * SECTOR) as u64,
         timeline: (!wrong.is_empty()).then(|| record.history.timeline()),
     };
+    record.has_lost_client = false;
     record.history = record.history.continued(VERIFY_ACTOR, &found);
     record.directories =
         held.into_iter().map(|(owner, names)| (owner, Directory::with_names(names))).collect();

@@ -107,6 +107,17 @@ pub struct Record {
     pub cached_until: Duration,
     /// Each program's call in flight, with its start time.
     pub in_flight: BTreeMap<Actor, (Duration, String)>,
+    /// A client was killed in this round, so servers may hold data beyond the committed size of its files.
+    pub has_lost_client: bool,
+}
+
+impl Record {
+    /// Records that a client was killed, which may undo its queued changes. Call it before the client starts again.
+    pub fn client_killed(&mut self, client: u16) {
+        self.has_lost_client = true;
+        let own = self.directories.iter_mut().filter(|(actor, _)| actor.client == client);
+        own.for_each(|(_, directory)| directory.queue_lost());
+    }
 }
 
 /// The state that the programs share with the test.

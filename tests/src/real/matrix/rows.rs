@@ -249,6 +249,7 @@ fn kill_master(rig: &mut Rig) -> anyhow::Result<Bounds> {
 
 fn kill_client(rig: &mut Rig) -> anyhow::Result<Bounds> {
     rig.nodes.kill(Who::Mount(0))?;
+    rig.shared.record().client_killed(0);
     rig.start_all()?;
     // Its grants pass to other clients when its session expires.
     sleep(SESSION);

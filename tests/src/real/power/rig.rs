@@ -243,6 +243,9 @@ impl Rig {
         }
         self.report.of_leader += u64::from(self.takes_the_leader(&cut)?);
         self.cut(&cut)?;
+        if mounts_too {
+            (0..MOUNTS).for_each(|client| self.shared.record().client_killed(client));
+        }
         if one_master {
             self.probe(clock::now()).context("the remaining masters do not serve")?;
         }

@@ -247,6 +247,9 @@ pub fn read_whole(
 
 /// Writes a file's data back and syncs it. The data is then durable, even if the client that wrote it never synced it.
 ///
+/// After a client's crash, it first truncates the file to its own size. An extension in the next round could otherwise expose
+/// uncommitted data of this one (`docs/reference/known-issues.md`).
+///
 /// # Errors
 /// When the file cannot be opened, written or synced.
 pub fn write_back(
@@ -256,8 +259,12 @@ pub fn write_back(
     file: FileNum,
     bytes: &[u8],
 ) -> io::Result<()> {
+    let has_lost_client = shared.record().has_lost_client;
     shared.call(actor, Kind::Write, format!("writes and syncs {file:?}"), || {
         let handle = OpenOptions::new().write(true).open(path_of(mount, file))?;
+        if has_lost_client {
+            handle.set_len(handle.metadata()?.len())?;
+        }
         handle.write_all_at(bytes, offset_of(file, 0))?;
         handle.sync_all()?;
         close(handle)

@@ -66,6 +66,10 @@ fn run_op(shared: &Shared, actor: Actor, owner: Actor, home: &Path, op: NameOp) 
             None
         }
     };
+    // The kernel answers a rename of a name to itself.
+    if matches!((op, outcome), (NameOp::Rename(from, to), Some(NameOutcome::Done(_))) if from != to) {
+        directory.queue_drained(at);
+    }
     if let Some(mut wrong) = wrong {
         wrong.what = format!("{actor:?} in the directory of {owner:?}: {}", wrong.what);
         record.violations.push(wrong);
