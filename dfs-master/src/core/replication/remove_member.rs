@@ -85,6 +85,10 @@ impl Removals {
     fn begin(&mut self, chunk: ChunkId, meta: &ChunkMeta, since: Micros) {
         let Some(server) = meta.leaving else { return };
         let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else { return };
+        // A repeated record must not make the job forget that its end is proposed.
+        if self.jobs.get(&chunk).is_some_and(|job| job.server == server && job.ending) {
+            return;
+        }
         let job = Job { server, at, since, requested: None, withdrawn: None, ending: false };
         self.jobs.insert(chunk, job);
     }

@@ -111,6 +111,7 @@ fn expired_lease_is_not_renewed_while_an_exclusion_is_being_logged() {
     assert!(!cluster.meta(chunk).is_active());
     cluster.servers[at].cut_off = false;
     assert!(!cluster.heartbeat(at).unwrap().granted, "it would serve the old version");
+    assert!(!cluster.heartbeat(at).unwrap().granted, "the refusal has not renewed the lease");
     cluster.log_held = false;
     cluster.write_log();
     assert_eq!(cluster.members(chunk).iter().collect::<Vec<_>>(), nums(&location)[..1]);
