@@ -154,8 +154,8 @@ pub struct Fabric {
     pub leaders: Vec<Node>,
     /// A client was told that the log has lost its tail.
     pub reported_tail_loss: bool,
-    /// A master has replied `DiskFailed` in the current event.
-    pub reported_failed_disks: bool,
+    /// The nodes to which a master has replied `DiskFailed` in the current event.
+    pub reported_failed_disks: Vec<Node>,
     /// Servers report a high load.
     pub heat: bool,
     /// Servers with two disks drain and fill them in turn.
@@ -200,7 +200,7 @@ impl Fabric {
             identities: BTreeMap::new(),
             leaders: Vec::new(),
             reported_tail_loss: false,
-            reported_failed_disks: false,
+            reported_failed_disks: Vec::new(),
             heat: false,
             moves_replicas: true,
             disks_of: None,

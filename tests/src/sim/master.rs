@@ -580,7 +580,8 @@ impl Running {
                     Status::Ok => out,
                     status => Outgoing { words, ..Outgoing::failure(out.op, status, &detail) },
                 };
-                fabric.reported_failed_disks |= out.status == Status::DiskFailed;
+                let refused = fabric.peer(self.node, at).filter(|_| out.status == Status::DiskFailed);
+                fabric.reported_failed_disks.extend(refused);
                 fabric.reply(self.node, at, call, out);
             }
             Send::Call { call, out, deadline_us } => {

@@ -110,9 +110,8 @@ impl Program {
                 Error::TimedOut => self.soft,
                 Error::NoSpace => world.may_lack_space(),
                 // A soft mount abandons the writes that it could not flush before a recall. No call waits for a removed server.
-                Error::Io if self.soft || world.has_refused_for_removal || world.needs_removed_server() => {
-                    true
-                }
+                Error::Io if self.soft || world.needs_removed_server() => true,
+                Error::Io if world.refused_for_removal.contains(&Node::Client(self.actor.client)) => true,
                 Error::Io | Error::Stale => ended || world.may_have_lost(),
                 Error::NotFound => world.tails_lost > 0,
                 _ => false,

@@ -196,9 +196,9 @@ pub struct World {
     lossy_power_cut: bool,
     /// The number of power cuts in which the master lost records.
     pub tails_lost: u64,
-    /// The master has refused a request because it needed a removed server. A delayed reply or a later `fsync` can
+    /// The clients whose requests the master has refused because they needed a removed server. A delayed reply or a later `fsync` can
     /// report that after the server was readmitted.
-    pub has_refused_for_removal: bool,
+    pub refused_for_removal: std::collections::BTreeSet<Node>,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
     pub successors: super::Successors,
@@ -387,7 +387,7 @@ impl World {
             power_cuts: 0,
             lossy_power_cut: false,
             tails_lost: 0,
-            has_refused_for_removal: false,
+            refused_for_removal: Default::default(),
             calls_after_reopen: 0,
             successors: super::Successors::default(),
             backfills: Backfills::default(),
@@ -491,8 +491,9 @@ impl World {
                         self.watch_security(node, &what);
                     }
                     self.handle_event(node, what);
-                    if std::mem::take(&mut self.fabric.reported_failed_disks) {
-                        self.has_refused_for_removal |= self.needs_removed_server();
+                    let refused = std::mem::take(&mut self.fabric.reported_failed_disks);
+                    if !refused.is_empty() && self.needs_removed_server() {
+                        self.refused_for_removal.extend(refused);
                     }
                     self.watch(node);
                 }

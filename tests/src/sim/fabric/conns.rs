@@ -276,6 +276,13 @@ impl Fabric {
         self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)).is_some()
     }
 
+    /// Returns the node at the other end, unless the node's own end has closed.
+    #[must_use]
+    pub fn peer(&self, node: Node, conn: ConnRef) -> Option<Node> {
+        let conn = self.conns.conns.get(&conn)?;
+        Some(conn.nodes[1 - conn.side_of(node)?])
+    }
+
     /// Returns the credential of the other end, unless the node's own end has closed.
     #[must_use]
     pub fn peer_authn(&self, node: Node, conn: ConnRef) -> Option<Authn> {
