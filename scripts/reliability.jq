@@ -1,4 +1,4 @@
-# Renders the tables of docs/evidence/reliability.md: `jq -nr -f scripts/reliability.jq docs/evidence/reliability/*.jsonl`.
+# Renders the tables of docs/evidence/reliability.md: `scripts/reliability.sh --render`. $parts names the long tests.
 # Counts of the same test are added up, and times show the maximum.
 
 def commas: tostring | [match("^([0-9]{1,3})(([0-9]{3})*)$")] | if length == 0 then error("no number") else .[0].captures
@@ -55,7 +55,7 @@ def section($title; $records; $text):
     (map(select(.figures.found | not)) | length | verdict), runs] | row),
   ($long | select(length > 0) | [
     "Long tests",
-    "\(map(select(.figures.passed)) | length) of \(length) parts passed",
+    "\(map(select(.figures.passed)) | length) of \($parts | split(" ") | length) parts passed",
     (map(select(.figures.passed | not)) | length | verdict), runs] | row),
 
   section("Simulated clusters"; $sim; "`simulate`, seeds \($sim | seed_ranges). Faults: "
@@ -86,7 +86,8 @@ def section($title; $records; $text):
            "\(worst(.figures.read_s)), \(worst(.figures.write_s)), \(worst(.figures.name_s)) (\(worst(.figures.bound_s)))",
            worst(.figures.rest_s)] | row)),
 
-  section("Long tests"; $long; "`scripts/test-long.sh PART`. The script has each part's commands."),
+  section("Long tests"; $long; "`scripts/test-long.sh PART`. The script has each part's commands."
+    + (($parts | split(" ")) - ($long | map(.figures.part)) | if length == 0 then "" else " **Not run:** \(join(", "))." end)),
   ($long | select(length > 0)
     | (["Part", "Minutes", "Result", "Date (commit)"] | head),
       (sort_by(.figures.part)[] | [.figures.part, (.figures.seconds / 60 | ceil), (if .figures.passed then "passed" else "**failed**" end), ([.] | runs)] | row)),

@@ -18,7 +18,7 @@ render() {
   grep -qxF "$begin" $page && grep -qxF "$end" $page || die "$page has no place for the tables"
   sed "/^$(printf %s "$begin" | sed 's/[.[\*^$/]/\\&/g')\$/q" $page
   echo
-  jq -nr -f scripts/reliability.jq $records/*.jsonl
+  jq -nr --arg parts "$(scripts/test-long.sh --list)" -f scripts/reliability.jq $records/*.jsonl
   echo
   sed -n "/^$(printf %s "$end" | sed 's/[.[\*^$/]/\\&/g')\$/,\$p" $page
 }

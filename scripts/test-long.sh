@@ -4,7 +4,8 @@
 # Usage: scripts/test-long.sh            runs the parts that have not passed with this code, so a stopped run continues
 #        scripts/test-long.sh PART...    runs these parts; --list prints their names
 # Each part's commit, seed and result go to docs/evidence/reliability/long.jsonl. `scripts/reliability.sh --render` publishes them.
-# SEEDS sets the number of simulated clusters (default 1950). Each run tries new seeds, and SEED repeats those of an earlier one.
+# Each run tries new seeds, and SEED repeats those of an earlier one.
+# A part that has failed gets the same seed again, until it passes.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -15,7 +16,7 @@ long_tests() { test_cargo test --profile dev --workspace --locked --quiet "$@"; 
 
 part_simulator() {
   local simulate=("$bin/simulate" --keep-going --seed "$seed")
-  "${simulate[@]}" --seeds "${SEEDS:-1950}"
+  "${simulate[@]}" --seeds 1950
   "${simulate[@]}" --seeds 200 --degraded true
   "${simulate[@]}" --seeds 400 --coding true
   "${simulate[@]}" --seeds 200 --restore-metadata
@@ -83,7 +84,7 @@ for part in "$@"; do [[ " ${parts[*]} " == *" $part "* ]] || die "there is no pa
 need_packages jq
 records=docs/evidence/reliability/long.jsonl
 commit=$(last_change . :!docs ':!*.md')
-seed=${SEED:-$((SRANDOM + 1000))}
+given_seed=${SEED:-} new_seed=$((SRANDOM + 1000))
 # The scripts above have seeds of their own.
 unset SEED
 touch $records
@@ -115,6 +116,8 @@ chmod 755 "$bin"
 find "$DFS_BIN" -maxdepth 1 -type f -exec ln -t "$bin" {} +
 DFS_BIN=$bin
 for part in "${chosen[@]}"; do
+  seed=${given_seed:-$(jq -r --arg part "$part" '.figures | select(.part == $part and (.passed | not)).seed' $records)}
+  seed=${seed:-$new_seed}
   say "$part, with seed $seed"
   began=$SECONDS passed=true
   # In a condition, the shell would ignore the failures of the part's commands.
