@@ -225,7 +225,9 @@ fn client_with_a_thread_stuck_in_the_kernel_is_replaced() {
     let is_stuck = |task: fs::DirEntry| {
         fs::read_to_string(task.path().join("stat")).is_ok_and(|stat| stat.contains("(dfs-notify) D"))
     };
-    until("blocked invalidation", || fs::read_dir(&tasks).unwrap().flatten().any(is_stuck));
+    // A page fault or a contended lock shows the same state for a moment.
+    let is_running = || Ok((!fs::read_dir(&tasks)?.flatten().any(is_stuck)).then_some(()));
+    until("blocked invalidation", || clock::poll(Duration::from_millis(300), is_running).unwrap().is_none());
     mount.crash();
     // The writeback must outlast the time after which the calls of killed threads are interrupted.
     let has_exited = || !Path::new(&tasks).exists();
