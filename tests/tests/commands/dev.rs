@@ -108,7 +108,7 @@ fn mount_point_is_remembered_only_once_it_has_worked() {
     let cluster = Cluster::up(&["--servers", "2"]);
     sh(&cluster.mount(), "echo data > file");
     cluster.dev("down", &[]);
-    std::fs::write(cluster.local("obstacle"), "").expect("a local file");
+    std::fs::File::create(cluster.local("obstacle")).expect("a local file");
     let [blocked, other] = ["obstacle/mnt", "other"].map(|name| cluster.local(name).display().to_string());
 
     // A failure leaves the previous mount point and its options.
