@@ -46,6 +46,8 @@ class Tab:
         assert not [text for text in self.errors if not any(allowed in text for allowed in self.allowed)]
 
     def login(self, account):
+        # After a session ends, the previous page stays for a moment, and one of its labels can match too.
+        expect(self.page.get_by_role("heading", name="Log in to dfs")).to_be_visible()
         self.page.get_by_label("Name").fill(account.name)
         self.page.get_by_label("Password").fill(account.password)
         self.page.keyboard.press("Enter")
