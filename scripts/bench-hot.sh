@@ -143,7 +143,8 @@ hot=$work/mnt/master/hot
 replicas() { "holders_$1" "$hot" | wc -l; }
 has_goal() { [ "$(replicas "$1")" = $goal ]; }
 has_space() { [ "$(used)" -le $((before + size * 512)) ]; }
-used() { du -sk "$work"/disks/s*/ | awk '{ sum += $1 } END { print sum }'; }
+# A disk may allocate its reserve for compacting packs at any time.
+used() { du -sk --exclude=packs/reserve "$work"/disks/s*/ | awk '{ sum += $1 } END { print sum }'; }
 
 # place_writer KIND: the writer's file, elsewhere: on servers that do not have the hot chunk, if there are enough.
 # Where a file goes is not ours to say, so that several are made and one is taken.
