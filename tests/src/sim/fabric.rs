@@ -166,6 +166,8 @@ pub struct Fabric {
     /// Counters for the run's [`Outcome`](super::Outcome), which outlive the servers' processes.
     pub unpackings: u64,
     pub disk_moves: u64,
+    /// The events that only checked whether a disk still hangs. They are the simulator's work, not the cluster's.
+    pub hang_polls: u64,
     /// The labels of each server that has any.
     pub labels: BTreeMap<Node, Vec<(String, String)>>,
     /// The replicas whose deletion a master has ordered since the oracles last ran.
@@ -205,6 +207,7 @@ impl Fabric {
             moves_replicas: true,
             disks_of: None,
             unpackings: 0,
+            hang_polls: 0,
             disk_moves: 0,
             labels: BTreeMap::new(),
             ordered_deletions: Vec::new(),

@@ -456,6 +456,7 @@ impl Running {
             && fabric.now_us() < self.hangs_until
         {
             // Poll in short steps, because healing may end the hang early.
+            fabric.hang_polls += 1;
             let delay = fabric.between(1_000, 100_000);
             return self.later(fabric, delay, todo);
         }

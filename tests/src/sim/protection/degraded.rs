@@ -75,7 +75,7 @@ async fn step<T>(
     step: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     shared.act(|world| world.note([110, 0, 0], || format!("degraded phase: {what}")));
-    let events = || shared.act(|world| world.fabric.trace.events());
+    let events = || shared.act(|world| world.fabric.trace.events() - world.fabric.hang_polls);
     let most = events() + STEP_EVENTS_MAX;
     let livelock = async {
         while events() < most {
