@@ -124,6 +124,8 @@ features() {
 }
 # Prints each version among the masters and the chunk servers once.
 versions() { { report master list && report server list; } | jq -rs '[.[0].masters[], .[1].servers[] | .version] | unique | join(" ")'; }
+# doctor_says PATTERN: runs the new dfs command on m1.
+doctor_says() { { on m1 dfs doctor || true; } | grep -E "$1"; }
 # expect_version PACKAGE_DIR
 expect_version() {
   local expected
@@ -163,6 +165,8 @@ test_upgrade() {
 
   step "rolling upgrade of the masters"
   upgrade_masters
+  install_on m1 /packages dfs-tools
+  await - 30 "the roles of the old daemons in dfs doctor" doctor_says 'versions: [0-9.]+: chunk server m.*; [0-9.]+: dfs command, master m'
   step "rolling upgrade of the chunk servers"
   upgrade_chunkservers
   expect_version "$packages"

@@ -159,7 +159,7 @@ fn versions(
     match &status.group {
         Some(group) => {
             let known = group.masters.iter().filter(|master| is_up(master) && !master.version.is_empty());
-            all.extend(known.map(|master| (master.version.as_str(), master.name.clone())));
+            all.extend(known.map(|master| (master.version.as_str(), format!("master {}", master.name))));
         }
         None => all.push((&status.version, "master".to_owned())),
     }
@@ -168,7 +168,7 @@ fn versions(
             .servers
             .iter()
             .filter(|server| server.up)
-            .map(|server| (server.version.as_str(), server.name.clone())),
+            .map(|server| (server.version.as_str(), format!("chunk server {}", server.name))),
     );
     // An older master does not report the clients' versions.
     let clients = || {
@@ -190,7 +190,7 @@ fn versions(
         format!("{version}: {}{more}", names[..names.len().min(NAMED)].join(", "))
     };
     let todo =
-        "upgrade all machines to the same version, and mount the clients again; see docs/guide/install.md";
+        "upgrade the masters first, then the chunk servers, then the clients; see docs/guide/install.md";
     findings.advice("versions", names.iter().map(listed).collect::<Vec<_>>().join("; "), todo);
 }
 
