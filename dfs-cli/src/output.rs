@@ -56,7 +56,7 @@ pub(crate) fn confirm(label: &str, name: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     println!();
-    anyhow::bail!("nothing was changed: the input does not match {label}");
+    anyhow::bail!("nothing was changed: the input does not match {label}; --yes skips this question");
 }
 
 /// Asks a question whose default is no. Without a terminal, nobody is asked.

@@ -176,6 +176,7 @@ fn lost_chunks_are_listed_and_discarded_only_after_confirmation() {
     for input in ["", "y\n", "Precious\n"] {
         let (code, text) = dfs(&cluster, &["repair-file", &name], input);
         assert!(code == 1 && text.contains("nothing was changed"), "{input:?}: {text}");
+        assert!(text.contains("--yes"), "{input:?}: {text}");
     }
     assert_eq!(damaged(&cluster, &[&name]).0, 1);
     let (code, text) = dfs(&cluster, &["repair-file", &name], "precious\n");
