@@ -35,6 +35,8 @@ const URGENT_STEP: u32 = 8 << 20;
 const URGENT_MS: u64 = 20_000;
 /// After a failed move, the replica's writers go without another for this long. A failed removal is repeated as often.
 const RETRY_MS: u64 = 5_000;
+/// A fence that interrupts a move later than this counts as its failure. The move's slowness may have caused the fence, and would again.
+const SLOW_MS: u64 = 1_000;
 /// Most moves that make room on one disk at once. More would share its bandwidth until all miss their deadline.
 const FOR_SPACE_MAX: usize = 4;
 /// Most moves in progress.
@@ -228,7 +230,11 @@ impl Core {
         }
         for chunk in unwanted {
             let is_idle = matches!(self.moves.running[&chunk].phase, Phase::Waiting);
-            self.abandon_move(now, chunk, out);
+            let until = self.moves.running[&chunk].urgent_until;
+            if until.is_some_and(|until| now.plus_ms(URGENT_MS - SLOW_MS) >= until) {
+                self.note_failed_move(now, chunk);
+            }
+            self.abandon_move(chunk, out);
             if is_idle {
                 self.forget_move(now, chunk);
             }
@@ -382,18 +388,17 @@ impl Core {
 
     /// Abandons a move that has no operation in flight.
     fn fail_move(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        self.abandon_move(now, chunk, out);
+        if self.moves.running.get(&chunk).is_some_and(|it| it.urgent_until.is_some()) {
+            self.note_failed_move(now, chunk);
+        }
+        self.abandon_move(chunk, out);
         self.move_step(chunk, Phase::Cleaning, DiskOp::Unstage { chunk }, out);
     }
 
     /// Releases the replica where it is, without waiting for either disk.
-    fn abandon_move(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn abandon_move(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         self.release_replica(chunk, out);
-        let Some(running) = self.moves.running.get_mut(&chunk) else { return };
-        running.phase = Phase::Abandoned;
-        if running.urgent_until.is_some() {
-            self.note_failed_move(now, chunk);
-        }
+        self.moves.running.entry(chunk).and_modify(|running| running.phase = Phase::Abandoned);
     }
 
     fn note_failed_move(&mut self, now: Micros, chunk: ChunkId) {

@@ -284,6 +284,24 @@ fn writer_waits_twenty_seconds_for_a_hung_move_and_loses_nothing() {
 }
 
 #[test]
+fn move_that_a_fence_interrupts_starts_again_unless_it_was_slow() {
+    for (waited_ms, starts_again) in [(900, true), (1_100, false)] {
+        let (mut bench, caps) = full_with_chunks(1);
+        bench.write(1, caps[0], 2, block(1), 2);
+        bench.pass(waited_ms, &[1]);
+        bench.fence(1, 2);
+        bench.release();
+        bench.active(&[1], 2, 2, bench.members(&[1]));
+        let retry = bench.write(1, bench.cap(2, 2), 2, block(1), 2);
+        if starts_again {
+            assert!(copies(&bench, 1) == [None, Some([[1; BLOCK], [2; BLOCK]].concat())]);
+        } else {
+            assert_eq!(bench.replies[&retry], Reply::Failed(Status::NoSpace));
+        }
+    }
+}
+
+#[test]
 fn hung_target_delays_neither_a_fence_nor_the_writer_of_a_finalized_chunk() {
     let is_staging = |packet: &Packet| matches!(packet, Packet::Disk { task, .. } if matches!(task.op, DiskOp::Stage { .. }));
     let (mut bench, _) = written(false);
