@@ -6,7 +6,7 @@
 # The seed in the last recorded run is tried first.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-need_packages jq
+need_packages attr fuse3 jq
 seed=${SEED:-1} seeds=${SEEDS:-2000} jobs=${JOBS:-$(nproc)}
 target=$root/target/planted
 source=dfs-proto/src/planted.rs
