@@ -18,6 +18,7 @@ few=(AckOneShort SkipDataSync ServeWithoutLease NewMasterDoesNotWait SkipZero Re
 declare -A tests=(
   [SkipReadBound]="dfs-client --test client stale_or_corrupt_reads_are_retried_on_another_replica"
   [ReopenWithoutLock]="dfs-client --test client handle_with_a_lock_fails_with_its_session"
+  [CloseTakesError]="dfs-client --test client loss_reported_by_write_is_also_reported_by_close_and_fsync"
   [LossNotRecorded]="dfs-master --test core_flows rebooted_replica_becomes_the_base_after_a_bounded_wait"
   [MergeUnverified]="dfs-chunkserver --test store flipped_data_bit_is_detected_before_a_read_or_merge"
   [SyncErrorForgotten]="dfs-chunkserver --test store failed_sync_fails_the_replica_permanently"
