@@ -53,6 +53,7 @@ part_upgrades() {
   scripts/test-compat.sh upgrade
 }
 part_mirrors() {
+  need_packages acl attr e2fsprogs fuse3 python3 rsync
   long_tests --test protection -- --ignored --test-threads 2 mirror::
   scripts/test-compat.sh mirror
 }
