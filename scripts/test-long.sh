@@ -53,7 +53,6 @@ part_upgrades() {
   scripts/test-compat.sh upgrade
 }
 part_mirrors() {
-  need_packages acl attr e2fsprogs fuse3 python3 rsync
   long_tests --test protection -- --ignored --test-threads 2 mirror::
   scripts/test-compat.sh mirror
 }
@@ -82,7 +81,7 @@ part_rustdoc() { scripts/check.sh docs; }
 if [ "$*" = --list ]; then echo "${parts[*]}"; exit; fi
 for part in "$@"; do [[ " ${parts[*]} " == *" $part "* ]] || die "there is no part $part: choose among ${parts[*]}"; done
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems"
-need_packages jq
+need_packages acl attr e2fsprogs fuse3 jq python3 rsync
 records=docs/evidence/reliability/long.jsonl
 commit=$(last_change . :!docs ':!*.md')
 given_seed=${SEED:-} new_seed=$((SRANDOM + 1000))
