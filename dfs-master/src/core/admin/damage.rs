@@ -182,6 +182,7 @@ impl Core {
         let filled = matches!(way, RepairWay::Stale(_));
         let give_up = AcceptDataLoss { chunk, version, config, members, has_replica: filled };
         self.propose(None, Command::AcceptDataLoss(give_up), Then::ReplyDurable(caller))?;
+        self.replication.data_loss_proposed(chunk);
         Ok(())
     }
 
@@ -222,6 +223,7 @@ impl Core {
         answer: &CommandResult,
     ) {
         let chunk = give_up.chunk;
+        self.replication.data_loss_applied(chunk);
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == CommandResult::Done) else {
             return;
         };

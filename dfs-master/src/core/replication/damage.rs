@@ -26,6 +26,8 @@ const REPORTS_MAX: usize = 65_536;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Damage {
     failed: BTreeMap<(ChunkId, ServerNum), (ChunkVersion, Incarnation)>,
+    /// The chunk of each `AcceptDataLoss` record that an operator has requested, until it is applied.
+    pub(super) discarding: Vec<ChunkId>,
 }
 
 impl Damage {
@@ -194,6 +196,16 @@ impl ReplicaView<'_> {
 }
 
 impl Replication {
+    pub(crate) fn data_loss_proposed(&mut self, chunk: ChunkId) {
+        self.damage.discarding.push(chunk);
+    }
+
+    pub(crate) fn data_loss_applied(&mut self, chunk: ChunkId) {
+        if let Some(at) = self.damage.discarding.iter().position(|proposed| *proposed == chunk) {
+            self.damage.discarding.swap_remove(at);
+        }
+    }
+
     fn note_lost(&mut self, cx: &Context<'_>, chunk: ChunkId, server: ServerNum) {
         let meta =
             cx.state.chunks.get(chunk).filter(|meta| !meta.is_coded() && meta.layout.is_held_by(server));

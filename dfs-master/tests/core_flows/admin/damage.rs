@@ -135,6 +135,27 @@ fn accepted_data_loss_recreates_the_chunk_as_zeros_elsewhere() {
 }
 
 #[test]
+fn expired_lease_is_not_renewed_while_a_data_loss_is_being_logged() {
+    let mut cluster = Cluster::new(2, 1);
+    let client = cluster.client();
+    let (_, location) = file(&mut cluster, client, "file");
+    let (chunk, at) = (location.chunk(), cluster.at(nums(&location)[0]));
+    let tool = cluster.connect(Role::Tool);
+    cluster.servers[at].cut_off = true;
+    cluster.run(10_000);
+    let found = damaged(&mut cluster, tool).remove(0);
+    cluster.log_held = true;
+    cluster.start(tool, &repair(&found, RepairWay::Zeros));
+    cluster.servers[at].cut_off = false;
+    assert!(!cluster.heartbeat(at).unwrap().granted, "it would serve the discarded data");
+    cluster.log_held = false;
+    cluster.write_log();
+    assert_ne!(members(&cluster, chunk), nums(&location));
+    assert!(cluster.heartbeat(at).unwrap().granted);
+    assert!(!cluster.servers[at].replicas[&chunk].active);
+}
+
+#[test]
 fn repair_reuses_a_server_that_lost_its_replica() {
     let mut cluster = Cluster::new(1, 1);
     let client = cluster.client();

@@ -99,7 +99,8 @@ impl ReplicaView<'_> {
             at.is_some_and(|at| self.replication.confirmed.get(chunk, at) == Some(live.incarnation))
         };
         let recovering = self.replication.recovery.activating_without(server);
-        recovering.chain(self.replication.removals.ending(server)).any(is_confirmed)
+        let discarding = self.replication.damage.discarding.iter().copied();
+        recovering.chain(self.replication.removals.ending(server)).chain(discarding).any(is_confirmed)
     }
 
     /// Returns whether this leader or a previous one confirmed the server's current process as the member at position
