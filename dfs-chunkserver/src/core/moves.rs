@@ -59,6 +59,8 @@ struct Move {
     reason: Reason,
     /// Set if operations wait for the move, until this time. Otherwise it is abandoned for the first one.
     urgent_until: Option<Micros>,
+    /// When it was abandoned, unless it failed.
+    interrupted_at: Option<Micros>,
     phase: Phase,
     /// The size of its data; `None` until that is known.
     bytes: Option<u64>,
@@ -146,9 +148,9 @@ impl Core {
             self.work.hold(chunk);
         }
         let (phase, parked) = (Phase::Waiting, Vec::new());
-        self.moves
-            .running
-            .insert(chunk, Move { from, to, reason, urgent_until: None, phase, bytes: None, parked });
+        let running =
+            Move { from, to, reason, urgent_until: None, interrupted_at: None, phase, bytes: None, parked };
+        self.moves.running.insert(chunk, running);
     }
 
     fn make_urgent(&mut self, now: Micros, chunk: ChunkId) {
@@ -186,7 +188,11 @@ impl Core {
             return Ok(false);
         }
         let others = self.moves.running.values().filter(|it| it.from == from && it.reason == Reason::Space);
-        if others.filter(|it| it.phase.holds()).count() >= FOR_SPACE_MAX {
+        // Its own last move may still be removing a partial copy. The bound is for a disk that hangs meanwhile.
+        let interrupted_at = self.moves.running.get(&chunk).and_then(|it| it.interrupted_at);
+        if others.filter(|it| it.phase.holds()).count() >= FOR_SPACE_MAX
+            || interrupted_at.is_some_and(|at| now.ms_since(at) < RETRY_MS)
+        {
             return Err(Status::Overloaded);
         }
         Ok(self.begin_move(now, chunk, to, Reason::Space, true))
@@ -233,6 +239,8 @@ impl Core {
             let until = self.moves.running[&chunk].urgent_until;
             if until.is_some_and(|until| now.plus_ms(URGENT_MS - SLOW_MS) >= until) {
                 self.note_failed_move(now, chunk);
+            } else {
+                self.moves.running.entry(chunk).and_modify(|running| running.interrupted_at = Some(now));
             }
             self.abandon_move(chunk, out);
             if is_idle {

@@ -302,6 +302,22 @@ fn move_that_a_fence_interrupts_starts_again_unless_it_was_slow() {
 }
 
 #[test]
+fn writer_retries_for_five_seconds_while_an_interrupted_move_cleans_up() {
+    for (waited_ms, status) in [(4_900, Status::Overloaded), (5_100, Status::NoSpace)] {
+        let (mut bench, caps) = full_with_chunks(1);
+        bench.write(1, caps[0], 2, block(1), 2);
+        bench.fence(1, 2);
+        bench.active(&[1], 2, 2, bench.members(&[1]));
+        bench.pass(waited_ms, &[1]);
+        let retry = bench.write(1, bench.cap(2, 2), 2, block(1), 2);
+        assert_eq!(bench.replies[&retry], Reply::Failed(status));
+        bench.release();
+        bench.write(1, bench.cap(2, 2), 3, block(1), 3);
+        assert!(copies(&bench, 1) == [None, Some([[1; BLOCK], [3; BLOCK]].concat())]);
+    }
+}
+
+#[test]
 fn hung_target_delays_neither_a_fence_nor_the_writer_of_a_finalized_chunk() {
     let is_staging = |packet: &Packet| matches!(packet, Packet::Disk { task, .. } if matches!(task.op, DiskOp::Stage { .. }));
     let (mut bench, _) = written(false);
