@@ -29,6 +29,10 @@ for name in dfs-master dfs-chunkserver dfs-client dfs-gateway dfs-tools; do
     grep -qxF "/$file" <<<"$listed" || die "$name.rpm does not list /$file"
   done < <(cd "$work/$name.deb" && find . ! -type d -printf '%P\n')
 
+  while IFS=: read -r page link; do
+    [ -e "${page%/*}/$link" ] || die "$name: ${page##*/} links to $link, which the package lacks"
+  done < <(grep -roP --include='*.md' '\]\(\K[^):#]+(?=[)#])' "$work/$name.deb/usr/share/doc")
+
   diff <(dpkg-deb --info "${deb[0]}" conffiles 2>/dev/null || true) <(rpm -qpc "${rpm[0]}") || die "$name: other files are configuration"
   dpkg-deb --control "${deb[0]}" "$work/$name.control"
   scripts=0

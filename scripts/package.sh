@@ -57,6 +57,11 @@ lay_out() {
     printf 'Copyright: the dfs authors\nLicense: %s\n\n' "$(of .license)"
     cat LICENSE LICENSE-MIT LICENSE-APACHE
   } >"$tree/usr/share/doc/$name/copyright"
+  # A package has the guide, the reference and the changelog side by side. A link to any other file becomes its path.
+  find "$tree/usr/share/doc/$name" -name '*.md' -exec perl -0pi -e 's,\]\(docs/(guide|reference)/,]($1/,g;
+    s,\]\(\.\./\.\./CHANGELOG,](../CHANGELOG,g;
+    s,\]\(\.\./(?!guide/|reference/|CHANGELOG|\.\./),](docs/,g;
+    s,!?\[([^][]*)\]\((?:\.\./\.\./|(?=docs/))([^)#]*)[^)]*\),$1 (`$2` in the sources),g' {} +
   find "$tree/usr/share/man" -type f -exec gzip -9n {} +
 }
 
