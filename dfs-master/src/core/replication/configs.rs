@@ -67,8 +67,9 @@ impl ReplicaView<'_> {
             && !replica.learner
             && replica.open_num == meta.open_num
             && replica.closed == Some(meta.digest);
-        // A member that is being removed must not serve again, whatever it reports.
-        let stays = meta.leaving != Some(server);
+        // A member that is being removed or discarded must not serve again, whatever it reports.
+        let stays =
+            meta.leaving != Some(server) && !self.replication.damage.discarding.contains(&replica.chunk);
         // A report on demand or a recovery may have confirmed it since the registration.
         let incarnation = self.cluster.servers().get(server)?.incarnation;
         let is_unconfirmed = self.replication.confirmed.get(replica.chunk, at) != Some(incarnation);

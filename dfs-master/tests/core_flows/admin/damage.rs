@@ -135,7 +135,7 @@ fn accepted_data_loss_recreates_the_chunk_as_zeros_elsewhere() {
 }
 
 #[test]
-fn expired_lease_is_not_renewed_while_a_data_loss_is_being_logged() {
+fn member_that_returns_while_its_loss_is_being_logged_does_not_serve() {
     let mut cluster = Cluster::new(2, 1);
     let client = cluster.client();
     let (_, location) = file(&mut cluster, client, "file");
@@ -148,6 +148,12 @@ fn expired_lease_is_not_renewed_while_a_data_loss_is_being_logged() {
     cluster.start(tool, &repair(&found, RepairWay::Zeros));
     cluster.servers[at].cut_off = false;
     assert!(!cluster.heartbeat(at).unwrap().granted, "it would serve the discarded data");
+    // A server that registers again serves nothing until it is confirmed (L5).
+    cluster.servers[at].replicas.get_mut(&chunk).unwrap().active = false;
+    cluster.join(at).unwrap();
+    cluster.run(1_000);
+    assert!(cluster.heartbeat(at).unwrap().granted);
+    assert!(!cluster.servers[at].replicas[&chunk].active, "its inventory must not confirm it");
     cluster.log_held = false;
     cluster.write_log();
     assert_ne!(members(&cluster, chunk), nums(&location));
