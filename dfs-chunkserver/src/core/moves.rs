@@ -34,6 +34,7 @@ const URGENT_STEP: u32 = 8 << 20;
 /// Operations wait this long for a move. A disk that copies a chunk more slowly is of no use to a writer.
 const URGENT_MS: u64 = 20_000;
 /// After a failed move, the replica's writers go without another for this long. A failed removal is repeated as often.
+/// After an interrupted move, they retry for this long.
 const RETRY_MS: u64 = 5_000;
 /// A fence that interrupts a move later than this counts as its failure. The move's slowness may have caused the fence, and would again.
 const SLOW_MS: u64 = 1_000;
@@ -172,7 +173,7 @@ impl Core {
     /// Moves a replica to a disk with room, if its own disk refuses to grow it. Returns whether it is moving.
     ///
     /// # Errors
-    /// `Overloaded` if it can move once other moves have ended.
+    /// `Overloaded` if it can move once other moves, or its previous one, have ended.
     pub(crate) fn make_room(&mut self, now: Micros, chunk: ChunkId) -> Result<bool, Status> {
         let from = self.replicas.get(&chunk).map(|replica| replica.disk);
         let Some(from) = from.filter(|from| self.disks.check_space(*from).is_err()) else { return Ok(false) };
@@ -188,7 +189,7 @@ impl Core {
             return Ok(false);
         }
         let others = self.moves.running.values().filter(|it| it.from == from && it.reason == Reason::Space);
-        // Its own last move may still be removing a partial copy. The bound is for a disk that hangs meanwhile.
+        // The replica's previous move may still be removing a partial copy. The bound is for a disk that hangs meanwhile.
         let interrupted_at = self.moves.running.get(&chunk).and_then(|it| it.interrupted_at);
         if others.filter(|it| it.phase.holds()).count() >= FOR_SPACE_MAX
             || interrupted_at.is_some_and(|at| now.ms_since(at) < RETRY_MS)
