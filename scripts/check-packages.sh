@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The packages in target/packages, or in the given directory: an RPM has the files of the Debian package, byte for byte, with their modes and links, marks
-# the same of them as configuration, and has a scriptlet for each maintainer script, which the shell can read.
+# the same of them as configuration, and has a scriptlet for each maintainer script, which the shell can read. The manual's links resolve.
 . "$(dirname "$0")/lib.sh"
 need_packages dpkg-dev rpm
 packages=${1:-$root/target/packages}
@@ -29,9 +29,10 @@ for name in dfs-master dfs-chunkserver dfs-client dfs-gateway dfs-tools; do
     grep -qxF "/$file" <<<"$listed" || die "$name.rpm does not list /$file"
   done < <(cd "$work/$name.deb" && find . ! -type d -printf '%P\n')
 
+  links=$(grep -roP --include='*.md' '(\]\(|src=")\K[^):#"]+(?=[)#"])' "$work/$name.deb/usr/share/doc") || die "$name has no manual"
   while IFS=: read -r page link; do
     [ -e "${page%/*}/$link" ] || die "$name: ${page##*/} links to $link, which the package lacks"
-  done < <(grep -roP --include='*.md' '\]\(\K[^):#]+(?=[)#])' "$work/$name.deb/usr/share/doc")
+  done <<<"$links"
 
   diff <(dpkg-deb --info "${deb[0]}" conffiles 2>/dev/null || true) <(rpm -qpc "${rpm[0]}") || die "$name: other files are configuration"
   dpkg-deb --control "${deb[0]}" "$work/$name.control"

@@ -58,7 +58,8 @@ lay_out() {
     cat LICENSE LICENSE-MIT LICENSE-APACHE
   } >"$tree/usr/share/doc/$name/copyright"
   # A package has the guide, the reference and the changelog side by side. A link to any other file becomes its path.
-  find "$tree/usr/share/doc/$name" -name '*.md' -exec perl -0pi -e 's,\]\(docs/(guide|reference)/,]($1/,g;
+  find "$tree/usr/share/doc/$name" -name '*.md' -exec perl -0pi -e 's,<img src="([^"]*)" alt="([^"]*)"[^>]*>,![$2]($1),g;
+    s,\]\(docs/(guide|reference)/,]($1/,g;
     s,\]\(\.\./\.\./CHANGELOG,](../CHANGELOG,g;
     s,\]\(\.\./(?!guide/|reference/|CHANGELOG|\.\./),](docs/,g;
     s,!?\[([^][]*)\]\((?:\.\./\.\./|(?=docs/))([^)#]*)[^)]*\),$1 (`$2` in the sources),g' {} +
