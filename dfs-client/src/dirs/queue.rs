@@ -61,6 +61,10 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    fn is_return(&self) -> bool {
+        matches!(self.change.change, Change::Return { .. })
+    }
+
     /// Returns the inodes whose fsync must report the loss of this change.
     pub(crate) fn at_risk(&self) -> impl Iterator<Item = Ino> + '_ {
         self.dirs.iter().chain(&self.inos).copied().filter(|_| self.is_visible)
@@ -264,6 +268,11 @@ impl<N: Net> Dirs<N> {
         self.lock().is_none_or(|state| state.queue.entries.is_empty())
     }
 
+    /// Returns whether the queue holds more than returns of grants, on which no application depends.
+    pub(crate) fn has_pending_changes(&self) -> bool {
+        self.lock().is_some_and(|state| !state.queue.entries.iter().all(Entry::is_return))
+    }
+
     /// Returns the last queued change of an inode, or in a directory.
     pub(crate) fn last_change(&self, ino: Ino) -> Option<Ticket> {
         self.lock()?.queue.last_change(ino)
@@ -316,7 +325,7 @@ impl<N: Net> Dirs<N> {
         let queue = &self.state.lock().queue;
         let mut actors = queue.entries.iter().take(queue.in_flight).map(|entry| entry.actor);
         let actor = actors.find(|actor| actor.uid.is_some()).unwrap_or_default();
-        let returns = || queue.entries.iter().any(|it| matches!(it.change.change, Change::Return { .. }));
+        let returns = || queue.entries.iter().any(Entry::is_return);
         Sender { actor, is_urgent: actor.uid.is_none() || queue.is_shared(self.env.now()) || returns() }
     }
 

@@ -118,7 +118,7 @@ impl<N: Net> Client<N> {
             Queueing::WriteBehind if !handle.is_settled() && self.shared.io.commit_behind(&open.inode) => {
                 return Some(open.at_close());
             }
-            Queueing::Changes if open.has_written() && !dirs.is_queue_empty() => return None,
+            Queueing::Changes if open.has_written() && dirs.has_pending_changes() => return None,
             _ => {}
         }
         let flushed = {

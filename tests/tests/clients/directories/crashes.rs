@@ -191,3 +191,24 @@ fn closed_files_survive_failures_of_clients_and_servers() {
     blocked_close_delays_no_other_directory(&rig);
     build_survives_a_dead_server(&rig);
 }
+
+#[test]
+fn return_of_an_idle_grant_delays_no_close() {
+    let rig = Rig::up(&[]);
+    let writer = rig.mount("idle", "tcp");
+    let (file, tree) =
+        (File::create(writer.root().join("flushed")).unwrap(), Tree::at(writer.root(), "idle"));
+    file.write_all_at(b"flushed", 0).unwrap();
+    file.sync_all().unwrap();
+    rig.queueing(|| tree.build(STEPS));
+    sync_dir(&tree.0).unwrap();
+    rig.signal_masters(Signal::STOP);
+    // The grants become idle, and the client queues their return.
+    thread::sleep(Duration::from_secs(3));
+    let closing = thread::spawn(|| close(file));
+    let ended = clock::poll(Duration::from_secs(20), || Ok(closing.is_finished().then_some(()))).unwrap();
+    rig.signal_masters(Signal::CONT);
+    assert!(ended.is_some(), "the close waits for the master");
+    closing.join().unwrap().unwrap();
+    assert_eq!(fs::read(rig.cluster.path("flushed")).unwrap(), b"flushed");
+}

@@ -95,6 +95,10 @@ impl Rig {
         result
     }
 
+    pub(super) fn signal_masters(&self, signal: Signal) {
+        MASTERS.iter().for_each(|master| self.cluster.send_signal(master, signal));
+    }
+
     pub(super) fn signal_servers(&self, signal: Signal) {
         SERVERS.iter().for_each(|server| self.cluster.send_signal(server, signal));
     }
