@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use tempfile::TempDir;
@@ -116,7 +117,17 @@ impl Sandbox {
         let create = |path| std::fs::File::create(path).expect("an output file");
         let mut command = Command::new("timeout");
         command.args(["-sKILL", &LIMIT_S.to_string(), "bash"]).args(self.bash_args(script));
-        let status = command.stdout(create(&out)).stderr(create(&err)).status().expect("bash runs");
+        let mut child = command.stdout(create(&out)).stderr(create(&err)).spawn().expect("bash runs");
+        let (group, (running, ended)) = (child.id().to_string(), mpsc::channel::<()>());
+        // A script that is killed leaves no message, so list its processes just before.
+        std::thread::spawn(move || {
+            if ended.recv_timeout(Duration::from_secs(LIMIT_S - 2)) == Err(RecvTimeoutError::Timeout) {
+                eprintln!("== still running near the time limit");
+                _ = Command::new("pgrep").args(["--pgroup", &group, "--list-name"]).status();
+            }
+        });
+        let status = child.wait().expect("bash ends");
+        drop(running);
         let [stdout, stderr] = [&out, &err].map(|path| std::fs::read(path).expect("an output file"));
         Output { status, stdout, stderr }
     }

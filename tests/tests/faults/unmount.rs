@@ -39,7 +39,8 @@ user cp -r data synced/d/synced; user dfs sync synced
 user cp data/f2 main/d/log; sync main/d/log; cat data/f1 >> main/d/log; cat data/f2 data/f1 > log
 user cp -r data main/d/unsynced; sync main/d
 
-python3 -c 'import fcntl, os, struct; fcntl.ioctl(os.open("disk", os.O_RDONLY), 0x8004587D, struct.pack("I", 2))'
+# A process that exits closes its copy of the open file, which must not happen between the loss of the disk and that of the client.
+python3 -c 'import fcntl, os, struct; fcntl.ioctl(os.open("disk", os.O_RDONLY), 0x8004587D, struct.pack("I", 2))' 7>&-
 pkill -9 -f "$PWD/disk/c/"
 exec 7>&- || true; umount -l main synced
 for _ in $(seq 100); do umount disk 2>/dev/null && break; sleep 0.1; done
