@@ -181,7 +181,13 @@ impl Core {
         };
         let filled = matches!(way, RepairWay::Stale(_));
         let give_up = AcceptDataLoss { chunk, version, config, members, has_replica: filled };
-        self.propose(None, Command::AcceptDataLoss(give_up), Then::ReplyDurable(caller))?;
+        self.propose_data_loss(give_up, Then::ReplyDurable(caller))
+    }
+
+    /// Logs an operator's override. Until it is applied, the members that it discards cannot return to service (I7).
+    pub(crate) fn propose_data_loss(&mut self, give_up: AcceptDataLoss, then: Then) -> Result<(), Status> {
+        let chunk = give_up.chunk;
+        self.propose(None, Command::AcceptDataLoss(give_up), then)?;
         self.replication.data_loss_proposed(chunk);
         Ok(())
     }

@@ -14,7 +14,7 @@ use dfs_proto::units::Micros;
 use super::Start;
 use crate::core::Core;
 use crate::core::cluster::liveness::Incarnation;
-use crate::core::dispatch::continuations::PendingCall;
+use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::replication::ReplicaEvent;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{AcceptDataLoss, Command, CommandResult};
@@ -303,7 +303,9 @@ impl Core {
             }
             (Kind::Salvage, _) => {
                 let (version, config, members) = (basis.version, basis.config, built.collect());
-                Command::AcceptDataLoss(AcceptDataLoss { chunk, version, config, members, has_replica: true })
+                let give_up = AcceptDataLoss { chunk, version, config, members, has_replica: true };
+                job.is_committing = self.propose_data_loss(give_up, Then::Nothing).is_ok();
+                return Ok(());
             }
             _ => {
                 let members = meta.layout.replicas().iter().chain(built).collect();

@@ -212,6 +212,36 @@ fn failed_salvage_can_be_repeated_on_the_only_server() {
 }
 
 #[test]
+fn replica_that_returns_while_a_salvage_is_being_logged_does_not_serve() {
+    let mut cluster = Cluster::with(4, 1, |config| config.cold_min_bytes = 1);
+    set_cold(&mut cluster, "2+1", 0);
+    let chunk = cluster.finalized_files("f", 1)[0];
+    cluster.until(120_000, |cluster| cluster.meta(chunk).is_coded());
+    // Decoding first adds a replica to the stripe.
+    let (tool, changes) = (cluster.connect(Role::Tool), vec![Setting::Cold(None)]);
+    let ino = cluster.meta(chunk).ino;
+    cluster.call(tool, &SetStorage { ino, goal: None, changes, below: None }).unwrap();
+    cluster.until(120_000, |cluster| !cluster.members(chunk).is_empty());
+    let at = cluster.at(cluster.members(chunk).iter().next().unwrap());
+    let is_empty = |at: &usize| !cluster.servers[*at].replicas.contains_key(&chunk);
+    let spared = (0..4).find(is_empty).unwrap();
+    (0..4).for_each(|at| cluster.servers[at].cut_off = at != spared);
+    cluster.run(20_000);
+    let meta = cluster.meta(chunk);
+    assert!(meta.is_coded() && meta.layout.replicas().len() == 1, "{meta:?}");
+
+    cluster.log_held = true;
+    let discard = RepairChunk { chunk, version: meta.fence(), config: meta.config, way: RepairWay::Zeros };
+    cluster.start(tool, &discard);
+    cluster.run(1_000);
+    cluster.servers[at].cut_off = false;
+    assert!(!cluster.heartbeat(at).unwrap().granted, "it would serve the discarded data");
+    cluster.log_held = false;
+    cluster.write_log();
+    assert_eq!(cluster.members(chunk).iter().collect::<Vec<_>>(), [cluster.servers[spared].num]);
+}
+
+#[test]
 fn conversions_yield_to_busy_applications_but_not_to_a_trickle() {
     let took_ms = |client_requests_per_s| {
         let mut cluster = Cluster::with(3, 2, |config| config.cold_min_bytes = 1);
