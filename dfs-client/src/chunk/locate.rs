@@ -159,7 +159,9 @@ impl<N: Net> ChunkOps<N> {
         let map = self.fetch_map(inode, index, count, until).await?;
         let view = MapView::new(&map);
         let mut state = inode.lock();
-        if state.may_cache() && map.size_epoch == state.size.epoch() && state.locations.assigned() == placed {
+        // R8: another client may have written between the grant of the request and a newer one.
+        let has_same_grant = sent.is_some() && sent == state.content_stamp();
+        if has_same_grant && map.size_epoch == state.size.epoch() && state.locations.assigned() == placed {
             for at in index.0..index.0.saturating_add(u64::from(count)) {
                 let at = ChunkIndex(at);
                 let known = state.locations.get(at);

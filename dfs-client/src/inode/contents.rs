@@ -11,7 +11,7 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::inode::{Gate, State};
 
-/// The state of an inode when a request for content IDs was sent.
+/// The state of an inode when a request for locations or content IDs was sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ContentStamp {
     grant: GrantId,

@@ -11,11 +11,20 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
-use crate::fake::{CALLER, FakeNet, Fault, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 fn grant_of(net: &FakeNet, file: &dfs_client::FileHandle) -> GrantId {
     net.world().master.files[&file.ino()].grant.unwrap().1.id
+}
+
+/// Recalls the file's grant from the newest client once its request has arrived, and waits for the return.
+async fn recall_soon(net: &FakeNet, file: &dfs_client::FileHandle) {
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let grant = grant_of(net, file);
+    net.notify(&Recall { ino: file.ino(), grant });
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(net.world().master.returned_grants, [grant]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,6 +138,53 @@ async fn recall_does_not_wait_for_an_open() {
         // The next open may get a new grant.
         assert!(client.open(ino, RW, false, CALLER).await.unwrap().cached());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_chunk_map_is_not_cached_under_a_newer_grant() {
+    let (net, at) = (FakeNet::new(), u64::from(CHUNK));
+    let (writer, reader) = (net.client().await, net.client().await);
+    net.world().master.shared = true;
+    let written = make(&writer, "a").await;
+    let (ino, ro) = (written.ino(), Access { read: true, write: false });
+    put(&writer, &written, 2 * at, &pattern(10, 1)).await;
+    // Without a first chunk, the reply to an open has no location, which would also void the map.
+    net.world().master.files.get_mut(&ino).unwrap().chunks.remove(&ChunkIndex(0));
+    net.world().master.shared = false;
+    let file = reader.open(ino, ro, false, CALLER).await.unwrap();
+    // This map shows a hole in place of the second chunk.
+    net.fault(Op::MapRead, Fault::LateReply(Duration::from_secs(1)));
+    let (_, reopened) = tokio::join!(get(&reader, &file, at, 10), async {
+        recall_soon(&net, &file).await;
+        put(&writer, &written, at, &pattern(10, 2)).await;
+        reader.open(ino, ro, false, CALLER).await.unwrap()
+    });
+    assert!(reopened.cached());
+    assert_eq!(get(&reader, &reopened, at, 10).await, pattern(10, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn location_from_a_late_open_is_not_cached_under_a_newer_grant() {
+    let net = FakeNet::new();
+    let (writer, reader) = (net.client().await, net.client().await);
+    net.world().master.shared = true;
+    let written = make(&writer, "a").await;
+    let (ino, ro) = (written.ino(), Access { read: true, write: false });
+    put(&writer, &written, 0, &pattern(10, 1)).await;
+    net.world().master.shared = false;
+    net.fault(Op::Open, Fault::LateReply(Duration::from_secs(1)));
+    let (late, reopened) = tokio::join!(reader.open(ino, ro, false, CALLER), async {
+        recall_soon(&net, &written).await;
+        // The write goes to another chunk, as after a snapshot. The old one stays readable.
+        net.world().master.files.get_mut(&ino).unwrap().chunks.remove(&ChunkIndex(0));
+        net.world().master.shared = true;
+        let copied = writer.open(ino, RW, false, CALLER).await.unwrap();
+        put(&writer, &copied, 0, &pattern(10, 2)).await;
+        net.world().master.shared = false;
+        reader.open(ino, ro, false, CALLER).await.unwrap()
+    });
+    assert!(reopened.cached());
+    assert_eq!(get(&reader, &late.unwrap(), 0, 10).await, pattern(10, 2));
 }
 
 #[tokio::test(start_paused = true)]
