@@ -270,7 +270,10 @@ impl<N: Net> Dirs<N> {
 
     /// Returns whether the queue holds more than returns of grants, on which no application depends.
     pub(crate) fn has_pending_changes(&self) -> bool {
-        self.lock().is_some_and(|state| !state.queue.entries.iter().all(Entry::is_return))
+        // The returns that follow a loss do count: the affected files learn of it only after these are queued.
+        self.lock().is_some_and(|state| {
+            state.queue.entries.iter().any(|entry| state.queue.fails_sync || !entry.is_return())
+        })
     }
 
     /// Returns the last queued change of an inode, or in a directory.
