@@ -7,11 +7,12 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, sh};
-use dfs_tests::real::clock;
+use dfs_tests::real::{clock, threads};
 use rustix::process::Signal;
 
 /// A write and its sync may stall until an unresponsive server is excluded: 6 s for its lease, 2 s for the
@@ -167,25 +168,24 @@ fn killed_master_loses_nothing_and_the_client_waits() {
             &mount,
             &format!("mkdir d{round} && for i in $(seq 200); do echo {round} $i > d{round}/f$i; done"),
         );
-        let stop = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let worker = scope.spawn(|| {
-                let mut created = 0;
-                while !stop.load(Ordering::Relaxed) || created < 20 {
-                    let mut file = create(&mount.join(format!("w{round}-{created}")));
-                    file.write_all(created.to_string().as_bytes()).unwrap();
-                    created += 1;
-                }
-                created
-            });
-            cluster.dev("kill", &["master"]);
-            cluster.dev("start", &["master"]);
-            stop.store(true, Ordering::Relaxed);
-            let created = worker.join().unwrap();
-            for i in 0..created {
-                assert_eq!(fs::read_to_string(mount.join(format!("w{round}-{i}"))).unwrap(), i.to_string());
+        let stop = Arc::new(AtomicBool::new(false));
+        let (dir, stopped) = (mount.clone(), Arc::clone(&stop));
+        let worker = threads::spawn("worker".to_owned(), move || {
+            let mut created = 0;
+            while !stopped.load(Ordering::Relaxed) || created < 20 {
+                let mut file = create(&dir.join(format!("w{round}-{created}")));
+                file.write_all(created.to_string().as_bytes()).unwrap();
+                created += 1;
             }
-        });
+            created
+        })
+        .unwrap();
+        cluster.dev("kill", &["master"]);
+        cluster.dev("start", &["master"]);
+        stop.store(true, Ordering::Relaxed);
+        for i in 0..worker.join().unwrap() {
+            assert_eq!(fs::read_to_string(mount.join(format!("w{round}-{i}"))).unwrap(), i.to_string());
+        }
         sh(&mount, &format!("for i in $(seq 200); do test \"$(cat d{round}/f$i)\" = \"{round} $i\"; done"));
     }
 }
