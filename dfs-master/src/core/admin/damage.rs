@@ -184,14 +184,6 @@ impl Core {
         self.propose_data_loss(give_up, Then::ReplyDurable(caller))
     }
 
-    /// Logs an operator's override. Until it is applied, the members that it discards cannot return to service (I7).
-    pub(crate) fn propose_data_loss(&mut self, give_up: AcceptDataLoss, then: Then) -> Result<(), Status> {
-        let chunk = give_up.chunk;
-        self.propose(None, Command::AcceptDataLoss(give_up), then)?;
-        self.replication.data_loss_proposed(chunk);
-        Ok(())
-    }
-
     /// Chooses servers for an empty replacement of the chunk. None may hold an old replica that could be mistaken for
     /// it.
     fn empty_members(

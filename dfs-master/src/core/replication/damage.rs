@@ -14,7 +14,9 @@ use super::recovery::MemberState;
 use super::{Context, ReplicaView, Replication, context, remove_members};
 use crate::core::Core;
 use crate::core::cluster::liveness::Incarnation;
+use crate::core::dispatch::continuations::Then;
 use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::command::{AcceptDataLoss, Command};
 
 /// Most failed replicas tracked. A longer list would not help, and damage that persists is reported again.
 const REPORTS_MAX: usize = 65_536;
@@ -196,10 +198,6 @@ impl ReplicaView<'_> {
 }
 
 impl Replication {
-    pub(crate) fn data_loss_proposed(&mut self, chunk: ChunkId) {
-        self.damage.discarding.push(chunk);
-    }
-
     pub(crate) fn data_loss_applied(&mut self, chunk: ChunkId) {
         if let Some(at) = self.damage.discarding.iter().position(|proposed| *proposed == chunk) {
             self.damage.discarding.swap_remove(at);
@@ -217,6 +215,14 @@ impl Replication {
 }
 
 impl Core {
+    /// Logs an operator's override. Until it is applied, the members that it discards cannot return to service (I7).
+    pub(crate) fn propose_data_loss(&mut self, give_up: AcceptDataLoss, then: Then) -> Result<(), Status> {
+        let chunk = give_up.chunk;
+        self.propose(None, Command::AcceptDataLoss(give_up), then)?;
+        self.replication.damage.discarding.push(chunk);
+        Ok(())
+    }
+
     /// Handles a server's report that one of its replicas has failed or is missing.
     pub(crate) fn replica_lost(&mut self, chunk: ChunkId, server: ServerNum) {
         self.replication.note_lost(context!(self), chunk, server);
