@@ -65,6 +65,9 @@ class Tab:
 
     def link(self, name):
         self.page.get_by_role("link", name=name, exact=True).first.click()
+        # The previous page stays until the next one has loaded, and can have a row of the same name.
+        section = self.page.get_by_role("navigation", name="Sections").get_by_role("link", name=name, exact=True)
+        expect(section.and_(self.page.locator(":not([aria-current])"))).to_have_count(0)
 
     def button(self, name):
         self.page.get_by_role("button", name=name, exact=True).last.click()
