@@ -4,13 +4,14 @@ import gzip
 import io
 import random
 import socket
+import subprocess
 from urllib.parse import urlsplit
 
 import pytest
 import requests
 from harness import Gateway
 from proxies import proxied
-from web_client import Web
+from web_client import Web, unzip
 from webhdfs_client import Client
 
 MIB = 1 << 20
@@ -70,7 +71,13 @@ def test_file_browser(proxy, account):
     assert all(cookie.secure for cookie in web.http.cookies) and len(web.http.cookies) == 1
     assert requests.get(proxy.web_url, timeout=60).headers["Content-Type"].startswith("text/html")
     web.put("/a b+%41", data)
-    assert web.read("/a b+%41") == data and web.zip("/", "a b+%41") == {"a b+%41": data}
+    assert web.read("/a b+%41") == data
+    assert unzip(web.send("GET", "zip", params={"path": "/", "names": "a b+%41"}).content) == {"a b+%41": data}
+    # A browser posts a long selection, with HTTP/2 if the proxy offers it. With HTTP/1.1, Caddy can cut the response short.
+    cookies = "; ".join(f"{cookie.name}={cookie.value}" for cookie in web.http.cookies)
+    curl = ["curl", "-sSf", "--http2", "--cacert", proxy.cert, "--cookie", cookies, "--header", f"Origin: {web.origin}"]
+    form = ["--data", "path=/", "--data-urlencode", "names=a b+%41", f"{web.url}/api/zip"]
+    assert unzip(subprocess.check_output([*curl, *form], timeout=60)) == {"a b+%41": data}
     link, visitor = web.share("/")
     assert link["url"].startswith(proxy.web_url) and visitor.read("a b+%41") == data
 
