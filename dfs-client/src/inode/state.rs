@@ -111,9 +111,9 @@ impl State {
     }
 
     /// Returns whether attributes that the master read at `as_of` may lack the mtime of this client's writes, because
-    /// their commit is pending or has overtaken the reply.
+    /// their commit is pending or came later.
     pub(crate) fn outdates(&self, as_of: LogIndex) -> bool {
-        self.attrs.need_commit() || self.attrs.is_newer_than(as_of)
+        self.attrs.need_commit() || self.attrs.is_newer_than(as_of) || as_of < self.sync.last_change()
     }
 
     /// Returns `attr` with this client's deferred changes and buffered writes applied.
@@ -345,18 +345,9 @@ impl State {
         self.writeback.begin_queued(confirms);
     }
 
-    /// Records that a queued commit was applied. With a `size`, it covers the first `writes` writes.
-    pub(crate) fn end_queued_commit(&mut self, size: Option<u64>, writes: u64) {
-        self.writeback.end_queued();
-        if let Some(size) = size {
-            self.size.note_committed(size);
-            self.writeback.note_flushed(writes);
-        }
-    }
-
-    /// Records that the log record at `index` has applied a queued change.
-    pub(crate) fn note_queued_change(&mut self, index: LogIndex) {
-        self.sync.note_change(index);
+    /// Records that the log record at `index` has applied a queued size.
+    pub(crate) fn note_queued_size(&mut self, size: u64, index: LogIndex) {
+        self.size.note_committed(size);
         self.attrs.outdate_before(index);
     }
 

@@ -76,13 +76,13 @@ impl<N: Net> Io<N> {
     async fn end_queued(self: Arc<Self>, inode: Arc<Inode>, commit: Committing) {
         let is_applied = self.dirs.outcome(commit.ticket).await.is_ok();
         let mut state = inode.lock();
-        if is_applied {
-            state.end_queued_commit(commit.size, commit.writes);
-        } else {
+        if !is_applied {
             // A later commit must not give the file a size that covers missing data.
             self.env.memory.free(state.lose_dirty());
-            state.writeback.end_queued();
+        } else if commit.size.is_some() {
+            state.writeback.note_flushed(commit.writes);
         }
+        state.writeback.end_queued();
         self.pump(&inode, &mut state);
         drop(state);
         inode.changed.notify_waiters();

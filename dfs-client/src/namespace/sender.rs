@@ -56,11 +56,11 @@ impl<N: Net> Namespace<N> {
     /// Records the log index of a change, on which later calls of fsync depend.
     fn note_applied(&self, entry: &Entry, index: LogIndex) {
         self.close_staged(entry);
-        for ino in &entry.inos {
-            match self.inodes.get(*ino) {
-                Some(inode) => inode.lock().note_queued_change(index),
-                None => self.io.note_change(*ino, index, self.session.log_seen().1),
-            }
+        entry.inos.iter().for_each(|ino| self.io.note_applied(*ino, index));
+        if let Change::Commit { ino, size_at_least: Some(size), .. } = entry.change.change
+            && let Some(inode) = self.inodes.get(ino)
+        {
+            inode.lock().note_queued_size(size, index);
         }
         entry.dirs.iter().filter(|_| entry.is_visible).for_each(|dir| self.dir_was_changed(*dir, index));
     }
