@@ -55,12 +55,9 @@ impl<N: Net> Files<N> {
             }
             // The master may have replied before it learned that a grant was returned.
             match grants.get(&inode.ino).filter(|grant| !self.is_returned(inode.ino, grant.id)) {
-                Some(grant) if grant.kind >= state.grant.kind() => {
-                    if !state.may_cache() {
-                        // Without a grant, other clients' writes may have replaced the chunks.
-                        state.locations.clear();
-                    }
-                    state.grant.take(*grant);
+                // The reply has no sizes, so it only confirms grants. The open that brought another one is repeated.
+                Some(grant) if state.may_cache() && grant.kind >= state.grant.kind() => {
+                    state.grant.take(*grant)
                 }
                 Some(_) | None if state.grant.kind() == GrantKind::None => {}
                 Some(_) | None => {
