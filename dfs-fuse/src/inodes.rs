@@ -125,9 +125,6 @@ struct KernelInode {
     record: Option<Box<Record>>,
     /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
     shared_writes: u8,
-    opens: u32,
-    /// The open descriptors that use the page cache.
-    cached_opens: u32,
     /// The attributes last reported to the kernel, and when. A write invalidates the version, but not the mode or the owner.
     reported: Option<(Option<AttrVersion>, Instant)>,
     /// Differing attributes were reported in quick succession. Of concurrent replies the kernel keeps the one that it
@@ -157,7 +154,7 @@ impl KernelInode {
             old.is_some_and(|old| old != new) && now.duration_since(at) < CHANGE_RETENTION
         });
         self.reported = Some((Some(new), now));
-        self.lag.record_reply(attr.size);
+        self.lag.reported(attr.size);
         let owner = Owner::Is(attr.uid);
         self.owner = if [Owner::Unreported, owner].contains(&self.owner) { owner } else { Owner::Ambiguous };
         if !matches!(attr.kind, FileKind::File | FileKind::Symlink) {
@@ -276,7 +273,7 @@ impl Inodes {
     /// Records a write, and warns once per open file when both kinds have occurred.
     pub(crate) fn note_shared_write(&self, ino: Ino, write: SharedWrite) {
         let conflicts =
-            self.state.lock().known.get_mut(&ino).filter(|known| known.opens > 0).is_some_and(|known| {
+            self.state.lock().known.get_mut(&ino).filter(|known| known.lag.opens > 0).is_some_and(|known| {
                 let before = known.shared_writes;
                 known.shared_writes |= write as u8;
                 before != 0 && before != known.shared_writes
@@ -316,7 +313,7 @@ impl Inodes {
         state
             .known
             .values_mut()
-            .filter(|known| known.opens > 0)
+            .filter(|known| known.lag.opens > 0)
             .for_each(|known| known.lag.callbacks_missed());
     }
 
@@ -332,7 +329,7 @@ impl Inodes {
 
     /// Returns whether the kernel has a descriptor of the file.
     pub(crate) fn is_open(&self, ino: Ino) -> bool {
-        self.state.lock().known.get(&ino).is_some_and(|known| known.opens > 0)
+        self.state.lock().known.get(&ino).is_some_and(|known| known.lag.opens > 0)
     }
 
     /// Returns the inodes whose attributes the kernel may have cached.
@@ -353,34 +350,23 @@ impl Inodes {
         }
     }
 
-    /// Records an open before its reply is sent. `cached` is true if the descriptor uses the page cache.
-    pub(crate) fn opened(&self, ino: Ino, cached: bool) {
-        let mut state = self.state.lock();
-        let known = state.known.entry(ino).or_default();
-        known.opens += 1;
-        known.cached_opens += u32::from(cached);
+    /// Records an open before its reply is sent.
+    pub(crate) fn opened(&self, ino: Ino) {
+        self.state.lock().known.entry(ino).or_default().lag.opens += 1;
     }
 
     /// Records that the kernel released a descriptor.
-    pub(crate) fn released(&self, ino: Ino, cached: bool) {
+    pub(crate) fn released(&self, ino: Ino) {
         let mut state = self.state.lock();
         if let Some(known) = state.known.get_mut(&ino) {
-            known.opens = known.opens.saturating_sub(1);
-            known.cached_opens = known.cached_opens.saturating_sub(u32::from(cached));
-            if known.opens == 0 {
+            known.lag.opens = known.lag.opens.saturating_sub(1);
+            if known.lag.opens == 0 {
                 known.shared_writes = 0;
-            }
-            if known.cached_opens == 0 {
                 // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
                 known.reads = known.reads.take().filter(|(sender, _)| sender.strong_count() > 1);
             }
             state.drop_if_unused(ino);
         }
-    }
-
-    /// Returns whether a descriptor or a mapping may use the file's cached pages.
-    pub(crate) fn has_pages(&self, ino: Ino) -> bool {
-        self.state.lock().known.get(&ino).is_some_and(|known| known.cached_opens > 0)
     }
 
     /// Returns whether the kernel's cached attributes, if it has any, equal `fresh`. Pass `None` if the current
@@ -436,7 +422,7 @@ impl Inodes {
             Some(Change::Committed(at)) => at < requested,
             Some(Change::Uncommitted) => false,
         };
-        known && state.known.get(&ino).is_none_or(|known| known.opens == 0)
+        known && state.known.get(&ino).is_none_or(|known| known.lag.opens == 0)
     }
 
     /// Registers a read that fills the page cache.
@@ -467,7 +453,7 @@ impl State {
     }
 
     fn drop_if_unused(&mut self, ino: Ino) {
-        if self.known.get(&ino).is_some_and(|known| known.lookups == 0 && known.opens == 0) {
+        if self.known.get(&ino).is_some_and(|known| known.lookups == 0 && known.lag.opens == 0) {
             self.known.remove(&ino);
         }
     }
@@ -520,10 +506,10 @@ mod tests {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         inodes.entry(&attr(1), NameHash::default());
-        inodes.opened(INO, true);
+        inodes.opened(INO);
         inodes.forget(INO, 2);
         assert!(!inodes.kernel_attrs_match(INO, None));
-        inodes.released(INO, true);
+        inodes.released(INO);
         assert!(inodes.kernel_attrs_match(INO, None));
         assert!(inodes.state.lock().known.is_empty());
     }
@@ -579,7 +565,7 @@ mod tests {
         assert!(!inodes.is_listing_valid(INO, after), "a change is kept at least this long");
         inodes.state.lock().rotated -= CHANGE_RETENTION;
         assert!(inodes.is_listing_valid(INO, requested));
-        inodes.opened(INO, true);
+        inodes.opened(INO);
         assert!(!inodes.is_listing_valid(INO, requested));
     }
 
@@ -604,18 +590,18 @@ mod tests {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         for _ in 0..2 {
-            inodes.opened(INO, true);
+            inodes.opened(INO);
         }
         drop(inodes.read_begins(INO));
         let has_channel = || inodes.state.lock().known[&INO].reads.is_some();
-        inodes.released(INO, true);
+        inodes.released(INO);
         assert!(has_channel());
         let in_flight = inodes.read_begins(INO);
-        inodes.released(INO, true);
+        inodes.released(INO);
         assert!(has_channel());
         drop(in_flight);
-        inodes.opened(INO, true);
-        inodes.released(INO, true);
+        inodes.opened(INO);
+        inodes.released(INO);
         assert!(!has_channel());
     }
 }

@@ -96,10 +96,12 @@ impl PageCache {
 
     /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
     pub(crate) async fn invalidate(&self, ino: Ino) {
+        let fill = self.0.inodes.lag(ino, |lag| lag.last_fill());
         if let Some(reads) = self.0.inodes.reads(ino) {
             reads.wait().await;
         }
         self.0.notify.invalidate_pages(ino).await;
+        self.0.inodes.lag(ino, |lag| lag.emptied(fill));
     }
 
     /// Raises the kernel's file size, if necessary, to one that was fetched after `requested`.

@@ -140,7 +140,7 @@ impl Sink for Filling<'_> {
             // The record of a local change may have expired, so the attributes are shown but not cached.
             listed.told = Told::default();
         }
-        listed.or_else(|| self.shared.client.try_getattr(ino))
+        listed.or_else(|| self.shared.client.try_getattr(ino).filter(|attr| !self.shared.is_outgrown(attr)))
     }
 }
 
@@ -254,6 +254,9 @@ async fn list(
                     Err(Error::NotFound | Error::Stale) => None,
                     Err(error) => return Err(error),
                 };
+                if let Some(attr) = &attr {
+                    shared.before_size(attr).await;
+                }
                 dir.listing.lock().verified(ino, attr);
             }
         }

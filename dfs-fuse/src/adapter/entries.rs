@@ -121,25 +121,42 @@ impl Shared {
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.kernel_attr_for(attr, viewer));
     }
 
-    /// Updates the kernel's pages and size to `attr` if other clients may have changed the file. This works even if the
-    /// kernel discards the reply.
-    async fn catch_up(&self, attr: &Attr, requested: Mark, through_pages: bool) {
+    /// Returns whether [`Shared::before_size`] has work to do.
+    pub(super) fn is_outgrown(&self, attr: &Attr) -> bool {
+        attr.kind == FileKind::File && self.inodes.lag(attr.ino, |lag| lag.is_outgrown(attr.size))
+    }
+
+    /// Prepares a reply that has these attributes. The kernel applies a larger size first, and only then drops its pages.
+    pub(super) async fn before_size(&self, attr: &Attr) {
+        if self.is_outgrown(attr) {
+            Box::pin(self.client.forget_pages(attr.ino)).await;
+        }
+    }
+
+    /// Updates the kernel's pages and size to `attr` if they may be behind. This works even if the kernel discards the
+    /// reply. `through_pages` is `None` for an application's stat.
+    async fn catch_up(&self, attr: &Attr, requested: Mark, through_pages: Option<bool>) {
         let ino = attr.ino;
-        let is_shared = self.client.cache_state(ino) == CacheState::Shared;
         let is_truncated = || self.inodes.lag(ino, |lag| lag.is_truncated_since(requested));
+        let is_outgrown = self.is_outgrown(attr);
+        if !is_outgrown && through_pages.is_none() || is_truncated() {
+            return;
+        }
+        let is_shared = self.client.cache_state(ino) == CacheState::Shared;
+        let is_stale = through_pages == Some(true)
+            && self.inodes.lag(ino, |lag| lag.must_drop(attr, requested, is_shared));
         // Drop the pages first, because the last one has zeros where the file has grown.
-        if through_pages
-            && !is_truncated()
-            && self.inodes.lag(ino, |lag| lag.must_drop(attr, requested, is_shared))
-        {
+        if is_stale || is_outgrown {
             self.client.forget_pages(ino).await;
+        }
+        if is_stale {
             self.inodes.lag(ino, |lag| lag.dropped(attr, requested));
         }
         if is_truncated() {
             return;
         }
-        self.pages.raise_size(ino, attr.size, requested, is_shared).await;
-        if !is_shared {
+        self.pages.raise_size(ino, attr.size, requested, is_shared || is_outgrown).await;
+        if !is_shared && through_pages.is_some() {
             self.inodes.lag(ino, |lag| lag.granted(attr));
         }
     }
@@ -204,6 +221,7 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
         let found = finder.lookup_with_retry(parent, &name, hash, caller).await;
         if let Ok(Some(Found::Inode(attr))) = &found {
             finder.numbers.note_entry(parent, &name, attr.ino);
+            finder.before_size(attr).await;
         }
         found
     };
@@ -228,15 +246,15 @@ pub(crate) fn getattr(
     // In this order, attributes of a new session cannot pass a check that predates it.
     if let Some(attr) = shared.client.try_getattr(ino)
         && !(for_pages && shared.inodes.lag(ino, |lag| lag.may_be_behind()))
+        && !shared.is_outgrown(&attr)
     {
         return shared.reply_attr(&attr, caller.uid, reply);
     }
     if let Some(attr) = shared.client.try_dir_attr(ino) {
         return shared.reply_attr(&attr, caller.uid, reply);
     }
-    let through = fh
-        .and_then(|fh| shared.files.get(fh.0))
-        .map(|file| (shared.inodes.lag(ino, |lag| lag.mark()), !file.direct));
+    let requested = shared.inodes.lag(ino, |lag| lag.mark());
+    let through_pages = fh.and_then(|fh| shared.files.get(fh.0)).map(|file| !file.direct);
     let (fetcher, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
         // The attributes are cached if only the kernel is stale.
@@ -249,9 +267,7 @@ pub(crate) fn getattr(
             Err(Error::Stale) => fetcher.inodes.unlinked_attr(ino).ok_or(Error::Stale),
             found => found,
         }?;
-        if let Some((requested, through_pages)) = through {
-            fetcher.catch_up(&attr, requested, through_pages).await;
-        }
+        fetcher.catch_up(&attr, requested, through_pages).await;
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
@@ -327,6 +343,10 @@ pub(crate) fn setattr(
         changer.inodes.changed(ino);
         let attr = result?;
         changer.sync_inode(ino, file.as_ref()).await?;
+        // A truncation adds only zeros, and blocks the writeback that an invalidation may need.
+        if !truncates {
+            changer.before_size(&attr).await;
+        }
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
@@ -411,6 +431,7 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
         };
         linker.inodes.changed(ino);
         linker.sync_entries(&[(parent, &name)]).await?;
+        linker.before_size(&attr).await;
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {

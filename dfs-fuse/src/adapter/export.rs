@@ -13,10 +13,12 @@ use super::Shared;
 
 /// Replies with the inode itself, or with its parent directory.
 pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, parent: bool, reply: ReplyEntry) {
-    let (client, root, fs) = (shared.client.clone(), shared.numbers.root, Arc::clone(shared));
+    let (finder, root, fs) = (Arc::clone(shared), shared.numbers.root, Arc::clone(shared));
     let operation = async move {
+        let client = &finder.client;
         let ino = if parent && ino != root { client.parent(ino).await? } else { ino };
         let attr = client.getattr(ino).await?;
+        finder.before_size(&attr).await;
         let outside_mount = ino == Ino::ROOT && ino != root;
         // The kernel reports ENOENT as a stale handle.
         if attr.nlink == 0 || outside_mount { Err(Error::NotFound) } else { Ok(attr) }

@@ -162,7 +162,7 @@ impl Shared {
             return Err(Errno::ENFILE);
         };
         file.reaches_kernel();
-        self.inodes.opened(file.ino(), !direct);
+        self.inodes.opened(file.ino());
         self.files.insert(handle, Opened::new(file, record));
         Ok((FileHandle(handle), flags))
     }
@@ -170,13 +170,13 @@ impl Shared {
     pub(super) fn release_file(&self, handle: u64) {
         let Some(opened) = self.files.remove(handle) else { return };
         self.note_release(&opened);
-        let Opened { file, direct, .. } = opened;
+        let Opened { file, .. } = opened;
         // Writes through a mapping are committed in the background.
         if !file.is_settled() {
             self.inodes.uncommitted(file.ino());
         }
         let ino = file.ino();
-        self.inodes.released(ino, !direct);
+        self.inodes.released(ino);
         self.client.release(file);
         self.review_loss(ino);
     }
@@ -224,6 +224,7 @@ pub(crate) fn create(
         let (exclusive, truncate) = (flags & libc::O_EXCL != 0, flags & libc::O_TRUNC != 0);
         let create = || opener.client.create(parent, &name, mode, access(flags), exclusive, truncate, caller);
         let (attr, file) = unless_running(create).await?;
+        opener.before_size(&attr).await;
         // Another client may have created the file first.
         let append_only = attr.xattrs && !exclusive && Box::pin(opener.check_open(&file, flags)).await?;
         opener.sync_entries(&[(parent, &name)]).await.inspect_err(|_| opener.client.release(file.clone()))?;
@@ -295,6 +296,7 @@ pub(crate) fn read(
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     if fills_pages {
         let (request, end) = (Interrupts::current() & !RESENT, offset.saturating_add(size.into()));
+        shared.inodes.lag(file.ino(), |lag| lag.fills(request));
         shared.pages.reads().begins(request, file.ino(), offset..end);
     }
     let accesses = file.is_access(!fills_pages && shared.is_strictatime());
@@ -369,21 +371,27 @@ pub(crate) fn write(
     let no_privileges = mapped || shared.client.is_unprivileged(ino);
     // For O_SYNC and O_DSYNC, the kernel sends an fsync only after writes through the page cache.
     let syncs = flags & libc::O_DSYNC != 0 && (file.direct || flags & libc::O_DIRECT != 0);
-    // Another descriptor or a mapping may use the cached pages that a direct write bypasses. Mapped writeback is
-    // exempt: its data is already in the page, and an invalidation would wait for this very write.
-    let has_cached_pages = !mapped && file.direct && shared.inodes.has_pages(ino);
     let is_guarded = mapped && shared.may_be_foreign_index(&file);
     let through_cache = (!mapped && !file.direct).then(|| (Interrupts::current() & !RESENT, offset..end));
+    if let Some((request, _)) = through_cache {
+        shared.inodes.lag(ino, |lag| {
+            lag.fills(request);
+            lag.cover(end);
+        });
+    }
+    // Mapped writeback is exempt: its data is already in the page, and an invalidation would wait for this very write.
+    let bypasses = !mapped && file.direct;
     if no_privileges
         && !is_guarded
         && in_order
         && !syncs
-        && !has_cached_pages
         && let Some(result) = shared.client.try_write(&file, offset, data, append)
     {
         shared.inodes.written(ino, end);
         shared.note_write(&file);
-        let Some(dropped) = shared.drop_overtaken(ino, through_cache) else {
+        let Some(dropped) =
+            shared.drop_bypassed(ino, bypasses, end).or_else(|| shared.drop_overtaken(ino, through_cache))
+        else {
             return reply_write(result.map_err(code), reply);
         };
         let dropped = async move { (dropped.await, result).1 };
@@ -413,8 +421,8 @@ pub(crate) fn write(
         if append && file.direct && file.known_size() > end {
             // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
             Box::pin(fs.pages.refresh(ino, file.known_size())).await;
-        } else if has_cached_pages {
-            fs.client.forget_pages(ino).await;
+        } else if let Some(dropped) = fs.drop_bypassed(ino, bypasses, end) {
+            dropped.await;
         }
         if let Some(dropped) = fs.drop_overtaken(ino, through_cache) {
             dropped.await;
@@ -443,6 +451,21 @@ pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 }
 
 impl Shared {
+    /// Returns the work that an applied write must wait for, if it `bypasses` pages. A later read fetches the new data.
+    fn drop_bypassed(
+        &self,
+        ino: Ino,
+        bypasses: bool,
+        end: u64,
+    ) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
+        self.inodes.lag(ino, |lag| lag.last_fill().filter(|_| bypasses))?;
+        let (client, inodes) = (self.client.clone(), Arc::clone(&self.inodes));
+        Some(Box::pin(async move {
+            client.forget_pages(ino).await;
+            inodes.lag(ino, |lag| lag.cover(end));
+        }))
+    }
+
     /// Returns the work that an applied write must wait for, if reads have overtaken it. `write` has its request ID and range.
     fn drop_overtaken(
         &self,

@@ -169,7 +169,7 @@ impl Shared {
                 Entry::Unsynced { ino, risk } => self.risks.unsynced.lock().inherit(ino, risk, record),
                 Entry::File { handle, request, ino, .. } => match files.remove(&handle) {
                     Some(file) => {
-                        self.inodes.inherit_open(ino, !record.flags().any(flag::DIRECT));
+                        self.inodes.inherit_open(ino);
                         self.files.insert(handle, Opened::new(file, record));
                         opened_by.insert(request, OpenedBy::File(handle));
                     }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 
-use super::{Inodes, KernelInode, Lag};
+use super::{Inodes, KernelInode};
 use crate::saved::{Entry, Record, flag};
 
 impl Inodes {
@@ -27,9 +27,9 @@ impl Inodes {
     }
 
     /// Restores a descriptor. See [`Inodes::opened`].
-    pub(crate) fn inherit_open(&self, ino: Ino, cached: bool) {
-        self.state.lock().held(ino).lag = Lag::unknown();
-        self.opened(ino, cached);
+    pub(crate) fn inherit_open(&self, ino: Ino) {
+        self.state.lock().held(ino).lag.inherited();
+        self.opened(ino);
     }
 
     /// Returns the attributes that [`Inodes::unlinked_attr`] is likely to need: those of `open_dirs`, of removed directories,

@@ -22,6 +22,12 @@ use dfs_proto::units::Timespec;
 /// The possible staleness of one inode in the kernel.
 #[derive(Debug, Default)]
 pub(crate) struct Lag {
+    /// The kernel's descriptors.
+    pub(super) opens: u32,
+    /// The last request that put data into a page, unless all pages were dropped since.
+    last_fill: Option<u64>,
+    /// The size for which the pages are valid. Beyond it, they may have zeros in place of data.
+    covered: u64,
     pages: Pages,
     /// The bounds of the size that the kernel has cached.
     size_min: u64,
@@ -84,9 +90,40 @@ pub(crate) struct Mark {
 }
 
 impl Lag {
-    /// Returns the state of a predecessor's file, of which the kernel may have any pages and any size.
-    pub(super) fn unknown() -> Lag {
-        Lag { pages: Pages::Unknown, size_max: u64::MAX, ..Lag::default() }
+    /// Records that a predecessor has served the file, so that the kernel may have any pages and any size.
+    pub(super) fn inherited(&mut self) {
+        (self.last_fill, self.pages, self.size_max) = (Some(0), Pages::Unknown, u64::MAX);
+    }
+
+    /// Records a request that puts data into pages. Call it before a read fetches its data.
+    pub(crate) fn fills(&mut self, request: u64) {
+        self.last_fill = Some(request);
+    }
+
+    /// Returns `None` if the kernel has no pages.
+    pub(crate) fn last_fill(&self) -> Option<u64> {
+        self.last_fill
+    }
+
+    /// Records that all pages were dropped, after [`Lag::last_fill`] had returned `fill`.
+    pub(crate) fn emptied(&mut self, fill: Option<u64>) {
+        self.last_fill.take_if(|last| Some(*last) == fill);
+    }
+
+    /// Records that the pages are valid for a file that extends to `end`.
+    pub(crate) fn cover(&mut self, end: u64) {
+        self.covered = self.covered.max(end);
+    }
+
+    /// Returns whether this size could expose the zeros that follow an earlier end of the file in its page.
+    pub(crate) fn is_outgrown(&self, size: u64) -> bool {
+        size > self.covered && self.last_fill.is_some() && self.opens > 0
+    }
+
+    /// Records the size in a reply.
+    pub(super) fn reported(&mut self, size: u64) {
+        self.covered = size;
+        self.record_reply(size);
     }
 
     /// Returns the current counters. Call it when the request arrives, before fetching the attributes.
@@ -107,7 +144,7 @@ impl Lag {
     }
 
     /// Records a reply with this size, which the kernel may apply or discard.
-    pub(super) fn record_reply(&mut self, size: u64) {
+    fn record_reply(&mut self, size: u64) {
         self.size_min = self.size_min.min(size);
         self.touch(size);
     }
@@ -209,6 +246,7 @@ impl Lag {
 
     /// Records that a refresh has dropped the pages of a file that now has this size.
     pub(crate) fn refresh_dropped(&mut self, size: u64) {
+        self.covered = size;
         if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
             self.mark.remote_truncations = self.mark.remote_truncations.wrapping_add(1);
             self.truncation = Some(RemoteTruncation { size, ctime: None });

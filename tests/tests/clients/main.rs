@@ -4,6 +4,7 @@ mod coherence;
 mod databases;
 mod differential;
 mod directories;
+mod growing_files;
 mod locks;
 mod page_cache;
 mod programs;
