@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use dfs_client::{Told, ToldAttr};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, FileKind};
+use dfs_proto::meta::{Access, Attr, FileKind};
 use dfs_proto::profile::ProfiledMutex;
 use dfs_proto::units::Timespec;
 use tokio::sync::mpsc;
@@ -351,15 +351,19 @@ impl Inodes {
     }
 
     /// Records an open before its reply is sent.
-    pub(crate) fn opened(&self, ino: Ino) {
-        self.state.lock().known.entry(ino).or_default().lag.opens += 1;
+    pub(crate) fn opened(&self, ino: Ino, access: Access) {
+        let mut state = self.state.lock();
+        let lag = &mut state.known.entry(ino).or_default().lag;
+        lag.opens += 1;
+        lag.mappable += u32::from(access.read && access.write);
     }
 
     /// Records that the kernel released a descriptor.
-    pub(crate) fn released(&self, ino: Ino) {
+    pub(crate) fn released(&self, ino: Ino, access: Access) {
         let mut state = self.state.lock();
         if let Some(known) = state.known.get_mut(&ino) {
             known.lag.opens = known.lag.opens.saturating_sub(1);
+            known.lag.mappable = known.lag.mappable.saturating_sub(u32::from(access.read && access.write));
             if known.lag.opens == 0 {
                 known.shared_writes = 0;
                 // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
@@ -487,6 +491,7 @@ mod tests {
     use super::*;
 
     const INO: Ino = Ino(7);
+    const READ: Access = Access { read: true, write: false };
 
     fn attr(size: u64) -> Attr {
         let time = Timespec { sec: 1, nsec: 0 };
@@ -506,10 +511,10 @@ mod tests {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         inodes.entry(&attr(1), NameHash::default());
-        inodes.opened(INO);
+        inodes.opened(INO, READ);
         inodes.forget(INO, 2);
         assert!(!inodes.kernel_attrs_match(INO, None));
-        inodes.released(INO);
+        inodes.released(INO, READ);
         assert!(inodes.kernel_attrs_match(INO, None));
         assert!(inodes.state.lock().known.is_empty());
     }
@@ -565,7 +570,7 @@ mod tests {
         assert!(!inodes.is_listing_valid(INO, after), "a change is kept at least this long");
         inodes.state.lock().rotated -= CHANGE_RETENTION;
         assert!(inodes.is_listing_valid(INO, requested));
-        inodes.opened(INO);
+        inodes.opened(INO, READ);
         assert!(!inodes.is_listing_valid(INO, requested));
     }
 
@@ -590,18 +595,18 @@ mod tests {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         for _ in 0..2 {
-            inodes.opened(INO);
+            inodes.opened(INO, READ);
         }
         drop(inodes.read_begins(INO));
         let has_channel = || inodes.state.lock().known[&INO].reads.is_some();
-        inodes.released(INO);
+        inodes.released(INO, READ);
         assert!(has_channel());
         let in_flight = inodes.read_begins(INO);
-        inodes.released(INO);
+        inodes.released(INO, READ);
         assert!(has_channel());
         drop(in_flight);
-        inodes.opened(INO);
-        inodes.released(INO);
+        inodes.opened(INO, READ);
+        inodes.released(INO, READ);
         assert!(!has_channel());
     }
 }

@@ -53,6 +53,11 @@ impl Features {
         self.minor >= CHECKED_FLAGS_MINOR
     }
 
+    /// Returns whether the kernel writes dirty mapped pages back before a direct read or write, as Linux 6.6 does.
+    pub(super) fn orders_direct_io(self) -> bool {
+        self.flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+    }
+
     /// Returns whether the kernel can safely cache attributes.
     pub(super) fn may_cache_attrs(self) -> bool {
         self.minor >= ORDERED_INVALIDATION_MINOR

@@ -115,6 +115,15 @@ impl Shared {
     /// Invalidates stale attributes and pages in the kernel before the application gets its descriptor.
     async fn invalidate_stale(&self, file: &OpenFile) {
         let ino = file.ino();
+        // cp and tar look for holes in a file that has fewer blocks than bytes, and tar skips one that has none. It also reports a
+        // file whose ctime changes after the open, as it would with a writeback at its first seek.
+        let is_dense = |attr: ToldAttr| attr.blocks.saturating_mul(512) >= attr.size;
+        if !file.access().write
+            && self.inodes.lag(ino, |lag| lag.may_be_dirty())
+            && !self.client.try_getattr(ino).is_some_and(is_dense)
+        {
+            Box::pin(self.client.forget_pages(ino)).await;
+        }
         // Without a grant no comparison is possible, because other clients may write at any time.
         let fresh = if file.cached() { self.client.try_getattr(ino) } else { None };
         let is_wrong = !self.inodes.kernel_attrs_match(ino, fresh.as_deref());
@@ -162,7 +171,7 @@ impl Shared {
             return Err(Errno::ENFILE);
         };
         file.reaches_kernel();
-        self.inodes.opened(file.ino());
+        self.inodes.opened(file.ino(), file.access());
         self.files.insert(handle, Opened::new(file, record));
         Ok((FileHandle(handle), flags))
     }
@@ -176,7 +185,7 @@ impl Shared {
             self.inodes.uncommitted(file.ino());
         }
         let ino = file.ino();
-        self.inodes.released(ino);
+        self.inodes.released(ino, file.access());
         self.client.release(file);
         self.review_loss(ino);
     }
@@ -300,7 +309,8 @@ pub(crate) fn read(
         shared.pages.reads().begins(request, file.ino(), offset..end);
     }
     let accesses = file.is_access(!fills_pages && shared.is_strictatime());
-    let buffered = if accesses { None } else { shared.client.try_read(&file, offset, size) };
+    let writes_back = !fills_pages && shared.must_write_back(&file);
+    let buffered = if accesses || writes_back { None } else { shared.client.try_read(&file, offset, size) };
     match buffered {
         Some(Ok(data)) => return reply.data(&data),
         Some(Err(error)) => return reply.error(code(error)),
@@ -315,6 +325,9 @@ pub(crate) fn read(
     let operation = async move {
         if accesses {
             Box::pin(reader.access(file.ino())).await;
+        }
+        if writes_back {
+            Box::pin(reader.client.forget_pages(file.ino())).await;
         }
         // An asynchronous O_DIRECT read ends at the kernel's cached size.
         if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
@@ -381,7 +394,9 @@ pub(crate) fn write(
     }
     // Mapped writeback is exempt: its data is already in the page, and an invalidation would wait for this very write.
     let bypasses = !mapped && file.direct;
+    let writes_back = bypasses && shared.must_write_back(&file);
     if no_privileges
+        && !writes_back
         && !is_guarded
         && in_order
         && !syncs
@@ -409,6 +424,9 @@ pub(crate) fn write(
         if !mapped {
             let change = DataChange { appends: append, unprivileged: fs.reported_lack(drops_privileges) };
             fs.before_data_change(ino, caller, change).await?;
+        }
+        if writes_back {
+            Box::pin(fs.client.forget_pages(ino)).await;
         }
         let (len, write) = (data.len(), fs.client.write(&file, offset, data, append));
         let result =
@@ -451,6 +469,11 @@ pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 }
 
 impl Shared {
+    /// Returns whether a direct read could miss stores into a mapping, or their writeback could undo a direct write.
+    fn must_write_back(&self, file: &Opened) -> bool {
+        !self.features().orders_direct_io() && self.inodes.lag(file.ino(), |lag| lag.may_be_dirty())
+    }
+
     /// Returns the work that an applied write must wait for, if it `bypasses` pages. A later read fetches the new data.
     fn drop_bypassed(
         &self,

@@ -169,7 +169,7 @@ impl Shared {
                 Entry::Unsynced { ino, risk } => self.risks.unsynced.lock().inherit(ino, risk, record),
                 Entry::File { handle, request, ino, .. } => match files.remove(&handle) {
                     Some(file) => {
-                        self.inodes.inherit_open(ino);
+                        self.inodes.inherit_open(ino, file.access());
                         self.files.insert(handle, Opened::new(file, record));
                         opened_by.insert(request, OpenedBy::File(handle));
                     }

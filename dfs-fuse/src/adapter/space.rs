@@ -82,7 +82,17 @@ pub(crate) fn seek(
     };
     let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
     let fs = Arc::clone(shared);
-    let operation = async move { fs.client.seek(&file, offset, target).await };
+    let operation = async move {
+        let may_be_dirty = fs.inodes.lag(file.ino(), |lag| lag.may_be_dirty());
+        let found = fs.client.seek(&file, offset, target).await?;
+        let without_holes = if target == Seek::Data { offset } else { file.known_size() };
+        if !may_be_dirty || found == Some(without_holes) {
+            return Ok(found);
+        }
+        // A store into a mapping may have filled the hole.
+        fs.client.forget_pages(file.ino()).await;
+        fs.client.seek(&file, offset, target).await
+    };
     shared.tasks.run(pid, operation, |found| match found {
         Ok(Some(at)) => reply.offset(i64::try_from(at).unwrap_or(i64::MAX)),
         Ok(None) => reply.error(Errno::ENXIO),

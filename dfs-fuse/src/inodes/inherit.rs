@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, FileKind};
+use dfs_proto::meta::{Access, Attr, FileKind};
 
 use super::{Inodes, KernelInode};
 use crate::saved::{Entry, Record, flag};
@@ -27,9 +27,9 @@ impl Inodes {
     }
 
     /// Restores a descriptor. See [`Inodes::opened`].
-    pub(crate) fn inherit_open(&self, ino: Ino) {
+    pub(crate) fn inherit_open(&self, ino: Ino, access: Access) {
         self.state.lock().held(ino).lag.inherited();
-        self.opened(ino);
+        self.opened(ino, access);
     }
 
     /// Returns the attributes that [`Inodes::unlinked_attr`] is likely to need: those of `open_dirs`, of removed directories,

@@ -24,6 +24,8 @@ use dfs_proto::units::Timespec;
 pub(crate) struct Lag {
     /// The kernel's descriptors.
     pub(super) opens: u32,
+    /// Those that read and write. A shared mapping can store only through one, and keeps it until its pages are written back.
+    pub(super) mappable: u32,
     /// The last request that put data into a page, unless all pages were dropped since.
     last_fill: Option<u64>,
     /// The size for which the pages are valid. Beyond it, they may have zeros in place of data.
@@ -103,6 +105,11 @@ impl Lag {
     /// Returns `None` if the kernel has no pages.
     pub(crate) fn last_fill(&self) -> Option<u64> {
         self.last_fill
+    }
+
+    /// Returns whether pages may hold stores that this process has not seen.
+    pub(crate) fn may_be_dirty(&self) -> bool {
+        self.mappable > 0 && self.last_fill.is_some()
     }
 
     /// Records that all pages were dropped, after [`Lag::last_fill`] had returned `fill`.

@@ -9,6 +9,7 @@ mod descriptors;
 mod exec;
 mod linux;
 mod lock_lifetime;
+mod mapped_stores;
 mod mounted;
 mod space;
 mod times;
