@@ -250,7 +250,7 @@ impl Adapter {
                 // Releases and the writeback of mapped pages are the kernel's own requests, and name root.
                 let is_own =
                     matches!((kind, may_repeat), (Kind::Write, true) | (Kind::Release | Kind::Releasedir, _));
-                let job = crate::jobs::job_of(req.pid(), |name| self.shared.client.job_tag(name));
+                let job = crate::jobs::job_of(req.pid(), &self.shared.client);
                 let _actor = Actor { uid: req.uid().filter(|_| !is_own), job }.enter();
                 self.counted(kind, on, handler);
             }

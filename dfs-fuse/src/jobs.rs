@@ -1,32 +1,41 @@
 //! Finds the job of a calling thread in its cgroup: a Slurm job, a Kubernetes pod or a systemd unit.
 
-use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
+use dfs_client::Client;
+use dfs_client::net::tcp::TcpNet;
 use dfs_proto::actor::JobTag;
+use parking_lot::Mutex;
 
 use crate::{clock, procfs};
 
-/// The threads whose jobs each reader remembers, and for how long. The master needs a job's name again about this often.
-const CACHED: usize = 256;
+/// The threads whose jobs are remembered, and for how long. The master needs a job's name again about this often.
+const CACHED: usize = 4096;
 const VALID: Duration = Duration::from_secs(1);
 /// The length of a pod's UID.
 const POD_UID_LEN: usize = 36;
 
-thread_local! {
-    static KNOWN: RefCell<[Option<(u32, Instant, JobTag)>; CACHED]> = const { RefCell::new([None; CACHED]) };
-}
+/// Each slot has a thread, the start of its last lookup, and its job.
+static KNOWN: [Mutex<Option<(u32, Instant, JobTag)>>; CACHED] = [const { Mutex::new(None) }; CACHED];
 
-/// Returns the job of a thread. `tag` converts a name that was not cached.
-pub(crate) fn job_of(pid: u32, tag: impl FnOnce(&str) -> JobTag) -> JobTag {
-    let now = clock::now();
-    KNOWN.with_borrow_mut(|known| match &mut known[pid as usize % CACHED] {
-        Some((cached, since, job)) if *cached == pid && now.duration_since(*since) < VALID => *job,
-        slot => {
-            let name = procfs::cgroups(pid).and_then(|text| parse(&text));
-            slot.insert((pid, now, name.map(|name| tag(&name)).unwrap_or_default())).2
+/// Returns the last known job of a thread, or none, and starts a lookup if one is due. It never waits for the lookup.
+pub(crate) fn job_of(pid: u32, client: &Client<TcpNet>) -> JobTag {
+    let (now, slot) = (clock::now(), &KNOWN[pid as usize % CACHED]);
+    let job = {
+        let mut slot = slot.lock();
+        match slot.filter(|(cached, ..)| *cached == pid) {
+            Some((_, since, job)) if now.duration_since(since) < VALID => return job,
+            last => slot.insert((pid, now, last.map(|(.., job)| job).unwrap_or_default())).2,
         }
-    })
+    };
+    let client = client.clone();
+    procfs::blocking::cgroups(pid, move |text| {
+        let found = text.and_then(|text| parse(&text)).map(|name| client.job_tag(&name)).unwrap_or_default();
+        if let Some((.., job)) = slot.lock().as_mut().filter(|(cached, ..)| *cached == pid) {
+            *job = found;
+        }
+    });
+    job
 }
 
 /// Parses `/proc/PID/cgroup`, which has one line for cgroup v2 and one for each hierarchy of v1.

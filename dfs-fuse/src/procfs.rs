@@ -1,6 +1,7 @@
 //! Reads the facts about a caller that FUSE does not report from `/proc`: groups, capabilities, pending signals, CPU
-//! time and the current system call.
+//! time and the current system call. Files that can wait for this mount belong in [`blocking`].
 
+pub(crate) mod blocking;
 mod capability;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -31,11 +32,6 @@ fn read(pid: u32, file: &str) -> Option<String> {
 /// Returns a thread's supplementary groups, or `None` if it has exited or is hidden.
 pub(crate) fn groups(pid: u32) -> Option<Vec<u32>> {
     parse_groups(&status(pid)?)
-}
-
-/// Returns the lines that name a thread's cgroups.
-pub(crate) fn cgroups(pid: u32) -> Option<String> {
-    read(pid, "cgroup")
 }
 
 /// Identifies the process of a thread. The `rm` processes that a tool such as `xargs` starts count as that tool.
@@ -83,11 +79,6 @@ pub(crate) fn has_exited(pid: u32) -> bool {
     let Some(id) = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else { return false };
     rustix::process::test_kill_process(id) == Err(rustix::io::Errno::SRCH)
         || status(pid).is_some_and(|text| has_state(&text, 'Z'))
-}
-
-/// Returns whether the thread is blocked outside a system call. Not for a thread that closes files, see [`killed`].
-pub(crate) fn in_page_fault(pid: u32) -> bool {
-    read(pid, "syscall").is_some_and(|call| call.starts_with("-1"))
 }
 
 /// Returns the `/proc` directory of this process's thread of that name.

@@ -166,6 +166,8 @@ fn start_runtime(config: &Config, origin: Option<Origin>) -> anyhow::Result<(Run
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(sizing::workers(&config.options))
         .thread_name("dfs")
+        // A worker that starts a thread waits for any move between cgroups, which may wait for a reply.
+        .thread_keep_alive(std::time::Duration::MAX)
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
@@ -246,6 +248,7 @@ impl Base {
     ) -> anyhow::Result<Live> {
         self.recalls.slots.attach(mount.connection(), config.options.max_background);
         self.page_jobs.serve(session.kernel(shared)?).context("cannot start a thread")?;
+        crate::procfs::blocking::start().context("cannot start a thread")?;
         shared.mount_flags.watch(&mount).context("cannot watch the mount table")?;
         shared.mount_flags.refresh();
         let inside = mount.inside().context("cannot open the mount table")?;

@@ -239,7 +239,7 @@ impl Tasks {
 
 impl Waiter {
     /// Returns whether a signal, or the thread's exit, ends a request that has waited this long.
-    fn is_released(self, kind: Option<Kind>, registration: &Registration, waited: Duration) -> bool {
+    async fn is_released(self, kind: Option<Kind>, registration: &Registration, waited: Duration) -> bool {
         let Waiter { pid, fills_pages, .. } = self;
         // A request gets one interrupt at most, so a later SIGKILL must be polled for.
         if procfs::killed(pid) || fills_pages && procfs::has_exited(pid) {
@@ -247,7 +247,8 @@ impl Waiter {
             return !procfs::has_name(pid, crate::notify::THREAD_NAME);
         }
         // A failed page fault would raise SIGBUS instead of running the handler.
-        let Some(kind) = kind.filter(|_| !(fills_pages && procfs::in_page_fault(pid))) else { return false };
+        let may_be_fault = fills_pages && Box::pin(procfs::blocking::may_be_in_page_fault(pid)).await;
+        let Some(kind) = kind.filter(|_| !may_be_fault) else { return false };
         let signals = procfs::deliverable_signals(pid);
         let signalled = registration.is_interrupted() || fills_pages && signals.is_some();
         if signalled && interrupts::ends_call(kind, signals, waited) {
@@ -270,7 +271,7 @@ async fn wait_for_release(
         loop {
             let follows = kind.is_some_and(|kind| registration.follows_signal(waiter.pid, kind));
             tokio::time::sleep(if follows { CHECK / 4 } else { CHECK }).await;
-            if waiter.is_released(kind, registration, since.elapsed()) {
+            if waiter.is_released(kind, registration, since.elapsed()).await {
                 return ReleaseReason::Interrupted;
             }
         }

@@ -4,6 +4,7 @@
 //! emulation (`scripts/kernel/tests.txt`), where a group starts too slowly.
 
 mod acl;
+mod blocked_proc;
 mod boundaries;
 mod descriptors;
 mod exec;
