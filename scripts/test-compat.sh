@@ -7,7 +7,7 @@
 # DFS_BIN names the dfs programs; without it they are built.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
-declare -A commits=([0.2.0]=27d7229 [0.3.0]=15f6ad7 [0.4.0]=a96de744)
+declare -A commits=([0.2.0]=27d7229 [0.3.0]=15f6ad7 [0.4.0]=a96de744 [0.5.0]=75490a09)
 mapfile -t versions < <(printf '%s\n' "${!commits[@]}" | sort -V)
 [[ $* =~ ^(|mounts|mirror|upgrade( [^ ]+)?)$ ]] || die "usage: scripts/test-compat.sh [mounts | mirror | upgrade [RELEASE]]"
 [[ $# -lt 2 || -n ${commits[$2]:-} ]] || die "unknown release $2: use one of ${versions[*]}"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Operates a cluster with the commands of the releases and checks each exit code. It also lists the flags, config keys,
 # JSON keys, routes and metrics that it sees: every recorded line must still be there, and new lines are allowed.
-# This file has the commands of 0.2.0, and commands-VERSION.sh has those that a later release added.
+# This file has the commands of 0.2.0 and 0.5.0, and commands-VERSION.sh has those that a release between them added.
 # Usage: scripts/compat/commands.sh check FIXTURE_DIR... | record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
@@ -69,6 +69,9 @@ gc-delay = 600
 snapshot-records = 1000
 snapshot-bytes = 1000000
 load-log-mib = 16
+audit-log = "audit"
+audit-log-size = "50G"
+audit-log-keep = "400d"
 accept-metadata-loss = 5
 TOML
   config dfs-chunkserver <<'TOML'
@@ -81,6 +84,9 @@ label = ["rack=r1"]
 name = "server"
 port-file = "port"
 io-threads = 4
+threads = 4
+disk-type = "flash"
+trust-syncfs = true
 capacity = 100
 scrub-days = 7
 TOML
@@ -146,10 +152,10 @@ online_commands() {
 # fetch MEMBER ROUTE
 fetch() { curl -fsS --noproxy '*' --max-time 30 -o out -w '%{content_type}\n' "http://$(dev admin "$1")$2" | note "route $1 $2:"; }
 
-# note_metrics MEMBER: notes the metrics and labels in ./out.
+# note_metrics MEMBER: notes the metrics and labels in ./out. A user has series only for some seconds after a call.
 note_metrics() {
   sed -n 's/^# TYPE //p' out | note "metric $1:"
-  sed -E '/^#/d; /\{/!d; s/="[^"]*"//g; s/\}.*//' out | awk -F '[{,]' '{ for (i = 2; i <= NF; i++) print $1, $i }' | note "label $1:"
+  sed -E '/^#/d; /^dfs_master_user_/d; /\{/!d; s/="[^"]*"//g; s/\}.*//' out | awk -F '[{,]' '{ for (i = 2; i <= NF; i++) print $1, $i }' | note "label $1:"
 }
 
 admin_ports() {
@@ -185,6 +191,34 @@ offline_commands() {
   expect 0 dfs-master check --data recovered
 }
 
+# Uses the secure group of commands-0.3.0.sh.
+commands_of_0_5_0() {
+  local by route
+  report 'limit set' --user 1000 --ops 2k --bytes 50MB/s
+  report 'limit list'
+  report 'limit remove' --user 1000
+  for by in user client job; do report "top -n 1 --by $by" --rows 5; done
+  for route in /api/v1/{activity,limits}; do
+    request 200 -H "Authorization: Bearer $(dfs page --bearer)" \
+      "http://$(dev admin "$(dfs --json master list | jq -r '.masters[] | select(.role == "leader").name')")$route"
+    json_keys | note "json $route:"
+  done
+  report du mnt --top 3 --older 180d
+  report 'quota list --users'
+  report 'quota list --groups'
+  report 'conflict list'
+  expect 1 dfs conflict release mnt/dir/file --yes
+  expect 0 dfs damaged --acknowledge
+  expect 0 dfs token create --role client --squash 1000:1000,500,501
+  expect 0 dfs sync mnt
+  expect 1 dfs cache mnt
+  mkdir cache
+  DFS_STATE_DIR=$work/cluster/credentials/mount expect 0 dfs-fuse second -o "cachedir=$work/cache,cachesize=16MiB,threads=2,sharedwal,nosharedwal"
+  report cache second
+  report 'warm --evict' second/dir --jobs 2
+  fusermount3 -u second
+}
+
 clean_up() {
   local code=$?
   set +e
@@ -211,6 +245,7 @@ admin_ports
 offline_commands
 commands_of_0_3_0
 commands_of_0_4_0
+commands_of_0_5_0
 
 sort -u -o observed observed
 [ "$1" = check ] || cp observed "${fixtures[0]}/interface.txt"

@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Opens a cluster directory that a release wrote, compares every inode with the recorded listing, and writes to it.
 # The fixture of 0.2.0 is an open cluster with one master. Later ones are secure groups that also have the state of features.sh,
-# and from 0.4.0 on that of features-0.4.0.sh.
+# and that of each features-VERSION.sh up to their own release.
 # `grow` adds two masters to an open cluster while it is in use, and compares after the original master is killed.
 # Usage: scripts/compat/data.sh check|grow|record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
 # shellcheck source=scripts/compat/features-0.4.0.sh
 . "$(dirname "$0")/features-0.4.0.sh"
+# shellcheck source=scripts/compat/features-0.5.0.sh
+. "$(dirname "$0")/features-0.5.0.sh"
 set -o pipefail
 [[ $# = 2 && $1 =~ ^(check|grow|record)$ ]] || die "usage: scripts/compat/data.sh check|grow|record FIXTURE_DIR"
 fixture=$(realpath "$2")
@@ -96,10 +98,11 @@ with_gateway() (
 # features create|verify NAME
 features() {
   with_gateway "$root/scripts/compat/features.sh" "$1" "$mnt" "$2-features" "$work/cluster/secrets"
-  since_0_4_0 "$1_0_4_0" "$2-features"
+  since 0.4.0 "$1_0_4_0" "$2-features"
+  since 0.5.0 "$1_0_5_0" "$2-features"
 }
-# since_0_4_0 COMMAND...: runs the command unless the fixture is of an earlier release.
-since_0_4_0() { [[ $fixture = */0.[23].0 ]] || with_gateway "$@"; }
+# since VERSION COMMAND...: runs the command unless the fixture is of an earlier release.
+since() { if printf '%s\n' "$1" "${fixture##*/}" | sort -VC; then with_gateway "${@:2}"; fi; }
 list_credentials() { dfs --json --master "$master" credential list --all | jq -c '.credentials[] | [.id, .role, .name]' | sort; }
 master_dirs() { find "$work/cluster" -maxdepth 1 -name 'master*' -printf '%f\n'; }
 kill_masters() { local name; for name in $(master_dirs); do dev kill "$name"; done; }
@@ -135,7 +138,7 @@ record() {
   jq '.mount = null | .master_options = []' dev.json >../dev.json
   mv ../dev.json .
   find master*/log cs*/disk/packs -type f -exec fallocate --dig-holes {} \;
-  tar -cSJf "$fixture/cluster.tar.xz" --sort=name dev.json master? cs? run/*.addr admin.credential credentials gateway secrets
+  tar -cSJf "$fixture/cluster.tar.xz" --sort=name dev.json master? cs? run/*.addr admin.credential credentials gateway secrets cache
 }
 
 checkpoints() { find "$work"/cluster/master*/snapshot -name '*.snap' | sort; }
@@ -228,7 +231,7 @@ check() {
   for dir in "$mnt"/{checkpoint,log}; do
     write_at "$dir/clone" 100 modified
     echo 3001 >>"$dir/hard-link"
-    since_0_4_0 change_0_4_0 "${dir##*/}-features"
+    since 0.4.0 change_0_4_0 "${dir##*/}-features"
   done
   dev stop mount
   dev start mount
@@ -240,7 +243,7 @@ check() {
   large_content | cmp - "$mnt/log/.snapshots/upgraded/clone"
   seq 3000 | cmp - "$mnt/log/.snapshots/upgraded/hard-link"
   dfs --master "$master" fsck
-  since_0_4_0 verify_parity log-features
+  since 0.4.0 verify_parity log-features
 }
 
 # Prints a free loopback address.

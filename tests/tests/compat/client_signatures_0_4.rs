@@ -1,11 +1,12 @@
-//! The methods that release 0.4.0 added to dfs-client. Do not adapt this file to an API change.
+//! The methods that release 0.4.0 added to dfs-client, and the documented one of 0.5.0.
+//! Do not adapt this file to an API change.
 
 #![expect(dead_code, reason = "only the signatures are checked")]
 
 use std::ffi::OsString;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use dfs_client::fs::{self, DirEntry, File, Filesystem, KeyPage, KeyRange, Metadata, Space};
 use dfs_client::net::Net;
@@ -83,4 +84,8 @@ fn successor<N: Net>(config: Config, net: N, upcalls: Arc<dyn Upcalls>, state: H
     let Successor { client, files } = Client::inherit(config, net, upcalls, state);
     client.reconnect();
     files
+}
+
+async fn of_0_5_0<N: Net>(client: &Client<N>, limit: Option<Duration>) -> Result<()> {
+    client.sync_all(limit).await
 }

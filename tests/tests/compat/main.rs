@@ -1,4 +1,4 @@
-//! Compatibility with releases 0.2.0, 0.3.0 and 0.4.0: serialized names and the Rust API of dfs-client.
+//! Compatibility with releases 0.2.0 to 0.5.0: serialized names and the Rust API of dfs-client.
 //! `scripts/test-compat.sh` covers commands and stored data. See `docs/reference/compatibility.md`.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]

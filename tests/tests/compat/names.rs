@@ -9,10 +9,11 @@ use dfs_proto::status::Status;
 
 use crate::scan::{Shape, shapes};
 
-const RELEASES: [(&str, &str); 3] = [
+const RELEASES: [(&str, &str); 4] = [
     ("0.2.0", include_str!("../../fixtures/0.2.0/names.txt")),
     ("0.3.0", include_str!("../../fixtures/0.3.0/names.txt")),
     ("0.4.0", include_str!("../../fixtures/0.4.0/names.txt")),
+    ("0.5.0", include_str!("../../fixtures/0.5.0/names.txt")),
 ];
 
 /// Tells whether a file's types are encoded only with postcard, which stores no names.
