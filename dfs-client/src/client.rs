@@ -185,8 +185,8 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let mut tasks = JoinSet::new();
         for inode in shared.io.dirty_inodes() {
-            let shared = Arc::clone(shared);
-            tasks.spawn(async move { shared.io.flush(&inode, shared.env.default_deadline()).await });
+            let (io, until) = (Arc::clone(&shared.io), shared.env.default_deadline());
+            shared.env.spawn_in(&mut tasks, async move { io.flush(&inode, until).await });
         }
         let all = async {
             let mut outcome = Ok(());

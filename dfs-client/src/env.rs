@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::activity::Activity;
 use crate::config::{Config, Patience, SharedUpcalls};
@@ -21,8 +22,8 @@ pub(crate) struct Env<N: Net> {
     pub(crate) config: Config,
     pub(crate) net: N,
     pub(crate) upcalls: SharedUpcalls,
-    /// Lets threads outside the runtime start tasks.
-    pub(crate) runtime: tokio::runtime::Handle,
+    /// Lets threads outside the runtime start tasks. It is private, so that every task passes through [`Net::schedule`].
+    runtime: tokio::runtime::Handle,
     pub(crate) memory: Memory,
     pub(crate) rng: Mutex<Rng>,
     pub(crate) counts: Counters,
@@ -74,7 +75,24 @@ impl<N: Net> Env<N> {
     /// Starts a background task that is traced as part of the current request.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Unboxed, the wrapper would store the future twice: once before its first poll, and once after.
-        drop(self.runtime.spawn(dfs_proto::trace::carry(Box::pin(task))));
+        drop(self.spawn_joinable(dfs_proto::trace::carry(Box::pin(task))));
+    }
+
+    /// Starts a task that continues if its handle is dropped.
+    pub(crate) fn spawn_joinable<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.runtime.spawn(self.net.schedule(task))
+    }
+
+    /// Starts a task that is cancelled if `tasks` is dropped.
+    pub(crate) fn spawn_in<T: Send + 'static>(
+        &self,
+        tasks: &mut JoinSet<T>,
+        task: impl Future<Output = T> + Send + 'static,
+    ) {
+        tasks.spawn_on(self.net.schedule(task), &self.runtime);
     }
 
     /// Returns a number that is unique in this client.

@@ -115,6 +115,14 @@ pub trait Net: Clone + Send + Sync + 'static {
         sends();
     }
 
+    /// Wraps each task that the library starts, so that a simulator can decide when it runs.
+    fn schedule<F>(&self, task: F) -> impl Future<Output = F::Output> + Send + use<Self, F>
+    where
+        F: Future + Send + 'static,
+    {
+        task
+    }
+
     /// Sends a request and waits for its reply, at most `deadline`. A reply other than `Ok` is an error.
     fn call(
         &self,

@@ -54,7 +54,7 @@ impl<N: Net> ChunkOps<N> {
                 for part in group.chunks(SYNC_BATCH) {
                     let (this, inode, part) = (Arc::clone(self), Arc::clone(inode), part.to_vec());
                     let sync = async move { this.sync_group(&inode, server, part, until).await };
-                    tasks.spawn_on(trace::carry(sync), &self.env.runtime);
+                    self.env.spawn_in(&mut tasks, trace::carry(sync));
                 }
             }
             while let Some(results) = tasks.join_next().await {
@@ -105,7 +105,7 @@ impl<N: Net> ChunkOps<N> {
                 let place = this.sync_place(&inode, &unsynced, was, until).await?;
                 Ok::<_, Error>(place.map(|place| (unsynced, place)))
             };
-            tasks.spawn_on(trace::carry(locate), &self.env.runtime);
+            self.env.spawn_in(&mut tasks, trace::carry(locate));
         }
         while let Some(place) = tasks.join_next().await {
             found.extend(place.map_err(|_| Error::Io)??);

@@ -183,7 +183,7 @@ impl<N: Net> Files<N> {
                 tasks.join_next().await;
             }
             if file.begin_reopen() {
-                tasks.spawn_on(Arc::clone(&self).reopen(file), &self.env.runtime);
+                self.env.spawn_in(&mut tasks, Arc::clone(&self).reopen(file));
             }
         }
         tasks.detach_all();

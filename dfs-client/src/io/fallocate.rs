@@ -73,7 +73,7 @@ impl<N: Net> Io<N> {
                         let place = io.put_hole(&inode, put, until).await?;
                         Ok::<_, Refused>(place.filter(|_| whole))
                     };
-                    tasks.spawn_on(trace::carry(task), &self.env.runtime);
+                    self.env.spawn_in(&mut tasks, trace::carry(task));
                 }
                 while let Some(done) = tasks.join_next().await {
                     // A task that panicked may not have written its zeros.

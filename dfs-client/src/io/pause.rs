@@ -133,10 +133,7 @@ impl<N: Net> Io<N> {
             inos.iter().filter_map(|ino| self.inodes.get(*ino)).filter(|inode| !inode.lock().is_flushed())
         {
             let io = Arc::clone(self);
-            tasks.spawn_on(
-                async move { io.flush(&inode, io.env.default_deadline()).await },
-                &self.env.runtime,
-            );
+            self.env.spawn_in(&mut tasks, async move { io.flush(&inode, io.env.default_deadline()).await });
         }
         let mut flush = Flush::Done;
         while let Some(flushed) = tasks.join_next().await {

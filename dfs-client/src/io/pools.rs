@@ -77,10 +77,7 @@ impl<N: Net> Io<N> {
         let mut tasks = JoinSet::new();
         for inode in inodes.into_iter().filter(|inode| !inode.lock().is_flushed()) {
             let io = Arc::clone(self);
-            tasks.spawn_on(
-                async move { io.flush(&inode, io.env.default_deadline()).await },
-                &self.env.runtime,
-            );
+            self.env.spawn_in(&mut tasks, async move { io.flush(&inode, io.env.default_deadline()).await });
         }
         while let Some(flushed) = tasks.join_next().await {
             if let Ok(Err(error)) = flushed {

@@ -157,7 +157,7 @@ impl<N: Net> Io<N> {
                     }),
                 )
             };
-            tasks.spawn_on(trace::carry(task), &self.env.runtime);
+            self.env.spawn_in(&mut tasks, trace::carry(task));
         }
         let mut done = Vec::new();
         while let Some(next) = tasks.join_next().await {

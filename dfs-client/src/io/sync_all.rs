@@ -73,7 +73,7 @@ impl<N: Net> Io<N> {
                     log::debug!("the background sync is incomplete: {error}");
                 }
             };
-            running.spawn_on(sync, &self.env.runtime);
+            self.env.spawn_in(&mut running, sync);
         }
     }
 
@@ -81,9 +81,9 @@ impl<N: Net> Io<N> {
     pub(crate) async fn flush_dirty(self: &Arc<Self>, until: Until) -> Result<()> {
         let flush = |inode| {
             let io = Arc::clone(self);
-            self.env
-                .runtime
-                .spawn(trace::carry(async move { io.flush(&inode, io.env.default_deadline()).await }))
+            self.env.spawn_joinable(trace::carry(
+                async move { io.flush(&inode, io.env.default_deadline()).await },
+            ))
         };
         let mut outcome = Ok(());
         for task in self.dirty_inodes().into_iter().map(flush).collect::<Vec<_>>() {
@@ -214,8 +214,8 @@ impl<N: Net> Io<N> {
                 let io = Arc::clone(self);
                 // The inner task outlives a caller that gives up, because a commit must run to its end.
                 let sync =
-                    self.env.runtime.spawn(trace::carry(async move { io.sync_file(file, until).await }));
-                tasks.spawn_on(sync, &self.env.runtime);
+                    self.env.spawn_joinable(trace::carry(async move { io.sync_file(file, until).await }));
+                self.env.spawn_in(&mut tasks, sync);
             } else if let Some(synced) = tasks.join_next().await {
                 outcome =
                     outcome.and(unless_deleted(synced.and_then(|inner| inner).unwrap_or(Err(Error::Io))));

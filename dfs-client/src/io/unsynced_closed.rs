@@ -322,7 +322,7 @@ impl<N: Net> Io<N> {
             let more = tasks.len() < SYNCS_MAX && !self.session.view().closed;
             let due = if more { self.unsynced.lock().due(self.env.config.owed_files) } else { None };
             if let Some(due) = due {
-                tasks.spawn_on(trace::carry(Arc::clone(&self).sync_evicted(due)), &self.env.runtime);
+                self.env.spawn_in(&mut tasks, trace::carry(Arc::clone(&self).sync_evicted(due)));
             } else if tasks.join_next().await.is_none() {
                 self.unsynced.lock().is_syncing = false;
                 return;

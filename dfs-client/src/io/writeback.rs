@@ -181,9 +181,9 @@ impl<N: Net> Io<N> {
         let own = batches.pop();
         let spawn = |(batch, sync)| {
             let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-            self.env
-                .runtime
-                .spawn(trace::carry(async move { io.write_batch_as(&inode, batch, Some(sync)).await }))
+            self.env.spawn_joinable(trace::carry(async move {
+                io.write_batch_as(&inode, batch, Some(sync)).await
+            }))
         };
         let others: Vec<_> = batches.into_iter().map(spawn).collect();
         if let Some((batch, sync)) = own {
@@ -239,7 +239,7 @@ impl<N: Net> Io<N> {
     pub(crate) async fn flush_detached(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
         let flush = trace::carry(async move { io.flush(&inode, until).await });
-        self.env.runtime.spawn(flush).await.map_err(|_| Error::Io)?
+        self.env.spawn_joinable(flush).await.map_err(|_| Error::Io)?
     }
 
     /// Commits a change that bypassed the write buffer, if a pause does not allow it to stay uncommitted.

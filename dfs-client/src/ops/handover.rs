@@ -33,7 +33,7 @@ impl<N: Net> Client<N> {
     pub async fn flush_all(&self) {
         let shared = Arc::clone(&self.shared);
         // In its own task: the caller may stop waiting, and nothing would repeat a cancelled write or release.
-        let flush = self.shared.env.runtime.spawn(async move {
+        let flush = self.shared.env.spawn_joinable(async move {
             shared.files.register_all();
             shared.files.sweep_staged(true);
             shared.dirs.revoke_all();
