@@ -9,7 +9,7 @@
 //! the order of a hash map.
 //!
 //! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes),
-//! `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`coding`], [`leases`], [`work`] (the programs),
+//! `schedule`, `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`coding`], [`leases`], [`work`] (the programs),
 //! [`watch`] and `equal` (checks after every event), [`verify`] (checks after healing), [`mirrors`], [`trace`],
 //! [`geometry`] and [`scale`] (sizes, timeouts and thresholds).
 
@@ -30,6 +30,7 @@ pub mod mirrors;
 mod restore;
 mod rot;
 pub mod scale;
+mod schedule;
 pub mod server;
 pub mod client;
 mod kernel;
@@ -90,6 +91,10 @@ pub struct Outcome {
     pub crowd_us: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
+    /// Wake-ups of clients' tasks that were delayed.
+    pub delays: u64,
+    /// Races of calls on one file that were judged.
+    pub races: u64,
     pub successors: Successors,
     pub cache_use: caches::CacheUse,
     /// The changes of the audit log that were checked.

@@ -52,6 +52,12 @@ struct Cli {
     /// Work in a team's directory and follow logs in three seeds of four; about a fifth do when it is not given
     #[arg(long)]
     sharing: bool,
+    /// Race calls of different kinds on one file in three seeds of four; about a seventh do when it is not given
+    #[arg(long)]
+    races: bool,
+    /// Whether woken tasks of clients are delayed behind others; seven seeds in eight do that when it is not given
+    #[arg(long, value_name = "true|false")]
+    reorder: Option<bool>,
     /// Whether cold chunks are erasure-coded; a fifth of the seeds do that when it is not given
     #[arg(long, value_name = "true|false")]
     coding: Option<bool>,
@@ -126,6 +132,7 @@ struct Sums {
     cache_hits: u64,
     revoked_calls: u64,
     audited: u64,
+    races: u64,
     judged: Judged,
     conversions: Conversions,
     reached: Reached,
@@ -149,6 +156,7 @@ impl Sums {
         self.simulated_us += outcome.simulated_us;
         self.failovers += outcome.failovers;
         self.revoked_calls += outcome.revoked_calls;
+        self.races += outcome.races;
         self.audited += outcome.audited;
         self.conversions += outcome.conversions;
         self.judged += outcome.judged;
@@ -175,6 +183,7 @@ impl Sums {
             "disk_moves": self.disk_moves,
             "cache_hits": self.cache_hits,
             "revoked_calls": self.revoked_calls,
+            "races": self.races,
             "audited": self.audited,
             "snapshots": self.judged.snapshots,
             "degraded_changes": self.judged.degraded_changes,
@@ -216,6 +225,8 @@ fn main() -> ExitCode {
         snapshots: cli.snapshots,
         trees: cli.trees,
         sharing: cli.sharing,
+        races: cli.races,
+        reorder: cli.reorder,
         coding: cli.coding,
         degraded: cli.degraded,
         twins: cli.twins,
@@ -269,7 +280,7 @@ fn print_summary(sums: &Sums, took: f64) {
     let Conversions { encoded, decoded, replaced, raised, power_cuts } = sums.conversions;
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
-         failovers {} disk-moves {} cache-hits {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} \
+         failovers {} disk-moves {} cache-hits {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} races {} \
          batches {batches} dir-recalls {recalls} lost-queues {lost_queues} resolved-sizes {resolved_sizes} \
          trees {trees} lost-suffixes {lost_suffixes} reservations {reservations} full-quotas {full_quotas} \
          regained-grants {regained_grants} followed-writes {followed_writes} encoded {encoded} decoded {decoded} replaced-fragments {replaced} \
@@ -290,6 +301,7 @@ fn print_summary(sums: &Sums, took: f64) {
         sums.judged.clones,
         sums.judged.restores,
         sums.judged.degraded_changes,
+        sums.races,
         sums.hash,
         sums.failed.len(),
         std::time::Duration::from_secs(sums.seeds).as_secs_f64() / took,
@@ -338,6 +350,8 @@ fn flags(cli: &Cli) -> String {
     let snapshots = if cli.snapshots { " --snapshots" } else { "" };
     let trees = if cli.trees { " --trees" } else { "" };
     let sharing = if cli.sharing { " --sharing" } else { "" };
+    let races = if cli.races { " --races" } else { "" };
+    let reorder = cli.reorder.map(|wanted| format!(" --reorder {wanted}")).unwrap_or_default();
     let degraded = cli.degraded.map(|wanted| format!(" --degraded {wanted}")).unwrap_or_default();
     let coding = cli.coding.map(|wanted| format!(" --coding {wanted}")).unwrap_or_default();
     let twins = cli.twins.map(|wanted| format!(" --twins {wanted}")).unwrap_or_default();
@@ -348,6 +362,6 @@ fn flags(cli: &Cli) -> String {
     let restore = if cli.restore { " --restore" } else { "" };
     let restore = if cli.restore_metadata { " --restore-metadata" } else { restore };
     format!(
-        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{sharing}{coding}{degraded}{twins}{large}{disks}{caches}{mirrors}{restore}"
+        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{sharing}{races}{reorder}{coding}{degraded}{twins}{large}{disks}{caches}{mirrors}{restore}"
     )
 }

@@ -17,9 +17,10 @@ use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 
 use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Links, Node, NodeEvent, Origin};
-use super::{Shared, node_of_address};
+use super::{Shared, node_of_address, schedule};
 
 pub(super) const TOOL_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -159,16 +160,9 @@ impl SimNet {
         self.shared.act(|world| world.with_client(self.node, act))
     }
 
-    /// Sometimes delays a reply. Replies arrive in order, but a separate task handles each, and a busy machine may run
-    /// those tasks late.
-    async fn delay_reply(&self) {
-        let late_us = self.shared.act(|world| {
-            let late = world.shape.crowded && world.fabric.one_in(8);
-            if late { world.fabric.rng.below(4_000) } else { 0 }
-        });
-        if late_us > 0 {
-            self.shared.sleep_us(late_us).await;
-        }
+    /// Starts a task of a program on this client, as the current user.
+    pub(super) fn spawn(&self, tasks: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
+        tasks.spawn(self.schedule(dfs_proto::trace::carry(Box::pin(task))));
     }
 
     /// Returns a channel that passes notices on in order, but late, so that replies overtake them.
@@ -244,6 +238,13 @@ impl Net for SimNet {
         });
     }
 
+    fn schedule<F>(&self, task: F) -> impl Future<Output = F::Output> + Send + use<F>
+    where
+        F: Future + Send + 'static,
+    {
+        schedule::on_client(Arc::clone(&self.shared), self.node, task)
+    }
+
     async fn call(&self, to: &Peer, out: Outgoing, deadline: Duration) -> Result<Frame, NetError> {
         self.transfer(to, out, Timeouts::fixed(deadline)).await
     }
@@ -251,10 +252,7 @@ impl Net for SimNet {
     async fn transfer(&self, to: &Peer, out: Outgoing, timeouts: Timeouts) -> Result<Frame, NetError> {
         match self.act(|client, fabric| client.call(fabric, to, out, timeouts)) {
             Some(Ok(result)) => match result.await {
-                Ok(result) => {
-                    self.delay_reply().await;
-                    result
-                }
+                Ok(result) => result,
                 Err(_) => pending().await,
             },
             Some(Err(error)) => Err(error),

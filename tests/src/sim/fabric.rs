@@ -22,6 +22,7 @@ use std::collections::btree_map::Entry;
 use dfs_disk::sim::Rng;
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::ServerNum;
+use dfs_proto::request::Op;
 use dfs_proto::security::Authn;
 use dfs_proto::units::Micros;
 
@@ -144,6 +145,8 @@ pub struct Fabric {
     processes: BTreeMap<Node, Process>,
     conns: Conns,
     pub cuts: Cuts,
+    /// For each node, the operation whose next reply breaks its connection instead of arriving.
+    pub lost_replies: BTreeMap<Node, Op>,
     /// The server's host on which each colocated client runs.
     hosts: BTreeMap<Node, u16>,
     /// The server numbers that the master has assigned. Every node can resolve them.
@@ -197,6 +200,7 @@ impl Fabric {
             processes: BTreeMap::new(),
             conns: Conns::default(),
             cuts: Cuts::default(),
+            lost_replies: BTreeMap::new(),
             hosts: BTreeMap::new(),
             numbers: BTreeMap::new(),
             identities: BTreeMap::new(),

@@ -21,6 +21,10 @@ pub struct Options {
     pub trees: bool,
     /// Work in a team's directory and follow logs, in every seed whose disks are large enough.
     pub sharing: bool,
+    /// Race calls of different kinds on one file, in every seed whose disks are large enough.
+    pub races: bool,
+    /// Whether woken tasks of clients are delayed behind others; `None` leaves it to the seed.
+    pub reorder: Option<bool>,
     /// Whether cold chunks are erasure-coded, in every seed whose chunks are small enough; `None` leaves it to the seed.
     pub coding: Option<bool>,
     /// Whether runs end with the degraded phase; `None` leaves it to the seed.
@@ -55,6 +59,8 @@ impl Default for Options {
             snapshots: false,
             trees: false,
             sharing: false,
+            races: false,
+            reorder: None,
             coding: None,
             degraded: None,
             twins: None,

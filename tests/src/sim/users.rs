@@ -25,9 +25,13 @@ use dfs_disk::sim::Rng;
 const USERS: u32 = 3;
 
 /// Starts a program as the next user. The user decides only how its calls are queued and limited.
-pub(super) fn spawn(programs: &mut JoinSet<()>, program: impl Future<Output = ()> + Send + 'static) {
+pub(super) fn spawn(
+    net: &SimNet,
+    programs: &mut JoinSet<()>,
+    program: impl Future<Output = ()> + Send + 'static,
+) {
     let _actor = Actor::user(1 + u32::try_from(programs.len()).unwrap_or(0) % USERS).enter();
-    programs.spawn(dfs_proto::trace::carry(Box::pin(program)));
+    net.spawn(programs, program);
 }
 
 /// Sets and removes limits until the faults are over.

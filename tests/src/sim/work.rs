@@ -12,6 +12,7 @@ pub(in crate::sim) mod locks;
 pub(super) mod logs;
 pub(super) mod names;
 mod publish;
+pub(super) mod races;
 mod versions;
 mod restarts;
 mod shared;
@@ -42,6 +43,7 @@ use super::kernel::Kernel;
 use super::membership::Membership;
 use super::operator;
 use super::protection::{self, JOURNALS, Quotas};
+use super::schedule;
 use super::security;
 use super::users;
 use super::verify;
@@ -86,6 +88,10 @@ impl Program {
 
     fn pick<T: Clone>(&mut self, choices: &[T]) -> Option<T> {
         choices.get(usize::try_from(self.below(choices.len().max(1) as u64)).ok()?).cloned()
+    }
+
+    fn net(&self) -> SimNet {
+        SimNet::new(Arc::clone(&self.shared), Node::Client(self.actor.client))
     }
 
     /// Closes the last descriptor. See [`release_closed`].
@@ -226,8 +232,9 @@ pub(super) async fn script(shared: Arc<Shared>) {
         slots.spawn(async move { membership.tend(&shared, true).await });
     }
     let of_trees = [Slot::Builder, Slot::Watcher].into_iter().filter(|_| shape.trees);
+    let of_races = [Slot::Racer, Slot::Guest].into_iter().filter(|_| shape.races);
     let restarted = shape.restarts.then_some(Slot::Restarted);
-    for slot in (0..shape.clients).map(Slot::Mixed).chain(of_trees).chain(restarted) {
+    for slot in (0..shape.clients).map(Slot::Mixed).chain(of_trees).chain(of_races).chain(restarted) {
         slots.spawn(run_slot(Arc::clone(&shared), slot));
     }
     let drains = shared.act(|world| world.fabric.one_in(3));
@@ -416,6 +423,9 @@ enum Slot {
     Builder,
     /// It only visits trees, so its directory leases can expire.
     Watcher,
+    Racer,
+    /// It works on the racer's files.
+    Guest,
     /// Its client hands over to successors.
     Restarted,
 }
@@ -423,7 +433,8 @@ enum Slot {
 impl Slot {
     fn draw_queueing(self, rng: &mut Rng) -> Option<Queueing> {
         match (self, rng.below(8)) {
-            (Slot::Mixed(_), 0..3) | (Slot::Builder, 0) | (Slot::Restarted, _) => None,
+            (Slot::Mixed(_), 0..3) | (Slot::Builder | Slot::Racer, 0) | (Slot::Restarted, _) => None,
+            (Slot::Guest, 0..6) => None,
             (Slot::Mixed(_), 3) | (Slot::Watcher, 0..4) => Some(Queueing::Off),
             (_, 0..4 | 6 | 7) => Some(Queueing::Changes),
             _ => Some(Queueing::WriteBehind),
@@ -454,7 +465,7 @@ async fn run_client(shared: &Arc<Shared>, slot: Slot, new: NewClient) {
     tokio::select! {
         biased;
         _ = &mut killed => {}
-        () = run_programs(shared, slot, &new) => {}
+        () = schedule::on_client(Arc::clone(shared), node, run_programs(shared, slot, &new)) => {}
     }
     shared.act(|world| world.is_alive(node).then(|| world.stop(node, false)));
 }
@@ -465,7 +476,8 @@ async fn run_programs(shared: &Arc<Shared>, slot: Slot, new: &NewClient) {
     if slot == Slot::Watcher || (queueing.is_some() && rng.below(4) == 0) {
         shared.act(|world| world.leases.slow.insert(new.node));
     }
-    let kernel = Kernel::new(SimNet::new(Arc::clone(shared), new.node));
+    let net = SimNet::new(Arc::clone(shared), new.node);
+    let kernel = Kernel::new(net.clone());
     let upcalls = Arc::clone(&kernel) as Arc<dyn Upcalls>;
     let Some(client) = mount(shared, new, soft, upcalls).await else { return };
     let Node::Client(number) = new.node else { return };
@@ -479,7 +491,10 @@ async fn run_programs(shared: &Arc<Shared>, slot: Slot, new: &NewClient) {
     super::caches::attach(shared, new.node, &client);
     let mut programs = JoinSet::new();
     let (closed, receiver) = unbounded_channel();
-    programs.spawn(release_closed(Arc::clone(shared), client.clone(), Rng::new(rng.bits()), receiver));
+    net.spawn(
+        &mut programs,
+        release_closed(Arc::clone(shared), client.clone(), Rng::new(rng.bits()), receiver),
+    );
     let program = |stream, rng: &mut Rng| Program {
         shared: Arc::clone(shared),
         client: client.clone(),
@@ -492,12 +507,14 @@ async fn run_programs(shared: &Arc<Shared>, slot: Slot, new: &NewClient) {
         closed: closed.clone(),
     };
     match slot {
-        Slot::Mixed(_) => spawn_mixed(shared, &mut programs, program, rng, (new.node, kernel)),
-        Slot::Builder => users::spawn(&mut programs, trees::build::run(program(40, &mut rng))),
-        Slot::Watcher => users::spawn(&mut programs, trees::visit::run(program(41, &mut rng), true)),
+        Slot::Mixed(_) => spawn_mixed(shared, &mut programs, program, rng, (new.node, &net, kernel)),
+        Slot::Builder => users::spawn(&net, &mut programs, trees::build::run(program(40, &mut rng))),
+        Slot::Watcher => users::spawn(&net, &mut programs, trees::visit::run(program(41, &mut rng), true)),
+        Slot::Racer => users::spawn(&net, &mut programs, races::run(program(45, &mut rng))),
+        Slot::Guest => users::spawn(&net, &mut programs, races::guest(program(46, &mut rng))),
         Slot::Restarted => {
             let config = config_of(new, soft, shared.act(|world| world.shape.geometry));
-            users::spawn(&mut programs, restarts::run(program(0, &mut rng), new.node, config));
+            users::spawn(&net, &mut programs, restarts::run(program(0, &mut rng), new.node, config));
         }
     }
     drop(closed);
@@ -512,51 +529,51 @@ fn spawn_mixed(
     programs: &mut JoinSet<()>,
     program: impl Fn(u8, &mut Rng) -> Program,
     mut rng: Rng,
-    (node, kernel): (Node, Arc<Kernel>),
+    (node, net, kernel): (Node, &SimNet, Arc<Kernel>),
 ) {
     let more = if shared.act(|world| world.shape.crowded) { 2 } else { 0 };
     for stream in 0..=u8::from(rng.coin()) + more {
-        users::spawn(programs, data::run(program(stream, &mut rng)));
+        users::spawn(net, programs, data::run(program(stream, &mut rng)));
     }
     if shared.act(|world| world.shape.protection.snapshots) {
         // These run instead of the lock programs, which keeps the cost of a seed about the same.
         for stream in 30..=30 + u8::from(rng.coin()) {
-            users::spawn(programs, journal::run(program(stream, &mut rng)));
+            users::spawn(net, programs, journal::run(program(stream, &mut rng)));
         }
-        users::spawn(programs, inspect::run(program(32, &mut rng)));
+        users::spawn(net, programs, inspect::run(program(32, &mut rng)));
     } else {
         for stream in 10..10 + u8::try_from(rng.below(3)).unwrap_or(0) {
-            users::spawn(programs, locks::run(program(stream, &mut rng), node));
+            users::spawn(net, programs, locks::run(program(stream, &mut rng), node));
         }
     }
     if rng.coin() {
-        users::spawn(programs, names::run(program(9, &mut rng)));
+        users::spawn(net, programs, names::run(program(9, &mut rng)));
     }
     if rng.coin() {
-        users::spawn(programs, shared::run(program(8, &mut rng), kernel));
+        users::spawn(net, programs, shared::run(program(8, &mut rng), kernel));
     }
     if rng.below(3) == 0 {
-        users::spawn(programs, copies::run(program(7, &mut rng)));
+        users::spawn(net, programs, copies::run(program(7, &mut rng)));
     }
     if shared.act(|world| world.shape.caches) {
-        users::spawn(programs, data::reread(program(5, &mut rng)));
+        users::spawn(net, programs, data::reread(program(5, &mut rng)));
     }
     if shared.act(|world| world.shape.appends) {
         for stream in [20, 21] {
-            users::spawn(programs, appends::run(program(stream, &mut rng)));
+            users::spawn(net, programs, appends::run(program(stream, &mut rng)));
         }
     }
     if rng.below(3) == 0 {
-        users::spawn(programs, publish::run(program(6, &mut rng)));
+        users::spawn(net, programs, publish::run(program(6, &mut rng)));
     }
     if shared.act(|world| world.shape.trees) && rng.coin() {
-        users::spawn(programs, trees::visit::run(program(41, &mut rng), false));
+        users::spawn(net, programs, trees::visit::run(program(41, &mut rng), false));
     }
     if shared.act(|world| world.shape.sharing) {
-        users::spawn(programs, teams::run(program(42, &mut rng)));
-        users::spawn(programs, logs::follow(program(43, &mut rng)));
+        users::spawn(net, programs, teams::run(program(42, &mut rng)));
+        users::spawn(net, programs, logs::follow(program(43, &mut rng)));
         if rng.coin() {
-            users::spawn(programs, logs::write(program(44, &mut rng)));
+            users::spawn(net, programs, logs::write(program(44, &mut rng)));
         }
     }
 }

@@ -8,6 +8,7 @@ use dfs_master::core::{CoreConfig, MetadataSync};
 use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ClusterId, DiskId, Ino, LogIndex, NodeId, OsBootId, ServerNum};
+use dfs_proto::request::Op;
 use dfs_proto::security::PrincipalRole;
 use tokio::sync::oneshot;
 
@@ -26,12 +27,14 @@ use super::master::Master;
 use super::masters::Masters;
 use super::protection::{Protection, Settings};
 use super::scale::Scale;
+use super::schedule::Schedule;
 use super::security::{self, Revocations};
 use super::server::{Server, Setup};
 use super::trace::Trace;
 use super::work::appends::AppendLog;
 use super::work::locks::Holder;
 use super::work::logs::Log;
+use super::work::races::Races;
 use super::work::teams::Team;
 use super::work::trees::Site;
 use super::{Options, Outcome};
@@ -95,6 +98,8 @@ pub struct Shape {
     pub trees: bool,
     /// Clients also work in a team's directory, and follow each other's logs.
     pub sharing: bool,
+    /// One more client races calls on files to which another has appended.
+    pub races: bool,
     /// Connections carry identities, and the operator revokes clients.
     pub secure: bool,
     /// Each start of a master finds its wall clock wrong by years.
@@ -127,6 +132,7 @@ impl Shape {
             goals: false,
             trees: false,
             sharing: false,
+            races: false,
             coding: None,
             ..self
         }
@@ -176,6 +182,8 @@ pub struct World {
     pub(super) locks: Vec<Holder>,
     pub(super) appends: AppendLog,
     pub(super) logs: Vec<Log>,
+    pub(super) races: Races,
+    pub(super) schedule: Schedule,
     pub(super) team: Team,
     pub(super) revocations: Revocations,
     pub(super) protection: Protection,
@@ -278,6 +286,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         // More clients would draw the outage away from those with open files.
         trees: (options.trees || ((seed % 29).is_multiple_of(2) && !outage)) && seed % 4 != 2,
         sharing: (options.sharing || (seed % 37).is_multiple_of(4)) && seed % 4 != 2,
+        races: (options.races || (seed % 59 % 5 == 3 && !outage)) && seed % 4 != 2,
         secure,
         wrong_clocks: secure && seed % 19 < 6,
         restores: false,
@@ -372,6 +381,8 @@ impl World {
             locks: Vec::new(),
             appends: AppendLog::default(),
             logs: Vec::new(),
+            races: Races::default(),
+            schedule: Schedule::draw(seed, options),
             team: Team::default(),
             revocations: Revocations::default(),
             protection: Protection::default(),
@@ -696,6 +707,15 @@ impl World {
         *self.faults.entry(class).or_default() += 1;
     }
 
+    /// Makes a client's connection break in place of the next reply to `op`, if this run is injecting faults.
+    pub(super) fn break_at_reply(&mut self, client: Node, op: Op) {
+        if self.injects_faults && !self.quiet {
+            self.count_fault("lost reply");
+            self.note([27, op as u64, 0], || format!("FAULT {client:?} will lose a reply to {op:?}"));
+            self.fabric.lost_replies.insert(client, op);
+        }
+    }
+
     fn fault_due(&mut self, which: usize) {
         let Some(fault) = self.plan.take(which) else { return };
         if let Some(class) = fault.class() {
@@ -713,6 +733,7 @@ impl World {
         self.servers.iter_mut().for_each(|server| server.settle_disks(&mut self.fabric));
         self.note([26, 0, 0], || "HEAL".to_owned());
         self.plan.clear();
+        self.fabric.lost_replies.clear();
         for (from, to) in self.fabric.cuts.all() {
             self.fabric.heal(from, to);
         }
@@ -808,6 +829,8 @@ impl World {
             lane_reads: self.fabric.lane_reads,
             crowd_us: self.crowd_us,
             calls_after_reopen: self.calls_after_reopen,
+            delays: self.schedule.delays,
+            races: self.races.judged,
             successors: self.successors,
             audited: 0,
             cache_use: self.caches.used,

@@ -122,6 +122,27 @@ fn seeds_violate_no_guarantee() {
 }
 
 #[test]
+fn no_append_is_lost_when_calls_race_on_one_file() {
+    let options = Options { races: true, reorder: Some(true), degraded: Some(false), ..Options::default() };
+    let (mut races, mut delays, mut lost_replies) = (0, 0, 0);
+    for seed in 1..=12 {
+        let outcome = sim::run(seed, &options);
+        assert!(
+            outcome.violations.is_empty(),
+            "simulate --races --reorder true --degraded false --seed {seed}: {:?}",
+            outcome.violations
+        );
+        races += outcome.races;
+        delays += outcome.delays;
+        lost_replies += outcome.faults.get("lost reply").unwrap_or(&0);
+    }
+    assert!(
+        races > 30 && delays > 0 && lost_replies > 0,
+        "{races} races, {delays} delayed tasks, {lost_replies} lost replies"
+    );
+}
+
+#[test]
 fn disk_caches_serve_current_data_through_faults_and_rewrites() {
     let (mut hits, mut inherited_hits) = (0, 0);
     // About one seed in a hundred has a hit on an earlier client's data.

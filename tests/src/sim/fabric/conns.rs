@@ -397,6 +397,13 @@ impl Fabric {
                 self.at(0, Event::To { node, incarnation, what });
             }
             Item::End => self.shut(conn, to, true),
+            Item::Frame(frame)
+                if frame.header.is_reply() && self.lost_replies.get(&node) == Some(&frame.header.op) =>
+            {
+                self.lost_replies.remove(&node);
+                self.send(conn, to, Item::End);
+                self.shut(conn, to, true);
+            }
             Item::Frame(frame) if frame.header.is_reply() => {
                 self.end_call(CallRef(frame.header.call.0), CallEnd::Reply(frame));
             }

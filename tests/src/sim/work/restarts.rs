@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_client::net::Net;
 use dfs_client::{Client, Config, FileHandle, Handover, NoUpcalls, QueueAtRisk, Successor};
 use dfs_disk::sim::Rng;
 use tokio::sync::mpsc::unbounded_channel;
@@ -100,7 +101,9 @@ async fn replace(
     super::super::caches::attach(&shared, node, &client);
     files.into_iter().zip(&inherited).for_each(|(file, new)| *file = new.clone());
     let (closed, receiver) = unbounded_channel();
-    tokio::spawn(release_closed(Arc::clone(&shared), client.clone(), Rng::new(program.rng.bits()), receiver));
+    let releases =
+        release_closed(Arc::clone(&shared), client.clone(), Rng::new(program.rng.bits()), receiver);
+    tokio::spawn(program.net().schedule(releases));
     (program.client, program.closed) = (client, closed);
     inherited.get(1).into_iter().for_each(|handle| locks::inherit(program, handle));
     program.client.reconnect();
