@@ -28,6 +28,11 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn run_timers(self: Arc<Self>) {
         while !self.session.view().closed {
             tokio::time::sleep(TICK).await;
+            if self.env.clock.take_has_skipped(&self.env.net) {
+                // The kernel times its caches by a clock that has not skipped.
+                self.cache.invalidate_all();
+                self.session.suspect_link();
+            }
             self.files.sweep_deferred();
             self.io.write_back();
             self.pauses.expire_pauses();

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::activity::Activity;
+use crate::clock::Clock;
 use crate::config::{Config, Patience, SharedUpcalls};
 use crate::data_cache::DataCache;
 use crate::deadline::Until;
@@ -21,6 +22,7 @@ use crate::rng::Rng;
 pub(crate) struct Env<N: Net> {
     pub(crate) config: Config,
     pub(crate) net: N,
+    pub(crate) clock: Arc<Clock>,
     pub(crate) upcalls: SharedUpcalls,
     /// Lets threads outside the runtime start tasks. It is private, so that every task passes through [`Net::schedule`].
     runtime: tokio::runtime::Handle,
@@ -42,6 +44,7 @@ impl<N: Net> Env<N> {
     pub(crate) fn new(config: Config, net: N, upcalls: SharedUpcalls) -> Env<N> {
         Env {
             runtime: tokio::runtime::Handle::current(),
+            clock: Arc::new(Clock::new(&net)),
             memory: Memory::new(config.memory_bytes),
             rng: Mutex::new(Rng::new(config.seed)),
             counts: Counters::default(),
@@ -69,7 +72,7 @@ impl<N: Net> Env<N> {
     }
 
     pub(crate) fn now(&self) -> Micros {
-        self.net.now()
+        self.clock.now(&self.net)
     }
 
     /// Starts a background task that is traced as part of the current request.

@@ -66,6 +66,7 @@ mod pacing;
 mod export;
 mod env;
 mod activity;
+mod clock;
 mod deadline;
 mod memory;
 mod metrics;

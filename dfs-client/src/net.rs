@@ -91,6 +91,12 @@ pub trait Net: Clone + Send + Sync + 'static {
     /// Returns the time on a monotonic clock that keeps running while the machine sleeps.
     fn now(&self) -> Micros;
 
+    /// Returns the time since 1970, if it is known. A step forward ends the client's leases, because it may follow a pause of the
+    /// machine in which [`Net::now`] stood still.
+    fn time_of_day(&self) -> Option<Micros> {
+        None
+    }
+
     /// Connects to the leader. The link should close when another master takes over. Incoming messages go to `notices`.
     ///
     /// [`Status::Access`] means that the master refuses this client's credential, and [`Status::NotPermitted`] that the

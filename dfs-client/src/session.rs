@@ -9,6 +9,7 @@ mod link_state;
 mod master_clock;
 mod request_ids;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::chunk::FreshLease;
@@ -27,6 +28,7 @@ use self::features::Features;
 use self::link_state::Watched;
 use self::master_clock::{MasterClock, lease_until};
 use self::request_ids::RequestIds;
+use crate::clock::Clock;
 use crate::net::LinkId;
 
 /// The id of a client without a session.
@@ -39,6 +41,7 @@ const REQUESTS_MAX: u64 = 60_000;
 pub(crate) struct Session {
     state: ProfiledMutex<State>,
     view: Watched,
+    local_clock: Arc<Clock>,
     /// The link went down, or is suspected.
     wake: Notify,
     id_retired: Notify,
@@ -54,6 +57,7 @@ struct State {
     /// The end of the cache lease, if the master grants one.
     cache_until: Micros,
     last_sent: Micros,
+    /// On the monotonic clock, because a skip must not shorten a wait for capabilities to expire.
     last_received: Micros,
     facts: Facts,
     term: Term,
@@ -100,7 +104,7 @@ impl Session {
         self.state.lock().id
     }
 
-    pub(crate) fn new() -> Session {
+    pub(crate) fn new(local_clock: Arc<Clock>) -> Session {
         let facts = Facts {
             chunk_size: ChunkSize::DEFAULT,
             lease_ms: 0,
@@ -131,6 +135,7 @@ impl Session {
         Session {
             state: ProfiledMutex::new("session", state),
             view,
+            local_clock,
             wake: Notify::new(),
             id_retired: Notify::new(),
         }
@@ -179,8 +184,8 @@ impl Session {
         state.cache_until = lease_until(sent, cache_ms);
     }
 
-    /// Returns the time by which every capability received so far has expired: one lease after it was issued, plus a margin
-    /// for clock drift.
+    /// Returns the time on the monotonic clock by which every capability received so far has expired: one lease after it was
+    /// issued, plus a margin for clock drift.
     pub(crate) fn capabilities_expire(&self) -> Micros {
         let state = self.state.lock();
         let lease_ms = state.facts.lease_ms;
@@ -232,10 +237,14 @@ impl Session {
     pub(crate) fn note_reply(&self, header: &Header, sent: Micros, received: Micros) {
         let words = header.words;
         let mut state = self.state.lock();
+        let monotonic = Micros(received.0.saturating_sub(self.local_clock.skipped_us()));
+        state.last_received = state.last_received.max(monotonic);
+        if let Some(paused_us) = state.clock.detect_pause(words.word2, MasterMs(words.word1), received) {
+            self.local_clock.skip(paused_us);
+        }
         state.clock.observe(words.word2, MasterMs(words.word1), sent);
         state.lease_until = state.lease_until.max(lease_until(sent, state.facts.lease_ms));
         state.last_sent = state.last_sent.max(sent);
-        state.last_received = state.last_received.max(received);
         if matches!(header.op, Op::OpenSession | Op::ResumeSession) {
             // This master's log may differ from the one seen so far. Nothing more counts as durable until the reply is
             // applied.
@@ -322,6 +331,7 @@ impl Session {
             promise_ms: opened.promise_ms,
             features: opened.into(),
         };
+        self.local_clock.cover(opened.lease_ms.max(opened.promise_ms));
         state.follow(opened.term);
         state.lease_until = lease_until(sent, opened.lease_ms);
         state.cache_until = lease_until(sent, opened.cache_ms);
@@ -335,6 +345,7 @@ impl Session {
         let mut state = self.state.lock();
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
+        self.local_clock.cover(resumed.lease_ms.max(state.facts.promise_ms));
         state.facts.features = resumed.into();
         // Another leader may grant a shorter lease than the previous one.
         state.lease_until = lease_until(sent, resumed.lease_ms);

@@ -57,7 +57,7 @@ impl<N: Net> Shared<N> {
     /// Creates the state of a client without a session. Must run within a tokio runtime.
     pub(crate) fn new(config: Config, net: N, upcalls: SharedUpcalls) -> Shared<N> {
         let env = Arc::new(Env::new(config, net, upcalls));
-        let session = Arc::new(Session::new());
+        let session = Arc::new(Session::new(Arc::clone(&env.clock)));
         let leases = Arc::default();
         let inodes = Arc::default();
         let dirs = Dirs::new(&env, &session, &leases);

@@ -254,7 +254,7 @@ impl<N: Net> Files<N> {
             }
             state.grant.capabilities_expire()
         };
-        tokio::time::sleep(Duration::from_micros(expiry.0.saturating_sub(self.env.now().0))).await;
+        tokio::time::sleep(Duration::from_micros(expiry.0.saturating_sub(self.env.net.now().0))).await;
     }
 
     /// Points the handle to `new`. Returns false if the handle was released or the new session has ended too.

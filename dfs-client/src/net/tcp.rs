@@ -178,13 +178,21 @@ impl Client<TcpNet> {
     }
 }
 
+fn read_clock(clock: ClockId) -> Micros {
+    let now = clock_gettime(clock);
+    // Neither is negative: Linux refuses a time before 1970.
+    let sec = u64::try_from(now.tv_sec).unwrap_or(0);
+    let nsec = u64::try_from(now.tv_nsec).unwrap_or(0);
+    Micros(sec * 1_000_000 + nsec / 1000)
+}
+
 impl Net for TcpNet {
     fn now(&self) -> Micros {
-        let now = clock_gettime(ClockId::Boottime);
-        // Neither is negative, because the clock counts from boot.
-        let sec = u64::try_from(now.tv_sec).unwrap_or(0);
-        let nsec = u64::try_from(now.tv_nsec).unwrap_or(0);
-        Micros(sec * 1_000_000 + nsec / 1000)
+        read_clock(ClockId::Boottime)
+    }
+
+    fn time_of_day(&self) -> Option<Micros> {
+        Some(read_clock(ClockId::Realtime))
     }
 
     async fn dial_master(&self, notices: Notices) -> Result<LinkId, NetError> {

@@ -4,11 +4,13 @@
 //! time is an upper bound at the sending and a lower bound at the receipt. The bounds then advance with the local
 //! clock, whose rate may be off by [`EPS_PERMILLE`].
 //!
-//! Invariant (R4): [`MasterClock::upper`] is never below the master's clock.
+//! Invariant (R4): [`MasterClock::upper`] is never below the master's clock, unless the local clock has stopped unnoticed.
 
 use dfs_proto::chunk::FreshLease;
 use dfs_proto::ids::Term;
 use dfs_proto::units::{MasterMs, Micros};
+
+use crate::clock::TOLERANCE_US;
 
 /// How far two clocks may drift apart, in thousandths.
 pub(crate) const EPS_PERMILLE: u64 = 10;
@@ -48,6 +50,13 @@ impl MasterClock {
             Some(old) if old.term > term => old,
             Some(_) | None => new,
         });
+    }
+
+    /// Returns for how long the local clock must have stood still, if a reply's time exceeds the bound. The bound is then dropped.
+    pub(crate) fn detect_pause(&mut self, term: u32, master: MasterMs, received: Micros) -> Option<u64> {
+        let known = self.known.filter(|known| known.term == term)?;
+        let paused_us = master.0.saturating_sub(ahead(known.upper, received).0).saturating_mul(1000);
+        self.known.take_if(|_| paused_us > TOLERANCE_US).map(|_| paused_us)
     }
 
     /// Follows the master of `term` from now on. The term can be lower than an earlier one if an operator has accepted
