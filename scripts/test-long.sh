@@ -20,6 +20,8 @@ part_simulator() {
   "${simulate[@]}" --seeds 200 --degraded true
   "${simulate[@]}" --seeds 400 --coding true
   "${simulate[@]}" --seeds 200 --restore-metadata
+  "${simulate[@]}" --seeds 200 --races
+  "${simulate[@]}" --seeds 200 --stall
   "${simulate[@]}" --seeds 20 --crowd 6,6,16,40
 }
 part_scale() { PROFILE=dev scripts/bench-scale.sh --servers 300 --clients 300 --files 100000 --seconds 3; }

@@ -85,6 +85,9 @@ struct Cli {
     /// Restore a backup of the metadata instead of running the usual programs and faults
     #[arg(long)]
     restore_metadata: bool,
+    /// Pause one client with its clock instead of running the usual programs and faults
+    #[arg(long)]
+    stall: bool,
     /// Run only a crowd that reads one file over rate-limited links. With --calm, print its share of the clients' links
     #[arg(long, value_name = "CLIENTS,SERVERS,MIB,MBIT", value_parser = crowd)]
     crowd: Option<Crowd>,
@@ -236,6 +239,7 @@ fn main() -> ExitCode {
         log_mirrors: cli.log_mirrors,
         restore: cli.restore,
         restore_metadata: cli.restore_metadata,
+        stall: cli.stall,
         crowd: cli.crowd,
     };
     let started = tokio::time::Instant::now();
@@ -361,7 +365,8 @@ fn flags(cli: &Cli) -> String {
     let mirrors = if cli.log_mirrors { "" } else { " --log-mirrors false" };
     let restore = if cli.restore { " --restore" } else { "" };
     let restore = if cli.restore_metadata { " --restore-metadata" } else { restore };
+    let stall = if cli.stall { " --stall" } else { "" };
     format!(
-        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{sharing}{races}{reorder}{coding}{degraded}{twins}{large}{disks}{caches}{mirrors}{restore}"
+        "{calm}{chaos}{masters}{secure}{snapshots}{trees}{sharing}{races}{reorder}{coding}{degraded}{twins}{large}{disks}{caches}{mirrors}{restore}{stall}"
     )
 }

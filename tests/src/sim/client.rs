@@ -160,6 +160,10 @@ impl SimNet {
         self.shared.act(|world| world.with_client(self.node, act))
     }
 
+    pub(super) fn wall_clock(&self) -> Micros {
+        self.shared.act(|world| world.fabric.time_of_day(self.node))
+    }
+
     /// Starts a task of a program on this client, as the current user.
     pub(super) fn spawn(&self, tasks: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
         tasks.spawn(self.schedule(dfs_proto::trace::carry(Box::pin(task))));
@@ -207,6 +211,10 @@ impl SimNet {
 impl Net for SimNet {
     fn now(&self) -> Micros {
         self.shared.act(|world| world.fabric.clock_of(self.node))
+    }
+
+    fn time_of_day(&self) -> Option<Micros> {
+        Some(self.wall_clock())
     }
 
     async fn dial_master(&self, notices: Notices) -> Result<LinkId, NetError> {

@@ -18,6 +18,7 @@ pub use rates::Rates;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::task::Waker;
 
 use dfs_disk::sim::Rng;
 use dfs_proto::frame::Frame;
@@ -102,6 +103,12 @@ struct Process {
     stalled_us: Option<u64>,
     /// The reading of its clock at the end of its last stall.
     stall_ended: Micros,
+    /// The tasks of a client that wait for the end of the stall.
+    stalled_tasks: Vec<Waker>,
+    /// The stall ends with a step of the time of day, as when a hypervisor's agent sets it.
+    sets_time: bool,
+    /// The sum of all steps of its time of day.
+    stepped_us: u64,
     /// Its clock, relative to simulated time.
     clock: Clock,
     /// The extra latency of a slow link, in both directions.
@@ -334,13 +341,38 @@ impl Fabric {
         }
     }
 
-    /// Ends a stall. The machine cannot tell that time has passed.
+    /// Stalls a client. With `sets_time`, its time of day is right again when it wakes.
+    pub fn stall_client(&mut self, node: Node, sets_time: bool) {
+        self.stall(node);
+        self.processes.entry(node).or_default().sets_time = sets_time;
+    }
+
+    /// Returns whether the node is stalled, and if so wakes `task` when that ends.
+    pub fn park_if_stalled(&mut self, node: Node, task: &Waker) -> bool {
+        let stalled = self.processes.get_mut(&node).filter(|process| process.stalled_us.is_some());
+        stalled.map(|process| process.stalled_tasks.push(task.clone())).is_some()
+    }
+
+    /// Returns the reading of the node's wall clock.
+    #[must_use]
+    pub fn time_of_day(&self, node: Node) -> Micros {
+        Micros(self.clock_of(node).0 + self.processes.get(&node).map_or(0, |process| process.stepped_us))
+    }
+
+    /// Sets the node's wall clock forward.
+    pub fn step_time(&mut self, node: Node, by_us: u64) {
+        self.processes.entry(node).or_default().stepped_us += by_us;
+    }
+
+    /// Ends a stall. The machine's monotonic clock does not show that time has passed.
     fn end_stall(&mut self, node: Node) {
         let now_us = self.now_us;
         let Some(process) = self.processes.get_mut(&node) else { return };
         if let Some(since) = process.stalled_us.take() {
             process.clock.stalled_total_us += now_us - since;
             process.stall_ended = process.clock.read(now_us);
+            process.stepped_us += if process.sets_time { now_us - since } else { 0 };
+            process.stalled_tasks.drain(..).for_each(Waker::wake);
         }
     }
 

@@ -75,6 +75,10 @@ pub enum Fault {
     /// Kills this client, if it still runs.
     Crash(Node),
     PauseClient(u64, u64),
+    /// Pauses a client's virtual machine, including its monotonic clock. Its time of day is set when it wakes.
+    StallClient(u64, u64),
+    /// Sets a running client's time of day forward.
+    StepTime(u64, u64),
     /// Partitions a client from one node, in one or both directions.
     CutClient(u64, Node, Direction, u64),
     Group(GroupFault),
@@ -108,10 +112,11 @@ enum Kind {
     PauseMaster,
     KillClient,
     PauseClient,
+    StallClient,
     CutClient,
 }
 
-const KINDS: [Kind; 20] = [
+const KINDS: [Kind; 21] = [
     Kind::KillServer,
     Kind::PowerServer,
     Kind::CrashServer,
@@ -131,6 +136,7 @@ const KINDS: [Kind; 20] = [
     Kind::PauseMaster,
     Kind::KillClient,
     Kind::PauseClient,
+    Kind::StallClient,
     Kind::CutClient,
 ];
 
@@ -176,7 +182,10 @@ impl Plan {
         }
         steps.extend(group::draw(fabric, shape).into_iter().map(|(at, fault)| (at, Some(fault))));
         if shape.outage {
-            let fault = Fault::CutClient(fabric.rng.bits(), LEADER, direction(fabric), OUTAGE_US);
+            let fault = match fabric.one_in(3) {
+                true => Fault::StallClient(fabric.rng.bits(), OUTAGE_US),
+                false => Fault::CutClient(fabric.rng.bits(), LEADER, direction(fabric), OUTAGE_US),
+            };
             steps.push((FIRST_US + fabric.rng.below((shape.chaos_us - OUTAGE_US) / 2 + 1), Some(fault)));
         }
         if shape.bad_disk {
@@ -290,6 +299,8 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
         Kind::PauseMaster => Fault::Pause(master(fabric, shape), down_us),
         Kind::KillClient => Fault::KillClient(fabric.rng.bits()),
         Kind::PauseClient => Fault::PauseClient(fabric.rng.bits(), down_us),
+        Kind::StallClient if fabric.one_in(4) => Fault::StepTime(fabric.rng.bits(), down_us),
+        Kind::StallClient => Fault::StallClient(fabric.rng.bits(), down_us),
         Kind::CutClient => {
             Fault::CutClient(fabric.rng.bits(), server_or_master(fabric, shape), direction(fabric), down_us)
         }
@@ -308,7 +319,8 @@ impl Fault {
             Fault::HangDisk(..) => "hung disk",
             Fault::FillDisks { .. } => FULL_DISK,
             Fault::Pause(..) | Fault::PauseClient(..) => "paused",
-            Fault::Stall(..) => "paused with a stopped clock",
+            Fault::Stall(..) | Fault::StallClient(..) => "paused with a stopped clock",
+            Fault::StepTime(..) => "time set",
             Fault::Cut(..) | Fault::Isolate(..) | Fault::Break(..) | Fault::CutClient(..) => "cut off",
             Fault::Slow(..) => "slow network",
             Fault::Group(fault) => fault.class(),
@@ -390,21 +402,17 @@ impl Fault {
                 world.fabric.set_slow(node, slow_us);
                 world.plan.add(&mut world.fabric, 1_000_000 + slow_us * 20, Fault::Fast(node));
             }
-            Fault::KillClient(which) => {
-                if let Some(client) = client(world, which) {
-                    world.stop(client, false);
-                }
-            }
+            Fault::KillClient(which) => hit_client(world, which, |world, it| world.stop(it, false)),
             Fault::Crash(client) => _ = world.is_alive(client).then(|| world.stop(client, false)),
-            Fault::PauseClient(which, for_us) => {
-                if let Some(client) = client(world, which) {
-                    pause(world, client, for_us);
-                }
+            Fault::PauseClient(which, us) => hit_client(world, which, |world, it| pause(world, it, us)),
+            Fault::StallClient(which, us) => {
+                hit_client(world, which, |world, it| stall_client(world, it, us))
+            }
+            Fault::StepTime(which, us) => {
+                hit_client(world, which, |world, it| world.fabric.step_time(it, us))
             }
             Fault::CutClient(which, node, direction, for_us) => {
-                if let Some(client) = client(world, which) {
-                    cut(world, client, node, direction, for_us);
-                }
+                hit_client(world, which, |world, client| cut(world, client, node, direction, for_us));
             }
             Fault::Start(node) => world.start(node),
             Fault::Resume(node) => world.fabric.resume(node),
@@ -421,10 +429,11 @@ fn all_servers(world: &World) -> Vec<Node> {
     world.servers.iter().map(Server::node).collect()
 }
 
-fn client(world: &World, which: u64) -> Option<Node> {
+fn hit_client(world: &mut World, which: u64, hit: impl FnOnce(&mut World, Node)) {
     let live = world.live_clients();
-    let at = usize::try_from(which % (live.len() as u64).max(1)).ok()?;
-    live.get(at).copied()
+    if let Some(client) = live.get(usize::try_from(which % (live.len() as u64).max(1)).unwrap_or(0)) {
+        hit(world, *client);
+    }
 }
 
 fn go_down(world: &mut World, node: Node, power: bool, down_us: u64) {
@@ -482,6 +491,16 @@ fn stall(world: &mut World, node: Node, for_us: u64) {
         world.fabric.pause(node);
     }
     world.plan.add(&mut world.fabric, for_us, Fault::Resume(node));
+}
+
+fn stall_client(world: &mut World, client: Node, for_us: u64) {
+    world.fabric.stall_client(client, true);
+    world.plan.add(&mut world.fabric, for_us, Fault::Resume(client));
+    // The packets that the machine has missed may be retransmitted only after it has woken.
+    if world.fabric.rng.coin() {
+        let (leader, late_us) = (world.aim(LEADER), world.fabric.rng.below(500_000));
+        cut(world, leader, client, Direction::Forward, for_us + late_us);
+    }
 }
 
 fn cut(world: &mut World, a: Node, b: Node, direction: Direction, for_us: u64) {

@@ -1,11 +1,13 @@
 //! The kernel of a simulated mount. It caches names and attributes until their leases expire or the client invalidates
 //! them. `dfs-fuse`, the layer between the library and a real kernel, is tested on real kernels.
+//!
+//! Its entries expire by the wall clock, which only moves forward here. After a pause, a real kernel keeps them until the client's next
+//! timer, and the oracles have no exemption for that.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dfs_client::net::Net;
 use dfs_client::{Ack, Changed, Client, Error, Found, ToldAttr, Upcalls};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
@@ -42,7 +44,7 @@ impl Kernel {
     }
 
     fn until(&self, ttl: Duration) -> Micros {
-        Micros(self.net.now().0 + u64::try_from(ttl.as_micros()).unwrap_or(0))
+        Micros(self.net.wall_clock().0 + u64::try_from(ttl.as_micros()).unwrap_or(0))
     }
 
     /// Returns the inode of a name, from the cache if possible.
@@ -55,7 +57,7 @@ impl Kernel {
         let key = (dir, name.to_vec());
         let known = self.caches().names.get(&key).copied();
         if let Some((found, until)) = known
-            && self.net.now() < until
+            && self.net.wall_clock() < until
         {
             return Ok(found);
         }
@@ -75,7 +77,7 @@ impl Kernel {
     pub(super) async fn attributes(&self, client: &Client<SimNet>, ino: Ino) -> Result<Attr, Error> {
         let known = self.caches().attrs.get(&ino).copied();
         if let Some((attr, until)) = known
-            && self.net.now() < until
+            && self.net.wall_clock() < until
         {
             return Ok(attr);
         }

@@ -43,6 +43,8 @@ pub struct Options {
     pub restore: bool,
     /// Restore a backup of the metadata instead of running the usual programs and faults.
     pub restore_metadata: bool,
+    /// Pause one client with its clock instead of running the usual programs and faults.
+    pub stall: bool,
     /// Run this crowd instead of the usual programs and faults.
     pub crowd: Option<super::crowd::Crowd>,
 }
@@ -70,6 +72,7 @@ impl Default for Options {
             log_mirrors: true,
             restore: false,
             restore_metadata: false,
+            stall: false,
             crowd: None,
         }
     }

@@ -55,7 +55,7 @@ impl Schedule {
     }
 }
 
-/// Runs `task` as a task of the client `node`. Each of its polls may be delayed, and none happens after the client was killed.
+/// Runs `task` as a task of the client `node`. Each of its polls may be delayed, and none happens while the client is stalled or after it was killed.
 pub(super) fn on_client<F: Future>(
     shared: Arc<Shared>,
     node: Node,
@@ -83,7 +83,12 @@ async fn wait_for_turn(shared: &Shared, node: Node) {
         Some(Delay::Time(us)) => shared.sleep_us(us).await,
         None => {}
     }
-    poll_fn(|_| if shared.act(|world| world.is_alive(node)) { Poll::Ready(()) } else { Poll::Pending }).await;
+    poll_fn(|context| {
+        let may_run =
+            shared.act(|world| world.is_alive(node) && !world.fabric.park_if_stalled(node, context.waker()));
+        if may_run { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
 }
 
 /// Suspends the task until its next wake-up. With `requeue`, that follows the tasks that are ready now.

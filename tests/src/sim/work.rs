@@ -16,6 +16,7 @@ pub(super) mod races;
 mod versions;
 mod restarts;
 mod shared;
+mod stall;
 pub(super) mod teams;
 pub(super) mod trees;
 
@@ -217,6 +218,9 @@ pub(super) async fn script(shared: Arc<Shared>) {
     }
     if shape.restores_metadata {
         return super::restore::run(&shared).await;
+    }
+    if shape.stalls {
+        return stall::run(&shared).await;
     }
     let chaos_ends_us = shared.act(|world| {
         world.plan.schedule(&mut world.fabric);

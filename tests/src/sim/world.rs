@@ -108,6 +108,8 @@ pub struct Shape {
     pub restores: bool,
     /// The run is the restore of a metadata backup.
     pub restores_metadata: bool,
+    /// The run is the pause of one client with its clock.
+    pub stalls: bool,
     pub protection: Settings,
     pub coding: Option<coding::Settings>,
     pub scale: Scale,
@@ -291,6 +293,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         wrong_clocks: secure && seed % 19 < 6,
         restores: false,
         restores_metadata: false,
+        stalls: options.stall,
         protection,
         coding,
         scale: Scale::draw(seed, options),

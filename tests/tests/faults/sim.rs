@@ -143,6 +143,14 @@ fn no_append_is_lost_when_calls_race_on_one_file() {
 }
 
 #[test]
+fn client_that_was_paused_with_its_clock_serves_nothing_stale_and_writes_nothing() {
+    for seed in 1..=24 {
+        let outcome = sim::run(seed, &Options { stall: true, ..Options::default() });
+        assert!(outcome.violations.is_empty(), "simulate --stall --seed {seed}: {:?}", outcome.violations);
+    }
+}
+
+#[test]
 fn disk_caches_serve_current_data_through_faults_and_rewrites() {
     let (mut hits, mut inherited_hits) = (0, 0);
     // About one seed in a hundred has a hit on an earlier client's data.
