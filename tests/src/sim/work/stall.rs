@@ -19,8 +19,9 @@ use crate::sim::fabric::Node;
 use crate::sim::kernel::Kernel;
 
 const LIMIT_US: u64 = 120_000_000;
-/// These exceed the simulated metadata lease, and the session's lease.
-const SHORT_US: u64 = 3_000_000;
+/// The master has forgotten a metadata lease by then, and sends no callback for it.
+const SHORT_US: u64 = 6_000_000;
+/// Longer than the simulated session lease.
 const LONG_US: u64 = 12_000_000;
 /// The client invalidates its kernel's caches within this time, which is less than a single master's metadata lease.
 const INVALIDATION_US: u64 = 600_000;
