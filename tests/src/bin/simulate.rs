@@ -52,7 +52,7 @@ struct Cli {
     /// Work in a team's directory and follow logs in three seeds of four; about a fifth do when it is not given
     #[arg(long)]
     sharing: bool,
-    /// Race calls of different kinds on one file in three seeds of four; about a seventh do when it is not given
+    /// Run only races of different calls on one file; a seventh of the seeds have some when it is not given
     #[arg(long)]
     races: bool,
     /// Whether woken tasks of clients are delayed behind others; seven seeds in eight do that when it is not given

@@ -21,7 +21,7 @@ pub struct Options {
     pub trees: bool,
     /// Work in a team's directory and follow logs, in every seed whose disks are large enough.
     pub sharing: bool,
-    /// Race calls of different kinds on one file, in every seed whose disks are large enough.
+    /// Run only the races of calls on one file instead of the usual programs.
     pub races: bool,
     /// Whether woken tasks of clients are delayed behind others; `None` leaves it to the seed.
     pub reorder: Option<bool>,

@@ -35,8 +35,9 @@ enum Delay {
 
 impl Schedule {
     pub(super) fn draw(seed: u64, options: &Options) -> Schedule {
-        let mut rng = Rng::new(seed.rotate_left(32));
-        let one_in = [2, 4, 4, 8, 32][usize::try_from(rng.below(5)).unwrap_or(0)];
+        let mut rng = Rng::new(seed.rotate_left(16));
+        let one_in =
+            if options.races { 2 } else { [2, 4, 4, 8, 32][usize::try_from(rng.below(5)).unwrap_or(0)] };
         // A crowd measures throughput, which delays would falsify.
         let is_wanted = options.reorder.unwrap_or(options.crowd.is_none() && rng.below(8) > 0);
         Schedule { rng, one_in: is_wanted.then_some(one_in), delays: 0 }

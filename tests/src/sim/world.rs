@@ -119,6 +119,7 @@ impl Shape {
     /// Adapts the drawn shape to a run that replaces the usual programs.
     fn for_scenario(self, fabric: &mut Fabric, options: &Options) -> Shape {
         let shape = options.crowd.map_or(self, |crowd| crowd.shape(self, fabric));
+        let shape = if options.races { super::work::races::shape(shape, options) } else { shape };
         if options.restore_metadata { super::restore::shape(shape) } else { shape }
     }
 
@@ -288,7 +289,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         // More clients would draw the outage away from those with open files.
         trees: (options.trees || ((seed % 29).is_multiple_of(2) && !outage)) && seed % 4 != 2,
         sharing: (options.sharing || (seed % 37).is_multiple_of(4)) && seed % 4 != 2,
-        races: (options.races || (seed % 59 % 5 == 3 && !outage)) && seed % 4 != 2,
+        races: seed % 59 % 5 == 3 && !outage && seed % 4 != 2,
         secure,
         wrong_clocks: secure && seed % 19 < 6,
         restores: false,
@@ -361,6 +362,8 @@ impl World {
         let (servers, violations) = init_servers(&mut fabric, shape, config.cluster);
         // A cluster that is mostly up lets the builder reach far more of its own faults.
         let is_spared = !options.faults || (shape.trees && (seed % 31).is_multiple_of(3));
+        // Races are judged only up to the first fault that may lose data.
+        let is_spared = is_spared || (options.races && !seed.is_multiple_of(4));
         let mut world = World {
             plan: if is_spared { Plan::default() } else { Plan::draw(&mut fabric, shape) },
             fabric,

@@ -137,7 +137,7 @@ fn no_append_is_lost_when_calls_race_on_one_file() {
         lost_replies += outcome.faults.get("lost reply").unwrap_or(&0);
     }
     assert!(
-        races > 30 && delays > 0 && lost_replies > 0,
+        races > 100 && delays > 0 && lost_replies > 0,
         "{races} races, {delays} delayed tasks, {lost_replies} lost replies"
     );
 }

@@ -19,15 +19,23 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
 use super::{BOTH, Program, READ, ROOT, within};
-use crate::sim::World;
 use crate::sim::fabric::Node;
+use crate::sim::faults::Fault;
+use crate::sim::geometry::Geometry;
+use crate::sim::world::Shape;
+use crate::sim::{Options, World};
 
 /// A record repeats its number this many times.
 const WORDS: usize = 3;
 const RECORD: usize = WORDS * size_of::<u64>();
-const LOGS_MAX: u64 = 6;
+const LOGS_MAX: u64 = 24;
+/// A busy client receives nothing for up to twice this time. It exceeds the wait of a queued change for others.
+const BUSY_MIN_US: u64 = 8_000;
+const SLOW_FOR_US: u64 = 200_000;
+/// The default length of a run that has only races.
+const CHAOS_MS: u64 = 15_000;
 /// An idle directory grant is returned within this time. One that is recalled instead is refused for the rest of the round.
-const GRANT_IDLE_US: u64 = 1_300_000;
+const GRANT_IDLE_US: u64 = 1_600_000;
 /// A round is abandoned if the guest takes longer, because it may have been killed or cut off.
 const GUEST_LIMIT_US: u64 = 5_000_000;
 
@@ -48,22 +56,39 @@ enum Call {
     Unlink,
 }
 
-/// Each race has one of these, and one or two of [`OTHERS`].
-const DATA_CALLS: [Call; 5] = [Call::Append, Call::Append, Call::Read, Call::AppendKept, Call::Follow];
-const OTHERS: [Call; 10] = [
-    Call::Append,
-    Call::Read,
-    Call::Follow,
-    Call::Stat,
-    Call::Rename,
-    Call::Rename,
-    Call::Chmod,
-    Call::Utime,
-    Call::Link,
-    Call::Unlink,
-];
+const DATA_CALLS: [Call; 4] = [Call::Append, Call::Read, Call::AppendKept, Call::Follow];
+/// The changes that a directory grant lets the client queue.
+const QUEUED_CALLS: [Call; 4] = [Call::Rename, Call::Chmod, Call::Utime, Call::Unlink];
 /// The replies at which a link breaks.
-const BREAKS: [Op; 6] = [Op::Open, Op::Open, Op::Open, Op::ApplyChanges, Op::MapWrite, Op::Commit];
+const BREAKS: [Op; 4] = [Op::Open, Op::ApplyChanges, Op::MapWrite, Op::Commit];
+
+/// Narrows the draws of a round. Two themes aim at states that need many draws to coincide.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Theme {
+    /// An open races a queued change, and needs no recall.
+    Rotation,
+    /// The reply that brings a grant is lost, while an older descriptor is in use.
+    Reconnection,
+    Any,
+}
+
+/// A round of reconnections takes several times as long as the others.
+const THEMES: [Theme; 6] =
+    [Theme::Rotation, Theme::Rotation, Theme::Rotation, Theme::Reconnection, Theme::Any, Theme::Any];
+
+impl Theme {
+    fn draw_calls(self, program: &mut Program) -> Vec<Call> {
+        let all = [&DATA_CALLS[..], &QUEUED_CALLS, &[Call::Stat, Call::Link]].concat();
+        let (opening, kept) = DATA_CALLS.split_at(2);
+        let choices: Vec<&[Call]> = match self {
+            Theme::Rotation => vec![opening, &QUEUED_CALLS[..]],
+            Theme::Reconnection => vec![opening, kept],
+            Theme::Any if program.rng.coin() => vec![&DATA_CALLS[..], &all[..]],
+            Theme::Any => vec![&DATA_CALLS[..], &all[..], &all[..]],
+        };
+        choices.iter().filter_map(|calls| program.pick(calls)).collect()
+    }
+}
 
 /// The work that the guest has yet to take, and the number of races that were judged.
 #[derive(Debug, Default)]
@@ -128,6 +153,27 @@ impl Log {
     }
 }
 
+/// Replaces the parts of a seed's shape that a run of nothing but races depends on.
+pub(in crate::sim) fn shape(drawn: Shape, options: &Options) -> Shape {
+    Shape {
+        races: true,
+        clients: 0,
+        chaos_us: options.chaos_ms.unwrap_or(CHAOS_MS) * 1000,
+        // An evicted inode has no old state for a race to expose.
+        geometry: Geometry { idle_grants: 4096, ..drawn.geometry },
+        heat: false,
+        small_disks: false,
+        two_disks: false,
+        restarts: false,
+        outage: false,
+        evicts: false,
+        trees: false,
+        restores: false,
+        coding: None,
+        ..drawn
+    }
+}
+
 pub(super) async fn run(mut program: Program) {
     while !program.is_quiet() && !program.shared.act(|world| world.may_have_lost()) {
         let mut kept = Vec::new();
@@ -142,61 +188,90 @@ pub(super) async fn run(mut program: Program) {
 /// Plays one round. `kept` gets the descriptor of each log that stays open here.
 async fn round(program: &mut Program, kept: &mut Vec<Option<FileHandle>>) -> Result<()> {
     let (client, name) = (program.client.clone(), format!("races-{}", program.rng.bits()));
+    let theme = program.pick(&THEMES).unwrap_or(Theme::Any);
     let dir = client.mkdir(Ino::ROOT, name.as_bytes(), 0o755, ROOT).await?.ino;
     let mut logs = Vec::new();
-    for number in 0..=program.below(LOGS_MAX) {
+    // Among other programs and faults, only a short round is likely to be judged.
+    let most = if program.shared.act(|world| world.shape.clients == 0) { LOGS_MAX } else { LOGS_MAX / 6 };
+    for number in 0..most {
         let name = format!("log-{number}");
         let (attr, file) = client.create(dir, name.as_bytes(), 0o644, BOTH, true, false, ROOT).await?;
-        let log = Arc::new(Log { dir, name, ino: attr.ino, history: Mutex::default() });
-        make(program, &log, Call::AppendKept, Some(&file)).await;
-        if program.below(3) == 0 {
-            kept.push(Some(file));
-        } else {
-            kept.push(None);
-            program.release(file);
-        }
-        logs.push(log);
+        kept.push(Some(file));
+        logs.push(Arc::new(Log { dir, name, ino: attr.ino, history: Mutex::default() }));
     }
-    if program.below(4) > 0 {
+    let first = logs.iter().zip(&*kept).map(|(log, file)| (log, Call::AppendKept, file.clone()));
+    together(program, first.collect()).await;
+    for file in kept.iter_mut() {
+        let closes = theme == Theme::Rotation || (theme == Theme::Any && program.rng.coin());
+        file.take_if(|_| closes).into_iter().for_each(|file| program.release(file));
+    }
+    if theme == Theme::Rotation || (theme == Theme::Any && program.rng.coin()) {
         program.shared.sleep_us(GRANT_IDLE_US).await;
     }
-    let then = program.pick(&[Afterwards::Stay, Afterwards::Close, Afterwards::Unmount, Afterwards::Unmount]);
+    let then = match theme {
+        Theme::Rotation => Some(Afterwards::Unmount),
+        Theme::Reconnection => None,
+        Theme::Any => program.pick(&[Afterwards::Stay, Afterwards::Close, Afterwards::Unmount]),
+    };
     ask_guest(program, &logs, Call::Append, then.unwrap_or(Afterwards::Close)).await?;
-    for (log, file) in logs.iter().zip(&*kept) {
-        if program.below(8) > 0 {
-            burst(program, log).await?;
+    for (nth, (log, file)) in logs.iter().zip(&*kept).enumerate() {
+        // A slow race lets the grant go idle.
+        if nth % 6 == 0 && theme != Theme::Reconnection {
+            burst(program, dir).await?;
         }
-        race(program, log, file.as_ref()).await;
+        if program.is_quiet() {
+            break;
+        }
+        let calls = theme.draw_calls(program);
+        disturb(program, theme);
+        together(program, calls.into_iter().map(|call| (log, call, file.clone())).collect()).await;
     }
     ask_guest(program, &logs, Call::Read, Afterwards::Close).await?;
     program.shared.act(|world| logs.iter().for_each(|log| log.judge(world)));
     Ok(())
 }
 
-/// Makes enough changes in the log's directory to get its grant.
-async fn burst(program: &Program, log: &Log) -> Result<()> {
+/// Makes enough changes in a directory to get its grant.
+async fn burst(program: &Program, dir: Ino) -> Result<()> {
     for _ in 0..2 {
-        program.client.symlink(log.dir, b"current", log.name.as_bytes(), ROOT).await?;
-        program.client.unlink(log.dir, b"current", ROOT).await?;
+        program.client.symlink(dir, b"current", b"log-0", ROOT).await?;
+        program.client.unlink(dir, b"current", ROOT).await?;
     }
     Ok(())
 }
 
-async fn race(program: &mut Program, log: &Arc<Log>, kept: Option<&FileHandle>) {
-    let mut calls = Vec::from_iter(program.pick(&DATA_CALLS));
-    for _ in 0..=program.below(2) {
-        calls.extend(program.pick(&OTHERS));
-    }
+/// Prepares the link to the master for the next race.
+fn disturb(program: &mut Program, theme: Theme) {
     let node = Node::Client(program.actor.client);
-    if let Some(op) = program.pick(&BREAKS).filter(|_| program.below(5) == 0) {
-        program.shared.act(|world| world.break_at_reply(node, op));
-    }
+    let lost = match theme {
+        Theme::Rotation => None,
+        Theme::Reconnection => Some(Op::Open),
+        Theme::Any => program.pick(&BREAKS).filter(|_| program.below(4) == 0),
+    };
+    let (is_busy, us) =
+        (theme == Theme::Rotation || program.rng.coin(), BUSY_MIN_US + program.below(BUSY_MIN_US));
+    program.shared.act(|world| {
+        if let Some(op) = lost {
+            // A slow link leaves time for calls between the resume and the repeated request.
+            world.break_at_reply(node, op);
+            world.fabric.set_slow(node, us / 4);
+            world.plan.add(&mut world.fabric, SLOW_FOR_US, Fault::Fast(node));
+        } else if is_busy {
+            // The replies then arrive together.
+            world.fabric.pause(node);
+            world.plan.add(&mut world.fabric, us, Fault::Resume(node));
+        }
+    });
+}
+
+/// Makes each call in a task of its own, at about the same time.
+async fn together(program: &mut Program, calls: Vec<(&Arc<Log>, Call, Option<FileHandle>)>) {
     let mut tasks = JoinSet::new();
-    for call in calls {
-        let mut caller = Program { rng: Rng::new(program.rng.bits()), ..program.clone() };
-        let (log, kept) = (Arc::clone(log), kept.cloned());
+    for (log, call, kept) in calls {
+        let (rng, log) = (Rng::new(program.rng.bits()), Arc::clone(log));
+        let mut caller = Program { rng, ..program.clone() };
         program.net().spawn(&mut tasks, async move {
-            if caller.below(3) == 0 {
+            if caller.below(4) == 0 {
                 let us = caller.below(8_000);
                 caller.shared.sleep_us(us).await;
             }
@@ -229,12 +304,10 @@ pub(super) async fn guest(mut program: Program) {
             continue;
         };
         kept.drain(..).for_each(|file| program.release(file));
-        for log in &logs {
-            if then == Afterwards::Stay {
-                kept.extend(program.client.open(log.ino, BOTH, false, ROOT).await);
-            }
-            make(&mut program, log, call, None).await;
+        for log in logs.iter().filter(|_| then == Afterwards::Stay) {
+            kept.extend(program.client.open(log.ino, BOTH, false, ROOT).await);
         }
+        together(&mut program, logs.iter().map(|log| (log, call, None)).collect()).await;
         if then == Afterwards::Unmount {
             // Its records are synced, so the end of its session excuses nothing.
             logs.iter().for_each(|log| _ = log.history().sessions.remove(&program.client.session()));
