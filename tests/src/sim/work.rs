@@ -65,6 +65,8 @@ const READ_CYCLE_US: u64 = 4_000_000;
 const READ_ONLY_US: u64 = 2_700_000;
 /// The interval at which programs check for a backfill, which takes only milliseconds.
 const BACKFILL_POLL_US: u64 = 2_000;
+/// Beyond this backlog, handles are released without a delay. Programs can close them faster than the delays allow.
+const LATE_RELEASES_MAX: usize = 64;
 
 /// One program on a client.
 #[derive(Clone, Debug)]
@@ -176,7 +178,9 @@ async fn release_closed(
 ) {
     while let Some(handle) = closed.recv().await {
         let most = [300, 3_000, 60_000][usize::try_from(rng.below(3)).unwrap_or(0)];
-        shared.sleep_us(rng.below(most)).await;
+        if closed.len() < LATE_RELEASES_MAX {
+            shared.sleep_us(rng.below(most)).await;
+        }
         client.release(handle);
     }
 }

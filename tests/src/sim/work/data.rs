@@ -68,7 +68,7 @@ pub(super) async fn run(mut program: Program) {
         } else if let Some(open) = open(&mut program).await {
             let count = 1 + program.below(12);
             for _ in 0..count {
-                let elsewhere = program.backfill().is_some_and(|backfill| backfill.ino != open.ino);
+                let elsewhere = backfilled_file(&program).is_some_and(|(_, ino)| ino != open.ino);
                 if program.is_quiet() || elsewhere || step(&mut program, &open).await == Next::Close {
                     break;
                 }
@@ -122,12 +122,17 @@ async fn read_all(program: &mut Program) {
     }
 }
 
+/// Returns the shared file that a load-driven backfill is copying.
+fn backfilled_file(program: &Program) -> Option<(FileNum, Ino)> {
+    let backfill = program.backfill()?;
+    program.shared.act(|world| world.files.iter().copied().find(|(_, ino)| *ino == backfill.ino))
+}
+
 pub(super) async fn open(program: &mut Program) -> Option<Open> {
     let files = program.shared.act(|world| world.files.clone());
     let of_rereads = program.shared.act(|world| u64::from(world.shape.caches));
     let at = usize::try_from(program.below(files.len() as u64 - of_rereads)).unwrap_or(0);
-    let backfill = program.backfill().and_then(|backfill| files.iter().find(|(_, ino)| *ino == backfill.ino));
-    let (file, ino) = *backfill.or_else(|| files.get(at))?;
+    let (file, ino) = backfilled_file(program).or_else(|| files.get(at).copied())?;
     let writable = program.below(4) > 0 && !program.only_reads();
     let one_in = if program.crowded { 4 } else { 24 };
     let truncate = writable && program.below(one_in) == 0 && may_make_hole(program);
