@@ -226,7 +226,8 @@ async fn round(program: &mut Program, kept: &mut Vec<Option<FileHandle>>) -> Res
         disturb(program, theme);
         together(program, calls.into_iter().map(|call| (log, call, file.clone())).collect()).await;
     }
-    ask_guest(program, &logs, Call::Read, Afterwards::Close).await?;
+    // The racer's own reads can be judged without the guest, which ends with the faults.
+    _ = ask_guest(program, &logs, Call::Read, Afterwards::Close).await;
     program.shared.act(|world| logs.iter().for_each(|log| log.judge(world)));
     Ok(())
 }
