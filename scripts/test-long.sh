@@ -9,8 +9,8 @@
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-parts=(simulator scale conversions protected mutations differential caches writebehind upgrades mirrors kernels release stress databases
-  applications restarts gateway kubernetes reexports systemd install rustdoc)
+parts=(simulator scale conversions protected mutations differential histories histories_6_1 caches writebehind upgrades mirrors kernels release
+  stress databases applications restarts gateway kubernetes reexports systemd install rustdoc)
 
 long_tests() { test_cargo test --profile dev --workspace --locked --quiet "$@"; }
 
@@ -37,6 +37,16 @@ part_differential() {
   long_tests --test clients -- --ignored --test-threads 2 differential::
   long_tests --test clients -- --ignored directories::
 }
+# check_histories [COMMAND...]: runs the checker's five tests in turn, for an hour in all, through the command if there is one.
+check_histories() {
+  local program
+  program=$(long_tests --test histories --no-run --message-format=json-render-diagnostics | jq -ers '.[] | select(.target.kind == ["test"]) | .executable')
+  "$@" env DFS_BIN="$bin" DFS_HISTORY_SEED="$seed" DFS_HISTORY_SECONDS="${DFS_HISTORY_SECONDS:-720}" \
+    "$program" --nocapture --test-threads 1 pairs::every_call streams::
+}
+part_histories() { check_histories; }
+# The guest's clock falls behind while it is busy.
+part_histories_6_1() { check_histories env VM_KERNEL=6.1 VM_LIMIT=36000 scripts/kernel/vm.sh; }
 part_caches() {
   scripts/test-cache.sh names 1000000
   "$bin/differential" --disk-caches --files --seed 3 --steps 6000
