@@ -77,7 +77,8 @@ fn run(mut cases: VecDeque<Case>, deadline: Option<Duration>, faults: &[Fault]) 
     let (total, mut batches) = (cases.len(), 0);
     loop {
         let mut rig = Rig::up();
-        let mut trials = prepare(&rig.site, &mut cases);
+        let left = deadline.map_or(WORK_LIMIT, |deadline| deadline.saturating_sub(clock::now()));
+        let mut trials = prepare(&rig.site, &mut cases, left.min(WORK_LIMIT) / 5);
         thread::sleep(COOLING);
         let until = deadline.unwrap_or(Duration::MAX).min(clock::now() + WORK_LIMIT);
         let mut failures = Vec::new();
@@ -90,7 +91,7 @@ fn run(mut cases: VecDeque<Case>, deadline: Option<Duration>, faults: &[Fault]) 
                 break;
             }
         }
-        cases.extend(trials.drain(..).map(|trial| trial.case));
+        trials.drain(..).rev().for_each(|trial| cases.push_front(trial.case));
         println!("{} of {total} cases raced in {batches} pauses", total - cases.len());
         report(&failures);
         if cases.is_empty() || deadline.is_some_and(|deadline| clock::now() > deadline) {
@@ -129,10 +130,10 @@ fn in_parallel<T: Send, R: Send>(site: &Site, items: Vec<T>, work: impl Fn(T) ->
     })
 }
 
-/// Prepares about as many cases as one cluster has time for.
-fn prepare(site: &Site, cases: &mut VecDeque<Case>) -> Vec<Trial> {
-    let (mut trials, until) = (Vec::new(), clock::now() + WORK_LIMIT / 5);
-    while !cases.is_empty() && trials.len() < PREPARED_MAX && clock::now() < until {
+/// Prepares at least one batch of cases, and more for this long.
+fn prepare(site: &Site, cases: &mut VecDeque<Case>, time: Duration) -> Vec<Trial> {
+    let (mut trials, until) = (Vec::new(), clock::now() + time);
+    while !cases.is_empty() && trials.len() < PREPARED_MAX && (trials.is_empty() || clock::now() < until) {
         let next = (trials.len()..).zip(cases.drain(..BATCH.min(cases.len()))).collect();
         trials.extend(in_parallel(site, next, |(nth, case)| Trial::prepare(case, site, &nth.to_string())));
     }

@@ -127,7 +127,8 @@ impl Case {
         Case { file, dir, actions, is_remote, mounts, base, lock }
     }
 
-    /// Returns every case, in an order that comes from the seed.
+    /// Returns every case, in an order that comes from the seed. Three groups take turns, so that a short run has enough of
+    /// each: calls on two mounts, calls on one mount with a queued change, and the other calls on one mount.
     pub(super) fn all(rng: &mut Rng) -> Vec<Case> {
         let mut cases = Vec::new();
         for actions in pairs() {
@@ -141,7 +142,15 @@ impl Case {
         for nth in 1..cases.len() {
             cases.swap(nth, below(rng, nth + 1));
         }
-        cases
+        let mut counts = [0; 3];
+        let with_turn = |case: Case| {
+            let count = &mut counts[if case.is_remote { 0 } else { 1 + usize::from(case.queues()) }];
+            *count += 1;
+            (*count, case)
+        };
+        let mut turns: Vec<(usize, Case)> = cases.into_iter().map(with_turn).collect();
+        turns.sort_by_key(|(turn, _)| *turn);
+        turns.into_iter().map(|(_, case)| case).collect()
     }
 
     /// Returns whether a call on the first mount enters its queue of changes.
