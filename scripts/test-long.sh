@@ -37,16 +37,16 @@ part_differential() {
   long_tests --test clients -- --ignored --test-threads 2 differential::
   long_tests --test clients -- --ignored directories::
 }
-# check_histories [COMMAND...]: runs the checker's five tests in turn, for an hour in all, through the command if there is one.
+# check_histories SECONDS [COMMAND...]: runs each of the checker's five tests for that long, through the command if there is one.
 check_histories() {
   local program
   program=$(long_tests --test histories --no-run --message-format=json-render-diagnostics | jq -ers '.[] | select(.target.kind == ["test"]) | .executable')
-  "$@" env DFS_BIN="$bin" DFS_HISTORY_SEED="$seed" DFS_HISTORY_SECONDS="${DFS_HISTORY_SECONDS:-720}" \
+  "${@:2}" env DFS_BIN="$bin" DFS_HISTORY_SEED="$seed" DFS_HISTORY_SECONDS="${DFS_HISTORY_SECONDS:-$1}" \
     "$program" --nocapture --test-threads 1 pairs::every_call streams::
 }
-part_histories() { check_histories; }
-# The guest's clock falls behind while it is busy.
-part_histories_6_1() { check_histories env VM_KERNEL=6.1 VM_LIMIT=36000 scripts/kernel/vm.sh; }
+part_histories() { check_histories 720; }
+# A busy guest's clock runs several times slower than the real one.
+part_histories_6_1() { check_histories 180 env VM_KERNEL=6.1 VM_LIMIT=21600 scripts/kernel/vm.sh; }
 part_caches() {
   scripts/test-cache.sh names 1000000
   "$bin/differential" --disk-caches --files --seed 3 --steps 6000

@@ -179,7 +179,8 @@ impl Racer {
         self.case.actions[usize::from(self.nth)]
     }
 
-    /// Returns the name that a rename or a link creates. Identical renames on two mounts can both succeed, so each caller has its own.
+    /// Returns the name that a rename or a link creates. Each caller has its own, because identical renames on two mounts
+    /// can both succeed.
     fn new_name(&self) -> String {
         format!("name{}", self.nth)
     }
