@@ -59,7 +59,7 @@ pub(crate) fn join<T>(thread: JoinHandle<T>) -> T {
 
 impl Rig {
     pub(crate) fn up() -> Rig {
-        let cluster = Cluster::production(&[]);
+        let (began, cluster) = (clock::now(), Cluster::production(&[]));
         fs::set_permissions(cluster.local(""), Permissions::from_mode(0o755)).expect("access for the user");
         sh(&cluster.mount(), &format!("install -d -o {USER} -g {USER} team; setfacl -m d:g:5000:rwx team"));
         let team = cluster.path("team").display().to_string();
@@ -72,7 +72,9 @@ impl Rig {
         let (alive, watched) = channel();
         let clients = mounts.each_ref().map(pid_of);
         let watchdog = thread::spawn(move || {
-            if watched.recv_timeout(HANG_LIMIT) == Err(RecvTimeoutError::Timeout) {
+            if watched.recv_timeout((began + HANG_LIMIT).saturating_sub(clock::now()))
+                == Err(RecvTimeoutError::Timeout)
+            {
                 eprintln!("calls still wait after {HANG_LIMIT:?}; killing the clients, which fails them");
                 clients.into_iter().for_each(|client| signal(client, Signal::KILL));
             }

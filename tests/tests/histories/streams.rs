@@ -30,79 +30,79 @@ const FAULTS: [Fault; 8] = [
     Fault::PausedServer,
     Fault::PausedClient(2),
 ];
+/// The most time for which the short run has a busy loop, however slow the machine is.
+const SHORT_BUSY: Duration = Duration::from_secs(10);
 
 #[test]
 fn without_faults() {
-    run(0, &[]);
+    run(0, &[], false);
 }
 
 #[test]
 fn beside_a_busy_loop() {
-    let is_done = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let _stop = SetOnDrop(&is_done);
-        scope.spawn(|| {
-            while !is_done.load(Ordering::Relaxed) {
-                std::hint::spin_loop();
-            }
-        });
-        run(1, &[]);
-    });
+    run(1, &[], true);
 }
 
 #[test]
 fn across_faults() {
-    run(2, &FAULTS);
+    run(2, &FAULTS, false);
 }
 
 /// Runs the workloads in turn. The short run ends when each workload and each of the first five faults has had its turn.
-fn run(variant: u64, faults: &[Fault]) {
+fn run(variant: u64, faults: &[Fault], is_busy: bool) {
     let (deadline, mut rng) = (settings::deadline(), Rng::new(settings::seed() ^ (variant << 60)));
     let mut faults = faults.iter().copied().cycle().take(if deadline.is_some() { usize::MAX } else { 5 });
-    loop {
+    let mut rounds = 0;
+    while rounds < selected().len() || deadline.is_some_and(|deadline| clock::now() < deadline) {
         let (mut rig, is_done) = (Rig::up(), Arc::new(AtomicBool::new(false)));
         let until = deadline.map(|deadline| deadline.min(clock::now() + WORK_LIMIT));
         let (site, stop, seed) = (rig.site.clone(), Arc::clone(&is_done), rng.bits());
-        let rounds =
-            threads::spawn("rounds".into(), move || run_rounds(&site, seed, &stop)).expect("a thread");
-        let stop = SetOnDrop(&is_done);
-        while !rounds.is_finished() && until.is_none_or(|until| clock::now() < until) {
-            thread::sleep(Duration::from_millis(100 + rng.below(if until.is_some() { 3000 } else { 300 })));
-            let Some(fault) = faults.next() else {
-                if until.is_none() {
+        let work = threads::spawn("rounds".into(), move || run_rounds(&site, rounds, seed, &stop));
+        let work = work.expect("a thread");
+        thread::scope(|scope| {
+            let _stop = SetOnDrop(&is_done);
+            let busy_until = until.unwrap_or(clock::now() + SHORT_BUSY);
+            let work = &work;
+            scope.spawn(move || while is_busy && !work.is_finished() && clock::now() < busy_until {});
+            while !work.is_finished() && until.is_none_or(|until| clock::now() < until) {
+                thread::sleep(Duration::from_millis(
+                    100 + rng.below(if until.is_some() { 3000 } else { 300 }),
+                ));
+                if let Some(fault) = faults.next() {
+                    rig.begin(fault);
+                    // Some pauses outlast the election timeout and the cache lease, and none a session.
+                    thread::sleep(Duration::from_millis(rng.below(2500)));
+                    rig.end(fault);
+                } else if until.is_none() {
                     break;
                 }
-                continue;
-            };
-            rig.begin(fault);
-            // Some pauses outlast the election timeout and the cache lease, and none a session.
-            thread::sleep(Duration::from_millis(rng.below(2500)));
-            rig.end(fault);
-        }
-        drop(stop);
-        if let Err(report) = join(rounds) {
-            panic!("wrong history with seed {}: {report}", settings::seed());
-        }
-        if deadline.is_none_or(|deadline| clock::now() > deadline) {
-            return;
-        }
+            }
+        });
+        rounds = join(work)
+            .unwrap_or_else(|report| panic!("wrong history with seed {}: {report}", settings::seed()));
     }
 }
 
-fn run_rounds(site: &Site, seed: u64, is_done: &AtomicBool) -> Result<(), String> {
+fn selected() -> Vec<&'static Workload> {
     let selected: Vec<_> = workloads::ALL.into_iter().filter(|it| settings::is_selected(it.name)).collect();
     assert!(!selected.is_empty(), "DFS_HISTORY_ONLY matches no workload");
-    let (mut rng, mut counts) = (Rng::new(seed), BTreeMap::<_, usize>::new());
-    for (nth, workload) in selected.iter().cycle().enumerate() {
-        if nth >= selected.len() && is_done.load(Ordering::SeqCst) {
-            break;
-        }
+    selected
+}
+
+/// Runs rounds on one cluster, from the number `nth` on. Returns the number of the next.
+fn run_rounds(site: &Site, mut nth: usize, seed: u64, is_done: &AtomicBool) -> Result<usize, String> {
+    let (selected, until) = (selected(), clock::now() + WORK_LIMIT);
+    let (mut rng, mut totals) = (Rng::new(seed), BTreeMap::<_, (usize, Duration)>::new());
+    while clock::now() < until && (nth < selected.len() || !is_done.load(Ordering::SeqCst)) {
+        let (workload, began) = (selected[nth % selected.len()], clock::now());
         let (calls, verdict) = run_round(site, workload, &mut rng);
         verdict.map_err(|violation| format!("round {nth}, {}\n{violation}", workload.name))?;
-        *counts.entry(workload.name).or_default() += calls;
+        let total = totals.entry(workload.name).or_default();
+        *total = (total.0 + calls, total.1 + (clock::now() - began));
+        nth += 1;
     }
-    println!("calls checked: {counts:?}");
-    Ok(())
+    println!("calls checked, and the time of their rounds: {totals:.1?}");
+    Ok(nth)
 }
 
 /// Runs one round, and returns the number of its calls with the verdict.
