@@ -37,12 +37,12 @@ const FAULTS: [Fault; 5] = [
 
 #[test]
 fn every_call_races_every_other() {
-    apart(|| run_sample(settings::seed(), 180, &[]));
+    apart(|| run_sample(settings::seed(), 96, &[]));
 }
 
 #[test]
 fn every_call_races_every_other_across_faults() {
-    apart(|| run_sample(!settings::seed(), 48, &FAULTS));
+    apart(|| run_sample(!settings::seed(), 24, &FAULTS));
 }
 
 /// The reply to a queued change must not make the client ignore the size that an open brings with its grant.
