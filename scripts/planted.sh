@@ -57,7 +57,7 @@ of_secure=(TokenReused RevokedStaysConnected)
 # Mutations that only snapshots can reach. Nearly all their seeds take some.
 of_snapshots=(SnapshotSkipsFinalize SnapshotSkipsPause TombstoneForHeldChunk WriteToHeldChunk SnapshotSkipsDirRecall)
 # Mutations of directory leases and grants. Most of their seeds build trees.
-of_trees=(RenewalOvertakesEnd DirLeaseSurvivesChange GrantedDirVisible SnapshotSkipsDirRecall ChangeOvertakesQueue SizeBeforeData
+of_trees=(DirLeaseSurvivesChange GrantedDirVisible SnapshotSkipsDirRecall ChangeOvertakesQueue SizeBeforeData
   PendingSizeUnchecked)
 # Mutations of queued changes under quotas, and of followers. Most of their seeds share a directory and logs.
 of_sharing=(ReservationsIgnored FollowedWithoutFlush)

@@ -16,7 +16,7 @@ use std::time::Duration;
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 
-pub(crate) use self::attrs::has_nothing_to_lose;
+pub(crate) use self::attrs::{Bare, has_nothing_to_lose};
 pub(crate) use self::page::Page;
 pub use self::page::{FRESH, LISTING_LEFT};
 

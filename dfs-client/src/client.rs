@@ -8,7 +8,6 @@ use dfs_proto::actor::JobTag;
 use dfs_proto::meta::Attr;
 use dfs_proto::security::Export;
 use dfs_proto::users::JOB_NAME_MAX;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use crate::cache::FRESH;
@@ -20,7 +19,7 @@ use crate::config::{Caller, Config, Queueing, Upcalls};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::metrics::Counts;
-use crate::net::{NOTICES_MAX, Net, NetError, Notice, Notices};
+use crate::net::{Net, NetError};
 use crate::rpc::Backoff;
 use crate::shared::Shared;
 
@@ -72,11 +71,10 @@ impl<N: Net> Client<N> {
         net: N,
         upcalls: Arc<dyn Upcalls>,
     ) -> Result<Client<N>, ConnectError> {
-        let (notices, incoming) = mpsc::channel(NOTICES_MAX);
         let until = tokio::time::Instant::now() + config.connect_timeout;
         let shared = Arc::new(Shared::new(config, net, upcalls));
         let mut backoff = Backoff::default();
-        while let Err(error) = shared.first_session(notices.clone()).await {
+        while let Err(error) = shared.first_session().await {
             log::info!("cannot open a session: {error}");
             let wait = backoff.next(&mut shared.env.rng.lock());
             if error.is_denial() || tokio::time::Instant::now() + wait >= until {
@@ -84,17 +82,12 @@ impl<N: Net> Client<N> {
             }
             tokio::time::sleep(wait).await;
         }
-        Ok(Client::run(shared, notices, incoming))
+        Ok(Client::run(shared))
     }
 
     /// Starts the client's background tasks.
-    pub(crate) fn run(
-        shared: Arc<Shared<N>>,
-        notices: Notices,
-        incoming: mpsc::Receiver<Notice>,
-    ) -> Client<N> {
-        shared.env.spawn(Arc::clone(&shared).keep_session(notices));
-        shared.env.spawn(Arc::clone(&shared).serve_notices(incoming));
+    pub(crate) fn run(shared: Arc<Shared<N>>) -> Client<N> {
+        shared.env.spawn(Arc::clone(&shared).keep_session());
         shared.env.spawn(Arc::clone(&shared).run_timers());
         shared.env.spawn(Arc::clone(&shared).send_reports());
         shared.env.spawn(Arc::clone(&shared.io).sync_aged());

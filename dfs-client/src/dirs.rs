@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 
 pub(crate) use self::changes::{NewEntry, Purpose, QueuedSize, is_plain_name};
 pub(crate) use self::grants::{Readiness, Target};
-pub(crate) use self::queue::{Entry, Ticket, Verdict};
+pub(crate) use self::queue::{Batch, Entry, Ticket, Verdict};
 pub(crate) use self::reads::LeasedFile;
 
 use self::clock::WallClock;
@@ -35,7 +35,7 @@ use self::tables::{NAME_BYTES, Tables};
 use crate::config::Queueing;
 use crate::env::Env;
 use crate::lease::Leases;
-use crate::net::{LinkId, Net};
+use crate::net::Net;
 use crate::session::Session;
 
 /// The folders that this one uses, and its own state.
@@ -65,8 +65,6 @@ struct State {
     used: Micros,
     /// When an application last opened a file for reading.
     opened: Micros,
-    /// The number of callbacks on a link that have ended leases.
-    ends: Option<(LinkId, u64)>,
 }
 
 impl<N: Net> Dirs<N> {
@@ -123,32 +121,20 @@ impl<N: Net> Dirs<N> {
     }
 
     /// Extends the leases by the reply to a request that was sent at `sent`.
-    pub(crate) fn renewed(&self, renewal: Renewal, link: LinkId, sent: Micros) {
+    pub(crate) fn renewed(&self, renewal: Renewal, sent: Micros) {
+        self.session.assert_in_step();
         let Some(mut state) = self.lock() else { return };
         state.wall.observe(renewal.wall, sent, self.env.now());
-        let processed = state.ends.filter(|(on, _)| *on == link).map_or(0, |(_, ends)| ends);
-        let is_in_order = processed >= renewal.ends || dfs_proto::planted!(RenewalOvertakesEnd);
-        if is_in_order && self.session.view().link == Some(link) {
-            state.renewed_until = state.renewed_until.max(self.leases.lock().end_of(sent));
-        }
+        state.renewed_until = state.renewed_until.max(self.leases.lock().end_of(sent));
     }
 
     /// Handles a callback. Returns the directories among `ended` of which no cache holds anything.
-    pub(crate) fn called_back(
-        &self,
-        link: LinkId,
-        changed: impl Iterator<Item = Ino>,
-        ended: &[Ino],
-    ) -> Vec<Ino> {
+    pub(crate) fn called_back(&self, changed: impl Iterator<Item = Ino>, ended: &[Ino]) -> Vec<Ino> {
         let Some(mut state) = self.lock() else { return Vec::new() };
         let (now, life) = (self.env.now(), self.leases.lock().life());
         let unused = ended.iter().copied().filter(|dir| state.tables.is_unused(*dir, now, life)).collect();
         ended.iter().for_each(|dir| state.tables.drop_table(*dir));
         changed.for_each(|ino| state.tables.forget(ino));
-        if !ended.is_empty() {
-            let before = state.ends.filter(|(on, _)| *on == link).map_or(0, |(_, ends)| ends);
-            state.ends = Some((link, before + 1));
-        }
         unused
     }
 

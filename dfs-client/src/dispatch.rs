@@ -9,19 +9,19 @@ mod reports;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::frame::Frame;
-use dfs_proto::meta::{AskSize, Callback, LockGiven, Recall, RecallDirs};
-use dfs_proto::protect::{Pause, QuotaNotice};
+use dfs_proto::frame::{DecodeError, Frame};
+use dfs_proto::meta::{Callback, Recall, RecallDirs};
+use dfs_proto::protect::QuotaNotice;
 use dfs_proto::request::Op;
-use tokio::sync::mpsc;
 
 use crate::deadline::Until;
-use crate::net::{LinkId, Net, Notice};
-use crate::session::View;
+use crate::net::{LinkId, Net, Notice, Notices};
 use crate::shared::Shared;
 
 /// The interval of writeback checks and cache sweeps.
 const TICK: Duration = Duration::from_millis(250);
+/// The most messages that wait for the reply which opens or resumes the session.
+const EARLY_MAX: usize = 4096;
 
 impl<N: Net> Shared<N> {
     /// Runs the periodic work of all folders until the client is shut down.
@@ -53,81 +53,65 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    fn called_back(&self, link: LinkId, callback: Callback) {
-        // The tables come first, so that no lease from them is younger than the callback.
-        let changed = callback.inos.iter().copied().chain(callback.names.iter().map(|(dir, _)| *dir));
-        let unused = self.dirs.called_back(link, changed, &callback.ended);
-        let opened = self.files.leases_called_back(&callback.inos, &callback.ended);
-        self.cache.called_back(&self.rpc, callback, unused, opened);
+    /// Returns the receiver of a link's one-way messages.
+    fn notices(self: &Arc<Self>) -> Notices {
+        let shared = Arc::downgrade(self);
+        Arc::new(move |notice| match (shared.upgrade(), notice) {
+            (Some(shared), Notice::Frame(link, frame)) => {
+                let _step = shared.session.begin_step();
+                shared.receive(link, frame);
+            }
+            (Some(shared), Notice::Closed(link)) => shared.rpc.drop_link(link),
+            (None, _) => {}
+        })
     }
 
-    /// Processes the master's one-way messages until the client is shut down or the network is gone.
-    pub(crate) async fn serve_notices(self: Arc<Self>, mut notices: mpsc::Receiver<Notice>) {
-        while let Some(notice) = notices.recv().await {
-            match notice {
-                Notice::Closed(link) => {
-                    self.rpc.drop_link(link);
-                }
-                Notice::Frame(link, frame) => {
-                    // A message can arrive right after the reply to a resume, before that reply is applied. It must not
-                    // be dropped: a callback is sent once, and another client's change waits for it.
-                    let up = |view: &View| (view.closed || view.link.is_some()).then_some(view.link);
-                    if self.session.wait_for(up).await == Some(link) {
-                        self.notice(link, &frame);
-                    }
-                }
-            }
-            if self.session.view().closed {
-                return;
-            }
+    fn receive(self: &Arc<Self>, link: LinkId, frame: Frame) {
+        let current = self.session.view().link;
+        if current.is_none() && self.early.lock().len() < EARLY_MAX {
+            // The master can send messages ahead of its reply to a resume.
+            self.early.lock().push((link, frame));
+        } else if current == Some(link)
+            && let Err(error) = self.apply(link, &frame)
+        {
+            log::warn!("invalid message from the master: {error}");
         }
     }
 
-    fn notice(self: &Arc<Self>, link: LinkId, frame: &Frame) {
+    fn apply(self: &Arc<Self>, link: LinkId, frame: &Frame) -> Result<(), DecodeError> {
         match frame.header.op {
-            Op::Recall => match frame.decode::<Recall>() {
-                Ok(recall) => self.files.recalled(recall.ino, recall.grant),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::LockGiven => match frame.decode::<LockGiven>() {
-                Ok(granted) => self.locks.lock_granted(&granted),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::Callback => match frame.decode::<Callback>() {
-                Ok(callback) => self.called_back(link, callback),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::AskSize => match frame.decode::<AskSize>() {
-                Ok(query) => self.io.report_size(query),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::LocationsChanged => match frame.decode::<QuotaNotice>() {
-                Ok(notice) => {
-                    if !notice.chunks.is_empty() {
-                        self.chunks.relocated(&notice.chunks);
-                    }
-                    if notice.rate_limits {
-                        self.env.activity.refetch_limits();
-                    }
-                    self.files.recall_staged(&notice.staged);
-                    notice.offers.iter().for_each(|ino| self.files.offered(*ino));
-                    self.io.quotas_changed(link, notice);
+            Op::Recall => frame.decode().map(|Recall { ino, grant }| self.files.recalled(ino, grant))?,
+            Op::LockGiven => self.locks.lock_granted(&frame.decode()?),
+            Op::Callback => {
+                let callback: Callback = frame.decode()?;
+                // The tables come first, so that no lease from them is younger than the callback.
+                let changed = callback.inos.iter().copied().chain(callback.names.iter().map(|(dir, _)| *dir));
+                let unused = self.dirs.called_back(changed, &callback.ended);
+                let opened = self.files.leases_called_back(&callback.inos, &callback.ended);
+                self.cache.called_back(&self.rpc, callback, unused, opened);
+            }
+            Op::AskSize => self.io.report_size(frame.decode()?),
+            Op::LocationsChanged => {
+                let notice: QuotaNotice = frame.decode()?;
+                if !notice.chunks.is_empty() {
+                    self.chunks.relocated(&notice.chunks);
                 }
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::Pause => match frame.decode::<Pause>() {
-                Ok(pause) => self.io.pause_writers(link, pause),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::RecallDirs => match frame.decode::<RecallDirs>() {
-                Ok(recall) => {
-                    recall.dirs.iter().for_each(|dir| self.env.activity.hurry(Some(*dir)));
-                    self.dirs.recalled(recall);
+                if notice.rate_limits {
+                    self.env.activity.refetch_limits();
                 }
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
+                self.files.recall_staged(&notice.staged);
+                notice.offers.iter().for_each(|ino| self.files.offered(*ino));
+                self.io.quotas_changed(link, notice);
+            }
+            Op::Pause => self.io.pause_writers(frame.decode()?),
+            Op::RecallDirs => {
+                let recall: RecallDirs = frame.decode()?;
+                recall.dirs.iter().for_each(|dir| self.env.activity.hurry(Some(*dir)));
+                self.dirs.recalled(recall);
+            }
             Op::Unpause => self.pauses.unpause_writers(),
             other => log::debug!("ignoring an unexpected {other:?} message from the master"),
         }
+        Ok(())
     }
 }

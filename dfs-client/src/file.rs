@@ -4,7 +4,6 @@
 //! suspended or unregistered. Only this folder adds inodes to the table or removes them. May use `io` and the folders below it.
 
 mod deferred_close;
-mod grant_returns;
 mod handover;
 mod idle;
 mod leased;
@@ -24,13 +23,13 @@ use std::sync::Arc;
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 
-pub(crate) use self::open::{Installed, OpenMode, OpenTurn, Opening, Truncate};
+pub(crate) use self::open::{Installed, OpenMode, Opening, Truncate};
 pub(crate) use self::staged::Staged;
 
 use self::deferred_close::DeferredCloses;
-use self::grant_returns::Returns;
 use self::leased::LeasedOpens;
 use self::loose::Loose;
+use self::recall::Returns;
 use self::release::Releases;
 use self::reopen::Suspended;
 use self::staged::Staging;

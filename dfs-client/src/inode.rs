@@ -11,10 +11,10 @@
 mod acked;
 mod attrs;
 mod budget;
-mod contents;
 mod crowd;
 mod errseq;
 mod follower;
+mod gate;
 mod grant;
 mod handle;
 mod locations;
@@ -44,7 +44,7 @@ use tokio::sync::Notify;
 
 pub(crate) use self::budget::Span;
 pub(crate) use self::errseq::ErrSeq;
-pub(crate) use self::grant::Gate;
+pub(crate) use self::gate::Gate;
 pub use self::handle::FileHandle;
 pub(crate) use self::handle::{Descriptor, Leased, OpenFile, Pages, Phase};
 pub(crate) use self::locations::Mapped;
@@ -59,6 +59,7 @@ pub(crate) use self::table::InodeTable;
 pub(crate) use self::write_buffer::{Batch, Held};
 
 use crate::error::Error;
+use crate::rpc::Scope;
 
 /// An inode that is open or keeps a grant.
 #[derive(Debug)]
@@ -95,6 +96,20 @@ impl Inode {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    /// Returns the scope of the requests that end with this inode's session.
+    pub(crate) fn scope(&self) -> Scope {
+        Scope::Session(self.incarnation)
+    }
+
+    /// Returns a step that applies a reply to this inode's state.
+    pub(crate) fn step<R, T, F>(self: &Arc<Self>, apply: F) -> impl FnOnce(R) -> T + use<R, T, F>
+    where
+        F: FnOnce(&mut State, R) -> T,
+    {
+        let inode = Arc::clone(self);
+        move |reply| apply(&mut inode.lock(), reply)
     }
 
     /// Waits for the turn to request a slot's location.
@@ -135,12 +150,17 @@ impl Inode {
 
     /// Drops an outdated location, so that the next use of its slot asks the master.
     pub(crate) fn invalidate_place(&self, place: &ChunkPlace) {
-        self.lock().locations.invalidate(place);
+        self.lock().locations_mut().invalidate(place);
     }
 
     /// Records that a write at `place` was acknowledged. Returns false if the write must be repeated.
     pub(crate) fn acknowledged(&self, place: &ChunkPlace) -> bool {
-        self.lock().locations.acknowledge(place)
+        let mut state = self.lock();
+        let counts = state.acked.acknowledged(place.index, place.chunk());
+        if counts {
+            state.locations_mut().note_written(place);
+        }
+        counts
     }
 
     /// Returns the epoch in which sizes are committed.

@@ -1,8 +1,8 @@
 //! Metadata leases: decides how long cached names and attributes are valid. During a lease, the master calls this
 //! client back before it acknowledges another client's change.
 //!
-//! Callbacks, replies and local changes can overtake each other in this process. Each reply is therefore stamped with
-//! the number of invalidations at the time of its request, and a later invalidation of the same inode voids it.
+//! A reply's attributes travel on to a kernel or an application, where a callback or a local change can overtake them. Each reply is
+//! therefore stamped with the number of invalidations at the time of its request, and a later invalidation of the same inode voids it.
 //!
 //! Owns the invalidation counters, and no cached data. Uses no other folder.
 

@@ -26,7 +26,7 @@ use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Inode, OpenFile};
 use crate::inode::{InodeTable, LockQuotas};
 use crate::net::Net;
-use crate::rpc::{Refused, Rpc, Scope};
+use crate::rpc::{Refused, Rpc};
 use crate::session::Session;
 
 /// The interval at which a waiting request is repeated, because the master's notification can be lost with a
@@ -159,7 +159,8 @@ impl<N: Net> Locks<N> {
             Box::pin(self.update_master(inode, until)).await?;
         }
         loop {
-            let reply = match self.rpc.call_in(request, Scope::Session(inode.incarnation), until).await {
+            // No step records the lock: a caller that is cancelled must not get it.
+            let reply = match self.rpc.apply(request, inode.scope(), until, |reply| reply).await {
                 Ok(reply) => reply,
                 Err(refused) => {
                     if kind.is_none() && refused == Refused::Final(Error::TimedOut) {
@@ -222,10 +223,10 @@ impl<N: Net> Locks<N> {
         let until = Until::within(CANCEL_WAIT);
         let cancelled = async {
             let _turn = until.bound(inode.lock_turn.lock()).await?;
-            self.rpc.call_in(&cancel, Scope::Session(inode.incarnation), until).await
+            self.rpc.call_in(&cancel, inode.scope(), until).await
         };
         match cancelled.await {
-            Ok(reply) if !reply.body.held => {}
+            Ok(reply) if !reply.held => {}
             // The lock was granted together with the signal. Repeating the request records it locally.
             Ok(_) => {
                 let confirm = SetLock { wait: None, ..*request };
@@ -247,7 +248,7 @@ impl<N: Net> Locks<N> {
         let withdraw = async move {
             if let SetLock { ino, owner, range, kind: Some(kind), wait: Some(wait), .. } = request {
                 let cancel = CancelLock { ino, owner, range, kind, wait };
-                locks.rpc.call_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
+                locks.rpc.call_in(&cancel, inode.scope(), Until::NEVER).await?;
             }
             locks.send_parts(&inode, request).await
         };
@@ -269,7 +270,7 @@ impl<N: Net> Locks<N> {
         };
         for (range, kind) in parts.into_iter().filter(|(_, kind)| request.kind.is_some() || kind.is_none()) {
             let part = SetLock { range, kind, wait: None, ..request };
-            self.rpc.call_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
+            self.rpc.call_in(&part, inode.scope(), Until::NEVER).await?;
         }
         Ok(())
     }
@@ -325,7 +326,7 @@ impl<N: Net> Locks<N> {
             self.update_master(inode, until).await?;
         }
         let request = TestLock { ino: inode.ino, owner, range, kind };
-        let held = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
+        let held = self.rpc.call_in(&request, inode.scope(), until).await?.held;
         Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
     }
 }

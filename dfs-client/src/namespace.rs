@@ -16,7 +16,6 @@ use std::sync::Arc;
 use dfs_proto::ids::{Ino, LogIndex};
 use parking_lot::Mutex;
 
-pub(crate) use self::changes::NameChange;
 pub use self::readdir::{DirHandle, DirPage};
 
 use self::removers::Removers;

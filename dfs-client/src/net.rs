@@ -10,13 +10,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::conn::Timeouts;
+use dfs_proto::conn::{Step, Timeouts};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::meta::ServerAddr;
 use dfs_proto::security::{Export, SquashGroups};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
-use tokio::sync::mpsc;
 
 /// Identifies a connection to the master. Unique within one [`Net`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
@@ -40,12 +39,8 @@ pub enum Notice {
     Closed(LinkId),
 }
 
-/// The bounded queue of notices. Overflow is dropped, which is safe because the master repeats recalls and the rest are
-/// hints.
-pub type Notices = mpsc::Sender<Notice>;
-
-/// The capacity of [`Notices`]: one second of recalls for a busy client.
-pub const NOTICES_MAX: usize = 4096;
+/// Applies the notices of a link. Its reader calls this in the order of their arrival.
+pub type Notices = Arc<dyn Fn(Notice) + Send + Sync>;
 
 /// The failure of a call.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -136,6 +131,16 @@ pub trait Net: Clone + Send + Sync + 'static {
         out: Outgoing,
         deadline: Duration,
     ) -> impl Future<Output = Result<Frame, NetError>> + Send;
+
+    /// Works like [`Net::call`] on a master link. The link's reader runs `step` on a successful reply before it handles the next reply or
+    /// notice, even if the future was dropped. After an error, `step` never runs.
+    fn exchange(
+        &self,
+        link: LinkId,
+        out: Outgoing,
+        deadline: Duration,
+        step: Step,
+    ) -> impl Future<Output = Result<(), NetError>> + Send;
 
     /// Works like [`Net::call`], but may wait beyond `timeouts.stall` while the request or its reply makes progress.
     fn transfer(

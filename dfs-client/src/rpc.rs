@@ -1,7 +1,7 @@
 //! Requests to the master and the chunk servers: retries, replica selection, admission and hedging.
 //!
 //! Owns the chunk server directory and its latency statistics. May use `dirs`, `lease` and `session`. It knows no inode and no
-//! cache: replies carry their cacheable data to the caller, and failures that affect caches are reported through
+//! cache: a request carries the [`step`] that applies its reply, and failures that affect caches are reported through
 //! [`RpcEvents`].
 
 mod admission;
@@ -10,6 +10,7 @@ mod hedge;
 mod master;
 mod retry;
 mod route;
+mod step;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +22,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use self::admission::{Admission, Assignment, LARGE_BYTES};
-pub(crate) use self::master::{Refused, Reply, Scope};
+pub(crate) use self::master::{Refused, Scope};
 pub(crate) use self::retry::{Backoff, ChunkNext, after_chunk};
+pub(crate) use self::step::Reply;
 
 use self::chunk_servers::Directory;
 use self::hedge::Timed;

@@ -19,6 +19,7 @@ use dfs_proto::meta::{SessionOpened, SessionResumed};
 use dfs_proto::profile::ProfiledMutex;
 use dfs_proto::request::Op;
 use dfs_proto::units::{ChunkSize, MasterMs, Micros};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 pub(crate) use self::link_state::View;
@@ -41,6 +42,7 @@ const REQUESTS_MAX: u64 = 60_000;
 pub(crate) struct Session {
     state: ProfiledMutex<State>,
     view: Watched,
+    turn: Mutex<()>,
     local_clock: Arc<Clock>,
     /// The link went down, or is suspected.
     wake: Notify,
@@ -135,6 +137,7 @@ impl Session {
         Session {
             state: ProfiledMutex::new("session", state),
             view,
+            turn: Mutex::default(),
             local_clock,
             wake: Notify::new(),
             id_retired: Notify::new(),
@@ -277,19 +280,21 @@ impl Session {
         self.state.lock().requests.lowest_unanswered()
     }
 
-    /// Marks the link as down. Returns whether it was the current link.
-    pub(crate) fn link_down(&self, link: LinkId) -> bool {
-        let mut was = false;
-        self.view.modify(|view| {
-            was = view.link == Some(link);
-            if was {
-                view.link = None;
-            }
-        });
-        if was {
-            self.wake.notify_one();
-        }
-        was
+    /// Begins a step: the application of one message of the master, or of the link's loss. No other lock may be held.
+    pub(crate) fn begin_step(&self) -> MutexGuard<'_, ()> {
+        self.turn.lock()
+    }
+
+    /// Asserts that a step is in progress.
+    #[track_caller]
+    pub(crate) fn assert_in_step(&self) {
+        assert!(self.turn.is_locked(), "a message of the master was applied outside its step");
+    }
+
+    pub(crate) fn link_down(&self) {
+        self.assert_in_step();
+        self.view.modify(|view| view.link = None);
+        self.wake.notify_one();
     }
 
     /// Makes the connection task probe the link.
@@ -378,16 +383,12 @@ impl Session {
         self.view.wait(pick)
     }
 
-    /// Makes the link of a resumed session available to requests.
-    pub(crate) fn publish(&self, link: LinkId) {
-        self.view.modify(|view| view.link = Some(link));
-    }
-
-    /// Makes the link of a new session available to requests, and begins its incarnation.
-    pub(crate) fn publish_new(&self, link: LinkId) {
+    /// Makes the link available to requests. A new session begins its incarnation.
+    pub(crate) fn publish(&self, link: LinkId, is_new: bool) {
+        self.assert_in_step();
         self.view.modify(|view| {
-            view.link = Some(link);
-            view.incarnation += 1;
+            assert!(view.link.replace(link).is_none(), "a second link was published");
+            view.incarnation += u64::from(is_new);
             view.denied = false;
         });
     }

@@ -2,7 +2,7 @@
 //!
 //! Only the top layer (`ops`, `client` and `dispatch`) sees all of them. No folder holds one above it.
 //!
-//! Lock order: `session_change`, the inode table, an inode's state, a handle's binding, then any other lock. The others are
+//! Lock order: [`Session::begin_step`], `session_change`, the inode table, an inode's state, a handle's binding, then any other lock. The others are
 //! held only for a lookup. They are not held together, except where a field's comment says so.
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::io::{Io, Pauses};
 use crate::lease::Leases;
 use crate::lock::Locks;
 use crate::namespace::Namespace;
-use crate::net::Net;
+use crate::net::{LinkId, Net};
 use crate::prefetch::Prefetch;
 use crate::rpc::{Rpc, RpcEvents};
 use crate::session::Session;
@@ -41,8 +41,10 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) files: Arc<Files<N>>,
     pub(crate) prefetch: Arc<Prefetch<N>>,
     pub(crate) namespace: Arc<Namespace<N>>,
-    /// Held while the start, resume or end of a session is applied to the folders. It is taken before any other lock.
+    /// Held while the start, resume or end of a session is applied to the folders.
     pub(crate) session_change: Mutex<()>,
+    /// The master's messages that have arrived without a published link.
+    pub(crate) early: Mutex<Vec<(LinkId, dfs_proto::frame::Frame)>>,
     /// The inodes whose loss [`Client::sync_all`](crate::Client::sync_all) has reported.
     pub(crate) losses_reported: Mutex<std::collections::BTreeMap<dfs_proto::ids::Ino, u64>>,
 }
@@ -62,7 +64,7 @@ impl<N: Net> Shared<N> {
         let inodes = Arc::default();
         let dirs = Dirs::new(&env, &session, &leases);
         let cache = Caches::new(&env, &session, &leases, &dirs, &inodes);
-        let pauses = Pauses::new(&env, &session, &inodes);
+        let pauses = Pauses::new(&env, &inodes);
         let events = Invalidator { cache: Arc::clone(&cache), pauses: Arc::clone(&pauses) };
         let rpc = Rpc::new(&env, &session, &leases, &dirs, Box::new(events));
         let chunks = ChunkOps::new(&env, &session, &inodes, &cache, &rpc);
@@ -88,6 +90,7 @@ impl<N: Net> Shared<N> {
             prefetch,
             namespace,
             session_change: Mutex::default(),
+            early: Mutex::default(),
             losses_reported: Mutex::default(),
         }
     }
@@ -103,7 +106,7 @@ impl<N: Net> RpcEvents for Invalidator<N> {
     fn on_link_lost(&self) {
         self.cache.clear_negative();
         self.cache.revoke_leases();
-        self.pauses.expire_pauses();
+        self.pauses.unpause_writers();
     }
 
     fn on_outcome_unknown(&self) {

@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use dfs_client::net::tcp::{TcpConfig, TcpNet};
-use dfs_client::net::{Net, NetError, Notice, Peer};
+use dfs_client::net::{Net, NetError, Notice, Notices, Peer};
 use dfs_proto::conn::{Acceptor, Conn, Handler, Listener, PeerAddr, Responder, RoleSet, Welcome};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{BootId, ClusterId, GrantId, Ino, OsBootId, ServerId, ServerNum};
@@ -60,6 +60,11 @@ fn server(tcp: &PeerAddr, unix: &Path) -> Peer {
     Peer::Server(Arc::new(ServerAddr { num, id, tcp: tcp.to_string(), unix, os_boot: OsBootId(1) }))
 }
 
+fn notices() -> (Notices, mpsc::UnboundedReceiver<Notice>) {
+    let (sender, incoming) = mpsc::unbounded_channel();
+    (Arc::new(move |notice| drop(sender.send(notice))), incoming)
+}
+
 fn request() -> Outgoing {
     Outgoing::request(&KeepAlive { servers_epoch: 0 }).unwrap()
 }
@@ -68,7 +73,7 @@ fn request() -> Outgoing {
 async fn master_link_delivers_notices_and_its_closure() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec![bound.to_string()]);
-    let (notices, mut incoming) = mpsc::channel(8);
+    let (notices, mut incoming) = notices();
     let link = net.dial_master(notices).await.unwrap();
     net.call(&Peer::Master(link), request(), WAIT).await.unwrap();
     let Some(Notice::Frame(from, frame)) = incoming.recv().await else { panic!("no recall") };
@@ -82,7 +87,7 @@ async fn master_link_delivers_notices_and_its_closure() {
 async fn batched_messages_are_sent_when_the_batch_ends() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec![bound.to_string()]);
-    let (notices, mut incoming) = mpsc::channel(8);
+    let (notices, mut incoming) = notices();
     let mut peers = Vec::new();
     for _ in 0..2 {
         let peer = Peer::Master(net.dial_master(notices.clone()).await.unwrap());
@@ -113,7 +118,7 @@ async fn batched_messages_are_sent_when_the_batch_ends() {
 async fn dead_master_address_is_skipped() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec!["127.0.0.1:1".into(), bound.to_string()]);
-    let (notices, _incoming) = mpsc::channel(8);
+    let (notices, _incoming) = notices();
     assert!(net.dial_master(notices).await.is_ok());
 }
 
@@ -125,7 +130,7 @@ async fn master_of_another_cluster_is_refused_after_the_first_dial() {
     let ours = listen_as(&PeerAddr::Unix(path.clone()), ClusterId(1)).await;
     let theirs = listen_as(&any, ClusterId(2)).await;
     let net = net(vec![ours.to_string(), theirs.to_string()]);
-    let (notices, _incoming) = mpsc::channel(8);
+    let (notices, _incoming) = notices();
     assert!(net.dial_master(notices.clone()).await.is_ok());
     let hidden = dir.path().join("hidden");
     std::fs::rename(&path, &hidden).unwrap();

@@ -331,10 +331,15 @@ impl Driver {
                 }));
             }
             Send::Notify { out } => {
+                let op = out.op;
                 if let Some(conn) = inner.conns.get(&conn)
                     && let Err(error) = conn.notify(out)
                 {
                     log::debug!("{:?}: notify: {error}", conn.peer().addr);
+                    if op == Op::Callback {
+                        // A callback is sent once. Without its connection, the client drops all caches instead.
+                        conn.close();
+                    }
                 }
             }
         }

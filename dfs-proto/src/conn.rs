@@ -44,7 +44,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use addr::{BadPeerAddr, PeerAddr};
-pub use calls::Timeouts;
+pub use calls::{Step, Timeouts};
 pub use endpoint::{BadEndpoint, DialError, Endpoint, port};
 pub use error::{BindError, CallError, ConnError};
 #[doc(hidden)]
@@ -329,7 +329,22 @@ impl Conn {
     }
 
     /// Like [`Conn::call_frame`], but keeps waiting while a slow connection makes progress.
-    pub async fn transfer(&self, mut out: Outgoing, timeouts: Timeouts) -> Result<Frame, CallError> {
+    pub fn transfer(
+        &self,
+        out: Outgoing,
+        timeouts: Timeouts,
+    ) -> impl Future<Output = Result<Frame, CallError>> {
+        self.exchange(out, timeouts, None)
+    }
+
+    /// Like [`Conn::transfer`]. The reader runs `step` on a successful reply before it handles the next frame, even if the future
+    /// was dropped after the request was sent.
+    pub async fn exchange(
+        &self,
+        mut out: Outgoing,
+        timeouts: Timeouts,
+        step: Option<Step>,
+    ) -> Result<Frame, CallError> {
         let inner = &self.inner;
         let trace = trace::current();
         out.load = Load::of_trace(trace);
@@ -338,7 +353,7 @@ impl Conn {
             Box::pin(self.wait_for_space(timeouts)).await?;
         }
         let entry = Entry::new(out.op, &out.meta, began, trace);
-        let call = inner.calls.start(timeouts, entry)?;
+        let call = inner.calls.start(timeouts, entry, step)?;
         let frame = WireFrame::new(out, call.id, timeouts.header_ms())?;
         together::send(self, frame)?;
         let result = call.reply().await;

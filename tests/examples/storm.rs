@@ -43,7 +43,7 @@ struct Session {
 
 impl Session {
     async fn open(net: &TcpNet, uid: u32, parent: Ino, name: &str, promises: bool) -> Result<Session> {
-        let link = net.dial_master(tokio::sync::mpsc::channel(1).0).await?;
+        let link = net.dial_master(std::sync::Arc::new(drop)).await?;
         let creds = Creds { uid, gid: TEAM, groups: Some(Vec::new()) };
         let mut session = Session { net: net.clone(), link, creds, dir: parent, ids: Mutex::default() };
         session.call(&OpenSession { name: name.to_owned(), promises, ..OpenSession::default() }).await?;

@@ -2,15 +2,18 @@
 //! attributes and without setuid or setgid bits. For other inodes, it caches a summary of their extended attributes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, LogIndex};
-use dfs_proto::meta::Attr;
+use dfs_proto::meta::{Attr, FileKind, Getattr};
 
 use crate::cache::Caches;
+use crate::deadline::Until;
+use crate::inode::State;
 use crate::lease::{Marks, Told, ToldAttr};
 use crate::net::Net;
 use crate::permission::{Summary, is_setid, no_xattrs};
-use crate::rpc::Reply;
+use crate::rpc::{Refused, Reply, Rpc, Scope};
 
 /// The most bare inodes in each of two generations, about 10 MiB in all. A listing of this many files needs no request
 /// for any of them.
@@ -75,7 +78,7 @@ impl AttrCache {
         self.bare.remove(ino);
         self.summaries.remove(ino);
         self.dirs.remove(&ino);
-        // The reply to an earlier change may still be in flight.
+        // The master may still hold the reply to an earlier change.
         self.floor = self.floor.max(seen);
     }
 
@@ -92,6 +95,35 @@ impl AttrCache {
 }
 
 impl<N: Net> Caches<N> {
+    /// Fetches an inode's attributes, and passes them to `adopt` if it is in the table. Returns them with this client's buffered writes.
+    pub(crate) async fn fetch_attr(
+        self: &Arc<Self>,
+        rpc: &Rpc<N>,
+        (ino, scope): (Ino, Scope),
+        until: Until,
+        adopt: fn(&mut State, &Reply<Attr>),
+    ) -> Result<ToldAttr, Refused> {
+        let cache = Arc::clone(self);
+        let step = move |mut reply: Reply<Attr>| {
+            if cache.dirs.last_change(ino).is_some() {
+                // The reply lacks a queued change.
+                reply.told = Told::default();
+            }
+            let Reply { body: attr, told, .. } = reply;
+            cache.note_attr(&attr, told);
+            if attr.kind == FileKind::Dir {
+                cache.leases.lock().note_dir_lease(ino, told, cache.env.now());
+            }
+            let shown = cache.inodes.get(ino).map(|inode| {
+                let mut state = inode.lock();
+                adopt(&mut state, &reply);
+                state.show(attr)
+            });
+            ToldAttr { attr: shown.unwrap_or(attr), told }
+        };
+        rpc.apply(&Getattr { ino }, scope, until, step).await
+    }
+
     /// Records whether an inode is bare, for as long as `told` holds.
     pub(crate) fn note_attr(&self, attr: &Attr, told: Told) {
         self.attrs.lock().note(attr, told);
@@ -173,11 +205,17 @@ impl<N: Net> Caches<N> {
         self.invalidate_attrs(ino);
     }
 
+    /// Records that this client has moved the inode, or has removed one of its names.
+    pub(crate) fn changed_name_of(&self, ino: Ino) {
+        self.dirs.drop_table(ino);
+        self.changed_attrs(ino);
+    }
+
     /// Drops the cached attributes of an inode.
     pub(crate) fn invalidate_attrs(&self, ino: Ino) {
         self.attrs.lock().invalidate(ino, self.session.log_seen().0);
         if let Some(inode) = self.inodes.get(ino) {
-            inode.lock().attrs.invalidate();
+            inode.lock().attrs.drop_cached();
         }
     }
 

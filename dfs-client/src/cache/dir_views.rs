@@ -1,5 +1,7 @@
 //! Requests directory leases with lookups and listings, and renews them.
 
+use std::sync::Arc;
+
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{DirView, LeaseDir, Name, RenewDirs};
 
@@ -14,10 +16,11 @@ impl<N: Net> Caches<N> {
     /// Renews the directory leases if `is_due` still holds once no other renewal is in flight. A failure leaves them to expire.
     pub(crate) async fn renew_dirs(&self, rpc: &Rpc<N>, until: Until, is_due: impl Fn() -> bool) {
         let Ok(_turn) = until.bound(self.renewing.lock()).await else { return };
-        if is_due()
-            && let Ok(reply) = rpc.call_in(&RenewDirs {}, Scope::Any, until).await
-        {
-            self.dirs.renewed(reply.body, reply.link, reply.sent);
+        if is_due() {
+            let dirs = Arc::clone(&self.dirs);
+            _ = rpc
+                .apply(&RenewDirs {}, Scope::Any, until, move |reply| dirs.renewed(reply.body, reply.sent))
+                .await;
         }
     }
 
@@ -43,16 +46,20 @@ impl<N: Net> Caches<N> {
         self.dirs.settle(dir, until).await?;
         let fetch = self.dirs.begin_fetch();
         let request = self.dirs.request(dir, name.map(Name::from), cookie);
-        let mut reply =
-            match rpc.call_as(caller, Scope::Any, until, |creds| LeaseDir { creds, ..request.clone() }).await
-            {
-                Err(Error::NotSupported) => return Ok(None),
-                reply => reply?,
-            };
-        fetch.merge(&reply.body, (request.name.as_ref(), request.cookie), reply.link, reply.sent);
-        if let Some(found) = &mut reply.body.found {
-            found.entry.attr.take_if(|attr| fetch.may_lack_change(attr.ino));
+        let (name, cookie) = (request.name.clone(), request.cookie);
+        let step = move |mut reply: Reply<DirView>| {
+            fetch.merge(&reply.body, (name.as_ref(), cookie), reply.sent);
+            if let Some(found) = &mut reply.body.found {
+                found.entry.attr.take_if(|attr| fetch.may_lack_change(attr.ino));
+            }
+            reply
+        };
+        match rpc
+            .apply_as(caller, Scope::Any, until, |creds| LeaseDir { creds, ..request.clone() }, step)
+            .await
+        {
+            Err(Error::NotSupported) => Ok(None),
+            reply => reply.map(Some),
         }
-        Ok(Some(reply))
     }
 }

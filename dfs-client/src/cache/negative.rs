@@ -15,7 +15,7 @@ use dfs_proto::units::NAME_MAX;
 
 use crate::cache::Caches;
 use crate::lease::Told;
-use crate::net::{LinkId, Net};
+use crate::net::Net;
 
 /// The most names in all directories, about 16 MiB. Beyond that, the whole cache is cleared.
 const NAMES_MAX: usize = 1 << 20;
@@ -72,11 +72,10 @@ impl<N: Net> Caches<N> {
         PendingMkdir(self)
     }
 
-    /// Starts caching a new, empty directory, whose changes the master reports over `link`.
-    pub(crate) fn mark_complete(&self, dir: Ino, link: LinkId) {
+    /// Starts caching a new, empty directory, whose changes the master reports over the current link.
+    pub(crate) fn mark_complete(&self, dir: Ino) {
         let mut negative = self.negative.lock();
-        // Checked under the lock, so that a later loss of the link clears this entry.
-        if self.session.view().link == Some(link) && !negative.changed.contains(&dir) {
+        if !negative.changed.contains(&dir) {
             negative.dirs.insert(dir, BTreeSet::new());
         }
     }

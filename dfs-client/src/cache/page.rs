@@ -109,8 +109,7 @@ impl<N: Net> Caches<N> {
             let entries = body.children.into_iter().map(|child| child.entry).collect();
             return Ok((Listing { parent: body.parent, entries, end: body.end }, told, index));
         }
-        let reply =
-            rpc.call_in(&Readdir { dir, cookie, max: READDIR_MAX, plus: true }, Scope::Any, until).await?;
-        Ok((reply.body, reply.told, reply.index))
+        let request = Readdir { dir, cookie, max: READDIR_MAX, plus: true };
+        Ok(rpc.apply(&request, Scope::Any, until, |reply| (reply.body, reply.told, reply.index)).await?)
     }
 }

@@ -1,4 +1,6 @@
-//! Reads through the [`DataCache`], and fills it. `inode::contents` decides which content IDs are current (C3).
+//! Reads through the [`DataCache`], and fills it. `inode::locations` keeps the content IDs that are current (C3).
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_proto::ids::{ContentId, GrantId, SizeEpoch};
@@ -9,7 +11,7 @@ use crate::chunk::{ChunkOps, Source};
 use crate::data_cache::{DataCache, WarmAction, Warmed};
 use crate::deadline::Until;
 use crate::error::Error;
-use crate::inode::{Inode, Mapped};
+use crate::inode::{Inode, Mapped, State};
 use crate::net::Net;
 use crate::rpc::Refused;
 use crate::split::Piece;
@@ -25,7 +27,7 @@ impl<N: Net> ChunkOps<N> {
     /// Works like [`ChunkOps::get`] under a grant, but tries the data cache first.
     pub(crate) async fn get_cached(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         (piece, size_epoch): (Piece, SizeEpoch),
         until: Until,
     ) -> Result<(Bytes, Origin), Refused> {
@@ -51,7 +53,7 @@ impl<N: Net> ChunkOps<N> {
     pub(crate) async fn warm(
         &self,
         (cache, action): (&dyn DataCache, WarmAction),
-        inode: &Inode,
+        inode: &Arc<Inode>,
         (piece, size_epoch): (Piece, SizeEpoch),
         until: Until,
     ) -> Result<Warmed, Refused> {
@@ -78,7 +80,7 @@ impl<N: Net> ChunkOps<N> {
     /// Fetches a slot's content ID unless it is known, even if a recent location lacked it. Returns false for a hole.
     pub(crate) async fn refresh_content(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         index: ChunkIndex,
         until: Until,
     ) -> Result<bool, Refused> {
@@ -87,13 +89,12 @@ impl<N: Net> ChunkOps<N> {
             let state = inode.lock();
             (
                 state.content(index).is_some(),
-                state.may_cache() && state.locations.get(index) == Some(&Mapped::Hole),
+                state.may_cache() && state.locations().get(index) == Some(&Mapped::Hole),
             )
         };
         if has_content || is_hole {
             return Ok(has_content);
         }
-        // Only the reply tells: a concurrent open keeps it from being cached.
         Ok(self.refresh_map(inode, index, until).await?.0 != Mapped::Hole)
     }
 
@@ -105,7 +106,7 @@ impl<N: Net> ChunkOps<N> {
     /// Returns a slot's content ID, for which it may ask the master.
     async fn find_content(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         (index, size_epoch): (ChunkIndex, SizeEpoch),
         until: Until,
     ) -> Result<Option<ContentId>, Refused> {
@@ -113,8 +114,9 @@ impl<N: Net> ChunkOps<N> {
             return Ok(Some(content));
         }
         let (mapped, _) = Box::pin(self.read_place(inode, index, until)).await?;
-        // The location has an ID that was not provably current when it arrived.
-        if mapped.content().is_some() && inode.lock().content_stamp().is_some() {
+        // A truncation or a hole punch has dropped the location's ID.
+        let is_stable = |state: &State| state.may_cache() && state.gate.is_open();
+        if mapped.content().is_some() && is_stable(&inode.lock()) {
             Box::pin(self.refresh_content(inode, index, until)).await?;
         }
         Ok(self.current_content(inode, (index, size_epoch)))
@@ -132,7 +134,7 @@ impl<N: Net> ChunkOps<N> {
             let state = inode.lock();
             let content =
                 state.content(index).filter(|_| lease_is_valid && state.size.epoch() == size_epoch)?;
-            (content, state.grant.id(), state.attrs.cached())
+            (content, state.grant().id, state.attrs.cached())
         };
         // A file that was opened under its directory's lease has no grant from the master.
         let is_covered = grant != GrantId(0) || !self.cache.trust_unwritten(inode.ino, attr?.told).is_zero();

@@ -14,7 +14,7 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped};
 use crate::net::Net;
-use crate::rpc::{Backoff, Refused, Scope};
+use crate::rpc::{Backoff, Refused};
 
 /// After this delay, a write or sync queries the master. Most complete in a hundredth of it.
 const QUERY_AFTER: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ impl<N: Net> ChunkOps<N> {
     /// new locations are then cached, and the call's outcome is unknown.
     pub(crate) async fn unless_moved<T>(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         places: &[Arc<ChunkPlace>],
         call: impl Future<Output = T>,
         until: Until,
@@ -62,7 +62,7 @@ impl<N: Net> ChunkOps<N> {
         }
     }
 
-    async fn until_moved(&self, inode: &Inode, places: &[Arc<ChunkPlace>], until: Until) {
+    async fn until_moved(&self, inode: &Arc<Inode>, places: &[Arc<ChunkPlace>], until: Until) {
         let mut backoff = Backoff::default();
         loop {
             let (mut moved, mut changing) = (false, false);
@@ -94,7 +94,7 @@ impl<N: Net> ChunkOps<N> {
     /// Queries a chunk's current location, without reporting any server as failed.
     async fn query_location(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         old: &ChunkPlace,
         until: Until,
     ) -> Result<LocationChange, Refused> {
@@ -102,25 +102,22 @@ impl<N: Net> ChunkOps<N> {
             (new.capability.chunk, new.capability.version) != (old.capability.chunk, old.capability.version)
         };
         let _turn = inode.map_turn(old.index).await;
-        if let Some(Mapped::Place(known)) = inode.lock().locations.get(old.index)
+        if let Some(Mapped::Place(known)) = inode.lock().locations().get(old.index)
             && known.capability.rights.write
             && differs(known)
         {
             return Ok(LocationChange::Moved);
         }
         let request = map_write(inode, old.index, None, Some(old.chunk()));
-        let reply = match self.rpc.call_once(&request, Scope::Session(inode.incarnation), until).await {
+        match self.request_place(inode, &request, until).await {
             Err(Refused::Final(Error::Stale)) => {
                 inode.invalidate_place(old);
-                return Ok(LocationChange::Moved);
+                Ok(LocationChange::Moved)
             }
-            reply => reply?,
-        };
-        let Some(place) = reply else { return Ok(LocationChange::Changing) };
-        if !differs(&place) {
-            return Ok(LocationChange::Same);
+            Ok(Some((place, _))) => {
+                Ok(if differs(&place) { LocationChange::Moved } else { LocationChange::Same })
+            }
+            unanswered => unanswered.map(|_| LocationChange::Changing),
         }
-        inode.lock().take_place(&Arc::new(place));
-        Ok(LocationChange::Moved)
     }
 }

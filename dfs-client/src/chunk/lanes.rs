@@ -1,5 +1,7 @@
 //! Reads from the learners that serve a crowd (R6). After any failure, the caller reads from the members.
 
+use std::sync::Arc;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -43,14 +45,14 @@ impl<N: Net> ChunkOps<N> {
     fn is_unchanged(&self, inode: &Inode, lane: &LanePlace) -> bool {
         self.at_rest(inode, lane.capability.index) == Some(lane.grant) && {
             let state = inode.lock();
-            state.grant.kind() == GrantKind::Read && state.size.epoch() == lane.capability.size_epoch
+            state.grant().kind == GrantKind::Read && state.size.epoch() == lane.capability.size_epoch
         }
     }
 
     /// Makes one attempt at a lane. `refused` is when its learner first refused this read.
     pub(super) async fn read_lane(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         (place, lane, range): (&ChunkPlace, LanePlace, Range),
         (admission, refused): (&mut Admission<'_, N>, &mut Option<Micros>),
         until: Until,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, SizeEpoch};
-use dfs_proto::meta::{ChunkPlace, FailedPlace, Follow, Getattr, MAP_MAX, MapRead, MapWrite, ReadMap};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, Follow, MAP_MAX, MapRead, MapWrite, ReadMap};
 use dfs_proto::units::ChunkIndex;
 
 use crate::chunk::ChunkOps;
@@ -11,7 +11,7 @@ use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{Inode, Mapped, State};
 use crate::net::Net;
-use crate::rpc::{Backoff, Refused, Scope};
+use crate::rpc::{Backoff, Refused, Reply};
 
 /// A capability is renewed when it has less than this left, because one attempt at a chunk server may take as long.
 const EXPIRY_MARGIN_MS: u64 = 5000;
@@ -33,16 +33,20 @@ impl MapView {
 }
 
 impl<N: Net> ChunkOps<N> {
+    /// Returns the time on the master's clock that a capability must outlast.
+    fn fresh_until(&self) -> Option<u64> {
+        self.session.master_now(self.env.now()).map(|now| now.0.saturating_add(EXPIRY_MARGIN_MS))
+    }
+
     fn is_fresh(&self, place: &ChunkPlace) -> bool {
-        let now = self.session.master_now(self.env.now());
-        now.is_none_or(|now| now.0.saturating_add(EXPIRY_MARGIN_MS) < place.capability.expires.0)
+        self.fresh_until() < Some(place.capability.expires.0)
     }
 
     /// Returns a write location for a slot, other than `failed`. With `only`, fails with `Stale` unless the slot holds
     /// that chunk. Allocating a chunk without writing it would leave one that the next commit declares written.
     pub(crate) async fn write_place(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         index: ChunkIndex,
         failed: Option<FailedPlace>,
         only: Option<ChunkId>,
@@ -55,7 +59,7 @@ impl<N: Net> ChunkOps<N> {
     /// [`MapWrite::since`] for the errors.
     pub(crate) async fn place_to_sync(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         (index, chunk): (ChunkIndex, ChunkId),
         since: ChunkVersion,
         failed: Option<FailedPlace>,
@@ -67,7 +71,7 @@ impl<N: Net> ChunkOps<N> {
 
     async fn locate(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         mut request: MapWrite,
         until: Until,
     ) -> Result<Arc<ChunkPlace>, Refused> {
@@ -93,24 +97,34 @@ impl<N: Net> ChunkOps<N> {
             }
             if waited && only.is_none() {
                 // All of the chunk's servers may have failed before they received any data.
-                request.acked = Some(inode.lock().locations.disown(index));
+                request.acked = Some(inode.lock().acked.disown(index));
             }
-            let reply = self.rpc.call_once(&request, Scope::Session(inode.incarnation), until).await?;
-            if let Some(place) = reply {
-                let place = Arc::new(place);
-                let mut state = inode.lock();
-                if place.new {
-                    // The record that allocated the chunk may be lost, and the chunk's data with it.
-                    state.sync.note_change(self.session.log_seen().0);
-                }
-                if state.take_place(&place) {
-                    return Ok(place);
-                }
+            if let Some((place, true)) = self.request_place(inode, &request, until).await? {
+                return Ok(place);
             }
             drop(turn);
             self.rpc.pause(&mut backoff, until).await?;
             waited = true;
         }
+    }
+
+    /// Asks once for a write location. Returns it with whether it is current, and so was cached.
+    pub(super) async fn request_place(
+        &self,
+        inode: &Arc<Inode>,
+        request: &MapWrite,
+        until: Until,
+    ) -> Result<Option<(Arc<ChunkPlace>, bool)>, Refused> {
+        let session = Arc::clone(&self.session);
+        let step = inode.step(move |state, reply: Reply<ChunkPlace>| {
+            let place = Arc::new(reply.body);
+            if place.new {
+                // The record that allocated the chunk may be lost, and the chunk's data with it.
+                state.sync.note_change(session.log_seen().0);
+            }
+            (Arc::clone(&place), state.take_place(&place, reply.index))
+        });
+        self.rpc.apply_once(request, inode.scope(), until, step).await
     }
 
     pub(crate) fn known_write_place(
@@ -119,7 +133,7 @@ impl<N: Net> ChunkOps<N> {
         index: ChunkIndex,
         failed: Option<FailedPlace>,
     ) -> Option<Arc<ChunkPlace>> {
-        let Some(Mapped::Place(place)) = state.locations.get(index) else { return None };
+        let Some(Mapped::Place(place)) = state.locations().get(index) else { return None };
         let cap = &place.capability;
         let failed_here = failed.is_some_and(|f| f.chunk == cap.chunk && f.version >= cap.version);
         (cap.rights.write && !failed_here && self.is_fresh(place)).then(|| Arc::clone(place))
@@ -129,7 +143,7 @@ impl<N: Net> ChunkOps<N> {
     /// grant.
     pub(super) async fn read_place(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         index: ChunkIndex,
         until: Until,
     ) -> Result<(Mapped, SizeEpoch), Refused> {
@@ -146,47 +160,41 @@ impl<N: Net> ChunkOps<N> {
     /// Fetches the locations from a slot on, and caches them under a grant. Returns as [`ChunkOps::read_place`] does.
     pub(super) async fn refresh_map(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         index: ChunkIndex,
         until: Until,
     ) -> Result<(Mapped, SizeEpoch), Refused> {
-        let (count, placed, sent) = {
-            let state = inode.lock();
-            let chunks = self.session.facts().chunk_size.chunks_for(state.size.visible());
-            let count = u32::try_from(chunks.saturating_sub(index.0)).unwrap_or(MAP_AHEAD);
-            (count.clamp(1, MAP_AHEAD), state.locations.assigned(), state.content_stamp())
-        };
-        let map = self.fetch_map(inode, index, count, until).await?;
-        let view = MapView::new(&map);
-        let mut state = inode.lock();
-        // R8: another client may have written between the grant of the request and a newer one.
-        let has_same_grant = sent.is_some() && sent == state.content_stamp();
-        if has_same_grant && map.size_epoch == state.size.epoch() && state.locations.assigned() == placed {
-            for at in index.0..index.0.saturating_add(u64::from(count)) {
-                let at = ChunkIndex(at);
-                let known = state.locations.get(at);
+        let chunks = self.session.facts().chunk_size.chunks_for(inode.lock().visible_size());
+        let count = u32::try_from(chunks.saturating_sub(index.0)).unwrap_or(MAP_AHEAD).clamp(1, MAP_AHEAD);
+        let fresh_until = self.fresh_until();
+        let step = inode.step(move |state, reply: Reply<ReadMap>| {
+            let view = MapView::new(&reply.body);
+            state.detect_truncation(&reply.body);
+            // The map of a truncation in progress has another epoch.
+            let is_current = state.may_cache()
+                && view.size_epoch == state.size.epoch()
+                && reply.index >= state.attrs.as_of();
+            for at in (index.0..index.0.saturating_add(count.into())).filter(|_| is_current).map(ChunkIndex) {
+                let (locations, mapped) = (state.locations_mut(), view.at(at));
+                locations.set_content(at, mapped.content());
                 // Keep a write capability rather than replace it with a read-only one.
-                let better = matches!(known, Some(Mapped::Place(old))
-                    if old.capability.rights.write && self.is_fresh(old));
-                if !better {
-                    state.locations.cache(at, view.at(at));
+                if !matches!(locations.get(at), Some(Mapped::Place(old))
+                    if old.capability.rights.write && fresh_until < Some(old.capability.expires.0))
+                {
+                    locations.cache(at, mapped);
                 }
             }
-        }
-        if self.env.data_cache.get().is_some() {
-            let sent = sent.filter(|_| map.size_epoch == state.size.epoch());
-            for at in (index.0..index.0.saturating_add(u64::from(count))).map(ChunkIndex) {
-                state.take_content(sent, at, view.at(at).content());
-            }
-        }
-        Ok((view.at(index), view.size_epoch))
+            (view.at(index), view.size_epoch)
+        });
+        let request = MapRead { ino: inode.ino, first: index, count, follow: None };
+        self.rpc.apply(&request, inode.scope(), until, step).await
     }
 
     fn known(&self, state: &State, index: ChunkIndex) -> Option<(Mapped, SizeEpoch)> {
         if !state.may_cache() {
             return None;
         }
-        let mapped = match state.locations.get(index)? {
+        let mapped = match state.locations().get(index)? {
             Mapped::Hole => Some(Mapped::Hole),
             // No server was serving the chunk when the map was fetched. A request for this chunk alone waits for one.
             Mapped::Place(place) if place.members.is_empty() && place.stripe.is_none() => None,
@@ -198,7 +206,7 @@ impl<N: Net> ChunkOps<N> {
     /// Fetches a range of the file's chunk map from the master.
     pub(crate) async fn fetch_map(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         first: ChunkIndex,
         count: u32,
         until: Until,
@@ -209,31 +217,30 @@ impl<N: Net> ChunkOps<N> {
     /// Works like [`ChunkOps::fetch_map`], optionally for the read of a follower.
     pub(crate) async fn fetch_map_for(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         (first, count): (ChunkIndex, u32),
         follow: Option<Follow>,
         until: Until,
     ) -> Result<ReadMap, Refused> {
         let request = MapRead { ino: inode.ino, first, count: count.min(MAP_MAX), follow };
-        let map = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?.body;
-        inode.lock().detect_truncation(&map);
-        Ok(map)
+        let step = inode.step(|state, Reply { body: map, .. }| {
+            state.detect_truncation(&map);
+            map
+        });
+        self.rpc.apply(&request, inode.scope(), until, step).await
     }
 
     /// Drops the cached locations of chunks that have moved. The notice is only a hint: without it, a failed request
     /// has the same effect.
     pub(crate) fn relocated(&self, chunks: &[ChunkId]) {
         for inode in self.inodes.all() {
-            inode.lock().locations.invalidate_moved(chunks);
+            inode.lock().locations_mut().invalidate_moved(chunks);
         }
     }
 
     /// Fetches the master's size epoch and adopts it. See [`State::take_epoch`].
-    pub(crate) async fn take_epoch(&self, inode: &Inode, until: Until) -> Result<()> {
-        let known = inode.size_epoch();
-        let reply =
-            self.rpc.call_in(&Getattr { ino: inode.ino }, Scope::Session(inode.incarnation), until).await?;
-        inode.lock().take_epoch(&reply, known);
+    pub(crate) async fn take_epoch(&self, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        self.cache.fetch_attr(&self.rpc, (inode.ino, inode.scope()), until, State::take_epoch).await?;
         Ok(())
     }
 }

@@ -66,7 +66,7 @@ impl<N: Net> ChunkOps<N> {
     /// Returns the location of a piece, or `None` for a hole. The read took the file's size in `size_epoch`.
     pub(crate) async fn place_of(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         (piece, size_epoch): (Piece, SizeEpoch),
         source: &Source,
         until: Until,
@@ -92,7 +92,7 @@ impl<N: Net> ChunkOps<N> {
     /// may lie beyond the committed size. Also, once one reader has seen the truncation, all later readers must see it.
     pub(crate) async fn get(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         piece: Piece,
         source: Source,
         until: Until,
@@ -107,7 +107,7 @@ impl<N: Net> ChunkOps<N> {
     /// As for [`ChunkOps::get`].
     pub(crate) async fn data_map(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         piece: Piece,
         source: Source,
         until: Until,
@@ -118,7 +118,7 @@ impl<N: Net> ChunkOps<N> {
     #[expect(clippy::too_many_lines, reason = "one retry loop, whose state all its branches share")]
     async fn query_members(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         wanted: Wanted,
         mut source: Source,
         until: Until,
@@ -218,7 +218,7 @@ impl<N: Net> ChunkOps<N> {
     /// Drops a location that has failed, and waits before the next attempt.
     async fn relocate(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         place: &ChunkPlace,
         source: &mut Source,
         backoff: &mut Backoff,
@@ -257,7 +257,7 @@ impl<N: Net> ChunkOps<N> {
     /// next step.
     async fn query_member(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         place: &ChunkPlace,
         (first, tried, admission): (Member, &[ServerNum], &mut Admission<'_, N>),
         wanted: Wanted,
@@ -308,7 +308,7 @@ impl<N: Net> ChunkOps<N> {
         let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let state = inode.lock();
         let all_acked = !state.ops.has_abandoned() && state.ops.is_idle(index);
-        (lease_is_valid && state.may_cache() && all_acked).then_some(state.grant.id())
+        (lease_is_valid && state.may_cache() && all_acked).then_some(state.grant().id)
     }
 
     pub(super) fn after_read(&self, chunk: ChunkId, member: Member, error: &NetError) -> ChunkNext {

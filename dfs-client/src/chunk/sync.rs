@@ -117,7 +117,7 @@ impl<N: Net> ChunkOps<N> {
     /// sync: the chunk was truncated away, or was finalized for a snapshot, a clone or erasure coding.
     async fn sync_place(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         unsynced: &Unsynced,
         was: Option<FailedPlace>,
         until: Until,
@@ -137,7 +137,7 @@ impl<N: Net> ChunkOps<N> {
             if was.is_some() {
                 // The request makes the master check the chunk's members.
                 let request = OpenChunks { ino: inode.ino, first: index };
-                self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
+                self.rpc.call_in(&request, inode.scope(), until).await?;
             }
             match self.read_place(inode, index, until).await?.0 {
                 Mapped::Place(place) if place.chunk() == chunk && place.stripe.is_none() => {
@@ -162,7 +162,7 @@ impl<N: Net> ChunkOps<N> {
 
     async fn sync_group(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         server: ServerNum,
         group: Vec<(Unsynced, Arc<ChunkPlace>)>,
         until: Until,

@@ -103,7 +103,7 @@ impl Full {
 /// A reserved operation id. Once this is dropped, the id is never sent again. The client's next write then makes the
 /// members discard any attempt that is still in flight.
 pub(crate) struct Taken<'a> {
-    inode: &'a Inode,
+    inode: &'a Arc<Inode>,
     index: ChunkIndex,
     /// The chunk of the latest attempt.
     chunk: ChunkId,
@@ -142,7 +142,7 @@ impl<N: Net> ChunkOps<N> {
     /// was applied. A write of zeros fails with `Stale` if its chunk has left the file.
     pub(crate) async fn put(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         put: &Put,
         until: Until,
     ) -> Result<Arc<ChunkPlace>, Refused> {
@@ -153,7 +153,7 @@ impl<N: Net> ChunkOps<N> {
     /// version on. The servers may decline the sync.
     pub(crate) async fn put_and_sync(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         put: &Put,
         since: Option<ChunkVersion>,
         until: Until,
@@ -164,7 +164,7 @@ impl<N: Net> ChunkOps<N> {
     /// Takes an id for the next operation on the slot of `place`.
     pub(crate) async fn take_op<'a>(
         &self,
-        inode: &'a Inode,
+        inode: &'a Arc<Inode>,
         place: &ChunkPlace,
         until: Until,
     ) -> Result<Taken<'a>, Refused> {
@@ -176,7 +176,7 @@ impl<N: Net> ChunkOps<N> {
     /// Writes like [`ChunkOps::put`], under the id in `taken` if the operation was tried before.
     pub(crate) async fn put_as<'a>(
         &self,
-        inode: &'a Inode,
+        inode: &'a Arc<Inode>,
         put: &Put,
         taken: &mut Option<Taken<'a>>,
         until: Until,
@@ -186,7 +186,7 @@ impl<N: Net> ChunkOps<N> {
 
     async fn write<'a>(
         &self,
-        inode: &'a Inode,
+        inode: &'a Arc<Inode>,
         put: &Put,
         since: Option<ChunkVersion>,
         taken: &mut Option<Taken<'a>>,

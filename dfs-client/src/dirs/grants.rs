@@ -17,7 +17,7 @@ use super::tables::Slot;
 use super::{Dirs, State};
 use crate::config::Queueing;
 use crate::error::Result;
-use crate::net::{LinkId, Net};
+use crate::net::Net;
 
 /// A grant is returned after this long without a change.
 const IDLE_MS: u64 = 1_000;
@@ -197,11 +197,11 @@ impl<N: Net> Dirs<N> {
     pub(crate) fn end_request(
         &self,
         dir: Ino,
-        fetch: &Fetch<'_, N>,
-        result: Result<Option<(DirGranted, LinkId, Micros)>>,
+        fetch: &Fetch<N>,
+        result: Result<Option<(DirGranted, Micros)>>,
     ) {
-        if let Ok(Some((granted, link, sent))) = &result {
-            fetch.merge(&granted.view, (None, 0), *link, *sent);
+        if let Ok(Some((granted, sent))) = &result {
+            fetch.merge(&granted.view, (None, 0), *sent);
         }
         let (mut state, now) = (self.state.lock(), self.env.now());
         let is_returned = state.grants.requested.remove(&dir) != Some(false);

@@ -3,6 +3,8 @@
 //! A request that changes something follows all queued changes, so that a crash leaves a prefix of the client's operations. One
 //! that reads follows those that it could see.
 
+use std::sync::Arc;
+
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, Reach, Subjects};
 use dfs_proto::planted;
@@ -14,18 +16,13 @@ use crate::error::{Error, Result};
 use crate::net::Net;
 
 /// A request in flight. What it changes is unknown to the tables until this is dropped.
-pub(crate) struct Fence<'a, N: Net> {
-    dirs: &'a Dirs<N>,
-    changes: Option<Box<Subjects>>,
-    /// The request has overtaken a queued change that its reply may lack.
-    pub(crate) is_early: bool,
-}
+pub(crate) struct Fence<N: Net>(Option<(Arc<Dirs<N>>, Box<Subjects>)>);
 
-impl<N: Net> Fence<'_, N> {
+impl<N: Net> Fence<N> {
     /// Ends the request. `changed` are the attributes of the directories in its reply.
     pub(crate) fn end(&mut self, changed: &[Attr]) {
-        let Some(subjects) = self.changes.take() else { return };
-        let mut state = self.dirs.state.lock();
+        let Some((dirs, subjects)) = self.0.take() else { return };
+        let mut state = dirs.state.lock();
         state.forget(&subjects);
         for ino in distinct_inos(&subjects) {
             if state.tables.end_request(ino)
@@ -37,7 +34,7 @@ impl<N: Net> Fence<'_, N> {
     }
 }
 
-impl<N: Net> Drop for Fence<'_, N> {
+impl<N: Net> Drop for Fence<N> {
     fn drop(&mut self) {
         self.end(&[]);
     }
@@ -70,13 +67,13 @@ impl<N: Net> Dirs<N> {
     /// # Errors
     /// `Io` for the first change after queued ones were lost.
     pub(crate) async fn order(
-        &self,
+        self: &Arc<Self>,
         op: Op,
         body: &[u8],
         is_for_data: bool,
         until: Until,
-    ) -> Result<Fence<'_, N>> {
-        let mut fence = Fence { dirs: self, changes: None, is_early: false };
+    ) -> Result<Fence<N>> {
+        let mut fence = Fence(None);
         if self.mode.get().is_none() {
             return Ok(fence);
         }
@@ -93,14 +90,13 @@ impl<N: Net> Dirs<N> {
                 state.queue.note_user(self.env.now());
                 state.forget(&subjects);
                 distinct_inos(&subjects).into_iter().for_each(|ino| state.tables.begin_request(ino));
-                fence.changes = Some(Box::new(subjects));
+                fence.0 = Some((Arc::clone(self), Box::new(subjects)));
             }
             let after = if reach == Reach::Reads || planted!(ChangeOvertakesQueue) {
                 seen
             } else {
                 Some(state.queue.last())
             };
-            fence.is_early = is_for_data && after.is_some();
             let after = after.filter(|after| !is_for_data && !state.queue.is_resolved(*after));
             // Inodes are staged ahead of their use.
             if let Some(after) = after.filter(|_| !matches!(op, Op::CreateStaged | Op::CreateUnnamed)) {

@@ -12,7 +12,7 @@ use super::tables::{Node, Slot, Table, Tables};
 use super::{Dirs, State, is_plain_name};
 use crate::config::Caller;
 use crate::lease::{Found, Told, ToldAttr};
-use crate::net::{LinkId, Net};
+use crate::net::Net;
 use crate::permission::{READ, SEARCH, Summary, surely_permits};
 
 /// The entries that come with a directory's first, second and later lookups. A path to one file then costs no listing.
@@ -27,8 +27,8 @@ const SIBLING_BYTES: u64 = 64 << 10;
 const SIBLINGS_MAX: usize = 2048;
 
 /// A request in flight whose reply is merged into the tables.
-pub(crate) struct Fetch<'a, N: Net> {
-    pub(super) dirs: &'a Dirs<N>,
+pub(crate) struct Fetch<N: Net> {
+    dirs: Arc<Dirs<N>>,
     pub(super) since: u64,
 }
 
@@ -44,34 +44,24 @@ pub(crate) struct LeasedFile {
     pub(crate) in_kernel: Arc<AtomicBool>,
 }
 
-impl<N: Net> Drop for Fetch<'_, N> {
+impl<N: Net> Drop for Fetch<N> {
     fn drop(&mut self) {
         self.dirs.state.lock().tables.end_fetch();
     }
 }
 
-impl<N: Net> Fetch<'_, N> {
+impl<N: Net> Fetch<N> {
     /// Merges the reply to a request that looked up `name` and listed from `cookie`.
-    pub(crate) fn merge(
-        &self,
-        view: &DirView,
-        (name, cookie): (Option<&Name>, u64),
-        link: LinkId,
-        sent: Micros,
-    ) {
+    pub(crate) fn merge(&self, view: &DirView, (name, cookie): (Option<&Name>, u64), sent: Micros) {
         let Some(renewal) = view.renewal else { return };
-        self.dirs.renewed(renewal, link, sent);
-        let mut state = self.dirs.state.lock();
-        // Checked under the lock, so that a later loss of the link drops this table.
-        if self.dirs.session.view().link == Some(link) {
-            let dir = view.attr.ino;
-            // `ls -l` asks for the ACL of each entry that it has listed.
-            let is_needed = name.is_some()
-                || view.children.iter().any(|child| child.summary.is_some())
-                || state.grants.is_wanted(dir);
-            state.tables.merge(view, (name, cookie), self.since, is_needed);
-            state.tables.dirs.entry(dir).and_modify(|table| table.filled = sent);
-        }
+        self.dirs.renewed(renewal, sent);
+        let (mut state, dir) = (self.dirs.state.lock(), view.attr.ino);
+        // `ls -l` asks for the ACL of each entry that it has listed.
+        let is_needed = name.is_some()
+            || view.children.iter().any(|child| child.summary.is_some())
+            || state.grants.is_wanted(dir);
+        state.tables.merge(view, (name, cookie), self.since, is_needed);
+        state.tables.dirs.entry(dir).and_modify(|table| table.filled = sent);
     }
 
     /// Returns whether the reply may lack a queued change of the inode.
@@ -82,8 +72,8 @@ impl<N: Net> Fetch<'_, N> {
 }
 
 impl<N: Net> Dirs<N> {
-    pub(crate) fn begin_fetch(&self) -> Fetch<'_, N> {
-        Fetch { dirs: self, since: self.state.lock().tables.begin_fetch() }
+    pub(crate) fn begin_fetch(self: &Arc<Self>) -> Arc<Fetch<N>> {
+        Arc::new(Fetch { dirs: Arc::clone(self), since: self.state.lock().tables.begin_fetch() })
     }
 
     /// Builds the request for a lookup of `name`, or without one for a listing from `cookie`.

@@ -11,17 +11,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::LogIndex;
-use dfs_proto::meta::{CloseSession, GetServers, KeepAlive, OpenSession, ResumeSession};
-use dfs_proto::request::Request;
+use dfs_proto::meta::{
+    CloseSession, GetServers, KeepAlive, OpenSession, ResumeSession, Servers, SessionOpened, SessionResumed,
+};
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
 use dfs_proto::words::printable;
 
 use crate::error::Result;
-use crate::net::{LinkId, Net, NetError, Notices, Peer};
-use crate::rpc::Backoff;
+use crate::net::{LinkId, Net, NetError};
+use crate::rpc::{Backoff, Reply};
 use crate::session::View;
 use crate::shared::Shared;
 
@@ -35,8 +34,8 @@ const PROBE_AGAIN: Duration = Duration::from_millis(100);
 
 impl<N: Net> Shared<N> {
     /// Dials the master and opens the first session.
-    pub(crate) async fn first_session(&self, notices: Notices) -> Result<(), NetError> {
-        let link = self.env.net.dial_master(notices).await?;
+    pub(crate) async fn first_session(self: &Arc<Self>) -> Result<(), NetError> {
+        let link = self.env.net.dial_master(self.notices()).await?;
         let opened = self.open_session(link).await;
         if opened.is_err() {
             self.env.net.hang_up(link);
@@ -45,7 +44,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Keeps the session until the client is shut down.
-    pub(crate) async fn keep_session(self: Arc<Self>, notices: Notices) {
+    pub(crate) async fn keep_session(self: Arc<Self>) {
         loop {
             let View { link, closed, frozen, .. } = self.session.view();
             if closed {
@@ -56,7 +55,7 @@ impl<N: Net> Shared<N> {
                 continue;
             }
             let Some(link) = link else {
-                self.new_link(&notices).await;
+                self.new_link().await;
                 continue;
             };
             let suspected = self.session.take_suspected();
@@ -93,15 +92,15 @@ impl<N: Net> Shared<N> {
         let servers_epoch = self.rpc.servers_epoch();
         // Sent on this link only. A request that waited for the next link would deadlock, because this task dials it.
         let timeout = PROBE.min(self.keepalive());
-        let probed = match self.call_on(link, &KeepAlive { servers_epoch }, timeout).await {
-            Ok((alive, _sent)) if alive.servers_changed => {
-                let servers =
-                    self.call_on(link, &GetServers { known: self.rpc.servers_digest() }, timeout).await;
-                servers.map(|(servers, _sent)| self.rpc.replace_servers(servers))
+        let probed = async {
+            let alive = self.rpc.apply_on(link, &KeepAlive { servers_epoch }, timeout, |it| it.body).await?;
+            if alive.servers_changed {
+                let (rpc, request) = (Arc::clone(&self.rpc), GetServers { known: self.rpc.servers_digest() });
+                self.rpc.apply_on(link, &request, timeout, move |it| rpc.replace_servers(it.body)).await?;
             }
-            other => other.map(|_alive| ()),
+            Ok(())
         };
-        match probed {
+        match probed.await {
             Ok(()) => {}
             Err(NetError::Status(Status::Overloaded | Status::Recovering, _)) => {
                 tokio::time::sleep(PROBE_AGAIN).await;
@@ -114,13 +113,13 @@ impl<N: Net> Shared<N> {
     }
 
     /// Dials until a master has resumed the session or opened a new one.
-    async fn new_link(self: &Arc<Self>, notices: &Notices) {
+    async fn new_link(self: &Arc<Self>) {
         let mut backoff = Backoff::default();
         let (mut logged, mut denial) = (None, None);
         self.env.activity.hurry(None);
         self.files.register_all();
         while !self.session.view().closed {
-            let (error, reached) = match self.env.net.dial_master(notices.clone()).await {
+            let (error, reached) = match self.env.net.dial_master(self.notices()).await {
                 Ok(link) => match self.resume_session(link).await {
                     Ok(()) => return,
                     Err(error) => {
@@ -160,22 +159,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Sends one request without retries, as a probe or on a link that is not published yet.
-    async fn call_on<R: Request>(
-        &self,
-        link: LinkId,
-        request: &R,
-        deadline: Duration,
-    ) -> Result<(R::Reply, Micros), NetError> {
-        let out = Outgoing::request(request).map_err(|_| NetError::Malformed)?;
-        let sent = self.env.now();
-        let frame = self.env.net.call(&Peer::Master(link), out, deadline).await?;
-        let reply = frame.decode().map_err(|_| NetError::Malformed)?;
-        self.session.note_reply(&frame.header, sent, self.env.now());
-        Ok((reply, sent))
-    }
-
-    async fn open_session(&self, link: LinkId) -> Result<(), NetError> {
+    async fn open_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
         self.cache.invalidate_all_and_wait().await;
         let crate::Config { name, os_boot, recover, .. } = &self.env.config;
         let (seen_term, seen_index, durable) = self.session.last_seen();
@@ -188,17 +172,26 @@ impl<N: Net> Shared<N> {
             seen_term,
             seen_index,
         };
-        let (opened, sent) = self.call_on(link, &request, self.env.config.master_deadline).await?;
-        let _changing = self.session_change.lock();
-        // The previous session may have been lost with the master's log tail.
-        self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
-        self.session.opened(&opened, sent);
-        self.env.upcalls.session_opened(opened.session);
+        let shared = Arc::clone(self);
+        let step = move |Reply { body: opened, sent, .. }: Reply<SessionOpened>| {
+            let _changing = shared.session_change.lock();
+            // The previous session may have been lost with the master's log tail.
+            shared.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
+            shared.session.opened(&opened, sent);
+            shared.env.upcalls.session_opened(opened.session);
+            shared.publish(link, opened.servers, true);
+        };
+        self.rpc.apply_on(link, &request, self.env.config.master_deadline, step).await
+    }
+
+    /// Makes the link of a resumed or new session available to requests.
+    fn publish(self: &Arc<Self>, link: LinkId, servers: Servers, is_new: bool) {
         self.leases.lock().hold_for(self.session.facts().metadata_lease_ms());
-        self.rpc.replace_servers(opened.servers);
-        self.session.publish_new(link);
+        self.rpc.replace_servers(servers);
+        self.session.publish(link, is_new);
         self.env.activity.refetch_limits();
-        Ok(())
+        let early = std::mem::take(&mut *self.early.lock());
+        early.into_iter().for_each(|(link, frame)| self.receive(link, frame));
     }
 
     async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
@@ -234,25 +227,22 @@ impl<N: Net> Shared<N> {
             name: name.clone(),
             os_boot: *os_boot,
         };
-        match self.call_on(link, &request, self.env.config.master_deadline).await {
-            Ok((resumed, sent)) => {
-                let _changing = self.session_change.lock();
-                if resumed.tail_lost {
-                    log::error!("the master lost the tail of its log; unsynced changes may be lost");
-                    self.lose_changes_after(durable);
-                }
-                self.session.resumed(&resumed, sent);
-                self.files.apply_resume(&resumed, durable, resumed.term != seen_term);
-                self.session.confirm_caches(resumed.cache_ms, sent);
-                self.leases.lock().hold_for(self.session.facts().metadata_lease_ms());
-                self.rpc.replace_servers(resumed.servers);
-                self.session.publish(link);
-                self.env.activity.refetch_limits();
-                Ok(())
+        let shared = Arc::clone(self);
+        let step = move |Reply { body: resumed, sent, .. }: Reply<SessionResumed>| {
+            let _changing = shared.session_change.lock();
+            if resumed.tail_lost {
+                log::error!("the master lost the tail of its log; unsynced changes may be lost");
+                shared.lose_changes_after(durable);
             }
+            shared.session.resumed(&resumed, sent);
+            shared.files.apply_resume(&resumed, durable, resumed.term != seen_term);
+            shared.session.confirm_caches(resumed.cache_ms, sent);
+            shared.publish(link, resumed.servers, false);
+        };
+        match self.rpc.apply_on(link, &request, self.env.config.master_deadline, step).await {
             // `Access`: the session belongs to the previous credential.
             Err(NetError::Status(Status::NoSession | Status::Access, _)) => self.replace_session(link).await,
-            Err(error) => Err(error),
+            resumed => resumed,
         }
     }
 
@@ -286,7 +276,7 @@ impl<N: Net> Shared<N> {
         let link = self.session.view().link;
         self.session.close();
         if let Some(link) = link {
-            if let Err(error) = self.call_on(link, &CloseSession { settled }, deadline).await {
+            if let Err(error) = self.rpc.apply_on(link, &CloseSession { settled }, deadline, drop).await {
                 log::info!("cannot close the session: {error}");
             }
             self.env.net.hang_up(link);

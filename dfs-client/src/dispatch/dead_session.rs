@@ -4,9 +4,8 @@ use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::{LogIndex, SessionId, Term};
 use dfs_proto::meta::{CloseSession, ResumeSession};
 use dfs_proto::status::Status;
-use tokio::sync::mpsc;
 
-use crate::net::{LinkId, NOTICES_MAX, Net, NetError, Peer};
+use crate::net::{LinkId, Net, NetError, Peer};
 use crate::shared::Shared;
 
 impl<N: Net> Shared<N> {
@@ -14,8 +13,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn end_dead_session(&self, session: SessionId) -> Result<(), NetError> {
         let net = &self.env.net;
         // A session that holds nothing gets no notices.
-        let (notices, _unused) = mpsc::channel(NOTICES_MAX);
-        let link = net.dial_master(notices).await?;
+        let link = net.dial_master(std::sync::Arc::new(drop)).await?;
         let ended = self.end_on(link, session).await;
         net.hang_up(link);
         match ended {

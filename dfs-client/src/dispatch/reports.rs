@@ -37,6 +37,6 @@ impl<N: Net> Shared<N> {
             return Some(Pacing { limits: Some(ClientLimits::default()), ..Pacing::default() });
         }
         let until = Until::within(self.env.config.master_deadline);
-        self.rpc.call_once(report, Scope::Any, until).await.ok()?
+        self.rpc.apply_once(report, Scope::Any, until, |reply| reply.body).await.ok()?
     }
 }

@@ -12,7 +12,7 @@ use dfs_proto::meta::{Access, Attr};
 
 use crate::config::Caller;
 use crate::file::Files;
-use crate::inode::{FileHandle, Gate, Inode, OpenFile, Pages, State};
+use crate::inode::{FileHandle, Inode, OpenFile, Pages, State};
 use crate::net::Net;
 use crate::permission::{READ, surely_permits};
 
@@ -68,7 +68,7 @@ impl<N: Net> Files<N> {
         let known = state
             .attrs
             .cached()
-            .filter(|attr| attr.nlink > 0 && state.may_cache() && state.grant.gate() == Gate::Open)?;
+            .filter(|attr| attr.nlink > 0 && state.may_cache() && state.gate.is_open())?;
         let left = self.cache.trust(known.ino, known.told).min(self.session.cache_left(self.env.now()));
         (!left.is_zero()).then_some(known.attr)
     }

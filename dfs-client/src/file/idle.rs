@@ -10,9 +10,8 @@ use dfs_proto::units::ChunkIndex;
 use crate::error::Error;
 use crate::file::Files;
 use crate::file::recall::GrantReturn;
-use crate::inode::{Gate, Inode};
+use crate::inode::Inode;
 use crate::net::Net;
-use crate::rpc::Scope;
 
 /// The most idle grants that accumulate for one return message.
 const GRANTS_BACK_BATCH: usize = 64;
@@ -81,20 +80,22 @@ impl<N: Net> Files<N> {
             let mut inodes = self.inodes.lock();
             let mut state = inode.lock();
             let reopened = !state.handles.is_idle_as(number);
-            if reopened || state.is_dead() || !state.is_flushed() || state.grant.gate() != Gate::Open {
+            if reopened || state.is_dead() || !state.is_flushed() || !state.gate.is_open() {
                 return None;
             }
+            let (grant, unused) = (state.grant().id, state.locations_mut().take_unused());
             // Any handle that is still held now sees a dead inode.
-            state.grant.evict();
+            self.env.memory.free(state.evict());
             inodes.remove(inode.ino);
             self.pass_errors_to_suspended(inode.ino, &state);
             self.io.keep_unsynced(inode.ino, &mut state, self.session.log_seen().1);
             self.session.raise_op_floor(state.ops.clear());
-            let grant = state.grant.last_id();
+            let mut returns = self.returns.lock();
+            returns.forget_size(state.attrs.as_of());
             if grant != GrantId(0) {
-                self.note_returned(inode.ino, grant, state.ops.unreported());
+                returns.begin(inode.ino, grant);
             }
-            (grant, state.ops.unreported(), state.locations.take_unused())
+            (grant, state.ops.unreported(), unused)
         };
         self.drop_unused(inode, unused).await;
         (grant != GrantId(0)).then_some(GrantReturn { ino: inode.ino, grant, left })
@@ -106,9 +107,7 @@ impl<N: Net> Files<N> {
             return;
         }
         let request = Commit { unused, ..Commit::nothing(inode.ino, inode.size_epoch()) };
-        if let Err(error) =
-            self.rpc.call_in(&request, Scope::Session(inode.incarnation), self.env.default_deadline()).await
-        {
+        if let Err(error) = self.rpc.call_in(&request, inode.scope(), self.env.default_deadline()).await {
             // The file may be gone, and its chunks with it.
             log::debug!("cannot release unused chunks of inode {}: {error}", inode.ino);
         }

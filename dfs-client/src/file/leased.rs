@@ -28,8 +28,12 @@ struct Entry {
     file: FileHandle,
     dir: Ino,
     since: Micros,
-    /// The last sweep found it registered. A callback from before the registration may have been on its way until then.
-    is_done: bool,
+}
+
+impl Entry {
+    fn is_unregistered(&self) -> bool {
+        matches!(self.file.binding().phase, Phase::Leased | Phase::Reopening)
+    }
 }
 
 /// The handles that are not registered yet. Locked before the directories.
@@ -52,7 +56,7 @@ impl<N: Net> Files<N> {
     pub(crate) fn open_leased(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, ToldAttr)> {
         let (may_change, own_place) = self.inodes.get(ino).map_or((false, None), |inode| {
             let state = inode.lock();
-            let place = state.locations.get(ChunkIndex(0)).filter(|_| state.may_cache()).cloned();
+            let place = state.locations().get(ChunkIndex(0)).filter(|_| state.may_cache()).cloned();
             (state.is_written() || state.ops.any_in_doubt(), place)
         });
         // Held throughout, so that a callback or removal that follows the check finds the handle.
@@ -64,17 +68,15 @@ impl<N: Net> Files<N> {
         }
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
         let (mut state, id) = (inode.lock(), self.session.handle());
-        state.grant.take(Grant { id: GrantId(0), kind: GrantKind::Read });
-        state.take_attr(&attr, LogIndex(0));
+        state.take_grant(Grant { id: GrantId(0), kind: GrantKind::Read }, &attr, LogIndex(0));
         let is_readable = |known: &Mapped| matches!(known, Mapped::Place(place) if place.capability.rights.read && !place.new);
         if let Some(place) = first.map(|place| Mapped::Place(place.into())).or(own_place.filter(is_readable))
         {
-            state.locations.cache(ChunkIndex(0), place);
+            state.locations_mut().cache(ChunkIndex(0), place);
         }
-        let stamp = state.content_stamp();
-        state.take_content(stamp, ChunkIndex(0), content);
+        state.locations_mut().set_content(ChunkIndex(0), content);
         let file = FileHandle::leased(&inode, &mut state, attr, (id, READ), in_kernel);
-        leased.0.insert((ino, id), Entry { file: file.clone(), dir, since: self.env.now(), is_done: false });
+        leased.0.insert((ino, id), Entry { file: file.clone(), dir, since: self.env.now() });
         Some((file, attr))
     }
 
@@ -150,19 +152,14 @@ impl<N: Net> Files<N> {
             self.register(&file);
         }
         let mut leased = self.leased.lock();
-        let done = leased.0.extract_if(.., |_, entry| {
-            let is_registered = !matches!(entry.file.binding().phase, Phase::Leased | Phase::Reopening);
-            std::mem::replace(&mut entry.is_done, is_registered)
-        });
+        let done = leased.0.extract_if(.., |_, entry| !entry.is_unregistered());
         done.for_each(|((ino, id), _)| self.release_loose(ino, id));
         !leased.0.is_empty()
     }
 
     /// Returns whether a handle depends on a lease, or is being registered.
     pub(super) fn has_unregistered(&self) -> bool {
-        !self
-            .leased_where(|entry| matches!(entry.file.binding().phase, Phase::Leased | Phase::Reopening))
-            .is_empty()
+        !self.leased_where(Entry::is_unregistered).is_empty()
     }
 
     /// Registers all handles, because the master can no longer call back.

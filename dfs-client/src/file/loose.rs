@@ -7,18 +7,15 @@ use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{GrantKind, OpenClaim};
 
 use crate::file::Files;
-use crate::net::{LinkId, Net};
+use crate::net::Net;
 
 /// Each handle with whether it is open for writing.
 pub(super) type Loose = BTreeMap<(Ino, Handle), bool>;
 
 impl<N: Net> Files<N> {
-    /// Adds a writable handle whose reply came over `link`. Returns false if a resume may have dropped it.
-    pub(super) fn add_loose(&self, ino: Ino, handle: Handle, link: LinkId) -> bool {
-        let mut loose = self.loose.lock();
-        let is_open = self.session.view().link == Some(link);
-        loose.extend(is_open.then_some(((ino, handle), true)));
-        is_open
+    /// Adds a writable handle.
+    pub(super) fn add_loose(&self, ino: Ino, handle: Handle) {
+        self.loose.lock().insert((ino, handle), true);
     }
 
     /// Returns the claims for a resume. They keep unregistered opens from being freed until they are registered.

@@ -2,19 +2,18 @@
 
 use std::sync::Arc;
 
-use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::ids::{Handle, Ino, LogIndex};
 use dfs_proto::meta::{Access, Grant, GrantKind, Open, Opened};
 
 use crate::config::{Caller, SetAttrs};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::file::Files;
-use crate::inode::{FileHandle, Gate, Pages};
+use crate::inode::{FileHandle, Gate, Inode, Pages, State};
 use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
-use crate::session::View;
 
 /// The parameters of an open that the master has accepted.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +30,8 @@ pub(crate) enum Truncate {
     Gated,
     /// The file was not known to be open here.
     Blind,
+    /// A second request truncates the file.
+    Separate,
 }
 
 /// The purpose of an open at the master.
@@ -46,32 +47,40 @@ pub(crate) enum OpenMode {
     },
 }
 
-/// The outcome of [`Files::install`].
-pub(crate) enum Installed {
-    Open(ToldAttr, FileHandle),
-    /// This client wrote to the file during an ungated truncation, in unknown order. The truncation is repeated with
-    /// the gate closed, which orders all those writes before it.
-    TruncateAgain(FileHandle),
-    /// The reply's link is gone. The session may have been resumed without this open, in which case the master has
-    /// dropped it.
-    Again,
+/// A handle from [`Files::install`]. If no caller is left to take it, it is released.
+pub(crate) struct Installed<N: Net> {
+    files: Arc<Files<N>>,
+    attr: ToldAttr,
+    pub(crate) file: FileHandle,
+    /// This client wrote to the file during an ungated truncation, in unknown order.
+    truncate_again: bool,
+    is_taken: bool,
 }
 
-/// Counts an open as in flight until it is dropped. Its reply may carry a grant that is being returned.
-pub(crate) struct OpenTurn<'a, N: Net> {
-    files: &'a Files<N>,
-    number: u64,
-}
-
-impl<'a, N: Net> OpenTurn<'a, N> {
-    pub(crate) fn begin(files: &'a Files<N>) -> OpenTurn<'a, N> {
-        OpenTurn { files, number: files.returns.lock().begin_open() }
+impl<N: Net> Drop for Installed<N> {
+    fn drop(&mut self) {
+        if !self.is_taken {
+            self.files.release(self.file.clone());
+        }
     }
 }
 
-impl<N: Net> Drop for OpenTurn<'_, N> {
-    fn drop(&mut self) {
-        self.files.returns.lock().end_open(self.number);
+impl<N: Net> Installed<N> {
+    /// Takes the handle. A repeated truncation closes the gate, which orders all of this client's writes before it.
+    pub(crate) async fn finish(mut self, caller: Caller, until: Until) -> Result<(ToldAttr, FileHandle)> {
+        if self.truncate_again {
+            let (open, set) = (self.file.open(), SetAttrs { size: Some(0), ..SetAttrs::default() });
+            let attr =
+                Box::pin(self.files.setattr_open(&open.inode, Some(open.id), set, caller, until)).await?;
+            // The reply to a change is returned without a lease.
+            self.attr = ToldAttr { attr: attr.ok_or(Error::Io)?, told: Told::default() };
+        }
+        Ok((self.attr, self.take()))
+    }
+
+    pub(super) fn take(mut self) -> FileHandle {
+        self.is_taken = true;
+        self.file.clone()
     }
 }
 
@@ -83,7 +92,7 @@ impl<N: Net> Files<N> {
         }
     }
 
-    /// Opens a file at the master. Repeats the request if the link broke before the reply was installed.
+    /// Opens a file at the master.
     pub(crate) async fn open_file(
         self: &Arc<Self>,
         ino: Ino,
@@ -93,7 +102,6 @@ impl<N: Net> Files<N> {
         until: Until,
     ) -> Result<(ToldAttr, FileHandle)> {
         let truncate = if let OpenMode::Truncate(how) = mode { Some(how) } else { None };
-        let turn = OpenTurn::begin(self);
         loop {
             let handle = self.session.handle();
             let shares = self.env.shares_databases.load(std::sync::atomic::Ordering::Relaxed);
@@ -105,100 +113,57 @@ impl<N: Net> Files<N> {
                 OpenMode::Reopen { executes: true } => handle.for_reopen().for_execute(),
             };
             let incarnation = self.session.incarnation();
-            let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
-            let reply = match self.rpc.call_as(caller, Scope::Any, until, make).await {
+            let truncates = truncate.is_some_and(|how| how != Truncate::Separate);
+            let make = |creds| Open { ino, handle, access, truncate: truncates, creds };
+            let files = Arc::clone(self);
+            let step = move |reply| files.install(Opening { handle, access, truncate }, reply);
+            match self.rpc.apply_as(caller, Scope::Any, until, make, step).await {
                 // The outcome is unknown, but any handle that it opened ended with that session.
-                Err(Error::Io) if truncate.is_none() && self.session.incarnation() != incarnation => continue,
-                reply => reply?,
-            };
-            self.cache.note_attr(&reply.body.attr, reply.told);
-            let new = Opening { handle, access, truncate };
-            match self.install(&turn, new, reply) {
-                Installed::Open(attr, file) => return Ok((attr, file)),
-                Installed::TruncateAgain(file) => {
-                    return Box::pin(self.truncate_again(file, caller, until)).await;
-                }
-                Installed::Again => {}
+                Err(Error::Io) if !truncates && self.session.incarnation() != incarnation => {}
+                installed => return installed?.finish(caller, until).await,
             }
         }
     }
 
-    pub(crate) async fn truncate_again(
-        self: &Arc<Self>,
-        file: FileHandle,
-        caller: Caller,
-        until: Until,
-    ) -> Result<(ToldAttr, FileHandle)> {
-        let open = file.open();
-        let set = SetAttrs { size: Some(0), ..SetAttrs::default() };
-        match self.setattr_open(&open.inode, Some(open.id), set, caller, until).await {
-            // The reply to a change is returned without a lease.
-            Ok(attr) => Ok((ToldAttr { attr, told: Told::default() }, file)),
-            Err(error) => {
-                self.release(file);
-                Err(error)
-            }
-        }
-    }
-
-    /// Applies the reply to an open to the inode, and creates the handle. The turn must have begun before the request.
-    pub(crate) fn install(
-        self: &Arc<Self>,
-        _turn: &OpenTurn<'_, N>,
-        new: Opening,
-        reply: Reply<Opened>,
-    ) -> Installed {
+    /// Applies the reply to an open to the inode, and creates the handle.
+    pub(crate) fn install(self: &Arc<Self>, new: Opening, reply: Reply<Opened>) -> Installed<N> {
+        self.session.assert_in_step();
         let Opening { handle, access, truncate } = new;
         let Opened { attr, grant, first, allowance, quotas } = reply.body;
-        let told = reply.told;
+        let (attr, chunk) = (ToldAttr { attr, told: reply.told }, self.session.facts().chunk_size);
+        self.cache.note_attr(&attr, attr.told);
         if truncate.is_some() {
             self.cache.note_written(attr.ino);
         }
-        let chunk = self.session.facts().chunk_size;
-        // Held until the inode is locked, so that it cannot be evicted in between. If the link is lost, the resume or
-        // end of the session then finds the inode with its handle.
+        // Held until the inode is locked, so that it cannot be evicted in between.
         let mut inodes = self.inodes.lock();
-        let View { link, incarnation, .. } = self.session.view();
-        if link != Some(reply.link) {
-            return Installed::Again;
-        }
-        let inode = inodes.get_or_create(attr.ino, incarnation, chunk);
+        let inode = inodes.get_or_create(attr.ino, self.session.incarnation(), chunk);
         let mut state = inode.lock();
         drop(inodes);
         self.io.restore_unsynced(attr.ino, &mut state);
-        let (granted, grant) = (grant, self.grant_after(attr.ino, state.grant.current(), grant));
         // A publish that timed out may have named a file that was then discarded.
         state.writeback.set_discarded(false);
-        let held = state.grant.note_open();
-        let lost = state.grant.kind() == GrantKind::Write && grant.kind != GrantKind::Write;
+        let was_granted = state.is_granted();
         // If the inode was evicted meanwhile, its closed gate went with it.
-        let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Truncating;
-        let truncate_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
+        let gated = truncate == Some(Truncate::Gated) && state.gate.get() == Gate::Truncating;
+        let truncate_again =
+            truncate.is_some_and(|how| how == Truncate::Separate || (!gated && state.writeback.writes() > 0));
         if truncate.is_some() && !truncate_again {
-            self.env.memory.free(state.buffer.truncate(0) + state.drop_ahead());
-            state.truncate_to(attr.size, chunk);
+            self.env.memory.free(state.truncate_to(attr.size, chunk));
             state.attrs.clear_touched();
         }
-        // The write grant ended unnoticed or is being returned, so the buffered data is flushed as after a recall.
-        // Until then the grant stays held, and is claimed if the master restarts.
-        let leaves = lost && !state.is_flushed();
-        if leaves && !state.grant.is_draining_current() {
-            self.drain_grant(&inode, &mut state, None);
-        }
-        let draining = lost && (leaves || state.grant.gate() == Gate::Draining);
-        if !draining {
-            state.grant.take(grant);
+        if self.accepts(&inode, &mut state, grant, reply.index) {
+            state.take_grant(grant, &attr, reply.index);
+        } else {
+            state.take_attr(&attr, reply.index);
         }
         if let Some(idle) = state.handles.insert(handle, access) {
             self.idle.lock().remove(&idle);
         }
-        if !held || !state.may_cache() {
-            self.env.memory.free(state.drop_ahead());
-            state.locations.clear();
+        if !state.may_cache() {
+            state.locations_mut().clear();
         }
         state.sync.note_change(reply.index);
-        state.attrs.note_change();
-        state.take_attr(&ToldAttr { attr, told }, reply.index);
         if access.write {
             let hints = quotas.unwrap_or_default();
             let pool = allowance.map(|_| self.io.pool(hints.pool));
@@ -207,30 +172,39 @@ impl<N: Net> Files<N> {
             }
             state.take_quotas(pool, hints, &attr);
         }
-        if let Some(place) = first
-            && !state.locations.may_be_gone(&place)
-        {
-            state.take_first_place(place, granted);
+        if let Some(place) = first.filter(|place| !state.acked.may_be_gone(place.index, place.chunk())) {
+            state.take_place(&Arc::new(place), reply.index);
         }
-        let pages = match (!draining && state.may_cache(), held) {
+        let pages = match (state.is_granted(), was_granted) {
             (false, _) => Pages::Uncached,
             (true, false) => Pages::Fresh,
             (true, true) => Pages::Kept,
         };
         let file = FileHandle::new(&inode, &mut state, &attr, handle, access, pages);
-        let shown = ToldAttr { attr: state.show(attr), told };
-        drop(state);
-        if truncate_again { Installed::TruncateAgain(file) } else { Installed::Open(shown, file) }
+        let attr = ToldAttr { attr: state.show(*attr), ..attr };
+        Installed { files: Arc::clone(self), attr, file, truncate_again, is_taken: false }
     }
 
-    /// Returns the grant that is valid after an open, given the held one and the one in the reply.
-    fn grant_after(&self, ino: Ino, held: Grant, granted: Grant) -> Grant {
-        if self.is_returned(ino, granted.id) {
-            // The master replied to the open before it learned of the return.
-            return Grant { kind: GrantKind::None, ..granted };
+    /// Returns whether the grant in the reply to an open is new and valid. Starts any return that the reply calls for.
+    fn accepts(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        state: &mut State,
+        granted: Grant,
+        index: LogIndex,
+    ) -> bool {
+        let held = state.grant();
+        let is_new = granted.id > held.id && granted.kind >= held.kind;
+        if granted.kind == GrantKind::None {
+            // The master is recalling the held grant, although that message may have been lost.
+            if state.may_cache() {
+                self.give_back(inode, state, held.id);
+            }
+        } else if is_new && self.returns.lock().voids(granted.id, index) {
+            self.give_back(inode, state, granted.id);
+        } else {
+            return is_new;
         }
-        // The reply that brought the held grant overtook this one.
-        let older = granted.kind != GrantKind::None && granted.id < held.id;
-        if older { held } else { granted }
+        false
     }
 }

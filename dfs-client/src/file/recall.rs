@@ -8,10 +8,11 @@
 //! 5. Local locks are reported.
 //! 6. The master is notified.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dfs_proto::ids::{GrantId, Ino};
-use dfs_proto::meta::{GrantBack, GrantKind};
+use dfs_proto::ids::{GrantId, Ino, LogIndex};
+use dfs_proto::meta::GrantBack;
 use dfs_proto::planted;
 
 use crate::deadline::Until;
@@ -29,53 +30,65 @@ pub(crate) struct GrantReturn {
     pub(crate) left: Option<u64>,
 }
 
-impl<N: Net> Files<N> {
-    /// Handles the master's recall of a grant.
-    pub(crate) fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
-        let Some(inode) = self.inodes.get(ino) else {
-            self.recalled_unknown(ino, id);
-            return;
-        };
-        let mut state = inode.lock();
-        if !state.grant.begin_return(id) {
-            return;
-        }
-        if id > state.grant.last_id() {
-            self.returns.lock().refuse(ino, id);
-        }
+/// Decides whether a new grant is void. The master can hold the reply to an open, and the inode may not be in the table meanwhile.
+#[derive(Debug, Default)]
+pub(super) struct Returns {
+    /// The returns that the master has not confirmed yet.
+    in_progress: BTreeSet<(Ino, GrantId)>,
+    /// The newest grant that was returned. A leader numbers its grants in order.
+    newest: GrantId,
+    /// The log index of the newest size that no inode in the table has.
+    forgotten: LogIndex,
+}
 
-        self.drain_grant(&inode, &mut state, Some(id));
+impl Returns {
+    /// Records a return. Returns false if it is in progress already.
+    pub(super) fn begin(&mut self, ino: Ino, id: GrantId) -> bool {
+        self.newest = self.newest.max(id);
+        self.in_progress.insert((ino, id))
     }
 
-    /// Handles a recall for an inode that is not in the table. Either the grant was already returned, or an open in
-    /// flight is about to deliver it. The return does not wait for that open, which may itself wait for a grant that
-    /// another client keeps until this one is returned.
-    fn recalled_unknown(self: &Arc<Self>, ino: Ino, id: GrantId) {
-        // An earlier return, with its report of abandoned writes, may still be in flight.
-        let left = self.returns.lock().refuse(ino, id).left;
-        if self.inodes.get(ino).is_some() {
-            // An open has just installed its reply, possibly before the grant was voided.
-            self.recalled(ino, id);
-            return;
+    pub(super) fn forget_size(&mut self, index: LogIndex) {
+        self.forgotten = self.forgotten.max(index);
+    }
+
+    /// Returns whether a grant from the reply at `index` may have been returned, or may have an outdated size.
+    pub(super) fn voids(&self, id: GrantId, index: LogIndex) -> bool {
+        id <= self.newest || index < self.forgotten
+    }
+}
+
+impl<N: Net> Files<N> {
+    /// Handles the master's recall of a grant. The return does not wait for an open whose reply has that grant: the open may itself wait
+    /// for a grant that another client keeps until this one is returned.
+    pub(crate) fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
+        self.session.assert_in_step();
+        if let Some(inode) = self.inodes.get(ino) {
+            self.give_back(&inode, &mut inode.lock(), id);
+        } else if self.returns.lock().begin(ino, id) {
+            let (files, incarnation) = (Arc::clone(self), self.session.incarnation());
+            let back = vec![GrantReturn { ino, grant: id, left: None }];
+            self.env.spawn(async move { files.send_returns(back, incarnation).await });
         }
-        let files = Arc::clone(self);
-        let incarnation = self.session.incarnation();
-        self.env.spawn(async move {
-            files.send_returns(vec![GrantReturn { ino, grant: id, left }], incarnation).await
-        });
+    }
+
+    /// Starts to return a grant, unless that is in progress.
+    pub(super) fn give_back(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, id: GrantId) {
+        if self.returns.lock().begin(inode.ino, id) {
+            self.drain_grant(inode, state, Some(id));
+        }
     }
 
     /// Starts returning a grant that was recalled (`id`) or has lapsed. A truncation in progress finishes first.
     pub(super) fn drain_grant(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, id: Option<GrantId>) {
-        state.grant.begin_drain();
+        state.gate.begin_drain();
         let (files, inode) = (Arc::clone(self), Arc::clone(inode));
         self.env.spawn(async move {
             inode
                 .until(|state| {
-                    // A truncation in progress may itself wait for this return. There is nothing to write then, even if
-                    // the reply to another local open has meanwhile shown that no grant is held.
-                    let clean = state.grant.kind() != GrantKind::Write && state.is_flushed();
-                    (state.is_dead() || state.grant.gate() != Gate::Truncating || clean).then_some(())
+                    // A truncation in progress may itself wait for this return. There is nothing to write then.
+                    let clean = !state.may_buffer() && state.is_flushed();
+                    (state.is_dead() || state.gate.get() != Gate::Truncating || clean).then_some(())
                 })
                 .await;
             files.return_grant(&inode, id).await;
@@ -97,13 +110,9 @@ impl<N: Net> Files<N> {
         }
         let (left, unused) = {
             let mut state = inode.lock();
-            let left = state.ops.unreported();
-            if let Some(id) = id {
-                self.note_returned(inode.ino, id, left);
-            }
-            let unused = state.locations.take_unused();
+            let unused = state.locations_mut().take_unused();
             self.env.memory.free(state.end_drain(id));
-            (left, unused)
+            (state.ops.unreported(), unused)
         };
         inode.changed.notify_waiters();
         self.cache.invalidate(inode.ino).await;
@@ -114,18 +123,7 @@ impl<N: Net> Files<N> {
                 self.locks.report_before_return(inode).await;
             }
             self.send_returns(vec![GrantReturn { ino: inode.ino, grant: id, left }], inode.incarnation).await;
-            inode.lock().grant.end_return(id);
         }
-    }
-
-    /// Voids a returned grant, which the reply to an open may still carry. A later returned grant stays recorded.
-    pub(super) fn note_returned(&self, ino: Ino, id: GrantId, left: Option<u64>) {
-        self.returns.lock().refuse(ino, id).left = left;
-    }
-
-    /// Returns whether this grant or a later one was returned.
-    pub(super) fn is_returned(&self, ino: Ino, id: GrantId) -> bool {
-        self.returns.lock().is_refused(ino, id)
     }
 
     /// Sends returned grants to the master.
@@ -143,6 +141,6 @@ impl<N: Net> Files<N> {
                 .warn_unless_closed(format_args!("cannot release {} grants: {error}", request.grants.len())),
         }
         let mut returns = self.returns.lock();
-        request.grants.iter().for_each(|(ino, grant)| returns.taken(*ino, *grant));
+        request.grants.iter().for_each(|grant| _ = returns.in_progress.remove(grant));
     }
 }

@@ -106,7 +106,7 @@ impl<N: Net> Files<N> {
                 self.releases.published.lock().push(number);
             }
         } else {
-            self.env.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
+            self.env.memory.free(state.evict_ahead(|_, slot| slot.owner() == handle));
         }
         drop(state);
         self.report_closed(inode.ino, handle, left);

@@ -228,7 +228,7 @@ impl<N: Net> Files<N> {
         if !self.env.squashes() {
             return Ok(Caller::default());
         }
-        Ok(self.env.privileged(&self.rpc.call_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body))
+        Ok(self.env.privileged(&self.rpc.call_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?))
     }
 
     async fn open_again(self: &Arc<Self>, file: &FileHandle) -> Result<(ToldAttr, FileHandle)> {
@@ -252,7 +252,7 @@ impl<N: Net> Files<N> {
             if !state.ops.any_in_doubt() {
                 return;
             }
-            state.grant.capabilities_expire()
+            state.gate.capabilities_expire()
         };
         tokio::time::sleep(Duration::from_micros(expiry.0.saturating_sub(self.env.net.now().0))).await;
     }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, LogIndex};
-use dfs_proto::meta::{Grant, GrantKind, LockClaim, OpenClaim, SessionResumed};
+use dfs_proto::meta::{Grant, LockClaim, OpenClaim, SessionResumed};
 use dfs_proto::planted;
 
 use crate::config::Ack;
 use crate::file::Files;
+use crate::file::recall::Returns;
 use crate::net::Net;
 
 impl<N: Net> Files<N> {
@@ -27,7 +28,7 @@ impl<N: Net> Files<N> {
                 write: access.write,
                 write_only: !access.read,
                 follows: state.handles.has_followed(*handle),
-                grant: state.grant.kind(),
+                grant: state.grant().kind,
             }));
             if !planted!(LockNotClaimed) {
                 locks.extend(state.locks.claims(inode.ino));
@@ -45,6 +46,9 @@ impl<N: Net> Files<N> {
         new_term: bool,
     ) {
         let grants: BTreeMap<Ino, Grant> = resumed.grants.iter().copied().collect();
+        if new_term || resumed.tail_lost {
+            *self.returns.lock() = Returns::default();
+        }
         for inode in self.inodes.all() {
             let mut state = inode.lock();
             if new_term || resumed.tail_lost {
@@ -53,19 +57,19 @@ impl<N: Net> Files<N> {
             if resumed.tail_lost {
                 self.env.memory.free(state.lose_tail(durable));
             }
-            // The master may have replied before it learned that a grant was returned.
-            match grants.get(&inode.ino).filter(|grant| !self.is_returned(inode.ino, grant.id)) {
-                // The reply has no sizes, so it only confirms grants. The open that brought another one is repeated.
-                Some(grant) if state.may_cache() && grant.kind >= state.grant.kind() => {
-                    state.grant.take(*grant)
-                }
-                Some(_) | None if state.grant.kind() == GrantKind::None => {}
-                Some(_) | None => {
-                    state.grant.lapse();
-                    // During a truncation, buffered data is either truncated or sent afterwards.
-                    self.drain_grant(&inode, &mut state, None);
-                }
+            // The reply has no sizes, so it only confirms grants. One whose open lost its reply is returned.
+            let listed = grants.get(&inode.ino).copied();
+            if let Some(grant) = listed.filter(|grant| state.may_cache() && grant.kind >= state.grant().kind)
+            {
+                state.continue_grant(grant);
+                continue;
             }
+            if state.may_cache() {
+                self.env.memory.free(state.drop_grant());
+                // During a truncation, buffered data is either truncated or sent afterwards.
+                self.drain_grant(&inode, &mut state, None);
+            }
+            listed.into_iter().for_each(|grant| self.give_back(&inode, &mut state, grant.id));
         }
     }
 
@@ -77,7 +81,7 @@ impl<N: Net> Files<N> {
         self.io.clear_dirty();
         self.idle.lock().clear();
         let durable = self.session.log_seen().1;
-        self.returns.lock().clear();
+        *self.returns.lock() = Returns::default();
         for inode in inodes.values() {
             let mut state = inode.lock();
             state.drop_flushed_mtime();

@@ -11,49 +11,82 @@ use crate::deadline::Until;
 use crate::error::Result;
 use crate::file::Files;
 use crate::inode::Inode;
+use crate::io::Barrier;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
+
+/// An inode that is ready for a change, with the number of its writes that precede the change.
+pub(crate) struct Prepared<N: Net> {
+    inode: Arc<Inode>,
+    writes: u64,
+    /// Keeps the gate closed until the reply to a truncation is applied, even if its caller is cancelled.
+    _barrier: Option<Barrier<N>>,
+}
 
 impl<N: Net> Files<N> {
     /// Returns whether an unanswered truncation of an ended session may have been applied. Repeating it could then delete data
     /// that other clients have written since.
     pub(crate) async fn may_have_truncated(&self, inode: &Inode, until: Until) -> Result<bool> {
-        let attr = self.rpc.call_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?.body;
+        let attr = self.rpc.call_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?;
         let state = inode.lock();
         Ok((attr.size_epoch, attr.size) != (state.size.epoch(), state.size.committed()))
     }
 
-    pub(crate) async fn setattr_plain(
-        &self,
-        ino: Ino,
-        handle: Option<Handle>,
+    /// Sends a change, and applies its reply to the inode that is in the table by then. `known` is the one from before the request. Returns
+    /// `None` if another inode was written to during a truncation, in unknown order. The caller then repeats it.
+    pub(crate) async fn send_setattr(
+        self: &Arc<Self>,
+        (ino, handle): (Ino, Option<Handle>),
         set: SetAttrs,
+        known: Option<Arc<Prepared<N>>>,
         caller: Caller,
-        scope: Scope,
         until: Until,
-    ) -> Result<Reply<Attr>> {
+    ) -> Result<Option<Attr>> {
         let SetAttrs { mode, uid, gid, size, atime, mtime } = set;
         let make = |creds| Setattr { ino, handle, mode, uid, gid, size, atime, mtime, creds };
-        let bare = self.cache.stays_bare(ino, self.cache.bare_lease(ino));
-        let reply = self.rpc.call_as(caller, scope, until, make).await?;
-        self.io.note_applied(ino, reply.index);
-        self.cache.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&reply.body)));
-        Ok(reply)
+        let scope = known.as_ref().map_or(Scope::Any, |known| known.inode.scope());
+        let (files, bare) = (Arc::clone(self), self.cache.stays_bare(ino, self.cache.bare_lease(ino)));
+        let step = move |reply: Reply<Attr>| {
+            files.io.note_applied(ino, reply.index);
+            files.cache.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&reply.body)));
+            let inodes = files.inodes.lock();
+            let Some(inode) = inodes.get(ino) else {
+                size.iter().for_each(|_| files.returns.lock().forget_size(reply.index));
+                return Some(reply.body);
+            };
+            let known = known.as_ref().filter(|known| std::ptr::eq(&*known.inode, inode));
+            let mut state = inode.lock();
+            let is_undisturbed = state.writeback.writes() == known.map_or(0, |known| known.writes);
+            if (mtime.is_some() || size.is_some()) && is_undisturbed {
+                // This mtime wins, even if earlier buffered writes are sent after it.
+                state.attrs.clear_touched();
+            }
+            let is_ordered = size.is_none() || known.is_some() || is_undisturbed;
+            if let Some(size) = size.filter(|_| is_ordered) {
+                // Only after the reply: until the master has truncated the file, readers see the buffered data, and a
+                // refusal loses nothing.
+                files.env.memory.free(state.truncate_to(size, files.session.facts().chunk_size));
+            }
+            state.take_reply(&reply);
+            is_ordered.then(|| state.show(reply.body))
+        };
+        self.rpc.apply_as(caller, scope, until, make, step).await
     }
 
+    /// Works like [`Files::send_setattr`] for an inode in the table.
     pub(crate) async fn setattr_open(
-        &self,
+        self: &Arc<Self>,
         inode: &Arc<Inode>,
         handle: Option<Handle>,
         set: SetAttrs,
         caller: Caller,
         until: Until,
-    ) -> Result<Attr> {
+    ) -> Result<Option<Attr>> {
         if let Some((shown, write)) = self.io.defer_setattr(inode, &set, caller) {
             if let Some(write) = write {
                 self.env.spawn(write);
             }
-            return Ok(shown);
+            return Ok(Some(shown));
         }
         self.io.commit_deferred(inode.ino, until).await?;
         let writes_before_commit = inode.lock().writeback.writes();
@@ -70,26 +103,8 @@ impl<N: Net> Files<N> {
             None => None,
         };
         let _turn = inode.turn.lock().await;
-        let scope = Scope::Session(inode.incarnation);
         let writes = if set.size.is_some() { inode.lock().writeback.writes() } else { writes_before_commit };
-        let reply = self.setattr_plain(inode.ino, handle, set, caller, scope, until).await?;
-        let mut state = inode.lock();
-        if (set.mtime.is_some() || set.size.is_some()) && state.writeback.writes() == writes {
-            // This mtime wins, even if earlier buffered writes are sent after it.
-            state.attrs.clear_touched();
-        }
-        if let Some(size) = set.size {
-            // Only after the reply: until the master has truncated the file, readers see the buffered data, and a
-            // refusal loses nothing.
-            self.env.memory.free(state.buffer.truncate(size) + state.drop_ahead());
-            state.truncate_to(size, self.session.facts().chunk_size);
-        }
-        if !state.is_dead() {
-            state.take_reply(&reply);
-        }
-        let shown = state.show(reply.body);
-        drop(state);
-        drop(barrier);
-        Ok(shown)
+        let known = Arc::new(Prepared { inode: Arc::clone(inode), writes, _barrier: barrier });
+        self.send_setattr((inode.ino, handle), set, Some(known), caller, until).await
     }
 }

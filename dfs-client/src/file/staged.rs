@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use dfs_proto::ids::{Handle, Ino};
-use dfs_proto::meta::{Access, CreateStaged, CreateUnnamed, NewMode, StagedFor};
+use dfs_proto::meta::{Access, CreateStaged, CreateUnnamed, NewMode, Opened, StagedFor};
 use dfs_proto::note::FileNote;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
@@ -15,11 +15,11 @@ use crate::config::Caller;
 use crate::deadline::Until;
 use crate::dirs::Purpose;
 use crate::error::{Error, Result};
-use crate::file::{Files, Installed, OpenTurn, Opening};
-use crate::inode::{FileHandle, Gate, Pages, Phase};
+use crate::file::{Files, Installed, Opening};
+use crate::inode::{FileHandle, Pages, Phase};
 use crate::lease::ToldAttr;
 use crate::net::Net;
-use crate::rpc::Scope;
+use crate::rpc::{Reply, Scope};
 
 const READ_WRITE: Access = Access { read: true, write: true };
 /// The bounds on a pool's size. Between them it is half of the number taken, which limits the waste at the end of a burst.
@@ -109,7 +109,7 @@ impl<N: Net> Files<N> {
         let has_grant = |file: &FileHandle| {
             let open = file.open();
             let state = open.inode.lock();
-            state.may_buffer() && state.grant.gate() == Gate::Open
+            state.may_buffer() && state.gate.is_open()
         };
         staged.incarnation == self.session.incarnation() && staged.file.as_ref().is_none_or(has_grant)
     }
@@ -139,28 +139,25 @@ impl<N: Net> Files<N> {
     ) -> Result<Staged> {
         let (handle, incarnation, mode) =
             (self.session.handle(), self.session.incarnation(), NewMode::from(0o600));
-        let (scope, turn) = (Scope::Session(incarnation), OpenTurn::begin(self));
+        let (scope, files) = (Scope::Session(incarnation), Arc::clone(self));
         let queued = purpose.quotas.map(|_| if purpose.is_file { StagedFor::File } else { StagedFor::Other });
-        let reply = if purpose.is_file || queued.is_some() {
+        let step = move |reply: Reply<Opened>| {
+            let (attr, class) = (reply.body.attr, reply.body.quotas.and_then(|hints| hints.class));
+            if !purpose.is_file {
+                files.add_loose(attr.ino, handle);
+            }
+            let opening = Opening { handle, access: READ_WRITE, truncate: None };
+            (attr, class, purpose.is_file.then(|| files.install(opening, reply)))
+        };
+        let (attr, class, installed) = if purpose.is_file || queued.is_some() {
             let make = |creds| CreateStaged { parent, name: None, mode, handle, creds, queued };
-            self.rpc.call_as(caller, scope, Until::NEVER, make).await?
+            self.rpc.apply_as(caller, scope, Until::NEVER, make, step).await?
         } else {
             let make = |creds| CreateUnnamed { parent, mode, handle, access: READ_WRITE, creds };
-            self.rpc.call_as(caller, scope, Until::NEVER, make).await?
+            self.rpc.apply_as(caller, scope, Until::NEVER, make, step).await?
         };
-        let (attr, class, since) =
-            (reply.body.attr, reply.body.quotas.and_then(|hints| hints.class), self.env.now());
-        let file = if purpose.is_file {
-            let Installed::Open(_, file) =
-                self.install(&turn, Opening { handle, access: READ_WRITE, truncate: None }, reply)
-            else {
-                return Err(Error::Stale);
-            };
-            Some(file)
-        } else {
-            self.add_loose(attr.ino, handle, reply.link).then_some(None).ok_or(Error::Stale)?
-        };
-        let staged = Staged { ino: attr.ino, incarnation, id: handle, file, since };
+        let file = installed.map(Installed::take);
+        let staged = Staged { ino: attr.ino, incarnation, id: handle, file, since: self.env.now() };
         if class != purpose.quotas {
             self.drop_staged(staged);
             self.dirs.return_outdated(parent, purpose.quotas);
@@ -193,7 +190,7 @@ impl<N: Net> Files<N> {
             let open = file.open();
             let mut state = open.inode.lock();
             // Its chunk goes with it, and its grant is not worth keeping.
-            state.locations.clear();
+            state.locations_mut().clear();
             state.handles.note_published();
         }
         self.release(file);
@@ -209,9 +206,9 @@ impl<N: Net> Files<N> {
     ) -> Option<FileHandle> {
         let open = staged.file.as_ref()?.open();
         let mut state = open.inode.lock();
-        state.attrs.invalidate();
-        state.locations.set_note(note);
-        let grant = state.grant.id();
+        state.attrs.drop_cached();
+        state.locations_mut().set_note(note);
+        let grant = state.grant().id;
         state.sync.note_alone(grant);
         let pages = if state.may_cache() { Pages::Fresh } else { Pages::Uncached };
         let file = FileHandle::new(&open.inode, &mut state, attr, staged.id, access, pages);

@@ -41,10 +41,8 @@ impl Pending {
 #[derive(Debug, Default)]
 pub(crate) struct AttrState {
     cached: Option<ToldAttr>,
-    /// The log index of the newest attributes seen. Tasks process replies in any order.
+    /// The log index of the newest size that the master has reported or confirmed.
     as_of: LogIndex,
-    /// Counts local changes. A reply to a request that was sent before a change is stale.
-    changes: u64,
     /// The file was written since the master last set its mtime.
     touched: bool,
     /// An application created the file through this client and has not closed it.
@@ -56,10 +54,6 @@ pub(crate) struct AttrState {
 impl AttrState {
     pub(crate) fn cached(&self) -> Option<ToldAttr> {
         self.cached
-    }
-
-    pub(crate) fn changes(&self) -> u64 {
-        self.changes
     }
 
     pub(crate) fn pending(&self) -> Option<Pending> {
@@ -79,8 +73,8 @@ impl AttrState {
         self.touched || self.pending.is_some()
     }
 
-    pub(super) fn is_newer_than(&self, as_of: LogIndex) -> bool {
-        as_of < self.as_of
+    pub(crate) fn as_of(&self) -> LogIndex {
+        self.as_of
     }
 
     pub(super) fn store(&mut self, attr: ToldAttr, as_of: LogIndex) {
@@ -92,25 +86,17 @@ impl AttrState {
         self.as_of = self.as_of.max(index);
     }
 
-    pub(super) fn drop_cached(&mut self) {
+    pub(super) fn reset_index(&mut self) {
+        self.as_of = LogIndex(0);
+    }
+
+    pub(crate) fn drop_cached(&mut self) {
         self.cached = None;
-    }
-
-    /// Makes the replies to requests in flight stale.
-    pub(crate) fn note_change(&mut self) {
-        self.changes += 1;
-    }
-
-    /// Drops the cached attributes and makes the replies to requests in flight stale.
-    pub(crate) fn invalidate(&mut self) {
-        self.note_change();
-        self.drop_cached();
     }
 
     pub(super) fn note_write(&mut self) {
         self.touched = true;
         self.drop_pending_mtime();
-        self.note_change();
     }
 
     /// Cancels the mtime update that earlier writes asked for.
@@ -147,7 +133,6 @@ impl AttrState {
             mtime: set.mtime.or(before.set.mtime),
         };
         self.pending = Some(Pending { set: merged, ..before });
-        self.note_change();
         true
     }
 

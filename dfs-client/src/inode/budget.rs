@@ -141,7 +141,7 @@ impl Budget {
 impl State {
     /// Adopts the quota information in the reply to an open for writing.
     pub(crate) fn take_quotas(&mut self, pool: Option<Arc<Pool>>, hints: QuotaHints, attr: &Attr) {
-        if hints.is_counted && self.is_flushed() && attr.size == self.size.visible() {
+        if hints.is_counted && self.is_flushed() && attr.size == self.visible_size() {
             self.budget.is_sparse = has_holes(attr);
         }
         (self.budget.pool, self.budget.owner_quotas) = (pool, hints.owner_quotas);
@@ -153,7 +153,7 @@ impl State {
             // Other clients move the end, so its position in a block is unknown.
             return span.len;
         }
-        let (size, Budget { is_sparse, dense, .. }) = (self.size.visible(), &self.budget);
+        let (size, Budget { is_sparse, dense, .. }) = (self.visible_size(), &self.budget);
         let Range { start, end } = span.range(size);
         let is_dense = !is_sparse || start >= size || (dense.contains(&start) && size.min(end) <= dense.end);
         let first = start / BLOCK * BLOCK;
@@ -162,7 +162,7 @@ impl State {
 
     /// Records the hole that a write at `start` leaves, also without a quota: one may be set later.
     pub(super) fn note_gap(&mut self, start: u64) {
-        self.budget.is_sparse |= start > round_up(self.size.visible());
+        self.budget.is_sparse |= start > round_up(self.visible_size());
     }
 
     /// Debits a write if the allowance covers it, and returns its cost. [`Budget::end_write`] must follow.
@@ -174,7 +174,7 @@ impl State {
         if self.is_flushed() {
             self.budget.committed = self.budget.accepted();
         }
-        self.note_gap(span.range(self.size.visible()).start);
+        self.note_gap(span.range(self.visible_size()).start);
         let budget = &mut self.budget;
         budget.spent += cost;
         budget.in_flight += cost;
@@ -189,7 +189,7 @@ impl State {
         } else if budget.is_sparse {
             budget.spent - budget.committed
         } else {
-            budget.in_flight + round_up(self.size.visible()).saturating_sub(round_up(self.size.committed()))
+            budget.in_flight + round_up(self.visible_size()).saturating_sub(round_up(self.size.committed()))
         }
     }
 }

@@ -1,246 +1,141 @@
-//! The inode's grant, and the gate that holds writes back while the grant is returned or the file is truncated.
+//! The inode's grant, and what is cached under it.
 //!
-//! Invariant: in a live inode the gate is open only while no grant is being drained, and it is draining only while one is.
+//! Invariant (R8): the size, the locations and the read-ahead in a [`Granted`] arrive with its grant or after it, and end with it.
 
-use dfs_proto::ids::GrantId;
+use dfs_proto::ids::{ContentId, GrantId, LogIndex};
 use dfs_proto::meta::{Grant, GrantKind};
-use dfs_proto::units::Micros;
+use dfs_proto::planted;
+use dfs_proto::units::ChunkIndex;
 
-const NO_GRANT: Grant = Grant { id: GrantId(0), kind: GrantKind::None };
-
-/// Whether writes may enter the write buffer and leave it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Gate {
-    Open,
-    /// The grant is being returned: dirty data leaves, and new writes wait.
-    Draining,
-    /// The file is being truncated: dirty data stays, and new writes wait.
-    Truncating,
-}
+use crate::inode::locations::Locations;
+use crate::inode::readahead::ReadAhead;
+use crate::inode::{Slot, State};
+use crate::lease::ToldAttr;
 
 #[derive(Debug)]
-pub(crate) struct GrantState {
-    /// The inode was evicted or its session has ended. Never reset.
-    dead: bool,
-    /// Set when the session ends: the time by which all its capabilities have expired.
-    capabilities_expire: Micros,
-    current: Grant,
-    /// The newest grant that has not been returned. The master still records it when it reports no grant during a recall.
-    last: GrantId,
-    /// The grant that is being returned.
-    returning: Option<GrantId>,
-    gate: Gate,
-    /// Drains in progress. The gate opens when the last one ends.
-    drains: usize,
+pub(super) struct Granted {
+    pub(super) grant: Grant,
+    /// The log index of the reply that brought it.
+    pub(super) since: LogIndex,
+    /// The file's size, including buffered writes.
+    pub(super) size: u64,
+    locations: Locations,
+    ahead: ReadAhead,
     /// The kernel has seen an open under this grant, and so has dropped the pages of earlier grants.
-    in_kernel: bool,
+    pub(super) in_kernel: bool,
 }
 
-impl GrantState {
-    pub(super) fn new() -> GrantState {
-        GrantState {
-            dead: false,
-            capabilities_expire: Micros(0),
-            current: NO_GRANT,
-            last: GrantId(0),
-            returning: None,
-            gate: Gate::Open,
-            drains: 0,
+impl Granted {
+    pub(super) fn new(grant: Grant, since: LogIndex, size: u64) -> Granted {
+        assert_ne!(grant.kind, GrantKind::None, "the absence of a grant was adopted");
+        Granted {
+            grant,
+            since,
+            size,
+            locations: Locations::default(),
+            ahead: ReadAhead::default(),
             in_kernel: false,
         }
     }
+}
 
-    pub(super) fn is_dead(&self) -> bool {
-        self.dead
+impl State {
+    /// Returns the grant, whose kind and ID are zero without one.
+    pub(crate) fn grant(&self) -> Grant {
+        self.granted.as_ref().map_or(Grant { id: GrantId(0), kind: GrantKind::None }, |granted| granted.grant)
     }
 
-    pub(crate) fn current(&self) -> Grant {
-        self.current
+    /// Returns whether a grant allows reads from cached state.
+    pub(crate) fn may_cache(&self) -> bool {
+        self.granted.is_some()
     }
 
-    pub(crate) fn id(&self) -> GrantId {
-        self.current.id
-    }
-
-    pub(crate) fn kind(&self) -> GrantKind {
-        self.current.kind
-    }
-
-    /// Returns the newest grant that has not been returned, or 0.
-    pub(crate) fn last_id(&self) -> GrantId {
-        self.last
-    }
-
-    pub(crate) fn gate(&self) -> Gate {
-        self.gate
-    }
-
-    pub(crate) fn capabilities_expire(&self) -> Micros {
-        self.capabilities_expire
-    }
-
-    pub(super) fn in_kernel(&self) -> bool {
-        self.in_kernel
-    }
-
-    pub(super) fn note_in_kernel(&mut self) {
-        self.in_kernel = true;
+    /// Returns whether the grant allows buffered writes.
+    pub(crate) fn may_buffer(&self) -> bool {
+        self.grant().kind == GrantKind::Write
     }
 
     /// Returns whether a grant is held and is not being returned.
-    pub(crate) fn is_held(&self) -> bool {
-        !self.dead && self.current.kind >= GrantKind::Read && self.gate != Gate::Draining
+    pub(crate) fn is_granted(&self) -> bool {
+        self.may_cache() && !self.gate.has_drains()
     }
 
-    /// Records an open. Returns whether a grant was held until now; otherwise the kernel's pages are invalid.
-    pub(crate) fn note_open(&mut self) -> bool {
-        let held = self.is_held();
-        self.in_kernel &= held;
-        held
+    /// Returns the size including buffered writes. Without a grant, it is the last one that the master reported.
+    pub(crate) fn visible_size(&self) -> u64 {
+        let size = self.granted.as_ref().map_or(self.size.committed(), |granted| granted.size);
+        assert!(size >= self.size.committed(), "the size {size} under a grant is behind {:?}", self.size);
+        size
     }
 
-    /// Adopts a grant from the master.
-    pub(crate) fn take(&mut self, grant: Grant) {
-        self.current = grant;
-        if grant.kind != GrantKind::None {
-            self.last = self.last.max(grant.id);
+    /// Recomputes the size under the grant from the master's, and from this client's writes.
+    pub(crate) fn update_size(&mut self) {
+        let written =
+            if self.may_buffer() { self.size.acknowledged().max(self.buffer.end().unwrap_or(0)) } else { 0 };
+        self.granted.iter_mut().for_each(|granted| granted.size = written.max(self.size.committed()));
+    }
+
+    /// Returns the locations under the grant, or else those for writing through.
+    pub(crate) fn locations(&self) -> &Locations {
+        self.granted.as_ref().map_or(&self.ungranted, |granted| &granted.locations)
+    }
+
+    pub(crate) fn locations_mut(&mut self) -> &mut Locations {
+        self.granted.as_mut().map_or(&mut self.ungranted, |granted| &mut granted.locations)
+    }
+
+    /// Returns a slot's content ID (C3). It is current while the session's lease is valid.
+    pub(crate) fn content(&self, index: ChunkIndex) -> Option<ContentId> {
+        self.granted.as_ref().filter(|_| self.gate.is_open())?.locations.content(index)
+    }
+
+    /// Returns the read-ahead windows. The caller has checked [`State::may_cache`].
+    pub(crate) fn ahead(&mut self) -> &mut ReadAhead {
+        &mut self.granted.as_mut().expect("read-ahead needs a grant").ahead
+    }
+
+    /// Evicts the read-ahead windows that `is_unwanted` selects. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn evict_ahead(&mut self, is_unwanted: impl Fn(u64, &Slot) -> bool) -> u64 {
+        self.granted.as_mut().map_or(0, |granted| granted.ahead.evict(is_unwanted))
+    }
+
+    /// Adopts a grant, together with the attributes that the master read at `index` when it issued that grant.
+    pub(crate) fn take_grant(&mut self, grant: Grant, attr: &ToldAttr, index: LogIndex) {
+        assert!(!self.is_dead(), "inode {} took a grant after its end", attr.ino);
+        if !planted!(GrantWithoutSize) || self.size.committed() == 0 {
+            self.take_attr(attr, index);
         }
-    }
-
-    /// Drops a grant that the master has not renewed. Behind a closed gate, the drain drops it later.
-    pub(crate) fn lapse(&mut self) {
-        if self.gate == Gate::Open {
-            self.current = NO_GRANT;
+        if self.may_cache() {
+            return self.continue_grant(grant);
         }
+        self.ungranted.clear();
+        self.granted = Some(Granted::new(grant, index, self.size.committed()));
+        self.update_size();
     }
 
-    /// Records a recall. Returns false if this grant is already being returned.
-    pub(crate) fn begin_return(&mut self, id: GrantId) -> bool {
-        self.returning.replace(id) != Some(id)
+    /// Replaces the grant by one that follows it without a gap, so that everything cached stays valid.
+    pub(crate) fn continue_grant(&mut self, grant: Grant) {
+        let granted = self.granted.as_mut().expect("only a held grant can continue");
+        assert!(grant.kind >= granted.grant.kind, "{:?} was weakened to {grant:?}", granted.grant);
+        granted.grant = grant;
     }
 
-    /// Records that the master has taken the grant back.
-    pub(crate) fn end_return(&mut self, id: GrantId) {
-        if self.returning == Some(id) {
-            self.returning = None;
-        }
-        if self.last == id {
-            self.last = GrantId(0);
-        }
+    /// Drops the grant with everything that was cached under it. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn drop_grant(&mut self) -> u64 {
+        let freed = self.drop_ahead();
+        self.granted = None;
+        self.budget.clear_dense();
+        self.attrs.drop_cached();
+        freed
     }
 
-    /// Returns whether a drain in progress covers the current grant.
-    pub(crate) fn is_draining_current(&self) -> bool {
-        self.drains > 0 && self.returning.is_none_or(|id| id == self.current.id)
-    }
-
-    /// Closes the gate to new writes. Each call is followed by one [`super::State::end_drain`].
-    pub(crate) fn begin_drain(&mut self) {
-        self.drains += 1;
-        if self.gate == Gate::Open {
-            self.gate = Gate::Draining;
-        }
-        self.check();
-    }
-
-    /// Drops the grant, unless it is newer than the `recalled` one, and opens the gate after the last drain.
-    pub(super) fn end_drain(&mut self, recalled: Option<GrantId>) {
-        assert!(self.drains > 0, "a drain ended that had not begun");
-        if recalled.is_none_or(|id| self.current.id <= id) {
-            self.current = NO_GRANT;
-        }
-        self.drains -= 1;
-        if self.gate == Gate::Draining && self.drains == 0 {
-            self.gate = Gate::Open;
-        }
-        self.check();
-    }
-
-    /// Closes the gate for a truncation. Returns false if the caller must wait for the gate to open.
-    pub(crate) fn try_begin_truncate(&mut self) -> bool {
-        let is_free = self.dead || self.gate == Gate::Open;
-        if is_free {
-            self.gate = Gate::Truncating;
-        }
-        is_free
-    }
-
-    /// Ends a truncation. A drain that began meanwhile keeps the gate closed.
-    pub(crate) fn end_truncate(&mut self) {
-        if self.gate == Gate::Truncating {
-            self.gate = if self.drains == 0 { Gate::Open } else { Gate::Draining };
-        }
-        self.check();
-    }
-
-    /// Marks an idle inode as dead because it leaves the inode table.
-    pub(crate) fn evict(&mut self) {
-        assert_eq!(self.gate, Gate::Open, "an inode was evicted during a drain or truncation");
-        self.dead = true;
-    }
-
-    pub(super) fn end_session(&mut self, capabilities_expire: Micros) {
-        self.dead = true;
-        self.capabilities_expire = capabilities_expire;
-        self.gate = Gate::Open;
-        self.current = NO_GRANT;
-    }
-
-    fn check(&self) {
-        let holds = match self.gate {
-            Gate::Open => self.dead || self.drains == 0,
-            Gate::Draining => self.drains > 0,
-            Gate::Truncating => true,
-        };
-        assert!(holds, "the gate contradicts the number of drains: {self:?}");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn holding(id: u64) -> GrantState {
-        let mut grant = GrantState::new();
-        grant.take(Grant { id: GrantId(id), kind: GrantKind::Write });
-        grant
-    }
-
-    #[test]
-    fn gate_opens_after_the_truncation_and_the_last_drain() {
-        let mut grant = holding(1);
-        assert!(grant.try_begin_truncate() && !grant.try_begin_truncate());
-        grant.begin_drain();
-        grant.begin_drain();
-        assert_eq!(grant.gate(), Gate::Truncating);
-        grant.end_truncate();
-        grant.end_drain(None);
-        assert_eq!(grant.gate(), Gate::Draining);
-        grant.end_drain(None);
-        assert_eq!((grant.gate(), grant.kind()), (Gate::Open, GrantKind::None));
-    }
-
-    #[test]
-    fn recall_of_an_older_grant_keeps_the_newer_one() {
-        let mut grant = holding(2);
-        assert!(grant.begin_return(GrantId(1)) && !grant.begin_return(GrantId(1)));
-        grant.begin_drain();
-        assert!(!grant.is_draining_current());
-        grant.end_drain(Some(GrantId(1)));
-        grant.end_return(GrantId(1));
-        assert!(grant.is_held() && grant.last_id() == GrantId(2));
-    }
-
-    #[test]
-    fn drains_and_truncations_may_outlive_the_session() {
-        let mut grant = holding(1);
-        grant.begin_drain();
-        grant.begin_drain();
-        grant.end_session(Micros(5));
-        grant.end_drain(None);
-        assert!(grant.try_begin_truncate());
-        grant.end_truncate();
-        grant.end_drain(None);
-        assert!(grant.is_dead() && grant.gate() == Gate::Open);
+    /// Ends a drain, and drops the grant unless it is newer than the `recalled` one. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn end_drain(&mut self, recalled: Option<GrantId>) -> u64 {
+        assert!(self.is_dead() || self.buffer.is_clean(), "a drain left buffered data behind");
+        self.gate.end_drain();
+        self.locations_mut().clear();
+        if recalled >= Some(self.grant().id) { self.drop_grant() } else { 0 }
     }
 }

@@ -300,7 +300,7 @@ impl FileHandle {
     /// Returns the size that the master last reported, extended by buffered writes.
     #[must_use]
     pub fn known_size(&self) -> u64 {
-        self.open().inode.lock().size.visible()
+        self.open().inode.lock().visible_size()
     }
 
     /// Stops reads through this handle from prefetching at or beyond `end`.
@@ -333,13 +333,16 @@ impl FileHandle {
     pub fn keeps_pages(&self) -> bool {
         match &self.0.leased {
             Some(leased) => leased.in_kernel.load(Ordering::Acquire),
-            None => self.0.pages == Pages::Kept && self.open().inode.lock().grant.in_kernel(),
+            None => {
+                self.0.pages == Pages::Kept
+                    && self.open().inode.lock().granted.as_ref().is_some_and(|it| it.in_kernel)
+            }
         }
     }
 
     /// Records that a kernel receives this open, and so drops its pages unless [`FileHandle::keeps_pages`].
     pub fn reaches_kernel(&self) {
         self.0.leased.iter().for_each(|leased| leased.in_kernel.store(true, Ordering::Release));
-        self.open().inode.lock().grant.note_in_kernel();
+        self.open().inode.lock().granted.iter_mut().for_each(|granted| granted.in_kernel = true);
     }
 }

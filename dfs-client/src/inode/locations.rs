@@ -1,17 +1,17 @@
 //! The cached locations of the file's chunks.
 //!
 //! Invariant: a location is stored under its own chunk index.
+//!
+//! Invariant (C3): a content ID is dropped when this client gets a write location for the chunk, or ends a truncation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dfs_proto::ids::{ChunkId, ContentId, GrantId, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ContentId, SizeEpoch};
 use dfs_proto::meta::ChunkPlace;
 use dfs_proto::note::FileNote;
 use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, MasterMs};
-
-use crate::inode::acked::Acked;
 
 /// The content of one chunk slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,23 +32,13 @@ impl Mapped {
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
     places: BTreeMap<ChunkIndex, Mapped>,
-    /// Counts the locations that the master assigned. A map that was requested before one may still show a hole there.
-    assigned: u64,
-    acked: Acked,
-    /// The slots' content IDs, each with the grant under which the master named it. They outlive the locations' capabilities.
-    contents: BTreeMap<ChunkIndex, (GrantId, ContentId)>,
-    /// Counts the changes that may have outdated a content ID which is still on its way from the master.
-    changes: u64,
+    /// The slots' content IDs. They outlive the locations' capabilities.
+    contents: BTreeMap<ChunkIndex, ContentId>,
 }
 
 impl Locations {
     pub(crate) fn get(&self, index: ChunkIndex) -> Option<&Mapped> {
         self.places.get(&index)
-    }
-
-    /// Returns a counter that changes whenever the master assigns a location.
-    pub(crate) fn assigned(&self) -> u64 {
-        self.assigned
     }
 
     /// Caches one slot of a chunk map.
@@ -59,34 +49,27 @@ impl Locations {
         self.places.insert(index, mapped);
     }
 
-    pub(super) fn content(&self, index: ChunkIndex) -> Option<(GrantId, ContentId)> {
+    pub(super) fn content(&self, index: ChunkIndex) -> Option<ContentId> {
         self.contents.get(&index).copied()
     }
 
-    pub(super) fn changes(&self) -> u64 {
-        self.changes
-    }
-
-    pub(super) fn set_content(&mut self, index: ChunkIndex, content: Option<(GrantId, ContentId)>) {
+    pub(crate) fn set_content(&mut self, index: ChunkIndex, content: Option<ContentId>) {
         match content {
             Some(content) => self.contents.insert(index, content),
             None => self.contents.remove(&index),
         };
     }
 
-    /// Drops all content IDs, also those in replies that are in flight.
     pub(crate) fn clear_contents(&mut self) {
         self.contents.clear();
-        self.changes += 1;
     }
 
     pub(super) fn assign(&mut self, place: &Arc<ChunkPlace>) {
-        if place.capability.rights.write && !planted!(ContentIdSurvivesWrite) {
+        if !place.capability.rights.write {
+            self.set_content(place.index, place.content);
+        } else if !planted!(ContentIdSurvivesWrite) {
             self.contents.remove(&place.index);
-            self.changes += 1;
         }
-        self.acked.named(place.index, place.chunk());
-        self.assigned += 1;
         self.places.insert(place.index, Mapped::Place(Arc::clone(place)));
     }
 
@@ -153,28 +136,14 @@ impl Locations {
         removed.filter_map(|(index, mapped)| Some((index, unused(&mapped)?))).collect()
     }
 
-    /// Records an acknowledged write: the replicas exist, so later writes need not name the members. Returns false if the
-    /// master may have abandoned the chunk, in which case the write must be repeated.
-    pub(super) fn acknowledge(&mut self, place: &ChunkPlace) -> bool {
-        let counts = self.acked.acknowledged(place.index, place.chunk());
-        if counts
+    /// Records an acknowledged write: the replicas exist, so later writes need not name the members.
+    pub(super) fn note_written(&mut self, place: &ChunkPlace) {
+        if let Some(Mapped::Place(known)) = self.places.get_mut(&place.index)
             && place.new
-            && let Some(Mapped::Place(known)) = self.places.get_mut(&place.index)
-            && known.chunk() == place.chunk()
             && known.new
+            && known.chunk() == place.chunk()
         {
             Arc::make_mut(known).new = false;
         }
-        counts
-    }
-
-    /// See [`Acked::disown`].
-    pub(crate) fn disown(&mut self, index: ChunkIndex) -> ChunkId {
-        self.acked.disown(index)
-    }
-
-    /// See [`Acked::may_be_gone`].
-    pub(crate) fn may_be_gone(&self, place: &ChunkPlace) -> bool {
-        self.acked.may_be_gone(place.index, place.chunk())
     }
 }

@@ -11,7 +11,6 @@ use dfs_proto::units::ChunkSize;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::Pipeline;
 use crate::memory::FarBytes;
 use crate::split::window;
 
@@ -102,8 +101,6 @@ impl Slot {
 pub(crate) struct ReadAhead {
     /// The windows by number.
     slots: BTreeMap<u64, Arc<Slot>>,
-    /// Shared by the file's streams, which use the same servers.
-    pub(crate) pipeline: Pipeline,
 }
 
 impl ReadAhead {
@@ -139,11 +136,7 @@ impl ReadAhead {
 
     /// Evicts the windows that `is_unwanted` selects. Returns the bytes freed.
     #[must_use]
-    pub(crate) fn evict(&mut self, is_unwanted: impl Fn(u64, &Slot) -> bool) -> u64 {
+    pub(super) fn evict(&mut self, is_unwanted: impl Fn(u64, &Slot) -> bool) -> u64 {
         self.slots.extract_if(.., |at, slot| is_unwanted(*at, slot)).map(|(_, slot)| slot.charged()).sum()
-    }
-
-    pub(super) fn clear(&mut self) -> u64 {
-        std::mem::take(&mut self.slots).values().map(|slot| slot.charged()).sum()
     }
 }

@@ -1,4 +1,4 @@
-//! The file's size: as applications see it, as the replicas have acknowledged it, and as the master has committed it.
+//! The file's size as the replicas have acknowledged it, and as the master has committed it.
 //!
 //! The master raises the size epoch with each truncation. Invariant: an acknowledged end counts only in the epoch in which it
 //! was written. Sizes and epochs come from the network, so no relation between them is asserted.
@@ -12,8 +12,6 @@ use crate::handover::SavedSize;
 
 #[derive(Debug, Default)]
 pub(crate) struct SizeState {
-    /// The size including buffered writes.
-    visible: u64,
     epoch: SizeEpoch,
     /// The end of the acknowledged writes.
     acked_end: u64,
@@ -28,11 +26,6 @@ pub(crate) struct SizeState {
 }
 
 impl SizeState {
-    /// Returns the size including buffered writes.
-    pub(crate) fn visible(&self) -> u64 {
-        self.visible
-    }
-
     pub(crate) fn epoch(&self) -> SizeEpoch {
         self.epoch
     }
@@ -70,21 +63,14 @@ impl SizeState {
     }
 
     /// Saves the sizes of a flushed file.
-    pub(super) fn save(&self) -> SavedSize {
-        SavedSize(self.visible, self.committed, self.epoch, self.rewound)
+    pub(super) fn save(&self, visible: u64) -> SavedSize {
+        SavedSize(visible, self.committed, self.epoch, self.rewound)
     }
 
-    pub(super) fn restore(&mut self, SavedSize(visible, committed, epoch, rewound): SavedSize) {
-        (self.visible, self.committed, self.epoch, self.rewound) = (visible, committed, epoch, rewound);
-    }
-
-    pub(super) fn extend_to(&mut self, end: u64) {
-        self.visible = self.visible.max(end);
-    }
-
-    /// Extends the visible size over data that reached the replicas without passing through the write buffer.
-    pub(crate) fn extend_to_acked(&mut self) {
-        self.extend_to(self.acked_end);
+    /// Returns the size that was visible.
+    pub(super) fn restore(&mut self, SavedSize(visible, committed, epoch, rewound): SavedSize) -> u64 {
+        (self.committed, self.epoch, self.rewound) = (committed, epoch, rewound);
+        visible.max(committed)
     }
 
     /// Records that the replicas have acknowledged a write up to `end` in `epoch`.
@@ -107,14 +93,12 @@ impl SizeState {
         self.acked_end = 0;
     }
 
-    /// Adopts the master's size. Under a write grant, `buffered_end` is the end of the write buffer.
-    pub(super) fn take_attr(&mut self, attr: &Attr, buffered_end: Option<u64>) {
+    pub(super) fn take_attr(&mut self, attr: &Attr) {
         if attr.size_epoch > self.epoch {
             // An end from before the truncation would extend the file again, without data.
             self.acked_end = 0;
         }
         (self.epoch, self.committed, self.rewound) = (attr.size_epoch, attr.size, false);
-        self.visible = attr.size.max(buffered_end.map_or(0, |end| end.max(self.acked_end)));
     }
 
     /// Adopts the epoch and committed size of a chunk map that shows another client's truncation.
@@ -125,7 +109,6 @@ impl SizeState {
     /// Records that the master has set the size at this client's request.
     pub(super) fn truncate_to(&mut self, size: u64) {
         self.acked_end = self.acked_end.min(size);
-        self.committed = size;
     }
 
     pub(super) fn count_truncation(&mut self) {

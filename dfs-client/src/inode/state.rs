@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use dfs_proto::ids::{GrantId, Ino, LogIndex, SizeEpoch};
+use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::locks::Range;
 use dfs_proto::meta::{Attr, ChunkPlace, Commit, GrantKind, ReadMap, SetTime};
 use dfs_proto::planted;
@@ -13,15 +13,17 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Micros};
 
 use crate::error::Error;
 use crate::handover::SavedInode;
+use crate::inode::acked::Acked;
 use crate::inode::attrs::{AttrState, Pending};
 use crate::inode::budget::Budget;
 use crate::inode::crowd::Crowd;
 use crate::inode::errseq::ErrSeq;
-use crate::inode::grant::{Gate, GrantState};
+use crate::inode::gate::{Gate, GateState};
+use crate::inode::grant::Granted;
 use crate::inode::locations::Locations;
 use crate::inode::locks::LockState;
 use crate::inode::opens::Handles;
-use crate::inode::readahead::ReadAhead;
+use crate::inode::pipeline::Pipeline;
 use crate::inode::size::SizeState;
 use crate::inode::sync::{SyncState, SyncedChunk, Unsynced};
 use crate::inode::write_buffer::{Batch, BatchId, WriteBuffer};
@@ -33,18 +35,22 @@ use crate::rpc::Reply;
 /// The mutable state of an inode. One mutex protects all parts.
 #[derive(Debug)]
 pub(crate) struct State {
-    pub(crate) grant: GrantState,
+    pub(super) granted: Option<Granted>,
+    pub(crate) gate: GateState,
     pub(crate) handles: Handles,
     pub(crate) attrs: AttrState,
     pub(crate) size: SizeState,
     pub(crate) budget: Budget,
-    pub(crate) locations: Locations,
+    /// The write locations while there is no grant.
+    pub(super) ungranted: Locations,
+    pub(crate) acked: Acked,
     pub(crate) ops: WriteOps,
     pub(crate) buffer: WriteBuffer,
     pub(crate) writeback: WriteBack,
     pub(crate) sync: SyncState,
     pub(crate) errors: ErrSeq,
-    pub(crate) ahead: ReadAhead,
+    /// Shared by the file's read streams, which use the same servers.
+    pub(crate) read_pipeline: Pipeline,
     pub(crate) crowd: Crowd,
     pub(crate) locks: LockState,
 }
@@ -59,18 +65,20 @@ pub(crate) struct CommitScope {
 impl State {
     pub(super) fn new(chunk: ChunkSize) -> State {
         State {
-            grant: GrantState::new(),
+            granted: None,
+            gate: GateState::default(),
             handles: Handles::default(),
             attrs: AttrState::default(),
             size: SizeState::default(),
             budget: Budget::default(),
-            locations: Locations::default(),
+            ungranted: Locations::default(),
+            acked: Acked::default(),
             ops: WriteOps::default(),
             buffer: WriteBuffer::new(chunk),
             writeback: WriteBack::default(),
             sync: SyncState::default(),
             errors: ErrSeq::default(),
-            ahead: ReadAhead::default(),
+            read_pipeline: Pipeline::default(),
             crowd: Crowd::default(),
             locks: LockState::default(),
         }
@@ -78,22 +86,12 @@ impl State {
 
     /// Returns whether the inode was evicted or its session has ended.
     pub(crate) fn is_dead(&self) -> bool {
-        self.grant.is_dead()
-    }
-
-    /// Returns whether the grant allows reads from cached state.
-    pub(crate) fn may_cache(&self) -> bool {
-        !self.is_dead() && self.grant.kind() >= GrantKind::Read
-    }
-
-    /// Returns whether the grant allows buffered writes.
-    pub(crate) fn may_buffer(&self) -> bool {
-        !self.is_dead() && self.grant.kind() == GrantKind::Write
+        self.gate.is_dead()
     }
 
     /// Returns whether other clients may have unsynced writes.
     pub(crate) fn is_shared(&self) -> bool {
-        !self.may_buffer() || !self.sync.is_alone_under(self.grant.id())
+        !self.may_buffer() || !self.sync.is_alone_under(self.grant().id)
     }
 
     /// Returns whether nothing is left to write or commit.
@@ -113,14 +111,14 @@ impl State {
     /// Returns whether attributes that the master read at `as_of` may lack the mtime of this client's writes, because
     /// their commit is pending or came later.
     pub(crate) fn outdates(&self, as_of: LogIndex) -> bool {
-        self.attrs.need_commit() || self.attrs.is_newer_than(as_of) || as_of < self.sync.last_change()
+        self.attrs.need_commit() || as_of < self.attrs.as_of().max(self.sync.last_change())
     }
 
     /// Returns `attr` with this client's deferred changes and buffered writes applied.
     pub(crate) fn show(&self, mut attr: Attr) -> Attr {
         self.attrs.overlay(&mut attr);
         if self.may_buffer() {
-            attr.size = self.size.visible();
+            attr.size = self.visible_size();
             // Applications treat a file with fewer blocks than bytes as sparse.
             attr.blocks = attr.blocks.saturating_add(self.buffer.bytes().div_ceil(512));
         }
@@ -132,35 +130,38 @@ impl State {
         self.take_attr(&ToldAttr { attr: reply.body, told: reply.told }, reply.index);
     }
 
-    /// Adopts the master's attributes, unless newer ones are known. This client's writes may extend the size.
-    pub(crate) fn take_attr(&mut self, attr: &ToldAttr, as_of: LogIndex) {
-        // A truncation can first appear in a chunk map, which carries no attributes.
-        let overtaken = self.attrs.is_newer_than(as_of) || attr.size_epoch < self.size.epoch();
-        if overtaken && !self.size.is_rewound() {
-            return;
-        }
-        self.attrs.store(*attr, as_of);
-        if attr.size_epoch > self.size.epoch() {
-            self.locations.invalidate_before(attr.size_epoch);
-            self.ops.remove_idle();
-        }
-        let buffered_end = self.may_buffer().then(|| self.buffer.end().unwrap_or(0));
-        self.budget.take_attr(attr, self.size.visible());
-        self.size.take_attr(attr, buffered_end);
+    /// Adopts the attributes in the reply to a change, on which a later fsync depends.
+    pub(crate) fn take_change(&mut self, reply: &Reply<Attr>) {
+        self.sync.note_change(reply.index);
+        self.take_reply(reply);
     }
 
-    /// Adopts the master's size epoch. `known` is the local epoch from before the request.
+    /// Adopts the attributes that the master read at `index`, unless their reply was held and newer ones are known.
+    pub(crate) fn take_attr(&mut self, attr: &ToldAttr, index: LogIndex) {
+        // A truncation can first appear in a chunk map, which carries no attributes.
+        if index >= self.attrs.as_of() && (attr.size_epoch >= self.size.epoch() || self.size.is_rewound()) {
+            self.attrs.store(*attr, index);
+            if attr.size_epoch > self.size.epoch() {
+                self.locations_mut().invalidate_before(attr.size_epoch);
+                self.ops.remove_idle();
+            }
+            self.budget.take_attr(attr, self.visible_size());
+            self.size.take_attr(attr);
+        }
+        self.update_size();
+    }
+
+    /// Adopts the master's size epoch from the reply to a `Getattr`.
     ///
     /// - A higher epoch: the file was truncated, by another client after the grant ended or by an open of this client. That
     ///   cancels the uncommitted changes from before it. Writes in the new epoch must still be committed.
     /// - A lower epoch: the master lost the truncation with its log tail, and its view of the file is valid.
-    pub(crate) fn take_epoch(&mut self, reply: &Reply<Attr>, known: SizeEpoch) {
+    pub(crate) fn take_epoch(&mut self, reply: &Reply<Attr>) {
         if reply.body.size_epoch > self.size.epoch() {
-            self.locations.clear();
+            self.locations_mut().clear();
             self.attrs.clear_touched();
-        } else if reply.body.size_epoch < known {
-            self.locations.clear();
-            // A late reply from before the loss may have been mistaken for the first one after it.
+        } else if reply.body.size_epoch < self.size.epoch() {
+            self.locations_mut().clear();
             self.size.rewind();
         }
         self.take_reply(reply);
@@ -169,19 +170,21 @@ impl State {
     /// Detects another client's truncation in a chunk map, so that no later write uses a location from before it.
     pub(crate) fn detect_truncation(&mut self, map: &ReadMap) {
         if map.size_epoch > self.size.epoch() && !self.may_cache() {
-            self.locations.clear();
+            self.ungranted.clear();
             self.size.take_map(map);
         }
     }
 
-    /// Caches a location that the master assigned. Returns false if it predates a truncation: its chunk may have left the
-    /// file, and a server that has not learned this still accepts writes to it.
-    pub(crate) fn take_place(&mut self, place: &Arc<ChunkPlace>) -> bool {
-        let holds = place.capability.size_epoch >= self.size.epoch()
+    /// Caches a location that the master assigned at `index`. Returns false if it predates the grant or a truncation: its chunk may
+    /// have left the file, and a server that has not learned this still accepts writes to it.
+    pub(crate) fn take_place(&mut self, place: &Arc<ChunkPlace>, index: LogIndex) -> bool {
+        let is_in_epoch = place.capability.size_epoch >= self.size.epoch()
             || self.size.is_rewound()
             || planted!(PlaceFromBeforeCut);
+        let holds = is_in_epoch && self.granted.as_ref().is_none_or(|granted| index >= granted.since);
         if holds {
-            self.locations.assign(place);
+            self.acked.named(place.index, place.chunk());
+            self.locations_mut().assign(place);
         }
         if place.under_quota {
             self.budget.limit();
@@ -189,42 +192,45 @@ impl State {
         holds
     }
 
-    /// Applies a truncation or extension that the master has carried out for this client.
-    pub(crate) fn truncate_to(&mut self, size: u64, chunk: ChunkSize) {
-        self.budget.resize(self.size.visible(), size);
+    /// Applies a truncation or extension that the master has carried out for this client. Its attributes must follow. Returns the bytes
+    /// freed.
+    #[must_use]
+    pub(crate) fn truncate_to(&mut self, size: u64, chunk: ChunkSize) -> u64 {
+        self.budget.resize(self.visible_size(), size);
         self.size.truncate_to(size);
         let chunks = chunk.chunks_for(size);
-        self.replace_chunks(|index| index.0 >= chunks);
+        self.buffer.truncate(size) + self.replace_chunks(|index| index.0 >= chunks)
     }
 
-    /// Records that the selected chunk slots now hold other chunks, or none.
-    pub(crate) fn replace_chunks(&mut self, replaced: impl Fn(ChunkIndex) -> bool) {
-        self.locations.clear();
+    /// Records that the selected chunk slots now hold other chunks, or none. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn replace_chunks(&mut self, replaced: impl Fn(ChunkIndex) -> bool) -> u64 {
+        self.locations_mut().clear();
         self.budget.clear_dense();
         self.sync.remove_slots(replaced);
         self.size.count_truncation();
         self.writeback.count_write();
-        self.attrs.note_change();
+        self.drop_ahead()
     }
 
     /// Drops all read-ahead windows. Returns the bytes freed.
     #[must_use]
     pub(crate) fn drop_ahead(&mut self) -> u64 {
         self.crowd.stop();
-        self.ahead.clear()
+        self.evict_ahead(|_, _| true)
     }
 
     /// Copies `data` into the write buffer. Returns the bytes to charge to the memory budget.
     #[must_use]
     pub(crate) fn buffer_write(&mut self, at: u64, data: &[u8]) -> u64 {
-        assert!(
-            self.may_buffer() && self.grant.gate() == Gate::Open,
-            "a write was buffered without the right to: {:?}",
-            self.grant
-        );
-        let len = data.len() as u64;
         self.note_gap(at);
-        self.size.extend_to(at + len);
+        let len = data.len() as u64;
+        let granted = self
+            .granted
+            .as_mut()
+            .filter(|granted| granted.grant.kind == GrantKind::Write && self.gate.is_open());
+        let granted = granted.expect("a write was buffered without the right to");
+        granted.size = granted.size.max(at + len);
         self.writeback.note_buffered(len);
         self.buffer.write(at, data)
     }
@@ -247,7 +253,7 @@ impl State {
     pub(crate) fn note_write(&mut self) -> u64 {
         self.attrs.note_write();
         self.writeback.count_write();
-        if self.ahead.is_empty() { 0 } else { self.drop_ahead() }
+        if self.may_cache() && !self.ahead().is_empty() { self.drop_ahead() } else { 0 }
     }
 
     pub(crate) fn begin_flush(&mut self) {
@@ -256,7 +262,7 @@ impl State {
 
     /// Takes the next batch to send, if another request may be in flight. Without `all`, only data that is due is taken.
     pub(crate) fn next_batch(&mut self, all: bool) -> Option<Batch> {
-        let is_stopped = self.grant.gate() == Gate::Truncating || self.writeback.is_held();
+        let is_stopped = self.gate.get() == Gate::Truncating || self.writeback.is_held();
         let may = !is_stopped && self.buffer.batches_in_flight() < self.writeback.pipeline.limit();
         if may { self.buffer.take(all) } else { None }
     }
@@ -319,8 +325,6 @@ impl State {
         (synced, size): (Vec<SyncedChunk>, u64),
         reply: &Reply<Attr>,
     ) {
-        self.sync.note_change(reply.index);
-        self.attrs.note_change();
         if self.writeback.writes() == scope.writes {
             self.attrs.clear_touched();
         }
@@ -330,13 +334,13 @@ impl State {
         if self.size.acknowledged() > size {
             synced.iter().for_each(|(index, _)| self.sync.note_growth(*index));
         }
-        self.take_reply(reply);
+        self.take_change(reply);
     }
 
     /// Records that a queued change has set the mtime, which also covers the writes so far.
     pub(crate) fn note_queued_mtime(&mut self) {
         self.attrs.clear_touched();
-        self.attrs.invalidate();
+        self.attrs.drop_cached();
     }
 
     /// Records that a commit has entered the queue. If it `confirms` a pending size, no batch leaves until it has ended.
@@ -349,6 +353,7 @@ impl State {
     pub(crate) fn note_queued_size(&mut self, size: u64, index: LogIndex) {
         self.size.note_committed(size);
         self.attrs.outdate_before(index);
+        self.update_size();
     }
 
     /// Handles a refused commit. Its deferred change is dropped and reported, so that later writes do not fail with it.
@@ -358,20 +363,10 @@ impl State {
         }
     }
 
-    /// Ends a drain: drops the grant, unless it is newer than the `recalled` one, and all cached state. Returns the bytes freed.
-    #[must_use]
-    pub(crate) fn end_drain(&mut self, recalled: Option<GrantId>) -> u64 {
-        self.grant.end_drain(recalled);
-        self.budget.clear_dense();
-        self.locations.clear();
-        self.attrs.invalidate();
-        self.drop_ahead()
-    }
-
     /// Drops the locations, attributes and allowance from an earlier master. Its capabilities expire on another clock.
     pub(crate) fn change_master(&mut self) {
         self.budget.revoke();
-        self.locations.clear();
+        self.locations_mut().clear();
         self.attrs.drop_cached();
     }
 
@@ -380,6 +375,9 @@ impl State {
     pub(crate) fn lose_tail(&mut self, durable: LogIndex) -> u64 {
         self.sync.clear_recorded();
         self.size.lose_tail();
+        // The log's indexes continue from a lower one.
+        self.attrs.reset_index();
+        self.granted.iter_mut().for_each(|granted| granted.since = LogIndex(0));
         if self.sync.last_change() > durable {
             self.errors.set(Error::Io);
         }
@@ -441,8 +439,8 @@ impl State {
     pub(crate) fn save(&self, ino: Ino) -> SavedInode {
         SavedInode {
             ino,
-            grant: self.grant.current(),
-            size: self.size.save(),
+            grant: self.grant(),
+            size: self.size.save(self.visible_size()),
             quotas: (self.budget.is_limited(), self.budget.has_owner_quotas()),
             abandoned: self.ops.has_abandoned(),
             // No append is in progress, but the task that unlocks after the last one may not have run.
@@ -452,8 +450,9 @@ impl State {
 
     /// Adopts a predecessor's [`State::save`].
     pub(crate) fn restore(&mut self, saved: &SavedInode) {
-        self.grant.take(saved.grant);
-        self.size.restore(saved.size);
+        let size = self.size.restore(saved.size);
+        self.granted =
+            (saved.grant.kind != GrantKind::None).then(|| Granted::new(saved.grant, LogIndex(0), size));
         self.budget.restore(saved.quotas);
         if saved.abandoned {
             self.ops.note_abandoned();
@@ -461,12 +460,20 @@ impl State {
         self.locks.restore(&saved.locks);
     }
 
+    /// Kills an idle inode because it leaves the inode table. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn evict(&mut self) -> u64 {
+        assert!(self.handles.is_empty() && self.is_flushed(), "an inode in use was evicted");
+        self.gate.evict();
+        self.drop_grant()
+    }
+
     /// Kills the inode because its session has ended. Returns the bytes freed.
     #[must_use]
     pub(crate) fn end_session(&mut self, capabilities_expire: Micros) -> u64 {
-        let freed = self.lose_dirty() + self.drop_ahead();
-        self.grant.end_session(capabilities_expire);
-        self.locations.clear();
+        let freed = self.lose_dirty() + self.drop_grant();
+        self.gate.end_session(capabilities_expire);
+        self.ungranted.clear();
         freed
     }
 }

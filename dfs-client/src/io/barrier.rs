@@ -25,8 +25,8 @@ impl<N: Net> Barrier<N> {
 impl<N: Net> Drop for Barrier<N> {
     fn drop(&mut self) {
         let mut state = self.inode.lock();
-        state.grant.end_truncate();
-        state.locations.clear_contents();
+        state.gate.end_truncate();
+        state.locations_mut().clear_contents();
         self.io.pump(&self.inode, &mut state);
         drop(state);
         self.inode.changed.notify_waiters();
@@ -55,7 +55,7 @@ impl<N: Net> Io<N> {
     /// writes wait, and nothing is prefetched.
     pub(super) async fn close_gate(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Barrier<N>> {
         // A queued commit waits for data that the closed gate would hold back.
-        let try_close = |state: &mut State| !state.writeback.has_queued() && state.grant.try_begin_truncate();
+        let try_close = |state: &mut State| !state.writeback.has_queued() && state.gate.try_begin_truncate();
         until.bound(inode.until(|state| try_close(state).then_some(()))).await?;
         let barrier = Barrier { io: Arc::clone(self), inode: Arc::clone(inode) };
         until

@@ -11,7 +11,7 @@ use std::time::Duration;
 use dfs_proto::ids::Handle;
 use dfs_proto::units::ChunkIndex;
 
-use crate::inode::{Gate, Inode, Mapped, Plan, Slot, State};
+use crate::inode::{Inode, Mapped, Plan, Slot, State};
 use crate::io::Io;
 use crate::net::Net;
 use crate::split::window;
@@ -33,7 +33,7 @@ impl<N: Net> Io<N> {
     ) {
         let is_ours = match state.crowd.stream() {
             Some((handle, _)) => handle == owner || !state.handles.contains(handle),
-            None => state.crowd.was_reported() && plan.ahead_to < state.size.visible(),
+            None => state.crowd.was_reported() && plan.ahead_to < state.visible_size(),
         };
         if !is_ours {
             return;
@@ -47,7 +47,7 @@ impl<N: Net> Io<N> {
 
     fn prefetch_later_chunks(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
         let Some((owner, offset)) = state.crowd.stream() else { return };
-        if !state.may_cache() || state.grant.gate() != Gate::Open || !state.handles.contains(owner) {
+        if !state.may_cache() || !state.gate.is_open() || !state.handles.contains(owner) {
             return;
         }
         let chunk_size = self.session.facts().chunk_size;
@@ -61,13 +61,13 @@ impl<N: Net> Io<N> {
             }
 
             let windows = (index * per_chunk).max(offset / step)
-                ..((index + 1) * per_chunk).min(state.size.visible().div_ceil(step));
-            let pending = windows.clone().filter(|at| state.ahead.is_pending(*at)).count();
-            let missing: Vec<u64> = windows.filter(|at| !state.ahead.contains(*at)).collect();
+                ..((index + 1) * per_chunk).min(state.visible_size().div_ceil(step));
+            let pending = windows.clone().filter(|at| state.ahead().is_pending(*at)).count();
+            let missing: Vec<u64> = windows.filter(|at| !state.ahead().contains(*at)).collect();
             if missing.is_empty() {
                 continue;
             }
-            let unused = match state.locations.get(ChunkIndex(index)) {
+            let unused = match state.locations().get(ChunkIndex(index)) {
                 Some(Mapped::Place(place)) if !place.lanes.is_empty() => {
                     // Consecutive windows are on different servers, so the chunk needs one in flight for each.
                     let lanes = usize::from(place.lanes[0].lane.count.get());
@@ -102,7 +102,7 @@ impl<N: Net> Io<N> {
         at: u64,
         step: u64,
     ) {
-        let (start, len) = (at * step, step.min(state.size.visible() - at * step));
+        let (start, len) = (at * step, step.min(state.visible_size() - at * step));
         let Some(far) = self.env.memory.reserve_far(len).filter(|_| !state.buffer.overlaps(start, len))
         else {
             return;
@@ -122,7 +122,7 @@ impl<N: Net> Io<N> {
             let mut state = inode.lock();
             if state.crowd.stream() == before {
                 state.crowd.end_watch();
-                return self.env.memory.free(state.ahead.evict(|_, slot| slot.is_far()));
+                return self.env.memory.free(state.evict_ahead(|_, slot| slot.is_far()));
             }
         }
     }

@@ -16,7 +16,7 @@ use dfs_proto::meta::{Attr, SetTime};
 use crate::config::{Caller, SetAttrs};
 use crate::deadline::Until;
 use crate::error::Result;
-use crate::inode::{Gate, Inode};
+use crate::inode::Inode;
 use crate::io::Io;
 use crate::io::writeback::Extra;
 use crate::net::Net;
@@ -89,8 +89,7 @@ impl<N: Net> Io<N> {
         }
         let caller = self.env.mapped(caller);
         let mut state = inode.lock();
-        let may_defer =
-            state.attrs.is_newly_created() && state.may_buffer() && state.grant.gate() == Gate::Open;
+        let may_defer = state.attrs.is_newly_created() && state.may_buffer() && state.gate.is_open();
         if !may_defer || self.pauses.is_paused(inode, &state) {
             return None;
         }

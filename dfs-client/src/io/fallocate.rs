@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::inode::{IN_FLIGHT_MIN, Inode, OpenFile};
 use crate::io::Io;
 use crate::net::Net;
-use crate::rpc::{Backoff, Refused, Scope};
+use crate::rpc::{Backoff, Refused};
 use crate::split::within;
 
 impl<N: Net> Io<N> {
@@ -50,7 +50,7 @@ impl<N: Net> Io<N> {
             let (size, reach) = {
                 let state = inode.lock();
                 if state.may_buffer() {
-                    let size = state.size.visible().max(map.size);
+                    let size = state.visible_size().max(map.size);
                     // No other client has data in the rest of the file's last block, so the whole block becomes a hole.
                     (size, size.next_multiple_of(BLOCK_SIZE.into()))
                 } else {
@@ -95,7 +95,7 @@ impl<N: Net> Io<N> {
     /// Zeroes a range of one chunk. Returns the location that acknowledged it, or `None` if the chunk was truncated away.
     async fn put_hole(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         mut put: Put,
         until: Until,
     ) -> Result<Option<Arc<ChunkPlace>>, Refused> {
@@ -124,7 +124,7 @@ impl<N: Net> Io<N> {
     }
 
     /// Asks the master to remove empty chunks from the file's map. This changes no data, so a refusal is not an error.
-    async fn drop_holes(&self, inode: &Inode, mut emptied: Vec<HoleChunk>, until: Until) {
+    async fn drop_holes(&self, inode: &Arc<Inode>, mut emptied: Vec<HoleChunk>, until: Until) {
         {
             // Removing a chunk also removes its cached replies, so a write that is still being retried would be applied
             // twice.
@@ -133,20 +133,15 @@ impl<N: Net> Io<N> {
         }
         for part in emptied.chunks(DROP_MAX) {
             let request = DropHoles { ino: inode.ino, chunks: part.to_vec() };
-            let reply = match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
-                Ok(reply) => reply,
-                Err(refused) => {
-                    log::debug!("inode {}: cannot free the chunks of a hole: {refused}", inode.ino);
-                    return;
-                }
-            };
-            let mut state = inode.lock();
-            for hole in part {
-                state.locations.remove(hole.index);
+            let holes = part.to_vec();
+            let step = inode.step(move |state, reply| {
+                holes.iter().for_each(|hole| state.locations_mut().remove(hole.index));
+                state.ops.remove_idle();
+                state.take_reply(&reply);
+            });
+            if let Err(refused) = self.rpc.apply(&request, inode.scope(), until, step).await {
+                return log::debug!("inode {}: cannot free the chunks of a hole: {refused}", inode.ino);
             }
-            state.ops.remove_idle();
-            state.attrs.note_change();
-            state.take_reply(&reply);
         }
     }
 
@@ -211,7 +206,7 @@ impl<N: Net> Io<N> {
         {
             let mut state = inode.lock();
             state.attrs.drop_pending_mtime();
-            if size > state.size.visible() {
+            if size > state.visible_size() {
                 state.budget.note_holes();
             }
         }

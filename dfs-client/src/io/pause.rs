@@ -20,21 +20,16 @@ use crate::env::Env;
 use crate::error::Error;
 use crate::inode::{Inode, InodeTable, State};
 use crate::io::Io;
-use crate::net::{LinkId, Net};
+use crate::net::Net;
 use crate::rpc::Scope;
-use crate::session::Session;
 
-/// A pause's link, and its number on that link.
-type Key = (LinkId, u64);
-
-/// The pauses in force. Separate from [`Io`], because the loss of a link ends them from within the RPC layer.
+/// The pauses in force, by number. Separate from [`Io`], because the loss of a link ends them from within the RPC layer.
 pub(crate) struct Pauses<N: Net> {
     env: Arc<Env<N>>,
-    session: Arc<Session>,
     inodes: Arc<InodeTable>,
     /// Spares writers the lock while there is none. Changed under the lock.
     any: AtomicBool,
-    all: Mutex<BTreeMap<Key, Entry>>,
+    all: Mutex<BTreeMap<u64, Entry>>,
 }
 
 #[derive(Debug)]
@@ -54,10 +49,9 @@ enum Flush {
 }
 
 impl<N: Net> Pauses<N> {
-    pub(crate) fn new(env: &Arc<Env<N>>, session: &Arc<Session>, inodes: &Arc<InodeTable>) -> Arc<Pauses<N>> {
+    pub(crate) fn new(env: &Arc<Env<N>>, inodes: &Arc<InodeTable>) -> Arc<Pauses<N>> {
         Arc::new(Pauses {
             env: Arc::clone(env),
-            session: Arc::clone(session),
             inodes: Arc::clone(inodes),
             any: AtomicBool::new(false),
             all: Mutex::default(),
@@ -73,19 +67,19 @@ impl<N: Net> Pauses<N> {
 
     /// Ends all pauses.
     pub(crate) fn unpause_writers(&self) {
-        self.end_pauses(|_, _| true);
+        self.end_pauses(|_| true);
     }
 
-    /// Ends the pauses whose lease has expired or whose link is gone.
+    /// Ends the pauses whose lease has expired.
     pub(crate) fn expire_pauses(&self) {
-        let (now, link) = (self.env.now(), self.session.view().link);
-        self.end_pauses(|key, entry| entry.expires <= now || Some(key.0) != link);
+        let now = self.env.now();
+        self.end_pauses(|entry| entry.expires <= now);
     }
 
-    fn end_pauses(&self, ends: impl Fn(&Key, &Entry) -> bool) {
+    fn end_pauses(&self, ends: impl Fn(&Entry) -> bool) {
         let ended: Vec<_> = {
             let mut all = self.all.lock();
-            let ended = all.extract_if(.., |key, entry| ends(key, entry)).collect();
+            let ended = all.extract_if(.., |_, entry| ends(entry)).collect();
             self.any.store(!all.is_empty(), Ordering::Release);
             ended
         };
@@ -99,14 +93,13 @@ impl<N: Net> Pauses<N> {
 
 impl<N: Net> Io<N> {
     /// Begins or extends a pause, and reports its state to the master.
-    pub(crate) fn pause_writers(self: &Arc<Self>, link: LinkId, Pause { number, inos }: Pause) {
-        let (key, expires) = ((link, number), self.env.now().plus_ms(PAUSE_LEASE_MS));
-        let running = Flush::Running(self.env.number());
+    pub(crate) fn pause_writers(self: &Arc<Self>, Pause { number, inos }: Pause) {
+        let (running, expires) = (Flush::Running(self.env.number()), self.env.now().plus_ms(PAUSE_LEASE_MS));
         let before = {
             let mut all = self.pauses.all.lock();
             self.pauses.any.store(true, Ordering::Release);
             let new = || Entry { inos: inos.iter().copied().collect(), expires, flush: Flush::Due };
-            let entry = all.entry(key).or_insert_with(new);
+            let entry = all.entry(number).or_insert_with(new);
             let before = entry.flush;
             entry.expires = expires;
             if before == Flush::Due {
@@ -119,11 +112,11 @@ impl<N: Net> Io<N> {
             if before == Flush::Due {
                 let flush = io.flush_paused(&inos).await;
                 let mut all = io.pauses.all.lock();
-                if let Some(entry) = all.get_mut(&key).filter(|entry| entry.flush == running) {
+                if let Some(entry) = all.get_mut(&number).filter(|entry| entry.flush == running) {
                     entry.flush = flush;
                 }
             }
-            io.report_pause(key).await;
+            io.report_pause(number).await;
         });
     }
 
@@ -149,12 +142,13 @@ impl<N: Net> Io<N> {
     }
 
     /// Reports the state of a pause once. If the report is lost, the master repeats the pause.
-    async fn report_pause(&self, key: Key) {
-        let flush = self.pauses.all.lock().get(&key).map(|entry| entry.flush);
-        let Some(flush) = flush.filter(|_| self.session.view().link == Some(key.0)) else { return };
-        let paused = Paused { number: key.1, flushed: flush == Flush::Done };
-        if let Err(error) =
-            self.rpc.call_once(&paused, Scope::Any, Until::within(self.env.config.master_deadline)).await
+    async fn report_pause(&self, number: u64) {
+        let Some(flush) = self.pauses.all.lock().get(&number).map(|entry| entry.flush) else { return };
+        let paused = Paused { number, flushed: flush == Flush::Done };
+        if let Err(error) = self
+            .rpc
+            .apply_once(&paused, Scope::Any, Until::within(self.env.config.master_deadline), drop)
+            .await
         {
             log::debug!("cannot answer a pause: {error}");
         }

@@ -105,7 +105,7 @@ impl<N: Net> Io<N> {
     async fn send_return(&self, link: LinkId, request: &ReturnAllowances) -> bool {
         let until = Until::within(self.env.config.master_deadline);
         self.session.view().link == Some(link)
-            && matches!(self.rpc.call_once(request, Scope::Any, until).await, Ok(Some(_)))
+            && matches!(self.rpc.apply_once(request, Scope::Any, until, drop).await, Ok(Some(())))
     }
 
     /// Returns the expired allowances, so that no other client waits for this one if it dies. Drops unused pools.

@@ -16,7 +16,7 @@ use crate::config::{Caller, Queueing, SetAttrs};
 use crate::deadline::Until;
 use crate::dirs::{QueuedSize, Ticket, Verdict};
 use crate::error::Result;
-use crate::inode::{Batch, ErrSeq, Gate, Inode, State};
+use crate::inode::{Batch, ErrSeq, Inode, State};
 use crate::io::Io;
 use crate::net::Net;
 
@@ -43,7 +43,7 @@ fn digest_alone(batch: &Batch, size: u64) -> Option<u128> {
 
 fn may_queue(state: &State) -> bool {
     state.may_buffer()
-        && state.grant.gate() == Gate::Open
+        && state.gate.is_open()
         && state.handles.has_writer()
         && state.attrs.pending().is_none()
         && !state.size.is_rewound()
@@ -120,7 +120,7 @@ impl<N: Net> Io<N> {
         let mut state =
             Some(inode.lock()).filter(|state| state.attrs.pending().is_none() && !hides_writes(state))?;
         let attr = self.dirs.setattr(ino, set, caller)?;
-        state.attrs.invalidate();
+        state.attrs.drop_cached();
         if set.mtime.is_some() {
             state.note_queued_mtime();
         }
@@ -133,7 +133,7 @@ impl<N: Net> Io<N> {
         let mut state = inode.as_ref().map(|inode| inode.lock());
         let is_queued = state.as_ref().is_none_or(|state| state.attrs.pending().is_none())
             && self.dirs.set_acl(ino, is_default, value, caller).is_some();
-        state.iter_mut().filter(|_| is_queued).for_each(|state| state.attrs.invalidate());
+        state.iter_mut().filter(|_| is_queued).for_each(|state| state.attrs.drop_cached());
         is_queued
     }
 
@@ -143,7 +143,7 @@ impl<N: Net> Io<N> {
             let size = if state.buffer.is_clean() {
                 state.size.uncommitted_end()
             } else {
-                Some(may_await_data.then(|| state.size.visible())?)
+                Some(may_await_data.then(|| state.visible_size())?)
             };
             self.queue_commit(inode.ino, state, size, None).map(|(_, commit)| commit)
         })
@@ -173,7 +173,7 @@ impl<N: Net> Io<N> {
             let chunk = place
                 .filter(|place| place.new && is_unwritten && state.buffer.batches_in_flight() == 0)?
                 .chunk();
-            let (batch, size) = (state.next_batch(true)?, state.size.visible());
+            let (batch, size) = (state.next_batch(true)?, state.visible_size());
             let digest = digest_alone(&batch, size);
             self.send(inode, batch);
             Some((chunk, self.queue_commit(inode.ino, state, Some(size), Some((chunk, digest?)))?))

@@ -14,7 +14,7 @@ use crate::inode::{Inode, Mapped, Pool, Span, State};
 use crate::io::Io;
 use crate::io::seek::Seek;
 use crate::net::Net;
-use crate::rpc::{Backoff, Refused, Scope};
+use crate::rpc::{Backoff, Refused, Reply};
 
 /// The most that is written during a background renewal. If the master refuses the renewal, a quota can be exceeded by this much.
 const BRIDGE_MAX: u64 = 1 << 20;
@@ -80,7 +80,7 @@ impl<N: Net> Io<N> {
     pub(super) async fn allocate_for(&self, debit: &Debit, span: Span, until: Until) -> Result<()> {
         let (inode, mut rest) = (&debit.inode, span);
         let chunk_size = self.session.facts().chunk_size;
-        let range = span.range(inode.lock().size.visible());
+        let range = span.range(inode.lock().visible_size());
         while debit.cost > 0 && rest.len > 0 {
             let Some(index) = self.unmapped_slot(&inode.lock(), rest) else { break };
             self.chunks.write_place(inode, index, None, None, until).await?;
@@ -106,10 +106,10 @@ impl<N: Net> Io<N> {
 
     /// Returns the first slot of a write that is not known to have a chunk.
     fn unmapped_slot(&self, state: &State, span: Span) -> Option<ChunkIndex> {
-        let (chunk_size, range) = (self.session.facts().chunk_size, span.range(state.size.visible()));
+        let (chunk_size, range) = (self.session.facts().chunk_size, span.range(state.visible_size()));
         let mut slots =
             (chunk_size.locate(range.start).0.0..chunk_size.chunks_for(range.end)).map(ChunkIndex);
-        slots.find(|index| !matches!(state.locations.get(*index), Some(Mapped::Place(_))))
+        slots.find(|index| !matches!(state.locations().get(*index), Some(Mapped::Place(_))))
     }
 
     /// Debits a write, and starts the next renewal early so that a streaming writer does not wait for it.
@@ -188,33 +188,33 @@ impl<N: Net> Io<N> {
     /// Sends one `Reserve` for `bytes`, when the pool's debits sum to `spent`. Returns false if it must be repeated after a
     /// wait. The caller holds the pool's turn.
     async fn request_allowance(
-        &self,
-        inode: &Inode,
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
         pool: &Arc<Pool>,
         (bytes, spent): (u64, u64),
         until: Until,
     ) -> Result<bool, Refused> {
-        let (link, _) = self.rpc.link(until).await?;
+        self.rpc.link(until).await?;
         let (pooled, uncommitted) = (self.pool_use(pool), inode.lock().uncommitted());
-        let (request, sent) = (Reserve { ino: inode.ino, bytes, uncommitted, pooled }, self.env.now());
-        let reply = self.rpc.call_once(&request, Scope::Session(inode.incarnation), until).await;
-        match reply {
-            Ok(Some(Reserved { allowance: Some(allowance), pool: id })) if id == pool.id => {
-                pool.set_reserved_on(id.map(|_| link));
-                pool.renew(allowance, sent, spent);
+        let request = Reserve { ino: inode.ino, bytes, uncommitted, pooled };
+        let (io, own) = (Arc::clone(self), Arc::clone(pool));
+        let step = inode.step(move |state, reply: Reply<Reserved>| match reply.body {
+            Reserved { allowance: Some(allowance), pool: id } if id == own.id => {
+                own.set_reserved_on(id.map(|_| reply.link));
+                own.renew(allowance, reply.sent, spent);
             }
-            Ok(Some(Reserved { allowance, pool: id })) => {
-                let budget = &mut inode.lock().budget;
-                if budget.is_in(pool) {
-                    budget.join(allowance.map(|_| self.pool(id)));
-                }
+            Reserved { allowance, pool: id } if state.budget.is_in(&own) => {
+                state.budget.join(allowance.map(|_| io.pool(id)))
             }
-            Err(Refused::Final(Error::Quota)) => {
-                pool.revoke();
-                pool.note_full();
-            }
+            Reserved { .. } => {}
+        });
+        let reply = self.rpc.apply_once(&request, inode.scope(), until, step).await;
+        if reply != Ok(Some(())) {
             // The master may have given the rest of the old allowance to other writers.
-            Ok(None) | Err(_) => pool.revoke(),
+            pool.revoke();
+        }
+        if reply == Err(Refused::Final(Error::Quota)) {
+            pool.note_full();
         }
         reply.map(|reserved| reserved.is_some())
     }
@@ -223,7 +223,7 @@ impl<N: Net> Io<N> {
     async fn unallocated_rest(&self, inode: &Arc<Inode>, span: Span, until: Until) -> Result<Span> {
         let (is_beyond_end, writes) = {
             let state = inode.lock();
-            (state.may_buffer() && span.offset >= state.size.visible(), state.writeback.writes())
+            (state.may_buffer() && span.offset >= state.visible_size(), state.writeback.writes())
         };
         if span.append || is_beyond_end {
             return Ok(span);

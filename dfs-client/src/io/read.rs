@@ -36,14 +36,14 @@ struct Start {
 impl<N: Net> Io<N> {
     /// Records a read in the handle's access pattern, and starts the read-ahead that it suggests.
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
-        let limit = state.ahead.pipeline.limit();
+        let limit = state.read_pipeline.limit();
         // The file's streams share its requests in flight. Data that is fetched earlier than necessary leaves the processor's cache.
-        let share = (limit / (1 + state.ahead.other_streams(open.id))).max(STREAM_WINDOWS_MIN);
+        let share = (limit / (1 + state.ahead().other_streams(open.id))).max(STREAM_WINDOWS_MIN);
         let distances = [share, limit + limit / 2].map(|windows| windows as u64 * u64::from(IO_MAX));
         let plan = {
             let mut stream = open.stream.lock();
             stream.note_writes(state.writeback.writes());
-            stream.read((offset, len), state.size.visible(), distances)
+            stream.read((offset, len), state.visible_size(), distances)
         };
         if let Some(plan) = plan.filter(|_| !self.env.reads_in_bulk()) {
             self.run_ahead(&open.inode, state, (offset, len), (open.id, plan));
@@ -57,12 +57,12 @@ impl<N: Net> Io<N> {
         if !state.may_cache() {
             return None;
         }
-        let len = len.min(state.size.visible().saturating_sub(offset));
+        let len = len.min(state.visible_size().saturating_sub(offset));
         // Captured now, because the read need not see writes that are acknowledged later.
         let held = state.buffer.held(offset, len);
         self.follow(open, &mut state, offset, len);
         let pieces = pieces(chunk, offset, len).into_iter().map(|piece| {
-            let slot = state.ahead.covering(chunk, piece.offset, u64::from(piece.range.len));
+            let slot = state.ahead().covering(chunk, piece.offset, u64::from(piece.range.len));
             (piece, slot.map(Arc::clone))
         });
         let pieces = pieces.collect();
@@ -104,10 +104,7 @@ impl<N: Net> Io<N> {
 
     /// Fetches the size after a read has met a location from a truncation that this client has not seen.
     pub(super) async fn learn_size(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
-        let request = dfs_proto::meta::Getattr { ino: inode.ino };
-        let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
-        inode.lock().take_reply(&reply);
-        Ok(())
+        self.cache.fetch_attr(&self.rpc, (inode.ino, inode.scope()), until, State::take_reply).await.map(drop)
     }
 
     /// Reads without a grant: fetches the size and locations from the master, and caches nothing.
@@ -230,11 +227,12 @@ impl<N: Net> Io<N> {
         if !state.may_cache() {
             return None;
         }
-        let len = u64::from(len).min(state.size.visible().saturating_sub(offset));
+        let len = u64::from(len).min(state.visible_size().saturating_sub(offset));
         if len == 0 {
             return Some(Ok(Bytes::new()));
         }
-        let bytes = state.ahead.covering(self.session.facts().chunk_size, offset, len)?.ready(offset, len)?;
+        let bytes =
+            state.ahead().covering(self.session.facts().chunk_size, offset, len)?.ready(offset, len)?;
         self.follow(&open, &mut state, offset, len);
         Some(Ok(bytes))
     }

@@ -43,7 +43,7 @@ impl<N: Net> Io<N> {
         self.plan_ahead(inode, state, (offset, len), (owner, plan))
             .into_iter()
             .for_each(|fetch| self.env.spawn(fetch));
-        if plan.limit >= state.size.visible() {
+        if plan.limit >= state.visible_size() {
             self.follow_crowd(inode, state, owner, offset, plan);
         }
     }
@@ -64,18 +64,18 @@ impl<N: Net> Io<N> {
         // Windows out of reach are left over from before a backward seek.
         let reach = behind..=offset.saturating_add(plan.reach) / step;
         let is_left = |at, slot: &Slot| at < behind || (!slot.is_far() && !reach.contains(&at));
-        self.env.memory.free(state.ahead.evict(|at, slot| slot.owner() == owner && is_left(at, slot)));
-        if state.grant.gate() == Gate::Truncating {
+        self.env.memory.free(state.evict_ahead(|at, slot| slot.owner() == owner && is_left(at, slot)));
+        if state.gate.get() == Gate::Truncating {
             return fetches;
         }
         let mut at = offset / step;
         while at * step < plan.ahead_to && at - offset / step < SLOTS_PER_MIB * (plan.reach >> 20) {
             let start = at * step;
-            let len = step.min(state.size.visible().min(plan.limit).saturating_sub(start));
+            let len = step.min(state.visible_size().min(plan.limit).saturating_sub(start));
             // The last window before a limit is useless once this read reaches its end.
             let read_now = (start >= offset || start + len == plan.limit) && start + len <= read_end;
             let wanted =
-                len > 0 && !read_now && !state.ahead.contains(at) && !state.buffer.overlaps(start, len);
+                len > 0 && !read_now && !state.ahead().contains(at) && !state.buffer.overlaps(start, len);
             if wanted {
                 let is_distant = start > read_end.saturating_add(IN_FLIGHT_MIN as u64 * u64::from(IO_MAX));
                 if !self.env.memory.has_spare(len) || is_distant && !self.env.memory.has_plenty() {
@@ -98,16 +98,16 @@ impl<N: Net> Io<N> {
     ) -> impl Future<Output = ()> + Send + use<N> {
         self.env.memory.add(slot.charged());
         let slot = Arc::new(slot);
-        state.ahead.insert(at, Arc::clone(&slot));
+        state.ahead().insert(at, Arc::clone(&slot));
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
         let (slot, size_epoch) = (Fetching(slot), state.size.epoch());
-        let started = state.ahead.pipeline.start(self.env.now());
+        let started = state.read_pipeline.start(self.env.now());
         async move { io.fetch_slot(&inode, slot, size_epoch, started).await }
     }
 
     async fn fetch_slot(
         self: Arc<Self>,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         fetching: Fetching,
         size_epoch: SizeEpoch,
         started: Started,
@@ -119,16 +119,12 @@ impl<N: Net> Io<N> {
             // A slot is one window, and that is one piece.
             match self.chunks.get_cached(inode, (piece, size_epoch), until).await {
                 Ok((bytes, origin)) => {
-                    let mapped = inode.lock().locations.get(piece.index).cloned();
+                    let mapped = inode.lock().locations().get(piece.index).cloned();
                     // A hole or a cache hit says nothing about the network.
                     if let Some(Mapped::Place(place)) =
                         mapped.filter(|_| len == u64::from(IO_MAX) && origin == Origin::Cluster)
                     {
-                        self.complete_in_pipeline(
-                            (inode, |state| &mut state.ahead.pipeline),
-                            &place,
-                            started,
-                        );
+                        self.complete_in_pipeline((inode, |state| &mut state.read_pipeline), &place, started);
                     }
                     slot.complete(Some(bytes));
                 }

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::inode::OpenFile;
 use crate::io::Io;
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
+use crate::rpc::Refused;
 
 /// Less than this fraction of a chunk (1 MiB at the default size) is copied instead of cloned, because a later write to
 /// either file would cost more than the clone saves. The client copies it, with fewer round trips than the servers
@@ -57,22 +57,24 @@ impl<N: Net> Io<N> {
             from: from.inode.ino,
             from_index: piece.from_index,
         };
-        let reply = match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
-            Ok(reply) => reply,
+        let env = Arc::clone(&self.env);
+        let apply = inode.step(move |state, reply| {
+            env.memory.free(state.buffer.punch(piece.start, piece.end));
+            env.memory.free(state.replace_chunks(|index| index == piece.index));
+            state.take_change(&reply);
+        });
+        let step = move |reply| {
+            apply(reply);
+            drop(barrier);
+        };
+        match self.rpc.apply(&request, inode.scope(), until, step).await {
+            Ok(()) => Ok(piece.end - piece.start),
             // An ordinary copy may still work, and under a quota a part of it may fit.
             Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported | Error::Quota)) => {
-                return Ok(0);
+                Ok(0)
             }
-            Err(refused) => return Err(refused.into()),
-        };
-        let mut state = inode.lock();
-        self.env.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
-        state.replace_chunks(|index| index == piece.index);
-        state.sync.note_change(reply.index);
-        state.take_reply(&reply);
-        drop(state);
-        drop(barrier);
-        Ok(piece.end - piece.start)
+            Err(refused) => Err(refused.into()),
+        }
     }
 
     /// Returns the copy's first chunk if it can be cloned:
@@ -94,14 +96,14 @@ impl<N: Net> Io<N> {
         let bytes = {
             let state = from.inode.lock();
             let known = state.may_cache() && state.is_flushed();
-            if known { state.size.visible().saturating_sub(from_at).min(whole) } else { 0 }
+            if known { state.visible_size().saturating_sub(from_at).min(whole) } else { 0 }
         };
         let end = to_at.checked_add(bytes)?;
         if bytes < whole / u64::from(PARTS) || bytes > len {
             return None;
         }
         let state = to.inode.lock();
-        let fits = bytes == whole || state.size.visible() <= end;
+        let fits = bytes == whole || state.visible_size() <= end;
         (state.may_buffer() && fits).then_some(SharedPiece { from_index, index, start: to_at, end })
     }
 }

@@ -31,16 +31,16 @@ impl<N: Net> Io<N> {
     fn size_if_all_data(&self, inode: &Inode, offset: u64) -> Option<u64> {
         let (lease_is_valid, chunk) =
             (self.session.lease_is_valid(self.env.now()), self.session.facts().chunk_size);
-        let state = inode.lock();
-        if !lease_is_valid || !state.may_cache() || offset >= state.size.visible() {
+        let mut state = inode.lock();
+        if !lease_is_valid || !state.may_cache() || offset >= state.visible_size() {
             return None;
         }
         let from = offset - offset % u64::from(BLOCK_SIZE);
-        let len = state.size.visible() - from;
-        let bytes = state.ahead.covering(chunk, from, len)?.ready(from, len)?;
+        let len = state.visible_size() - from;
+        let bytes = state.ahead().covering(chunk, from, len)?.ready(from, len)?;
         let is_data = |block: &[u8]| block.iter().any(|byte| *byte != 0);
         (bytes.len() as u64 == len && bytes.chunks(BLOCK_SIZE as usize).all(is_data))
-            .then_some(state.size.visible())
+            .then_some(state.visible_size())
     }
 
     /// Searches the replicas from the start of `range`. If the chunks of the range have no match, returns their end.

@@ -91,7 +91,7 @@ impl<N: Net> Io<N> {
         }
         let (mut pieces, size_epoch) = {
             let state = from.inode.lock();
-            let len = len.min(state.size.visible().saturating_sub(from_at));
+            let len = len.min(state.visible_size().saturating_sub(from_at));
             if !state.may_cache() || len < whole / u64::from(PARTS) {
                 return Ok(Prepared::No);
             }
@@ -193,7 +193,7 @@ impl<N: Net> Io<N> {
         let mut state = inode.lock();
         if !state.is_dead() {
             state.note_ack(&copied.place, end);
-            state.size.extend_to_acked();
+            state.update_size();
             self.env.memory.free(state.note_write());
             writer.note_write(&state);
             self.write_back_later(inode, &mut state);

@@ -14,7 +14,6 @@ use crate::inode::{Inode, Unsynced};
 use crate::io::Io;
 use crate::io::writeback::Extra;
 use crate::net::Net;
-use crate::rpc::Scope;
 
 impl<N: Net> Io<N> {
     /// Makes a file durable (F1 to F4).
@@ -103,7 +102,7 @@ impl<N: Net> Io<N> {
         let commits = {
             let mut state = inode.lock();
             let (_, durable) = self.session.log_seen();
-            let overwrites = !state.buffer.is_clean() && state.size.visible() <= state.size.committed();
+            let overwrites = !state.buffer.is_clean() && state.visible_size() <= state.size.committed();
             // fdatasync does not need the mtime, but a stat or close would wait for a commit of its own.
             let wants_mtime = state.sync.count_sync() || !datasync;
             let is_due = state.sync.last_change() > durable || (state.attrs.need_commit() && wants_mtime);
@@ -120,29 +119,26 @@ impl<N: Net> Io<N> {
 
     /// Syncs the unsynced writes of other clients (F3). The caller syncs the chunks in `own`.
     async fn sync_others(&self, inode: &Arc<Inode>, own: BTreeSet<ChunkId>, until: Until) -> Result<()> {
-        let grant = inode.lock().grant.id();
+        let grant = inode.lock().grant().id;
         let mut chunks = Vec::new();
         let mut first = Some(ChunkIndex(0));
         while let Some(from) = first {
             let request = OpenChunks { ino: inode.ino, first: from };
-            let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
-            let OpenChunkList { chunks: found, next } = reply.body;
+            let OpenChunkList { chunks: found, next } =
+                self.rpc.call_in(&request, inode.scope(), until).await?;
             chunks.extend(found.into_iter().filter(|(_, chunk)| !own.contains(chunk)));
             first = next;
         }
-        {
-            // A location from before another client's truncation does not describe the slot's current chunk.
-            let locations = &mut inode.lock().locations;
-            for (index, chunk) in &chunks {
-                locations.invalidate_unless(*index, *chunk);
-            }
-        }
+        // A location from before another client's truncation does not describe the slot's current chunk.
+        chunks
+            .iter()
+            .for_each(|(index, chunk)| inode.lock().locations_mut().invalidate_unless(*index, *chunk));
         // This client does not report the loss of other clients' writes.
         let unsynced = |(index, chunk)| Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
         let others = chunks.into_iter().map(unsynced).collect();
         self.chunks.sync_chunks(inode, others, until).await?;
         let mut state = inode.lock();
-        if state.may_buffer() && state.grant.id() == grant {
+        if state.may_buffer() && state.grant().id == grant {
             state.sync.note_alone(grant);
         }
         Ok(())

@@ -162,7 +162,7 @@ impl<N: Net> Io<N> {
                 |(ino, it): &(Ino, Unsynced)| WrittenChunk { ino: *ino, chunk: it.chunk, since: it.since };
             let request = FinalizeWritten { chunks: batch.iter().map(written).collect() };
             let states = match self.rpc.call_in(&request, Scope::Any, until).await {
-                Ok(reply) if reply.body.states.len() == batch.len() => reply.body.states,
+                Ok(reply) if reply.states.len() == batch.len() => reply.states,
                 // An older master may have taken over.
                 _ => break,
             };

@@ -1,5 +1,7 @@
 //! Fills, checks or empties the data cache for a range of a file.
 
+use std::sync::Arc;
+
 use std::ops::Range;
 
 use futures_util::{StreamExt, stream};
@@ -42,7 +44,7 @@ impl<N: Net> Io<N> {
 
     async fn warm_once(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         range: Range<u64>,
         action: WarmAction,
         until: Until,
@@ -50,7 +52,7 @@ impl<N: Net> Io<N> {
         let cache = &**self.env.data_cache.get().ok_or(Error::NotSupported)?;
         let (size, size_epoch) = {
             let state = inode.lock();
-            (state.size.visible(), state.size.epoch())
+            (state.visible_size(), state.size.epoch())
         };
         let pieces = pieces(
             self.session.facts().chunk_size,

@@ -13,7 +13,7 @@ use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Gate, Inode, OpenFile, Span};
+use crate::inode::{FileHandle, Inode, OpenFile, Span};
 use crate::io::Io;
 use crate::io::writeback::SCATTERED_MAX;
 use crate::net::Net;
@@ -96,7 +96,7 @@ impl<N: Net> Io<N> {
         if state.is_dead() {
             return Err(Error::Stale);
         }
-        let at = if append { state.size.visible() } else { offset };
+        let at = if append { state.visible_size() } else { offset };
         match at.checked_add(len) {
             Some(end) if end <= FILE_SIZE_MAX => Ok(()),
             Some(_) | None => Err(Error::TooBig),
@@ -121,7 +121,7 @@ impl<N: Net> Io<N> {
         if data.is_empty() {
             return Ok(Buffered::Done);
         }
-        if state.grant.gate() != Gate::Open {
+        if !state.gate.is_open() {
             return Ok(Buffered::Wait);
         }
         let must_admit = state.budget.is_limited() && !is_admitted;
@@ -144,7 +144,7 @@ impl<N: Net> Io<N> {
         if must_admit && !self.try_admit(inode, &mut state, span) {
             return Ok(Buffered::Admit);
         }
-        let at = span.range(state.size.visible()).start;
+        let at = span.range(state.visible_size()).start;
         self.env.memory.add(state.buffer_write(at, data));
         self.env.memory.free(state.note_write());
         open.note_write(&state);
@@ -186,7 +186,7 @@ impl<N: Net> Io<N> {
                 return Ok(false);
             }
             let Some(epoch) = self.put_pieces(inode, done, data, append, until).await? else {
-                inode.lock().locations.clear();
+                inode.lock().locations_mut().clear();
                 until.check()?;
                 continue;
             };
@@ -197,7 +197,7 @@ impl<N: Net> Io<N> {
                 // Another client truncated the file meanwhile. Pieces in dropped chunks are written again.
                 Err(Refused::OldEpoch) => {
                     self.chunks.take_epoch(inode, until).await?;
-                    inode.lock().locations.clear();
+                    inode.lock().locations_mut().clear();
                 }
                 Err(refused) => return Err(refused.into()),
             }
@@ -278,7 +278,7 @@ impl<N: Net> Io<N> {
     /// Returns whether a snapshot finalized a piece's chunk before `place` replaced it. The piece has then taken effect.
     async fn was_cloned(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         put: &PutPiece,
         place: &ChunkPlace,
         until: Until,
@@ -308,12 +308,7 @@ impl<N: Net> Io<N> {
             hole,
             ..Commit::nothing(inode.ino, epoch)
         };
-        let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
-        let mut state = inode.lock();
-        state.sync.note_change(reply.index);
-        state.attrs.note_change();
-        state.take_reply(&reply);
-        Ok(())
+        self.rpc.apply(&request, inode.scope(), until, inode.step(|state, it| state.take_change(&it))).await
     }
 
     /// Buffers a write or writes it through. `done` records which pieces have reached the replicas.

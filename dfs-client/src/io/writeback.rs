@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dfs_proto::ids::ChunkVersion;
-use dfs_proto::meta::{AskSize, TellSize};
+use dfs_proto::meta::{AskSize, Attr, TellSize};
 use dfs_proto::units::IO_MAX;
 use dfs_proto::{planted, trace};
 
@@ -15,7 +15,7 @@ use crate::inode::{Batch, Inode, State, SyncedChunk, Unsynced};
 use crate::io::Io;
 use crate::lease::ToldAttr;
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
+use crate::rpc::{Refused, Reply, Scope};
 
 /// How long data may stay buffered, and a size uncommitted, without a flush.
 const WRITE_BACK_AFTER_US: u64 = 1_000_000;
@@ -271,7 +271,7 @@ impl<N: Net> Io<N> {
             Box::pin(until.bound(inode.until(|state| (!state.writeback.has_queued()).then_some(())))).await?;
         }
         let _turn = inode.turn.lock().await;
-        let (reply, scope) = loop {
+        let attr = loop {
             let (request, scope) = {
                 let state = inode.lock();
                 if state.is_dead() || !(state.must_commit() || extra.durable) {
@@ -279,8 +279,14 @@ impl<N: Net> Io<N> {
                 }
                 state.begin_commit(inode.ino, extra.durable, (&extra.synced, extra.synced_size))
             };
-            match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
-                Ok(reply) => break (reply, scope),
+            let (cache, synced) = (Arc::clone(&self.cache), (extra.synced.clone(), extra.synced_size));
+            let step = inode.step(move |state, reply: Reply<Attr>| {
+                cache.note_written(reply.body.ino);
+                state.end_commit(scope, synced, &reply);
+                ToldAttr { attr: reply.body, told: reply.told }
+            });
+            match self.rpc.apply(&request, inode.scope(), until, step).await {
+                Ok(attr) => break attr,
                 Err(Refused::OldEpoch) => self.chunks.take_epoch(inode, until).await?,
                 // The end of the session has dropped the data and latched the error.
                 Err(Refused::SessionLost) => return Ok(None),
@@ -297,14 +303,12 @@ impl<N: Net> Io<N> {
                 }
             }
         };
-        self.cache.note_written(inode.ino);
         let mut state = inode.lock();
-        state.end_commit(scope, (extra.synced, extra.synced_size), &reply);
         if state.is_flushed() {
             state.writeback.mark_clean();
             self.dirty.lock().remove(&inode.ino);
         }
-        Ok(Some(ToldAttr { attr: reply.body, told: reply.told }))
+        Ok(Some(attr))
     }
 
     /// Starts a flush of each inode that has been dirty for too long.
@@ -362,7 +366,7 @@ impl<N: Net> Io<N> {
         let (size, is_due, errors) = {
             let state = inode.lock();
             // The grant may still be on its way here. Until then, only the master knows the size.
-            let size = if state.may_buffer() { state.size.visible() } else { u64::MAX };
+            let size = if state.may_buffer() { state.visible_size() } else { u64::MAX };
             let is_committed = offset.saturating_add(len).min(size) <= state.size.committed();
             (size, !is_committed || state.buffer.has_any(offset, len), state.errors)
         };
@@ -396,19 +400,12 @@ impl<N: Net> Io<N> {
             // After the grant is returned, the master has the size.
             let buffered = |inode: &Arc<Inode>| {
                 let state = inode.lock();
-                if state.may_buffer() { state.size.visible() } else { 0 }
+                if state.may_buffer() { state.visible_size() } else { 0 }
             };
             let (size, is_flushed) =
                 (flushed.unwrap_or_else(|| inode.as_ref().map_or(0, buffered)), flushed.is_some());
-            match io
-                .rpc
-                .call_in(
-                    &TellSize { ino, number, size, is_flushed },
-                    Scope::Session(incarnation),
-                    Until::NEVER,
-                )
-                .await
-            {
+            let report = TellSize { ino, number, size, is_flushed };
+            match io.rpc.call_in(&report, Scope::Session(incarnation), Until::NEVER).await {
                 Ok(_) | Err(Refused::SessionLost) => {}
                 Err(error) => io.rpc.warn_unless_closed(format_args!(
                     "cannot report the size of inode {ino} to another client: {error}"

@@ -17,7 +17,7 @@ use crate::inode::{FileHandle, Inode, OpenFile, State};
 use crate::lock::LockAsk;
 use crate::lock::Locks;
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
+use crate::rpc::Refused;
 
 /// How long a close waits for the master to acknowledge its announcement.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ impl<N: Net> Locks<N> {
             let parts = inode.lock().locks.parts(owner, Range::ALL);
             for &(range, _) in parts.iter().filter(|(_, kind)| kind.is_none()) {
                 let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
-                self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
+                self.rpc.call_in(&request, inode.scope(), until).await?;
             }
             let mut state = inode.lock();
             // Another close may have released more meanwhile. Nothing is locked during the turn, so the loop ends.
@@ -104,7 +104,7 @@ impl<N: Net> Locks<N> {
         for owner in owners {
             let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
             let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
-            if let Err(error) = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
+            if let Err(error) = self.rpc.call_in(&request, inode.scope(), until).await {
                 log::debug!(ino:% = inode.ino; "cannot announce a close to the master: {error}");
                 break;
             }

@@ -16,10 +16,10 @@ use tokio::time::Instant;
 
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{Gate, Inode, OpenFile, State};
+use crate::inode::{Inode, OpenFile, State};
 use crate::lock::{LockAsk, Locks};
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
+use crate::rpc::Refused;
 
 /// The most files with local locks. The master cannot count these against the session's limit.
 pub(super) const FILES_MAX: usize = 512;
@@ -52,7 +52,7 @@ impl<N: Net> Locks<N> {
     pub(super) fn decides(&self, state: &State, file: &OpenFile, range: Range) -> bool {
         (state.locks.is_local() || state.locks.is_unused())
             && state.may_buffer()
-            && state.grant.gate() == Gate::Open
+            && state.gate.is_open()
             && state.handles.is_bound(file.id)
             && range.is_lockable()
             // Without a link, a resume may already have collected its claims.
@@ -98,7 +98,7 @@ impl<N: Net> Locks<N> {
         }
         for Locked { owner, pid, range, kind } in unreported {
             let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait: None };
-            let sent = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await;
+            let sent = self.rpc.call_in(&request, inode.scope(), until).await;
             // The file may have been closed meanwhile.
             if inode.lock().locks.has_any(owner, range) {
                 sent?;

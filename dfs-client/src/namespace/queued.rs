@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, GrantDir, Removed, RenameMode, Renamed};
+use dfs_proto::meta::{Attr, DirGranted, GrantDir, Removed, RenameMode, Renamed};
 use dfs_proto::note::FileNote;
 use dfs_proto::protect::RemoveName;
 
@@ -15,7 +15,7 @@ use crate::file::Staged;
 use crate::lease::ToldAttr;
 use crate::namespace::Namespace;
 use crate::net::Net;
-use crate::rpc::Scope;
+use crate::rpc::{Reply, Scope};
 
 /// An entry whose creation is queued.
 pub(crate) struct Created {
@@ -68,14 +68,19 @@ impl<N: Net> Namespace<N> {
 
     async fn request_grant(self: Arc<Self>, dir: Ino) {
         _ = self.dirs.settle(dir, Until::NEVER).await;
-        let fetch = self.dirs.begin_fetch();
-        let result =
-            match self.rpc.call_in(&GrantDir { dir }, Scope::Any, Until::NEVER).await.map_err(Error::from) {
-                Ok(reply) => Ok(reply.body.map(|granted| (granted, reply.link, reply.sent))),
-                // The master refuses these before it logs anything.
-                Err(Error::NotSupported | Error::Access | Error::ReadOnly | Error::Stale) => Ok(None),
-                Err(error) => Err(error),
-            };
+        let (fetch, dirs) = (self.dirs.begin_fetch(), Arc::clone(&self.dirs));
+        let own = Arc::clone(&fetch);
+        let step = move |reply: Reply<Option<DirGranted>>| {
+            dirs.end_request(dir, &own, Ok(reply.body.map(|granted| (granted, reply.sent))))
+        };
+        let Err(refused) = self.rpc.apply(&GrantDir { dir }, Scope::Any, Until::NEVER, step).await else {
+            return;
+        };
+        let result = match refused.into() {
+            // The master refuses these before it logs anything.
+            Error::NotSupported | Error::Access | Error::ReadOnly | Error::Stale => Ok(None),
+            error => Err(error),
+        };
         self.dirs.end_request(dir, &fetch, result);
     }
 

@@ -3,49 +3,43 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::LogIndex;
-use dfs_proto::meta::{Change, FileKind};
+use dfs_proto::meta::{Change, ChangesApplied, FileKind};
 
 use crate::deadline::Until;
-use crate::dirs::Entry;
+use crate::dirs::{Batch, Entry};
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::net::Net;
-use crate::rpc::Scope;
+use crate::rpc::{Reply, Scope};
 
 impl<N: Net> Namespace<N> {
     /// Sends batches until the client is shut down.
     pub(crate) async fn send_changes(self: Arc<Self>) {
         while let Some(batch) = self.dirs.next_batch().await {
-            let (mut applied, mut reason) = (0, "an earlier write or change was lost".to_owned());
+            let (batch, mut reason) = (Arc::new(batch), "an earlier write or change was lost".to_owned());
             if !batch.entries.is_empty() {
+                let (namespace, sent) = (Arc::clone(&self), Arc::clone(&batch));
+                let step = move |reply| namespace.take_outcome(&sent, &reply);
                 match self
                     .rpc
-                    .call_in(&batch.request(), Scope::Session(batch.incarnation), Until::NEVER)
+                    .apply(&batch.request(), Scope::Session(batch.incarnation), Until::NEVER, step)
                     .await
                 {
-                    Ok(reply) => {
-                        applied = reply
-                            .body
-                            .refused
-                            .map_or(usize::MAX, |(nth, _)| nth as usize)
-                            .min(batch.entries.len());
-                        reply
-                            .body
-                            .refused
-                            .inspect(|(_, status)| reason = format!("the master refused one ({status})"));
-                        reply
-                            .body
-                            .renewal
-                            .inspect(|renewal| self.dirs.renewed(*renewal, reply.link, reply.sent));
-                        batch.entries[..applied]
-                            .iter()
-                            .for_each(|entry| self.note_applied(entry, reply.index));
-                    }
+                    Ok(()) => continue,
                     Err(refused) => reason = refused.to_string(),
                 }
             }
-            self.lose(&self.dirs.end_batch(&batch, applied), &reason);
+            self.lose(&self.dirs.end_batch(&batch, 0), &reason);
         }
+    }
+
+    fn take_outcome(&self, batch: &Batch, reply: &Reply<ChangesApplied>) {
+        let ChangesApplied { refused, renewal } = reply.body;
+        let applied = refused.map_or(usize::MAX, |(nth, _)| nth as usize).min(batch.entries.len());
+        renewal.into_iter().for_each(|renewal| self.dirs.renewed(renewal, reply.sent));
+        batch.entries[..applied].iter().for_each(|entry| self.note_applied(entry, reply.index));
+        let reason = refused.map(|(_, status)| format!("the master refused one ({status})"));
+        self.lose(&self.dirs.end_batch(batch, applied), &reason.unwrap_or_default());
     }
 
     /// Loses the queued changes of a session that the master has ended.

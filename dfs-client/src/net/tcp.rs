@@ -14,7 +14,7 @@ use std::time::Duration;
 use dfs_proto::chunk::durable_if_offered;
 use dfs_proto::conn::{
     BadEndpoint, CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, Keyring,
-    LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, Timeouts, port,
+    LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, Step, Timeouts, port,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, OsBootId, PrincipalId, ServerNum};
@@ -206,7 +206,7 @@ impl Net for TcpNet {
         })?;
         let dial = LeaderDial {
             hello: inner.hello(),
-            handler: Arc::new(MasterHandler { notices }),
+            handler: Arc::new(MasterHandler(notices)),
             limit: inner.config.dial_timeout,
             near: inner.config.unix,
             follow: true,
@@ -260,9 +260,20 @@ impl Net for TcpNet {
         self.transfer(to, out, Timeouts::fixed(deadline))
     }
 
+    async fn exchange(
+        &self,
+        link: LinkId,
+        out: Outgoing,
+        deadline: Duration,
+        step: Step,
+    ) -> Result<(), NetError> {
+        let conn = self.inner.link(link)?;
+        conn.exchange(out, Timeouts::fixed(deadline), Some(step)).await.map(drop).map_err(call_error)
+    }
+
     async fn transfer(&self, to: &Peer, out: Outgoing, timeouts: Timeouts) -> Result<Frame, NetError> {
         let conn = match to {
-            Peer::Master(link) => self.inner.links.lock().get(link).cloned().ok_or(NetError::Closed)?,
+            Peer::Master(link) => self.inner.link(*link)?,
             Peer::Server(addr) => self.inner.server(addr).await?,
         };
         let (out, bytes) = match (out.op, out.words.word3, out.payload.len()) {
@@ -288,6 +299,10 @@ impl Net for TcpNet {
 }
 
 impl Inner {
+    fn link(&self, link: LinkId) -> Result<Conn, NetError> {
+        self.links.lock().get(&link).cloned().ok_or(NetError::Closed)
+    }
+
     fn hello(&self) -> Hello {
         let cluster = self.config.cluster.or_else(|| self.found.get().copied());
         let hello = Hello::new(Role::Client, self.config.name.clone(), cluster).with_keyring(&self.keyring);
@@ -350,26 +365,16 @@ impl Drop for Inner {
     }
 }
 
-/// Forwards the master's messages to the notice queue.
-struct MasterHandler {
-    notices: Notices,
-}
+/// Passes the master's one-way messages to the client.
+struct MasterHandler(Notices);
 
 impl Handler for MasterHandler {
-    fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
-        let op = frame.header.op;
-        // The queue is closed once the client has shut down.
-        if self.notices.try_send(Notice::Frame(LinkId(conn.id()), frame)).is_err()
-            && !self.notices.is_closed()
-        {
-            log::warn!("dropped a {op:?} message from the master: the queue is full");
-        }
-        drop(reply);
+    fn handle(&self, conn: &Conn, frame: Frame, _reply: Responder) {
+        self.0(Notice::Frame(LinkId(conn.id()), frame));
     }
 
     fn closed(&self, conn: &Conn) {
-        // Dropped if the queue is full. The next call on the link detects the closure.
-        let _ = self.notices.try_send(Notice::Closed(LinkId(conn.id())));
+        self.0(Notice::Closed(LinkId(conn.id())));
     }
 }
 

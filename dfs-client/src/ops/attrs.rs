@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, SizeEpoch};
-use dfs_proto::meta::{Attr, Commit, FileKind, Getattr, SetTime};
+use dfs_proto::meta::{Attr, Commit, SetTime};
 
 use crate::client::Client;
 use crate::config::{Caller, SetAttrs};
 use crate::error::{Error, Result, check_live};
-use crate::inode::{FileHandle, Gate, Inode};
+use crate::inode::{FileHandle, Gate, Inode, State};
 use crate::lease::ToldAttr;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
@@ -33,19 +33,13 @@ impl<N: Net> Client<N> {
         if let Some(attr) = self.leased_attr(ino, inode.as_deref()) {
             return Ok(attr);
         }
-        let before = inode.as_ref().map_or(0, |inode| inode.lock().attrs.changes());
-        let Reply { body: attr, index, told, .. } =
-            shared.rpc.call_in(&Getattr { ino }, Scope::Any, shared.env.default_deadline()).await?;
-        shared.cache.note_attr(&attr, told);
-        if attr.kind == FileKind::Dir {
-            shared.leases.lock().note_dir_lease(ino, told, shared.env.now());
-        }
-        let Some(inode) = inode else { return Ok(ToldAttr { attr, told }) };
-        let mut state = inode.lock();
-        if state.attrs.changes() == before && !state.is_dead() && state.grant.gate() != Gate::Truncating {
-            state.take_attr(&ToldAttr { attr, told }, index);
-        }
-        Ok(ToldAttr { attr: state.show(attr), told })
+        let adopt = |state: &mut State, reply: &Reply<Attr>| {
+            if state.gate.get() != Gate::Truncating {
+                state.take_reply(reply);
+            }
+        };
+        let until = shared.env.default_deadline();
+        Ok(shared.cache.fetch_attr(&shared.rpc, (ino, Scope::Any), until, adopt).await?)
     }
 
     /// Returns the cached attributes if a grant and a lease, or a directory lease, cover them and no buffered change awaits its timestamp.
@@ -115,17 +109,22 @@ impl<N: Net> Client<N> {
             let Some(inode) =
                 open.as_ref().map(|open| Arc::clone(&open.inode)).or_else(|| shared.inodes.get(ino))
             else {
-                return Ok(shared.files.setattr_plain(ino, None, set, caller, Scope::Any, until).await?.body);
+                match shared.files.send_setattr((ino, None), set, None, caller, until).await? {
+                    Some(attr) => return Ok(attr),
+                    None => continue,
+                }
             };
             let failed_changes = shared.dirs.failed_changes();
             let error =
                 match shared.files.setattr_open(&inode, open.map(|open| open.id), set, caller, until).await {
+                    Ok(Some(attr)) => return Ok(attr),
+                    Ok(None) => continue,
                     Err(error)
                         if inode.ended_with(error) && shared.dirs.failed_changes() == failed_changes =>
                     {
                         error
                     }
-                    result => return result,
+                    Err(error) => return Err(error),
                 };
             if set.size.is_some() && Box::pin(shared.files.may_have_truncated(&inode, until)).await? {
                 return Err(error);
@@ -157,8 +156,7 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         let request = Commit { atime: Some(SetTime::Now), ..Commit::nothing(ino, SizeEpoch(0)) };
-        let done = self.shared.rpc.call(&request).await;
-        self.shared.cache.changed_attrs(ino);
-        Ok(done.map(drop)?)
+        let (cache, until) = (Arc::clone(&self.shared.cache), self.shared.env.default_deadline());
+        Ok(self.shared.rpc.apply(&request, Scope::Any, until, move |_| cache.changed_attrs(ino)).await?)
     }
 }

@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::{Ino, Term};
-use tokio::sync::mpsc;
 
 use crate::client::Client;
 use crate::config::{Config, Upcalls};
 use crate::deadline::Until;
 use crate::handover::{Handover, SavedDirs, SavedSession, SyncRisk};
 use crate::inode::FileHandle;
-use crate::net::{NOTICES_MAX, Net};
+use crate::net::Net;
 use crate::shared::Shared;
 
 /// The interval at which [`Client::quiesce`] checks for background work that has no completion signal.
@@ -119,9 +118,8 @@ impl<N: Net> Client<N> {
         shared.namespace.restore_changes(dirs.changed, dirs.lost);
         shared.dirs.restore_loss(dirs.queue_lost);
         let files = shared.files.restore(inodes, handles);
-        let (notices, incoming) = mpsc::channel(NOTICES_MAX);
         shared.env.spawn(Arc::clone(&shared.files).reopen_suspended());
-        Successor { client: Client::run(shared, notices, incoming), files }
+        Successor { client: Client::run(shared), files }
     }
 
     /// Lets the client connect after [`Client::hand_over`] or [`Client::inherit`]. A kernel must have dropped the names and

@@ -3,21 +3,33 @@
 
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{
-    Attr, DirEntry, FileKind, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name, NewMode, Readdir, Readlink,
-    Removed, Rename, RenameMode, RenameWhiteout, Renamed, Symlink,
+    Attr, DirEntry, FileKind, Link, LinkUnnamed, Lookup, MadeDir, Mkdir, Mknod, Name, NewMode, Readdir,
+    Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Symlink,
 };
 use dfs_proto::protect::RemoveName;
 use dfs_proto::request::Request;
 
+use crate::cache::Caches;
 use crate::client::Client;
 use crate::config::Caller;
 use crate::deadline::Until;
 use crate::dirs::{NewEntry, is_plain_name};
 use crate::error::{Error, Result};
 use crate::lease::{Found, Told, ToldAttr};
-use crate::namespace::NameChange;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
+
+/// Applies the reply to the creation of an inode, and returns its attributes with their lease.
+fn note_new<N: Net>(cache: &Caches<N>, made: Reply<Attr>, dirs_lease: Option<Told>) -> ToldAttr {
+    let new = cache.lease_of_new(made.body, made.told, dirs_lease);
+    cache.note_attr(&new.attr, new.told);
+    new
+}
+
+pub(super) fn note_removed<N: Net>(cache: &Caches<N>, reply: Reply<Removed>, _: Option<Told>) -> Removed {
+    cache.changed_name_of(reply.body.ino);
+    reply.body
+}
 
 impl<N: Net> Client<N> {
     /// Returns the attributes of the entry `name` in `parent`, or [`Error::NotFound`].
@@ -98,7 +110,7 @@ impl<N: Net> Client<N> {
         let name = Name::from(name);
         let make = |creds| Lookup { parent, name: name.clone(), creds };
         let Reply { body: attr, told, index, .. } =
-            shared.rpc.call_as(caller, Scope::Any, until, make).await?;
+            shared.rpc.apply_as(caller, Scope::Any, until, make, |reply| reply).await?;
         Ok((
             Some(DirEntry { name, ino: attr.ino, kind: attr.kind, cookie: 0, attr: Some(attr) }),
             told,
@@ -148,13 +160,13 @@ impl<N: Net> Client<N> {
         let (name, mode, umasked) = (Name::from(name), mode.masked(), mode.taken());
         let make = |creds| Mkdir { parent, name: name.clone(), mode, umasked, creds };
         let _pending = shared.cache.begin_mkdir();
-        let made = shared.namespace.change_names(caller, &[parent], make).await?;
-        if made.body.watched {
-            shared.cache.mark_complete(made.body.attr.ino, made.link);
-        }
-        let new = shared.cache.lease_of_new(made.body.attr, made.told, made.dirs_lease);
-        shared.cache.note_attr(&new.attr, new.told);
-        Ok(new)
+        let step = |cache: &Caches<N>, made: Reply<MadeDir>, dirs_lease| {
+            if made.body.watched {
+                cache.mark_complete(made.body.attr.ino);
+            }
+            note_new(cache, made.with_body(made.body.attr), dirs_lease)
+        };
+        shared.namespace.change_names(caller, [parent], make, step).await
     }
 
     /// Creates a node of any kind except a directory or a symbolic link.
@@ -170,20 +182,10 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
-        let (name, mode) = (Name::from(name), mode.into());
-        shared
-            .namespace
-            .change_names(caller, &[parent], |creds| Mknod {
-                parent,
-                name: name.clone(),
-                kind,
-                mode: mode.masked(),
-                umasked: mode.taken(),
-                rdev,
-                creds,
-            })
-            .await
-            .map(|made| shared.cache.lease_of_new(made.body, made.told, made.dirs_lease))
+        let mode = mode.into();
+        let (name, mode, umasked) = (Name::from(name), mode.masked(), mode.taken());
+        let make = |creds| Mknod { parent, name: name.clone(), kind, mode, umasked, rdev, creds };
+        shared.namespace.change_names(caller, [parent], make, note_new).await
     }
 
     /// Creates a symbolic link to `target`.
@@ -203,16 +205,8 @@ impl<N: Net> Client<N> {
             return Ok(attr);
         }
         let (name, target) = (Name::from(name), Name::from(target));
-        shared
-            .namespace
-            .change_names(caller, &[parent], |creds| Symlink {
-                parent,
-                name: name.clone(),
-                target: target.clone(),
-                creds,
-            })
-            .await
-            .map(|made| shared.cache.lease_of_new(made.body, made.told, made.dirs_lease))
+        let make = |creds| Symlink { parent, name: name.clone(), target: target.clone(), creds };
+        shared.namespace.change_names(caller, [parent], make, note_new).await
     }
 
     /// Returns the target of a symbolic link.
@@ -247,11 +241,12 @@ impl<N: Net> Client<N> {
         shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let name = Name::from(name);
-        let NameChange { body: attr, told, .. } = shared
-            .namespace
-            .change_names(caller, &[parent], |creds| request(Link { ino, parent, name: name.clone(), creds }))
-            .await?;
-        shared.cache.changed_attrs(ino);
+        let make = |creds| request(Link { ino, parent, name: name.clone(), creds });
+        let step = move |cache: &Caches<N>, reply: Reply<Attr>, _| {
+            cache.changed_attrs(ino);
+            (reply.body, reply.told)
+        };
+        let (attr, told) = shared.namespace.change_names(caller, [parent], make, step).await?;
         let shown = shared.inodes.get(ino).map(|inode| inode.lock().show(attr));
         Ok(ToldAttr { attr: shown.unwrap_or(attr), told })
     }
@@ -286,10 +281,7 @@ impl<N: Net> Client<N> {
         }
         shared.files.register_named((parent, &request.name), true, until).await?;
         let make = |creds| RemoveName { creds, ..request.clone() };
-        let removed = shared.namespace.change_names(caller, &[parent], make).await?.body;
-        shared.dirs.drop_table(removed.ino);
-        shared.cache.changed_attrs(removed.ino);
-        Ok(removed)
+        shared.namespace.change_names(caller, [parent], make, note_removed).await
     }
 
     /// Renames an entry atomically. `from` and `to` are a directory and a name. `mode` decides the handling of an
@@ -346,21 +338,21 @@ impl<N: Net> Client<N> {
             let (name, new_name) = (name.clone(), new_name.clone());
             request(Rename { parent, name, new_parent, new_name, mode, creds })
         };
-        let mut renamed = shared.namespace.change_names(caller, &[parent, new_parent], make).await?.body;
-        shared.dirs.drop_table(renamed.ino);
-        shared.cache.changed_attrs(renamed.ino);
+        let step = |cache: &Caches<N>, Reply { body: renamed, .. }: Reply<Renamed>, _| {
+            cache.changed_name_of(renamed.ino);
+            if let Some(replaced) = renamed.replaced {
+                cache.changed_name_of(replaced.ino);
+                // A replaced directory can come back from the trash, and the master then no longer reports its changes.
+                cache.dir_removed(replaced.ino);
+            }
+            renamed
+        };
+        let mut renamed = shared.namespace.change_names(caller, [parent, new_parent], make, step).await?;
         if mode == RenameMode::Exchange {
             // The reply does not name the other inode, whose ctime has changed too. It now has the source's name.
             let other = self.lookup(from.0, from.1, caller).await.ok();
             renamed.replaced = other.map(|other| Removed { ino: other.attr.ino, nlink: other.attr.nlink });
-        }
-        if let Some(replaced) = renamed.replaced {
-            shared.dirs.drop_table(replaced.ino);
-            shared.cache.changed_attrs(replaced.ino);
-            if mode != RenameMode::Exchange {
-                // A replaced directory can come back from the trash, and the master then no longer reports its changes.
-                shared.cache.dir_removed(replaced.ino);
-            }
+            renamed.replaced.iter().for_each(|other| shared.cache.changed_name_of(other.ino));
         }
         Ok(renamed)
     }

@@ -1,5 +1,7 @@
 //! Create, open and release.
 
+use std::sync::Arc;
+
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, Create, CreateUnnamed, Created, Creds, FileKind, Name, NewMode, Opened};
 use dfs_proto::request::Request;
@@ -8,9 +10,8 @@ use crate::client::Client;
 use crate::config::Caller;
 use crate::dirs::NewEntry;
 use crate::error::{Error, Result, check_live};
-use crate::file::{Installed, OpenMode, OpenTurn, Opening, Truncate};
+use crate::file::{OpenMode, Opening, Truncate};
 use crate::inode::FileHandle;
-use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
@@ -40,18 +41,13 @@ impl<N: Net> Client<N> {
         request: impl Fn(Handle, Creds) -> R + Send + Sync,
     ) -> Result<(ToldAttr, FileHandle)> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
-        let turn = OpenTurn::begin(&shared.files);
         // A file whose handle was lost with the connection is invisible and gets freed, so starting over is safe.
         loop {
             let (handle, incarnation) = (shared.session.handle(), shared.session.incarnation());
-            match shared.rpc.call_as(caller, Scope::Any, until, |creds| request(handle, creds)).await {
-                Ok(reply) => {
-                    shared.cache.note_attr(&reply.body.attr, reply.told);
-                    let opening = Opening { handle, access, truncate: None };
-                    if let Installed::Open(attr, file) = shared.files.install(&turn, opening, reply) {
-                        return Ok((attr, file));
-                    }
-                }
+            let files = Arc::clone(&shared.files);
+            let step = move |reply| files.install(Opening { handle, access, truncate: None }, reply);
+            match shared.rpc.apply_as(caller, Scope::Any, until, |creds| request(handle, creds), step).await {
+                Ok(installed) => return installed.finish(caller, until).await,
                 // Either the file or the directory is gone. Only the latter is an error.
                 Err(Error::Stale) => _ = self.getattr(parent).await?,
                 Err(Error::Io) if shared.session.incarnation() != incarnation => {}
@@ -101,59 +97,42 @@ impl<N: Net> Client<N> {
         (exclusive, truncate): (bool, bool),
         caller: Caller,
     ) -> Result<(ToldAttr, FileHandle)> {
-        let shared = &self.shared;
+        let shared = Arc::clone(&self.shared);
         let (until, handle) = (shared.env.default_deadline(), shared.session.handle());
-        let turn = OpenTurn::begin(&shared.files);
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
-        let reply = shared.rpc.call_as(caller, Scope::Any, until, make).await?;
-        let (made, dirs_lease) = (reply.body.new, shared.cache.note_dirs(&reply));
-        // The name of an existing file is not leased.
-        let told = if made {
-            shared.cache.lease_of_new(reply.body.opened.attr, reply.told, dirs_lease).told
-        } else {
-            Told::default()
-        };
-        let Reply { body: Created { opened, .. }, index, link, sent, .. } = reply;
-        if made {
-            shared.namespace.dir_was_changed(parent, index);
-        }
-        if made && dirs_lease.is_none() {
-            shared.cache.changed_attrs(parent);
-        }
-        let ino = opened.attr.ino;
-        shared.cache.note_attr(&opened.attr, told);
-        let truncate = truncate.then_some(Truncate::Blind);
-        let new = Opening { handle, access, truncate };
-        let reply = Reply { body: opened, index, link, sent, dirs: None, told };
-        let to_truncate = match shared.files.install(&turn, new, reply) {
-            Installed::Open(attr, file) => {
-                let open = file.open();
-                let mut state = open.inode.lock();
-                state.attrs.set_newly_created(made && access.write);
-                if made {
-                    let grant = state.grant.id();
-                    state.sync.note_alone(grant);
-                }
-                drop(state);
-                shared.namespace.note_writer(caller, Some(parent), Some(&file));
-                return Ok((attr, file));
+        let step = move |reply: Reply<Created>| {
+            let (made, dirs_lease) = (reply.body.new, shared.cache.note_dirs(&reply));
+            let (mut opened, Created { opened: body, .. }) = (reply.with_body(()), reply.body);
+            // The name of an existing file is not leased.
+            opened.told = if made {
+                shared.cache.lease_of_new(body.attr, opened.told, dirs_lease).told
+            } else {
+                Told::default()
+            };
+            if made {
+                shared.namespace.dir_was_changed(parent, opened.index);
             }
-            Installed::TruncateAgain(file) => Some(file),
-            Installed::Again => None,
-        };
-        // One await for both cases. Otherwise the future would need space for two results.
-        let again = async {
-            match to_truncate {
-                Some(file) => shared.files.truncate_again(file, caller, until).await,
-                None => shared.files.open_file(ino, access, OpenMode::Plain, caller, until).await,
+            if made && dirs_lease.is_none() {
+                shared.cache.changed_attrs(parent);
             }
+            let opening = Opening { handle, access, truncate: truncate.then_some(Truncate::Blind) };
+            let installed = shared.files.install(opening, opened.with_body(body));
+            let open = installed.file.open();
+            let mut state = open.inode.lock();
+            state.attrs.set_newly_created(made && access.write);
+            if made {
+                let grant = state.grant().id;
+                state.sync.note_alone(grant);
+            }
+            installed
         };
-        Box::pin(again)
-            .await
-            .inspect(|(_, file)| shared.namespace.note_writer(caller, Some(parent), Some(file)))
+        let installed = self.shared.rpc.apply_as(caller, Scope::Any, until, make, step).await?;
+        let (attr, file) = installed.finish(caller, until).await?;
+        self.shared.namespace.note_writer(caller, Some(parent), Some(&file));
+        Ok((attr, file))
     }
 
     /// Opens a regular file. `truncate` is O_TRUNC. The caller must pass the handle to [`Client::release`] when it is
@@ -176,19 +155,13 @@ impl<N: Net> Client<N> {
         {
             return Ok(file);
         }
-        let barrier = if truncate { shared.files.barrier_for_open(ino, until).await? } else { None };
-        if access.write && barrier.as_ref().is_some_and(Barrier::holds_data) {
-            // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
-            drop(barrier);
-            let in_two_steps = async {
-                let (_, file) = shared.files.open_file(ino, access, OpenMode::Plain, caller, until).await?;
-                shared.files.truncate_again(file, caller, until).await
-            };
-            let (_, file) = Box::pin(in_two_steps).await?;
-            shared.namespace.note_writer(caller, None, Some(&file));
-            return Ok(file);
-        }
-        let how = if barrier.is_some() { Truncate::Gated } else { Truncate::Blind };
+        let mut barrier = if truncate { shared.files.barrier_for_open(ino, until).await? } else { None };
+        // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
+        let how = match barrier.take_if(|barrier| access.write && barrier.holds_data()).map(drop) {
+            Some(()) => Truncate::Separate,
+            None if barrier.is_some() => Truncate::Gated,
+            None => Truncate::Blind,
+        };
         let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
         let (_, file) = shared.files.open_file(ino, access, mode, caller, until).await?;
         drop(barrier);

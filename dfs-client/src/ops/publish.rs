@@ -1,6 +1,8 @@
 //! Atomic replacement of files: stage, sync, and then publish or discard. A small file costs two requests to the master,
 //! one sync of its chunk and one of the master's log. The conditional unlink is here too.
 
+use std::sync::Arc;
+
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
     Access, Attr, CreateStaged, Name, NewMode, Precondition, Publish, Published, Removed, SetTime,
@@ -14,7 +16,8 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::FileHandle;
 use crate::net::Net;
-use crate::rpc::{Reply, Scope};
+use crate::ops::namei::note_removed;
+use crate::rpc::Reply;
 
 /// The condition and the attributes with which [`Client::publish`] names a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -103,7 +106,7 @@ impl<N: Net> Client<N> {
             let mut state = inode.lock();
             let (size_at_least, synced) = (state.size.uncommitted_end(), state.sync.unrecorded());
             let written = StagedData {
-                size: state.size.visible().max(size_at_least.unwrap_or(0)),
+                size: state.visible_size().max(size_at_least.unwrap_or(0)),
                 size_epoch: state.size.epoch(),
                 size_at_least,
                 synced: synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
@@ -123,33 +126,28 @@ impl<N: Net> Client<N> {
             xattr: xattr.clone(),
             creds,
         };
-        let reply = shared.rpc.call_as(caller, Scope::Session(inode.incarnation), until, make).await;
-        if reply.as_ref().ok().and_then(|reply| shared.cache.note_dirs(reply)).is_none() {
-            // Also after a refusal, which may show that a cached name is about to be revoked.
-            shared.cache.changed_attrs(parent);
-        }
-        let Reply { body: Published { attr, replaced }, index, link, sent, told, .. } = match reply {
-            Ok(reply) => reply,
-            Err(error) => {
-                // After a timeout the file may have its name, and a later commit must not move its mtime.
-                if touched && error != Error::TimedOut {
-                    shared.env.memory.free(inode.lock().note_write());
-                }
-                return Err(if error == Error::BadHandle { Error::Io } else { error });
-            }
+        let (cache, published, size) = (Arc::clone(&shared.cache), Arc::clone(inode), written.size);
+        let step = move |reply: Reply<Published>| {
+            let Published { attr, replaced } = reply.body;
+            let unleased = cache.note_dirs(&reply).is_none().then_some(parent);
+            [unleased, Some(attr.ino), replaced.map(|old| old.ino)]
+                .into_iter()
+                .flatten()
+                .for_each(|ino| cache.changed_attrs(ino));
+            let mut state = published.lock();
+            state.handles.note_published();
+            state.end_commit(scope, (synced, size), &reply.with_body(attr));
+            attr
         };
-        shared.cache.changed_attrs(inode.ino);
-        if let Some(old) = replaced {
-            shared.cache.changed_attrs(old.ino);
-        }
-        let mut state = inode.lock();
-        state.handles.note_published();
-        state.end_commit(
-            scope,
-            (synced, written.size),
-            &Reply { body: attr, index, link, sent, dirs: None, told },
-        );
-        Ok(attr)
+        shared.rpc.apply_as(caller, inode.scope(), until, make, step).await.map_err(|error| {
+            // A refusal may show that a cached name is about to be revoked.
+            shared.cache.changed_attrs(parent);
+            // After a timeout the file may have its name, and a later commit must not move its mtime.
+            if touched && error != Error::TimedOut {
+                shared.env.memory.free(inode.lock().note_write());
+            }
+            if error == Error::BadHandle { Error::Io } else { error }
+        })
     }
 
     /// Flushes the file that a condition compares. The master recalls only the buffers of other sessions.
@@ -174,8 +172,7 @@ impl<N: Net> Client<N> {
         self.flush_compared(file.ino, until).await?;
         let (ino, version) = (file.ino, file.version());
         let make = |creds| UnlinkIf { parent, name: Name::from(name), link, ino, version, creds };
-        let removed = shared.namespace.change_names(caller, &[parent], make).await?.body;
-        shared.cache.changed_attrs(removed.ino);
+        let removed = shared.namespace.change_names(caller, [parent], make, note_removed).await?;
         if removed.nlink == 0 {
             shared.prefetch.was_removed(removed.ino);
         }

@@ -31,7 +31,7 @@ impl<N: Net> Client<N> {
         _ = shared.dirs.drain(Until::within(Duration::from_secs(1))).await;
         // Each attempt checks the master, because the next link can lead to an older one.
         while shared.namespace.master_has_quotas(until).await? {
-            match shared.rpc.call_once(&StatfsAt { ino }, Scope::Any, until).await {
+            match shared.rpc.apply_once(&StatfsAt { ino }, Scope::Any, until, |reply| reply.body).await {
                 Ok(Some(stats)) => return Ok(stats),
                 Ok(None) => shared.rpc.pause(&mut backoff, until).await?,
                 // A process can be in a directory that was removed.

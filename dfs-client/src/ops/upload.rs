@@ -8,6 +8,7 @@ use crate::config::Caller;
 use crate::error::{Error, Result};
 use crate::inode::FileHandle;
 use crate::net::Net;
+use crate::rpc::Scope;
 
 fn creds_of(caller: Caller) -> Creds {
     Creds { uid: caller.uid, gid: caller.gid, groups: None }
@@ -33,8 +34,7 @@ impl<N: Net> Client<N> {
             creds,
             keeper: creds_of(keeper),
         };
-        self.shared.rpc.call_for(caller, make).await?;
-        Ok(())
+        self.shared.rpc.apply_as(caller, Scope::Any, self.shared.env.default_deadline(), make, drop).await
     }
 
     /// Like [`Client::create_staged`], for the file that joins an upload's parts: see [`JoinUpload`]. If a master is too

@@ -59,7 +59,7 @@ impl<N: Net> Client<N> {
         let no_handle = if is_suspended { CacheState::Shared } else { CacheState::Unopened };
         let Some(inode) = self.shared.inodes.get(ino) else { return no_handle };
         let state = inode.lock();
-        if state.grant.is_held() {
+        if state.is_granted() {
             if state.attrs.pending().is_some() {
                 // The commit of the deferred change will set a different ctime.
                 return CacheState::Granted(Duration::ZERO);

@@ -1,19 +1,23 @@
 //! Extended attributes and ACLs.
 
+use std::sync::Arc;
+
 use dfs_proto::acl::{self, Acl};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
-    Getattr, Getxattr, InodeFlags, Listxattr, Name, Removexattr, Setxattr, SetxattrMode, XattrSummary,
+    Creds, Getxattr, InodeFlags, Listxattr, Name, Removexattr, Setxattr, SetxattrMode, XattrSummary,
 };
 use dfs_proto::protect::USAGE_XATTR;
+use dfs_proto::request::Request;
 
+use crate::cache::Bare;
 use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result, check_live};
 use crate::lease::ToldAttr;
 use crate::net::Net;
 use crate::permission::{Summary, no_xattrs};
-use crate::rpc::{Refused, Scope};
+use crate::rpc::{Refused, Reply, Scope};
 
 /// The attribute for file capabilities. Every write removes it, so the kernel queries it before each one.
 pub const CAPABILITY: &[u8] = dfs_proto::meta::CAPABILITY;
@@ -35,10 +39,9 @@ impl<N: Net> Client<N> {
         }
         if name == CAPABILITY {
             // Queried before every write. The summary serves the next queries too.
-            let reply =
-                shared.rpc.call_in(&Getattr { ino }, Scope::Any, shared.env.default_deadline()).await?;
-            shared.cache.note_attr(&reply.body, reply.told);
-            if !self.xattr_summary(&ToldAttr { attr: reply.body, told: reply.told }).await?.has_capability {
+            let until = shared.env.default_deadline();
+            let attr = shared.cache.fetch_attr(&shared.rpc, (ino, Scope::Any), until, |_, _| {}).await?;
+            if !self.xattr_summary(&attr).await?.has_capability {
                 return Err(Error::NoData);
             }
         }
@@ -156,9 +159,22 @@ impl<N: Net> Client<N> {
         shared.cache.changed_attrs(ino);
         let bare = shared.cache.stays_bare(ino, told);
         let make = |creds| Setxattr { ino, name: name.clone(), value: value.clone(), mode, creds };
-        let done = shared.rpc.call_as(caller, Scope::Any, shared.env.default_deadline(), make).await;
-        shared.cache.changed_but_bare(ino, bare.filter(|_| done.is_ok()));
-        done.map(|reply| shared.io.note_applied(ino, reply.index))
+        self.change_xattr(ino, bare, caller, make).await
+    }
+
+    async fn change_xattr<R: Request>(
+        &self,
+        ino: Ino,
+        bare: Option<Bare>,
+        caller: Caller,
+        make: impl Fn(Creds) -> R + Send,
+    ) -> Result<()> {
+        let (shared, until) = (Arc::clone(&self.shared), self.shared.env.default_deadline());
+        let step = move |reply: Reply<R::Reply>| {
+            shared.cache.changed_but_bare(ino, bare);
+            shared.io.note_applied(ino, reply.index);
+        };
+        self.shared.rpc.apply_as(caller, Scope::Any, until, make, step).await
     }
 
     /// Returns the names if the inode is known to have no extended attributes but ACLs. On `None`, call
@@ -183,9 +199,6 @@ impl<N: Net> Client<N> {
         {
             return Ok(());
         }
-        let make = |creds| Removexattr { ino, name: Name::from(name), creds };
-        let done = shared.rpc.call_as(caller, Scope::Any, shared.env.default_deadline(), make).await;
-        shared.cache.changed_attrs(ino);
-        done.map(|reply| shared.io.note_applied(ino, reply.index))
+        self.change_xattr(ino, None, caller, |creds| Removexattr { ino, name: Name::from(name), creds }).await
     }
 }

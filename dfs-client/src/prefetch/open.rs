@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use crate::config::Caller;
 use crate::deadline::Until;
 use crate::file::OpenMode;
-use crate::inode::{FileHandle, Gate, Plan};
+use crate::inode::{FileHandle, Plan};
 use crate::lease::Told;
 use crate::net::Net;
 use crate::prefetch::Prefetch;
@@ -138,7 +138,7 @@ impl<N: Net> Prefetch<N> {
         let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let open = file.open();
         let state = open.inode.lock();
-        let as_opened = file.cached() && state.may_cache() && state.grant.gate() == Gate::Open;
+        let as_opened = file.cached() && state.may_cache() && state.gate.is_open();
         lease_is_valid && as_opened && !self.cache.trust(file.ino(), told).is_zero()
     }
 
@@ -200,8 +200,8 @@ impl<N: Net> Prefetch<N> {
         let inode = &open.inode;
         let fetches = {
             let mut state = inode.lock();
-            let all = Plan { ahead_to: state.size.visible(), behind: 0, reach: 12 * SMALL, limit: u64::MAX };
-            let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size.visible());
+            let all = Plan { ahead_to: state.visible_size(), behind: 0, reach: 12 * SMALL, limit: u64::MAX };
+            let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.visible_size());
             is_wanted.then(|| self.io.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
         };
         for mut fetch in fetches.into_iter().flatten().map(Box::pin) {

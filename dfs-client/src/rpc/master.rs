@@ -4,21 +4,23 @@
 //! it takes a new id, so that a long wait does not pin the master's reply cache. That cache ends with the session, so
 //! an outcome that is unknown then becomes an error.
 
+use std::sync::Arc;
+
 use dfs_proto::actor::Sender;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
-use dfs_proto::ids::{LogIndex, RequestId};
-use dfs_proto::meta::{Attr, Creds, PROMISED, changed_dirs};
+use dfs_proto::ids::RequestId;
+use dfs_proto::meta::Creds;
 use dfs_proto::request::{Op, Request};
-use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 
 use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::lease::Told;
-use crate::net::{LinkId, Net, NetError, Peer};
-use crate::rpc::Rpc;
+use crate::net::{LinkId, Net, NetError};
 use crate::rpc::retry::{Backoff, MasterNext, after_master};
+use crate::rpc::step::{RawStep, decoding};
+use crate::rpc::{Reply, Rpc};
 
 /// How long a user's requests carry its groups after the master has needed them.
 const GROUPED_MS: u64 = 10_000;
@@ -62,20 +64,6 @@ impl From<Error> for Refused {
     }
 }
 
-/// A reply, with the log index that it reflects and the link that delivered it.
-#[derive(Clone, Debug)]
-pub(crate) struct Reply<T> {
-    pub(crate) body: T,
-    pub(crate) index: LogIndex,
-    pub(crate) link: LinkId,
-    /// When the request was sent.
-    pub(crate) sent: Micros,
-    /// The attributes of the directories that the request changed. The caller passes them to the cache.
-    pub(crate) dirs: Option<Vec<Attr>>,
-    /// The lease on the reply's metadata.
-    pub(crate) told: Told,
-}
-
 /// Reports a mutation that is dropped or fails while its outcome is unknown.
 struct Unanswered<'a, N: Net>(Option<&'a Rpc<N>>);
 
@@ -90,20 +78,63 @@ impl<N: Net> Drop for Unanswered<'_, N> {
 impl<N: Net> Rpc<N> {
     /// Sends a request in any session, with the default deadline.
     pub(crate) async fn call<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
-        Ok(self.call_in(request, Scope::Any, self.env.default_deadline()).await?.body)
+        self.call_in(request, Scope::Any, self.env.default_deadline()).await
     }
 
-    /// Sends a request and retries until there is a reply, the deadline passes, or the session of `scope` ends.
-    pub(crate) async fn call_in<R: Request>(
+    /// Works like [`Rpc::apply`] for a reply that changes no state.
+    pub(crate) fn call_in<R: Request>(
         &self,
         request: &R,
         scope: Scope,
         until: Until,
-    ) -> Result<Reply<R::Reply>, Refused> {
+    ) -> impl Future<Output = Result<R::Reply, Refused>> {
+        self.apply(request, scope, until, |reply| reply.body)
+    }
+
+    /// Sends a request and retries until there is a reply, the deadline passes, or the session of `scope` ends. Returns the result of `step`.
+    pub(crate) async fn apply<R: Request, T: Send + 'static>(
+        &self,
+        request: &R,
+        scope: Scope,
+        until: Until,
+        step: impl FnOnce(Reply<R::Reply>) -> T + Send + 'static,
+    ) -> Result<T, Refused> {
         let out = Outgoing::request(request).map_err(|_| Error::Invalid)?;
-        let is_for_data = R::OP == Op::Getattr && scope != Scope::Any;
-        let mut fence = self.dirs.order(R::OP, &out.meta, is_for_data, until).await?;
-        let mut backoff = Backoff::default();
+        let (step, mut result) = decoding::<R, T>(step);
+        self.send((out, R::MUTATION), scope, (until, true), step).await?;
+        Ok(result.try_recv().map_err(|_| Error::Io)?)
+    }
+
+    /// Works like [`Rpc::apply`], but returns `None` after a retryable failure. Each call takes a new request id, so the request must
+    /// be safe to apply twice.
+    pub(crate) async fn apply_once<R: Request, T: Send + 'static>(
+        &self,
+        request: &R,
+        scope: Scope,
+        until: Until,
+        step: impl FnOnce(Reply<R::Reply>) -> T + Send + 'static,
+    ) -> Result<Option<T>, Refused> {
+        let out = Outgoing::request(request).map_err(|_| Error::Invalid)?;
+        let (step, mut result) = decoding::<R, T>(step);
+        let has_reply = self.send((out, R::MUTATION), scope, (until, false), step).await?;
+        Ok(has_reply.then(|| result.try_recv()).transpose().map_err(|_| Error::Io)?)
+    }
+
+    /// Returns whether there was a reply, which is always so if it `retries`.
+    async fn send(
+        &self,
+        (out, is_mutation): (Outgoing, bool),
+        scope: Scope,
+        (until, retries): (Until, bool),
+        step: RawStep,
+    ) -> Result<bool, Refused> {
+        let is_for_data = out.op == Op::Getattr && scope != Scope::Any;
+        let mut fence = self.dirs.order(out.op, &out.meta, is_for_data, until).await?;
+        let step: RawStep = Box::new(move |reply| {
+            fence.end(reply.dirs.as_deref().unwrap_or_default());
+            step(reply);
+        });
+        let (step, mut backoff) = (Arc::new(Mutex::new(Some(step))), Backoff::default());
         let mut ticket = None;
         // The incarnation in which an attempt may have taken effect.
         let mut unknown_in = None;
@@ -113,78 +144,38 @@ impl<N: Net> Rpc<N> {
             if matches!(scope, Scope::Session(bound) if bound != incarnation) {
                 return Err(Refused::SessionLost);
             }
-            self.dirs.check_sendable(R::OP)?;
-            if R::MUTATION && unknown_in.is_some_and(|before| before != incarnation) {
+            self.dirs.check_sendable(out.op)?;
+            if is_mutation && unknown_in.is_some_and(|before| before != incarnation) {
                 return Err(Refused::Final(Error::Io));
             }
-            if R::MUTATION && ticket.is_none() {
+            if is_mutation && ticket.is_none() {
                 ticket = Some(until.bound(self.session.take_request_id()).await?);
             }
-            let sender = match R::OP {
+            let sender = match out.op {
                 Op::ApplyChanges => self.dirs.batch_sender(),
                 _ if is_for_data => Sender { is_urgent: true, ..Sender::current() },
                 _ => Sender::current(),
             };
-            let out = out.clone().with_words(self.words(ticket.as_ref().map(|ticket| ticket.id), sender));
-            let sent = self.env.now();
-            let count = self.leases.lock().count();
-            let deadline = until.cap(self.env.config.master_deadline);
-            let error = match self.env.net.call(&Peer::Master(link), out, deadline).await {
-                Ok(frame) => {
-                    unanswered.0 = None;
-                    self.session.note_reply(&frame.header, sent, self.env.now());
-                    let body = frame.decode().map_err(|_| Error::Io)?;
-                    let index = LogIndex(frame.header.words.word0);
-                    let is_leased = frame.header.flags.contains(PROMISED) && !fence.is_early;
-                    let told = self.leases.lock().stamp(count, sent, is_leased);
-                    let dirs = changed_dirs(&frame.payload);
-                    fence.end(dirs.as_deref().unwrap_or_default());
-                    return Ok(Reply { body, index, link, sent, dirs, told });
-                }
-                Err(error) => error,
+            let frame = out.clone().with_words(self.words(ticket.as_ref().map(|ticket| ticket.id), sender));
+            let Err(error) =
+                self.attempt(link, frame, until.cap(self.env.config.master_deadline), &step).await
+            else {
+                unanswered.0 = None;
+                return Ok(true);
             };
-            log::debug!("{:?} request failed: {error}", R::OP);
+            log::debug!("{:?} request failed: {error}", out.op);
             match &error {
                 // An earlier attempt may still be in flight.
                 NetError::Status(..) | NetError::Unreachable { .. } if unknown_in.is_some() => {}
                 NetError::Status(..) | NetError::Unreachable { .. } => ticket = None,
                 NetError::Deadline | NetError::Closed | NetError::Malformed => unknown_in = Some(incarnation),
             }
-            unanswered.0 = (R::MUTATION && unknown_in.is_some()).then_some(self);
+            unanswered.0 = (retries && is_mutation && unknown_in.is_some()).then_some(self);
             self.after_failure(&error, link)?;
+            if !retries {
+                return Ok(false);
+            }
             self.pause(&mut backoff, until).await?;
-        }
-    }
-
-    /// Sends a request once, and returns `None` after a retryable failure. Each call takes a new request id, so the
-    /// request must be safe to apply twice.
-    pub(crate) async fn call_once<R: Request>(
-        &self,
-        request: &R,
-        scope: Scope,
-        until: Until,
-    ) -> Result<Option<R::Reply>, Refused> {
-        let out = Outgoing::request(request).map_err(|_| Error::Invalid)?;
-        let _fence = self.dirs.order(R::OP, &out.meta, false, until).await?;
-        let (link, incarnation) = self.link(until).await?;
-        if matches!(scope, Scope::Session(bound) if bound != incarnation) {
-            return Err(Refused::SessionLost);
-        }
-        let ticket =
-            if R::MUTATION { Some(until.bound(self.session.take_request_id()).await?) } else { None };
-        let out = out.with_words(self.words(ticket.as_ref().map(|ticket| ticket.id), Sender::current()));
-        let sent = self.env.now();
-        let deadline = until.cap(self.env.config.master_deadline);
-        match self.env.net.call(&Peer::Master(link), out, deadline).await {
-            Ok(frame) => {
-                self.session.note_reply(&frame.header, sent, self.env.now());
-                Ok(Some(frame.decode().map_err(|_| Error::Io)?))
-            }
-            Err(error) => {
-                log::debug!("{:?} request failed: {error}", R::OP);
-                self.after_failure(&error, link)?;
-                Ok(None)
-            }
         }
     }
 
@@ -241,31 +232,25 @@ impl<N: Net> Rpc<N> {
         Ok(())
     }
 
-    /// Closes a link that has failed.
-    pub(crate) fn drop_link(&self, link: LinkId) {
-        self.session.link_down(link);
-        self.events.on_link_lost();
-        self.env.net.hang_up(link);
-    }
-
-    /// Sends a request as the caller. Repeats it with the caller's groups if the master needs them, or if it refused
+    /// Works like [`Rpc::apply`] as the caller. Repeats the request with the caller's groups if the master needs them, or if it refused
     /// a call that a kernel has authorized. The master ignores a kernel's authorization if it maps users.
     ///
     /// A user who works through a supplementary group would need two attempts for every request, so its next ones start with the second.
-    pub(crate) async fn call_as<R: Request>(
+    pub(crate) async fn apply_as<R: Request, T: Send + 'static>(
         &self,
         caller: Caller,
         scope: Scope,
         until: Until,
         make: impl Fn(Creds) -> R + Send,
-    ) -> Result<Reply<R::Reply>> {
+        step: impl FnOnce(Reply<R::Reply>) -> T + Clone + Send + 'static,
+    ) -> Result<T> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
         let checked = self.env.is_kernel_checked();
         let now = self.env.now();
         if self.grouped.lock().get(&caller.uid).is_none_or(|since| now.ms_since(*since) >= GROUPED_MS) {
             // Dropped before the second request. Otherwise the future of every request would need space for both.
             let request = make(creds.clone());
-            let reply = self.call_in(&request, scope, until).await;
+            let reply = self.apply(&request, scope, until, step.clone()).await;
             match reply {
                 Err(Refused::Groups) => {
                     let mut grouped = self.grouped.lock();
@@ -280,15 +265,6 @@ impl<N: Net> Rpc<N> {
         groups.retain(|group| *group != Creds::KERNEL_CHECKED);
         groups.extend(checked.then_some(Creds::KERNEL_CHECKED));
         let request = make(Creds { groups: Some(groups), ..creds });
-        Ok(self.call_in(&request, scope, until).await?)
-    }
-
-    /// Runs [`Rpc::call_as`] in any session, with the default deadline.
-    pub(crate) async fn call_for<R: Request>(
-        &self,
-        caller: Caller,
-        make: impl Fn(Creds) -> R + Send,
-    ) -> Result<R::Reply> {
-        Ok(self.call_as(caller, Scope::Any, self.env.default_deadline(), make).await?.body)
+        Ok(self.apply(&request, scope, until, step).await?)
     }
 }

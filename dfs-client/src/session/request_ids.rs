@@ -24,7 +24,7 @@ impl RequestIds {
     }
 
     pub(crate) fn retire(&mut self, id: RequestId) {
-        self.unanswered.remove(&id.0);
+        assert!(self.unanswered.remove(&id.0), "request {id:?} was retired twice");
     }
 
     pub(crate) fn lowest_unanswered(&self) -> RequestId {

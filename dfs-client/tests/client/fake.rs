@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_client::net::{LinkId, Net, NetError, Notice, Notices, Peer};
 use dfs_client::{Ack, Caller, Changed, Client, Config, Upcalls};
+use dfs_proto::conn::Step;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{CallId, Flags, Header};
 use dfs_proto::ids::{ChunkVersion, Ino, OsBootId};
@@ -100,9 +101,8 @@ impl FakeNet {
     }
 
     pub(crate) fn cut_links(&self) {
-        for (link, notices) in std::mem::take(&mut self.world().links) {
-            drop(notices.try_send(Notice::Closed(link)));
-        }
+        let links = std::mem::take(&mut self.world().links);
+        links.into_iter().for_each(|(link, notices)| notices(Notice::Closed(link)));
     }
 
     /// Sends a one-way message from the master over the newest link.
@@ -110,9 +110,8 @@ impl FakeNet {
         let mut out = Outgoing::request(request).unwrap();
         out.flags = out.flags.with(Flags::ONE_WAY);
         let frame = arrive(out);
-        let world = self.world();
-        let (link, notices) = world.links.last_key_value().unwrap();
-        drop(notices.try_send(Notice::Frame(*link, frame)));
+        let (link, notices) = self.world().links.clone().pop_last().unwrap();
+        notices(Notice::Frame(link, frame));
     }
 
     pub(crate) async fn client(&self) -> Client<FakeNet> {
@@ -207,6 +206,19 @@ impl Net for FakeNet {
         self.world().links.remove(&link);
     }
 
+    async fn exchange(
+        &self,
+        link: LinkId,
+        out: Outgoing,
+        deadline: Duration,
+        step: Step,
+    ) -> Result<(), NetError> {
+        let net = self.clone();
+        tokio::spawn(async move { net.call(&Peer::Master(link), out, deadline).await.map(step.0) })
+            .await
+            .unwrap()
+    }
+
     async fn call(&self, to: &Peer, out: Outgoing, deadline: Duration) -> Result<Frame, NetError> {
         let work = async {
             tokio::time::sleep(TRIP).await;
@@ -255,10 +267,9 @@ impl Net for FakeNet {
 
 impl FakeNet {
     fn broken(&self, to: &Peer) -> NetError {
-        if let Peer::Master(link) = to
-            && let Some(notices) = self.world().links.remove(link)
-        {
-            drop(notices.try_send(Notice::Closed(*link)));
+        if let Peer::Master(link) = to {
+            let notices = self.world().links.remove(link);
+            notices.into_iter().for_each(|notices| notices(Notice::Closed(*link)));
         }
         NetError::Closed
     }

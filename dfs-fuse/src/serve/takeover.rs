@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use dfs_client::fs::common::{explain, successor_setup};
+use dfs_client::net::Net;
 use dfs_client::net::tcp::{Identity, open_keyring};
-use dfs_client::net::{NOTICES_MAX, Net};
 use dfs_client::{Client, Successor, client::ConnectError};
 use dfs_proto::conn::Keyring;
 use dfs_proto::ids::Ino;
@@ -76,7 +76,7 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
         let (_, net) = successor_setup(masters.clone(), &setup.identity, !config.options.tcp_only, keyring)?;
         let deadline = Instant::now() + DIAL_LIMIT;
         loop {
-            match net.dial_master(tokio::sync::mpsc::channel(NOTICES_MAX).0).await {
+            match net.dial_master(Arc::new(drop)).await {
                 Ok(_) => return anyhow::Ok(()),
                 Err(_) if Instant::now() < deadline => sleep(PAGES_WAIT).await,
                 Err(error) => {

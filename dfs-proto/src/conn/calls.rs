@@ -62,6 +62,15 @@ impl Timeouts {
 /// The result of a call.
 pub(crate) type Outcome = Result<Frame, CallError>;
 
+/// Applies a successful reply, on the connection's reader task. It must not block.
+pub struct Step(pub Box<dyn FnOnce(Frame) + Send>);
+
+impl std::fmt::Debug for Step {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Step")
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Calls {
     /// Held only for a few loads and stores. No other lock is taken under it.
@@ -95,6 +104,7 @@ struct Waiting {
     moved: Instant,
     timeouts: Timeouts,
     entry: Entry,
+    step: Option<Step>,
     done: oneshot::Sender<Outcome>,
 }
 
@@ -124,13 +134,13 @@ pub(crate) enum Sweep {
     Closed,
 }
 
-/// A call in flight. Dropping it early frees its slot, and its reply is then discarded.
+/// A call in flight. Dropping it early frees its slot and discards its reply, unless it has a [`Step`].
 #[derive(Debug)]
 pub(crate) struct Pending<'a> {
     calls: &'a Calls,
     pub(crate) id: CallId,
     reply: oneshot::Receiver<Outcome>,
-    ended: bool,
+    frees_slot: bool,
 }
 
 impl Calls {
@@ -146,15 +156,20 @@ impl Calls {
     }
 
     /// Allocates a slot for a call.
-    pub(crate) fn start(&self, timeouts: Timeouts, entry: Entry) -> Result<Pending<'_>, CallError> {
-        let ((done, reply), began) = (oneshot::channel(), entry.began);
-        let mut waiting = Waiting { due: began, moved: began, timeouts, entry, done };
+    pub(crate) fn start(
+        &self,
+        timeouts: Timeouts,
+        entry: Entry,
+        step: Option<Step>,
+    ) -> Result<Pending<'_>, CallError> {
+        let ((done, reply), began, frees_slot) = (oneshot::channel(), entry.began, step.is_none());
+        let mut waiting = Waiting { due: began, moved: began, timeouts, entry, step, done };
         waiting.schedule(began);
         let (id, wake) = self.table.lock().start(waiting)?;
         if wake {
             self.sweep.notify_one();
         }
-        Ok(Pending { calls: self, id, reply, ended: false })
+        Ok(Pending { calls: self, id, reply, frees_slot })
     }
 
     /// Returns the calls in flight.
@@ -170,11 +185,14 @@ impl Calls {
             table.newest_replied = table.newest_replied.max(waiting.as_ref().map(|it| it.entry.began));
             waiting
         };
-        match waiting {
-            // The caller may have dropped the call meanwhile.
-            Some(waiting) => drop(waiting.done.send(Ok(frame))),
-            None => log::trace!("late reply to {:?} dropped", frame.header.op),
+        let Some(Waiting { step, done, .. }) = waiting else {
+            return log::trace!("late reply to {:?} dropped", frame.header.op);
+        };
+        if let Some(Step(step)) = step.filter(|_| frame.header.status == Status::Ok) {
+            step(frame.clone());
         }
+        // The caller may have dropped the call meanwhile.
+        drop(done.send(Ok(frame)));
     }
 
     /// Fails overdue calls, and returns when to sweep next. `stalled_for` gives the time since the connection's last progress.
@@ -285,14 +303,14 @@ impl Pending<'_> {
     pub(crate) async fn reply(mut self) -> Outcome {
         // A sender is dropped unused only together with the connection.
         let outcome = (&mut self.reply).await.unwrap_or(Err(CallError::Closed));
-        self.ended = true;
+        self.frees_slot = false;
         outcome
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        if !self.ended {
+        if self.frees_slot {
             drop(self.calls.table.lock().end(self.id));
         }
     }
@@ -323,8 +341,9 @@ mod tests {
     /// Returns after how many seconds a call fails, if the connection makes progress for `moving_s`.
     fn fails_after((op, timeouts): (Op, Timeouts), moving_s: u64, replied_s: Option<u64>) -> u64 {
         let (calls, began) = (Calls::new(), Instant::now());
-        let start =
-            |s| calls.start(timeouts, Entry::new(op, &[], began + Duration::from_secs(s), None)).unwrap();
+        let start = |s| {
+            calls.start(timeouts, Entry::new(op, &[], began + Duration::from_secs(s), None), None).unwrap()
+        };
         let _call = start(0);
         if let Some(later) = replied_s.map(start) {
             let header = Header { call: later.id, ..header() };

@@ -106,8 +106,8 @@ request!(RenewDirs => Renewal);
 /// Extends the session's directory leases to one metadata lease after the request was sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Renewal {
-    /// The number of callbacks on this connection that ended a directory lease. The master does not wait for a client whose
-    /// leases have run out, so the renewal counts only once the client has processed that many.
+    /// The number of callbacks on this connection that ended a directory lease. Clients of 0.5.0 apply messages in any order, and
+    /// use a renewal only once they have processed that many.
     pub ends: u64,
     /// The master's time of day, from which the client takes the timestamps of queued changes.
     pub wall: Timespec,

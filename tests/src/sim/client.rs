@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::net::{LinkId, Net, NetError, Notice, Notices, Peer};
-use dfs_proto::conn::{Role, Timeouts};
+use dfs_proto::conn::{Role, Step, Timeouts};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::group::FindLeader;
 use dfs_proto::meta::SessionResumed;
@@ -26,14 +26,25 @@ pub(super) const TOOL_DEADLINE: Duration = Duration::from_secs(2);
 
 type CallResult = Result<Frame, NetError>;
 
+/// The input of a master link's reader. The steps stay with the reader, because they must not be run or dropped under the world's lock.
+#[derive(Debug)]
+enum Arrival {
+    Started(CallRef, Step, oneshot::Sender<Result<(), NetError>>),
+    Ended(CallRef, CallResult),
+    Notice(Notice),
+}
+
+type Reader = mpsc::UnboundedSender<Arrival>;
+
 /// The simulation's state for one client.
 #[derive(Debug)]
 pub struct ClientNode {
     origin: Origin,
     servers: Links,
     calls: BTreeMap<CallRef, oneshot::Sender<CallResult>>,
-    dials: BTreeMap<DialRef, (oneshot::Sender<Result<LinkId, NetError>>, Notices)>,
-    links: BTreeMap<ConnRef, Notices>,
+    exchanges: BTreeMap<CallRef, Reader>,
+    dials: BTreeMap<DialRef, (oneshot::Sender<Result<LinkId, NetError>>, Reader)>,
+    links: BTreeMap<ConnRef, Reader>,
     /// Dropped when the client is killed, which notifies the program that runs on it.
     _alive: oneshot::Sender<()>,
 }
@@ -48,6 +59,7 @@ impl ClientNode {
             origin: Origin { node, role, name, server: None, boot: None },
             servers: Links::default(),
             calls: BTreeMap::new(),
+            exchanges: BTreeMap::new(),
             dials: BTreeMap::new(),
             links: BTreeMap::new(),
             _alive: alive,
@@ -60,10 +72,10 @@ impl ClientNode {
         let me = self.origin.node;
         match what {
             NodeEvent::Dialled { dial, conn, refused } => match self.dials.remove(&dial) {
-                Some((waiter, notices)) => {
+                Some((waiter, reader)) => {
                     let link = conn.map(|conn| LinkId(conn.0)).ok_or(NetError::Unreachable { dead: false });
                     if let Some(conn) = conn {
-                        self.links.insert(conn, notices);
+                        self.links.insert(conn, reader);
                     }
                     // The caller may have stopped waiting.
                     let _ = waiter.send(link);
@@ -81,17 +93,19 @@ impl ClientNode {
                 }
                 if let Some(waiter) = self.calls.remove(&call) {
                     let _ = waiter.send(result_of(end));
+                } else if let Some(reader) = self.exchanges.remove(&call) {
+                    let _ = reader.send(Arrival::Ended(call, result_of(end)));
                 }
             }
             NodeEvent::Frame { frame, .. } if frame.header.op == Op::GroupChanged => {}
             NodeEvent::Frame { conn, frame } => {
-                if let Some(notices) = self.links.get(&conn) {
-                    let _ = notices.try_send(Notice::Frame(LinkId(conn.0), frame));
+                if let Some(reader) = self.links.get(&conn) {
+                    let _ = reader.send(Arrival::Notice(Notice::Frame(LinkId(conn.0), frame)));
                 }
             }
             NodeEvent::Closed { conn } => {
-                if let Some(notices) = self.links.remove(&conn) {
-                    let _ = notices.try_send(Notice::Closed(LinkId(conn.0)));
+                if let Some(reader) = self.links.remove(&conn) {
+                    let _ = reader.send(Arrival::Notice(Notice::Closed(LinkId(conn.0))));
                 }
                 self.servers.closed(conn);
             }
@@ -100,13 +114,13 @@ impl ClientNode {
         }
     }
 
-    fn call(
+    fn start(
         &mut self,
         fabric: &mut Fabric,
         to: &Peer,
         out: Outgoing,
         timeouts: Timeouts,
-    ) -> Result<oneshot::Receiver<CallResult>, NetError> {
+    ) -> Result<CallRef, NetError> {
         let me = self.origin.node;
         let [deadline_us, total_us] = [timeouts.stall, timeouts.total]
             .map(|limit| u64::try_from(limit.as_micros()).unwrap_or(u64::MAX));
@@ -126,9 +140,7 @@ impl ClientNode {
         if total_us > deadline_us {
             fabric.allow_slow_reply(call, total_us);
         }
-        let (waiter, result) = oneshot::channel();
-        self.calls.insert(call, waiter);
-        Ok(result)
+        Ok(call)
     }
 }
 
@@ -169,17 +181,25 @@ impl SimNet {
         tasks.spawn(self.schedule(dfs_proto::trace::carry(Box::pin(task))));
     }
 
-    /// Returns a channel that passes notices on in order, but late, so that replies overtake them.
-    fn delay_notices(&self, notices: Notices) -> Notices {
-        let ((late, mut receiver), shared) =
-            (mpsc::channel(notices.max_capacity()), Arc::clone(&self.shared));
-        tokio::spawn(async move {
-            while let Some(notice) = receiver.recv().await {
-                shared.sleep_us(shared.act(|world| world.fabric.rng.below(20_000))).await;
-                let _ = notices.try_send(notice);
+    /// Applies the messages of one master link in the order of their arrival. A slow client takes its time over each notice.
+    async fn read_link(self, mut arrivals: mpsc::UnboundedReceiver<Arrival>, notices: Notices) {
+        let (is_slow, mut steps) =
+            (self.shared.act(|world| world.leases.slow.contains(&self.node)), BTreeMap::new());
+        while let Some(arrival) = arrivals.recv().await {
+            match arrival {
+                Arrival::Started(call, step, waiter) => drop(steps.insert(call, (step, waiter))),
+                Arrival::Ended(call, result) => {
+                    let (Step(step), waiter) = steps.remove(&call).expect("a call ends after its start");
+                    let _ = waiter.send(result.map(step));
+                }
+                Arrival::Notice(notice) => {
+                    if is_slow {
+                        self.busy_delay().await;
+                    }
+                    notices(notice);
+                }
             }
-        });
-        late
+        }
     }
 
     /// Sleeps for a random time, like the kernel of a busy machine.
@@ -218,13 +238,13 @@ impl Net for SimNet {
     }
 
     async fn dial_master(&self, notices: Notices) -> Result<LinkId, NetError> {
-        let is_slow = self.shared.act(|world| world.leases.slow.contains(&self.node));
-        let notices = if is_slow { self.delay_notices(notices) } else { notices };
+        let (reader, arrivals) = mpsc::unbounded_channel();
+        tokio::spawn(self.schedule(self.clone().read_link(arrivals, notices)));
         let dialled = self.act(|client, fabric| {
             let (waiter, result) = oneshot::channel();
             let leader = fabric.find_leader();
             let dial = fabric.dial(client.origin.clone(), leader);
-            client.dials.insert(dial, (waiter, notices));
+            client.dials.insert(dial, (waiter, reader));
             result
         });
         let Some(result) = dialled else { return pending().await };
@@ -257,14 +277,32 @@ impl Net for SimNet {
         self.transfer(to, out, Timeouts::fixed(deadline)).await
     }
 
+    async fn exchange(
+        &self,
+        link: LinkId,
+        out: Outgoing,
+        deadline: Duration,
+        step: Step,
+    ) -> Result<(), NetError> {
+        let started = self.act(|client, fabric| {
+            let reader = client.links.get(&ConnRef(link.0)).cloned().ok_or(NetError::Closed)?;
+            let call = client.start(fabric, &Peer::Master(link), out, Timeouts::fixed(deadline))?;
+            client.exchanges.insert(call, reader.clone());
+            Ok::<_, NetError>((call, reader))
+        });
+        let Some((call, reader)) = started.transpose()? else { return pending().await };
+        let (waiter, result) = oneshot::channel();
+        let _ = reader.send(Arrival::Started(call, step, waiter));
+        let Ok(result) = result.await else { return pending().await };
+        result
+    }
+
     async fn transfer(&self, to: &Peer, out: Outgoing, timeouts: Timeouts) -> Result<Frame, NetError> {
-        match self.act(|client, fabric| client.call(fabric, to, out, timeouts)) {
-            Some(Ok(result)) => match result.await {
-                Ok(result) => result,
-                Err(_) => pending().await,
-            },
-            Some(Err(error)) => Err(error),
-            None => pending().await,
-        }
+        let (waiter, result) = oneshot::channel();
+        let started = self.act(|client, fabric| {
+            client.start(fabric, to, out, timeouts).map(|call| drop(client.calls.insert(call, waiter)))
+        });
+        let (Some(()), Ok(result)) = (started.transpose()?, result.await) else { return pending().await };
+        result
     }
 }

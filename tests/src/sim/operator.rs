@@ -14,7 +14,6 @@ use dfs_proto::admin::{
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::request::Request;
-use tokio::sync::mpsc;
 
 use super::Shared;
 use super::client::{SimNet, TOOL_DEADLINE};
@@ -43,10 +42,7 @@ impl Operator {
     async fn link(&mut self) -> Result<LinkId, NetError> {
         let link = match self.link {
             Some(link) => link,
-            None => {
-                let (notices, _receiver) = mpsc::channel(16);
-                self.net.dial_master(notices).await?
-            }
+            None => self.net.dial_master(Arc::new(drop)).await?,
         };
         self.link = Some(link);
         Ok(link)

@@ -16,7 +16,6 @@ use dfs_proto::admin::{
 use dfs_proto::checksum::digest_of;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, DiskId, Ino, ServerNum};
-use tokio::sync::mpsc;
 
 use super::Shared;
 use super::client::SimNet;
@@ -308,12 +307,11 @@ async fn await_convergence(shared: &Arc<Shared>, net: &SimNet, after: &str) -> O
 
 /// Polls the master until no work is left.
 async fn poll_until_converged(shared: &Arc<Shared>, net: &SimNet) -> LinkId {
-    let (notices, _keep) = mpsc::channel(16);
     let mut link = None;
     loop {
         let on = match link {
             Some(link) => Ok(link),
-            None => net.dial_master(notices.clone()).await,
+            None => net.dial_master(Arc::new(drop)).await,
         };
         if let Ok(on) = on {
             match net.request(on, &ClusterStatus {}).await {

@@ -7,13 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_client::config::SharedUpcalls;
 use dfs_client::net::tcp::{TcpConfig, TcpNet, resolve};
-use dfs_client::net::{LinkId, NOTICES_MAX, Net, NetError, Notices, Peer};
+use dfs_client::net::{LinkId, Net, NetError, Notices, Peer};
 use dfs_client::{
     Ack, CAPABILITY, CacheState, Caller, Changed, Client, Config, Counts, DirHandle, DirPage, Error, FRESH,
     FileHandle, Found, LISTING_LEFT, LockAsk, NoUpcalls, Place, Result, Seek, SetAttrs, Told, ToldAttr,
     Upcalls,
 };
 use dfs_proto::conn::PeerAddr;
+use dfs_proto::conn::Step;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{Handle, Ino, OsBootId};
 use dfs_proto::locks::{LockKind, Range};
@@ -43,6 +44,16 @@ impl Net for CustomNet {
 
     fn together(&self, sends: impl FnOnce()) {
         self.0.together(sends);
+    }
+
+    async fn exchange(
+        &self,
+        link: LinkId,
+        out: Outgoing,
+        deadline: Duration,
+        step: Step,
+    ) -> Result<(), NetError> {
+        self.0.exchange(link, out, deadline, step).await
     }
 
     async fn call(&self, to: &Peer, out: Outgoing, deadline: Duration) -> Result<Frame, NetError> {
@@ -190,7 +201,7 @@ async fn remaining_signatures(client: Client<TcpNet>, file: FileHandle, dir: Dir
     let _: (Option<Duration>, Duration) = (client.session_left(), client.lease_left());
     let _: [Duration; 3] =
         [client.trust(ino, told), client.trust_name(ino, told), client.trust_listed(ino, told)];
-    let _: (Duration, Duration, usize, &[Error]) = (FRESH, LISTING_LEFT, NOTICES_MAX, Error::ALL);
+    let _: (Duration, Duration, &[Error]) = (FRESH, LISTING_LEFT, Error::ALL);
     let _: (Handle, Access, u64) = (file.id(), file.access(), file.known_size());
     let _: [bool; 4] = [file.is_stale(), file.is_settled(), file.cached(), file.keeps_pages()];
     let _: [Error; 2] = [Error::Io.status(), NetError::Closed.status()].map(Error::from_status);

@@ -8,6 +8,7 @@ use dfs_client::fs::common::client_setup;
 use dfs_client::net::tcp::{TcpNet, open_keyring};
 use dfs_client::net::{LinkId, Net, NetError, Notices, Peer};
 use dfs_client::{Caller, Client, NoUpcalls, Seek};
+use dfs_proto::conn::Step;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Access;
@@ -32,6 +33,16 @@ impl Net for Recorded {
 
     fn hang_up(&self, link: LinkId) {
         self.0.hang_up(link);
+    }
+
+    async fn exchange(
+        &self,
+        link: LinkId,
+        out: Outgoing,
+        deadline: Duration,
+        step: Step,
+    ) -> Result<(), NetError> {
+        self.0.exchange(link, out, deadline, step).await
     }
 
     async fn call(&self, to: &Peer, out: Outgoing, deadline: Duration) -> Result<Frame, NetError> {
