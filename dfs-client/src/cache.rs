@@ -1,13 +1,12 @@
 //! The metadata caches, and the invalidation of these and of the kernel's caches.
 //!
-//! Owns cached attributes, negative entries and the queue of callback acknowledgements. May use `inode` and
+//! Owns cached attributes and the queue of callback acknowledgements. May use `inode` and
 //! the folders below it. It holds no [`Rpc`](crate::rpc::Rpc), whose events invalidate it: the methods that send
 //! requests take one as an argument.
 
 mod attrs;
 mod dir_views;
 mod invalidate;
-mod negative;
 mod page;
 
 use std::sync::Arc;
@@ -22,7 +21,6 @@ pub use self::page::{FRESH, LISTING_LEFT};
 
 use self::attrs::AttrCache;
 use self::invalidate::CallbackAcks;
-use self::negative::NegativeCache;
 use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::inode::InodeTable;
@@ -39,8 +37,6 @@ pub(crate) struct Caches<N: Net> {
     inodes: Arc<InodeTable>,
 
     attrs: Mutex<AttrCache>,
-    /// May be held while the link state or the leases are read.
-    negative: Mutex<NegativeCache>,
     acks: Mutex<CallbackAcks>,
     /// Held during a renewal of the directory leases.
     renewing: tokio::sync::Mutex<()>,
@@ -61,7 +57,6 @@ impl<N: Net> Caches<N> {
             dirs: Arc::clone(dirs),
             inodes: Arc::clone(inodes),
             attrs: Mutex::default(),
-            negative: Mutex::default(),
             acks: Mutex::default(),
             renewing: tokio::sync::Mutex::default(),
         })

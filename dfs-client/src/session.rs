@@ -195,11 +195,6 @@ impl Session {
         state.last_received.plus_ms(lease_ms.saturating_add(lease_ms / 16))
     }
 
-    /// Returns whether a request that was sent within `limit` got a reply.
-    pub(crate) fn replied_within(&self, now: Micros, limit: Duration) -> bool {
-        self.idle_for(now) < limit
-    }
-
     /// Returns an upper bound on the master's clock.
     pub(crate) fn master_now(&self, now: Micros) -> Option<MasterMs> {
         self.state.lock().clock.upper(now)

@@ -104,7 +104,6 @@ struct Invalidator<N: Net> {
 
 impl<N: Net> RpcEvents for Invalidator<N> {
     fn on_link_lost(&self) {
-        self.cache.clear_negative();
         self.cache.revoke_leases();
         self.pauses.unpause_writers();
     }

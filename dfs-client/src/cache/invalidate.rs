@@ -37,7 +37,6 @@ impl<N: Net> Caches<N> {
         let Callback { number, inos, names, dirs, files, ended: _ } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);
         self.leases.lock().call(inos.iter().copied().chain(parents.clone()), &dirs, self.env.now());
-        parents.clone().for_each(|dir| self.dir_changed(dir));
         inos.iter().copied().chain(parents).for_each(|ino| self.invalidate_attrs(ino));
         let (ack, done) = Ack::new();
         let paged = if self.env.activity.has_limits() { files.clone() } else { Vec::new() };

@@ -230,16 +230,7 @@ impl View {
     }
 
     async fn fetch_name(&self, dir: Ino, name: &[u8]) -> Result<Attr> {
-        let client = self.client();
-        // All users share the negative cache, and it checks no permission. An entry can expire or become valid during the
-        // call, so it is tested on both sides.
-        let is_cached = || client.told_absent(dir, name).is_some();
-        let was_cached = is_cached();
-        let found = client.lookup(dir, name, self.caller()).await;
-        if found == Err(Error::NotFound) && (was_cached || is_cached()) {
-            self.check_search(dir).await?;
-        }
-        let found = found?;
+        let found = self.client().lookup(dir, name, self.caller()).await?;
         self.cache_name(dir, name, &found);
         self.check_visible(found.ino).map(|()| found.attr)
     }

@@ -46,13 +46,8 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let until = shared.env.default_deadline();
         let mut found = shared.dirs.find(parent, name, Some(caller));
-        if found.is_none() {
-            if let Some(told) = shared.cache.told_absent(parent, name) {
-                return Ok(Found::Nothing(told));
-            }
-            if shared.cache.revive(&shared.rpc, parent, until).await {
-                found = shared.dirs.find(parent, name, Some(caller));
-            }
+        if found.is_none() && shared.cache.revive(&shared.rpc, parent, until).await {
+            found = shared.dirs.find(parent, name, Some(caller));
         }
         match found {
             // The table has all of this client's commits.
@@ -148,7 +143,6 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let mode = mode.into();
         if let Some(attr) = self
@@ -159,11 +153,7 @@ impl<N: Net> Client<N> {
         }
         let (name, mode, umasked) = (Name::from(name), mode.masked(), mode.taken());
         let make = |creds| Mkdir { parent, name: name.clone(), mode, umasked, creds };
-        let _pending = shared.cache.begin_mkdir();
         let step = |cache: &Caches<N>, made: Reply<MadeDir>, dirs_lease| {
-            if made.body.watched {
-                cache.mark_complete(made.body.attr.ino);
-            }
             note_new(cache, made.with_body(made.body.attr), dirs_lease)
         };
         shared.namespace.change_names(caller, [parent], make, step).await
@@ -180,7 +170,6 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let mode = mode.into();
         let (name, mode, umasked) = (Name::from(name), mode.masked(), mode.taken());
@@ -191,7 +180,6 @@ impl<N: Net> Client<N> {
     /// Creates a symbolic link to `target`.
     pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let new = NewEntry {
             parent,
@@ -238,7 +226,6 @@ impl<N: Net> Client<N> {
         request: fn(Link) -> R,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let name = Name::from(name);
         let make = |creds| request(Link { ino, parent, name: name.clone(), creds });
@@ -264,10 +251,7 @@ impl<N: Net> Client<N> {
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
-        let removed =
-            self.remove(self.shared.namespace.removal::<true>(parent, name, caller.pid), caller).await?;
-        self.shared.cache.dir_removed(removed.ino);
-        Ok(removed)
+        self.remove(self.shared.namespace.removal::<true>(parent, name, caller.pid), caller).await
     }
 
     async fn remove<const IS_DIR: bool>(&self, request: RemoveName<IS_DIR>, caller: Caller) -> Result<Removed>
@@ -294,7 +278,6 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<Renamed> {
         let shared = &self.shared;
-        shared.cache.note_may_exist(to.0, to.1);
         let queued =
             Box::pin(shared.namespace.queue_rename(from, to, mode, caller, shared.env.default_deadline()));
         let Some(renamed) = queued.await? else {
@@ -328,7 +311,6 @@ impl<N: Net> Client<N> {
         request: fn(Rename) -> R,
     ) -> Result<Renamed> {
         let shared = &self.shared;
-        shared.cache.note_may_exist(to.0, to.1);
         shared.namespace.note_writer(caller, Some(to.0), None);
         shared.files.register_named(from, false, shared.env.default_deadline()).await?;
         shared.files.register_named(to, true, shared.env.default_deadline()).await?;
@@ -340,11 +322,7 @@ impl<N: Net> Client<N> {
         };
         let step = |cache: &Caches<N>, Reply { body: renamed, .. }: Reply<Renamed>, _| {
             cache.changed_name_of(renamed.ino);
-            if let Some(replaced) = renamed.replaced {
-                cache.changed_name_of(replaced.ino);
-                // A replaced directory can come back from the trash, and the master then no longer reports its changes.
-                cache.dir_removed(replaced.ino);
-            }
+            renamed.replaced.iter().for_each(|replaced| cache.changed_name_of(replaced.ino));
             renamed
         };
         let mut renamed = shared.namespace.change_names(caller, [parent, new_parent], make, step).await?;

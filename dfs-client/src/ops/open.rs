@@ -73,7 +73,6 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let until = shared.env.default_deadline();
         let mode = mode.into();
-        shared.cache.note_may_exist(parent, name);
         let new = NewEntry { parent, name, kind: FileKind::File, mode, target: None, caller };
         if access.write
             && let Some(created) = Box::pin(shared.namespace.queue_create(new, until)).await?

@@ -114,7 +114,6 @@ impl<N: Net> Client<N> {
             (written, synced, state.begin_publish())
         };
         drop(turn);
-        shared.cache.note_may_exist(parent, name);
         let make = |creds| Publish {
             ino: inode.ino,
             parent,

@@ -40,16 +40,11 @@ impl<N: Net> Client<N> {
         self.shared.leases.lock().trust_listed(dir, told, now)
     }
 
-    /// Returns the directory's lease if `name` is known not to exist. A kernel must not cache the absence for longer:
-    /// the client's own knowledge ends with the first name that another client creates, and only the lease covers later
-    /// ones.
+    /// Returns the directory's lease if it shows that `name` does not exist. The caller has checked the permission to search.
     #[must_use]
     pub fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
-        match self.shared.dirs.find(parent, name, None) {
-            Some(Found::Nothing(told)) => Some(told),
-            Some(Found::Inode(_)) => None,
-            None => self.shared.cache.told_absent(parent, name),
-        }
+        let Found::Nothing(told) = self.shared.dirs.find(parent, name, None)? else { return None };
+        Some(told)
     }
 
     /// Returns the extent to which a kernel may cache the inode now.

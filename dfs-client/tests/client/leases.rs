@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use dfs_client::{Error, Patience};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{AskSize, Attr, Callback, FileKind, Name, READDIR_MAX, TellSize};
+use dfs_proto::meta::{AskSize, Callback, Name, READDIR_MAX, TellSize};
 use dfs_proto::request::Op;
 
-use crate::fake::{CALLER, FakeNet, Fault, File, pattern};
+use crate::fake::{CALLER, FakeNet, Fault, pattern};
 use crate::{RW, make, put};
 
 async fn let_tasks_run() {
@@ -65,26 +65,6 @@ async fn callback_right_after_a_resume_reply_is_acknowledged() {
     assert_eq!(net.world().master.called_back, [5]);
 }
 
-/// The reply to a mkdir waits for other clients while its caller is interrupted, and the next process finds the
-/// directory.
-#[tokio::test(start_paused = true)]
-async fn name_created_before_the_mkdir_reply_is_not_cached_as_absent() {
-    let net = FakeNet::new();
-    let client = net.client().await;
-    for (name, wait) in [("first", 0), ("second", 50)] {
-        net.fault(Op::Mkdir, Fault::LateReply(Duration::from_millis(wait)));
-        let theirs = client.clone();
-        let mkdir = tokio::spawn(async move { theirs.mkdir(Ino::ROOT, b"d", 0o755, CALLER).await.unwrap() });
-        tokio::time::sleep(Duration::from_millis(10)).await;
-        let dir = *net.world().master.dirs.last().unwrap();
-        client.create(dir, name.as_bytes(), 0o644, RW, true, false, CALLER).await.unwrap();
-        assert_eq!(mkdir.await.unwrap().ino, dir);
-        assert_eq!(client.told_absent(dir, name.as_bytes()), None, "{name}");
-        let known = client.told_absent(dir, b"x").is_some();
-        assert_eq!(known, wait == 0, "cached only if no name was created before the reply");
-    }
-}
-
 /// The reply waits for a third client while a second one changes the new directory.
 #[tokio::test(start_paused = true)]
 async fn callback_before_the_mkdir_reply_revokes_its_lease() {
@@ -122,24 +102,6 @@ async fn timed_out_change_invalidates_all_kernel_caches() {
     net.fault(Op::Mkdir, Fault::LateReply(Duration::from_secs(60)));
     assert_eq!(client.mkdir(Ino::ROOT, b"d", 0o755, CALLER).await.err(), Some(Error::TimedOut));
     assert_eq!(*kernel.full_invalidations.lock().unwrap(), before + 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn negative_entry_has_the_lease_of_its_directory() {
-    let net = FakeNet::new();
-    let client = net.client().await;
-    let dir = client.mkdir(Ino::ROOT, b"d", 0o755, CALLER).await.unwrap().ino;
-    let left = || client.told_absent(dir, b"x").map(|told| client.trust(dir, told));
-    assert_eq!(left(), Some(Duration::ZERO), "the directory has no lease yet");
-    let file =
-        File { attr: Attr::new(dir, FileKind::Dir), chunks: Default::default(), grant: None, opens: 0 };
-    net.world().master.files.insert(dir, file);
-    client.getattr(dir).await.unwrap();
-    assert!(left() > Some(Duration::from_secs(5)));
-    let names = vec![(dir, Name::from(&b"y"[..]))];
-    net.notify(&Callback { number: 1, names, ..Callback::default() });
-    let_tasks_run().await;
-    assert_eq!(left(), None);
 }
 
 #[tokio::test(start_paused = true)]

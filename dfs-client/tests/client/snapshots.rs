@@ -202,6 +202,4 @@ async fn snapshot_inodes_refuse_changes_without_a_request() {
     assert_eq!(client.removexattr(ino, b"user.a", CALLER).await, Err(Error::ReadOnly));
     assert_eq!(client.accessed(ino).await, Ok(()));
     assert_eq!(net.take_log(), []);
-    let dir = client.mkdir(Ino::ROOT, b"dir", 0o755, CALLER).await.unwrap().ino;
-    assert!(client.told_absent(dir, b"other").is_some() && client.told_absent(dir, b".snapshots").is_none());
 }

@@ -6,7 +6,6 @@ mod session_table;
 pub(crate) mod grants;
 mod metadata_leases;
 mod dir_leases;
-mod complete_dirs;
 mod reader_callbacks;
 mod restore_callbacks;
 pub(crate) mod abandoned_writes;
@@ -23,7 +22,6 @@ use dfs_proto::units::Micros;
 
 use self::abandoned_writes::AbandonedWrites;
 use self::claims::ClaimReleases;
-use self::complete_dirs::CompleteDirs;
 use self::dir_leases::DirLeases;
 use self::grace::Grace;
 use self::grants::{Grants, Refresh};
@@ -31,7 +29,6 @@ use self::locks::FileLocks;
 use self::metadata_leases::MetadataLeases;
 use self::session_table::LiveSessions;
 use crate::core::config::CoreConfig;
-use crate::core::io::ConnId;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkSlot;
 
@@ -46,7 +43,6 @@ pub(crate) struct Coherence {
     locks: FileLocks,
     leases: MetadataLeases,
     dir_leases: DirLeases,
-    complete_dirs: CompleteDirs,
     abandoned: AbandonedWrites,
     grace: Grace,
     releases: ClaimReleases,
@@ -68,7 +64,6 @@ impl Coherence {
             locks: FileLocks::default(),
             leases: MetadataLeases::default(),
             dir_leases: DirLeases::default(),
-            complete_dirs: CompleteDirs::default(),
             abandoned: AbandonedWrites::default(),
             grace: Grace::new(state.ns.next_ino(), leases, elected),
             releases: ClaimReleases::default(),
@@ -105,11 +100,6 @@ impl Coherence {
     /// Drops the session's handles and its grant on an inode that is no longer a file.
     pub(crate) fn close_file(&mut self, ino: Ino, session: SessionId) {
         self.grants.close_all(ino, session);
-    }
-
-    /// Stops reporting the changes of a directory to the client that has removed it.
-    pub(crate) fn note_queued_rmdir(&mut self, dir: Ino, conn: ConnId) {
-        self.complete_dirs.removed(dir, conn, true);
     }
 
     pub(crate) fn abandoned(&self) -> &AbandonedWrites {

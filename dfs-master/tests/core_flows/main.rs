@@ -96,7 +96,6 @@ mod coherence {
     pub(crate) mod metadata_leases;
     mod readers;
     mod sessions;
-    mod complete_dirs;
     mod dir_leases;
 }
 

@@ -98,9 +98,7 @@ request!(Mkdir => MadeDir);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MadeDir {
     pub attr: Attr,
-    /// The client may treat the new, empty directory as complete: it knows all entries. This holds without a time
-    /// limit, until the connection ends or a [`Callback`](super::Callback) reports that another client has created an
-    /// entry.
+    /// Always false. A client of 0.5.0 would otherwise answer lookups in the new directory by itself.
     #[serde(default)]
     pub watched: bool,
 }

@@ -217,7 +217,7 @@ impl Master {
                 let ino = Ino(self.number());
                 self.dirs.push(ino);
                 let parents = Outgoing::reply(head, &vec![Attr::new(Ino::ROOT, FileKind::Dir)]).meta;
-                Outgoing::reply(head, &MadeDir { attr: Attr::new(ino, FileKind::Dir), watched: true })
+                Outgoing::reply(head, &MadeDir { attr: Attr::new(ino, FileKind::Dir), watched: false })
                     .with_payload(parents)
             }
             Op::Lookup => {

@@ -300,13 +300,6 @@ impl Core {
         self.engine.cancel_callbacks(session);
     }
 
-    /// Grants a lease on a complete directory whose connection has closed. The client may not have noticed yet, and
-    /// still serves negative lookups.
-    pub(super) fn lease_complete_dir(&mut self, session: SessionId, dir: Ino) {
-        self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
-        self.coherence.leases.grant(session, dir);
-    }
-
     /// Returns whether the session may get leases now.
     pub(crate) fn may_lease(&self, session: SessionId) -> bool {
         // A session that has not resumed may buffer writes to any file, unless its claims are known.
@@ -405,12 +398,9 @@ impl Core {
             }
         }
         for (dir, name) in invalidation.names {
-            let complete_holder = self.end_complete_dir(dir, author);
             let leases = &self.coherence.leases;
-            for session in leases.holders(dir).chain(complete_holder) {
-                let is_called = Some(session) == complete_holder
-                    || Some(session) == author
-                    || callbacks.contains_key(&session);
+            for session in leases.holders(dir) {
+                let is_called = Some(session) == author || callbacks.contains_key(&session);
                 match (leases.pending_revocation(session, dir).filter(|_| !is_called), request_key) {
                     // That callback covers this name too. A burst of changes would otherwise send one each to thousands of holders.
                     (Some(number), Some(key)) => {

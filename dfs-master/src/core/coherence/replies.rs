@@ -34,21 +34,13 @@ impl Core {
         match answer {
             CommandResult::Failed(status) => self.fail(caller, *status),
             CommandResult::Attr(attr) if caller.op == Op::Mkdir => {
-                let watched = self.mark_complete_dir(caller.conn, attr.ino);
-                let made = meta::MadeDir { attr: *attr, watched };
+                let made = meta::MadeDir { attr: *attr, watched: false };
                 self.reply_with_lease_at(caller, &made, [attr.ino], index, after);
             }
             CommandResult::Attr(attr) | CommandResult::Created(attr) => {
                 self.reply_with_lease_at(caller, attr, [attr.ino], index, after);
             }
-            CommandResult::Removed(removed) => {
-                self.coherence.complete_dirs.removed(
-                    removed.ino,
-                    caller.conn,
-                    self.state.ns.trash().holds(removed.ino),
-                );
-                self.reply_with_lease_at(caller, removed, [], index, after);
-            }
+            CommandResult::Removed(removed) => self.reply_with_lease_at(caller, removed, [], index, after),
             CommandResult::Renamed(renamed) if caller.op == Op::Publish => {
                 match self.state.ns.getattr(renamed.ino) {
                     Ok(attr) => {

@@ -317,11 +317,8 @@ impl Core {
         Ok(())
     }
 
-    /// Detaches a closed connection from its session and its complete directories.
+    /// Detaches a closed connection from its session.
     pub(crate) fn client_disconnected(&mut self, conn: ConnId, session: Option<SessionId>) {
-        for (dir, session) in self.coherence.complete_dirs.end_conn(conn) {
-            self.lease_complete_dir(session, dir);
-        }
         if let Some(session) = session
             && let Some(live) = self.coherence.sessions.get_mut(session)
             && live.conn == Some(conn)

@@ -192,7 +192,7 @@ impl Core {
         if *answer != CommandResult::Done || !is_connected || self.is_cached_by_others(dir, client.session) {
             return self.fail(client.caller, Status::Busy);
         }
-        // Other clients may cache the directory's attributes with its parent, or know that they created it empty.
+        // Other clients may cache the directory's attributes with its parent.
         self.call_back_name(dir, Name::from(SNAPSHOTS_DIR), client);
         match self.view_of(client, dir, (0, READDIR_MAX), true, false) {
             Ok(view) => {
@@ -215,13 +215,6 @@ impl Core {
                 return Ok(());
             }
         };
-        for step in &steps {
-            if let Step::Rmdir(op, _) = step
-                && let Some((dir, _)) = self.state.ns.child(op.parent, &op.name)
-            {
-                self.coherence.note_queued_rmdir(dir, client.caller.conn);
-            }
-        }
         self.propose(
             client.origin,
             Command::Dirs(DirCommand::Batch { session, steps }),
