@@ -20,7 +20,7 @@ use crate::shared::Shared;
 
 /// The interval of writeback checks and cache sweeps.
 const TICK: Duration = Duration::from_millis(250);
-/// The most messages that wait for the reply which opens or resumes the session.
+/// The most messages that wait for the reply which opens or resumes the session. The client dials again rather than lose one.
 const EARLY_MAX: usize = 4096;
 
 impl<N: Net> Shared<N> {
@@ -67,14 +67,16 @@ impl<N: Net> Shared<N> {
     }
 
     fn receive(self: &Arc<Self>, link: LinkId, frame: Frame) {
-        let current = self.session.view().link;
-        if current.is_none() && self.early.lock().len() < EARLY_MAX {
+        match self.session.view().link {
             // The master can send messages ahead of its reply to a resume.
-            self.early.lock().push((link, frame));
-        } else if current == Some(link)
-            && let Err(error) = self.apply(link, &frame)
-        {
-            log::warn!("invalid message from the master: {error}");
+            None if self.early.lock().len() < EARLY_MAX => self.early.lock().push((link, frame)),
+            None => self.env.net.hang_up(link),
+            Some(current) if current != link => {}
+            Some(_) => {
+                if let Err(error) = self.apply(link, &frame) {
+                    log::warn!("invalid message from the master: {error}");
+                }
+            }
         }
     }
 

@@ -35,6 +35,7 @@
 //! Invariants of everything below [`fs`]:
 //! - The only clocks are [`net::Net::now`] and tokio's, the only randomness is the seed, and the library starts no
 //!   threads. A simulator can therefore run it.
+//! - The master's replies and notices change state only in steps, which run in the order of their arrival (`rpc/step.rs`).
 //! - No synchronous lock is held across an await.
 //! - File data is served from a cache only under a live session lease, and a grant or its directory's lease.
 //! - Large, rarely used futures are boxed. They would otherwise enlarge the future of every request.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use dfs_client::net::tcp::{TcpConfig, TcpNet};
 use dfs_client::net::{Net, NetError, Notice, Notices, Peer};
+use dfs_proto::conn::Step;
 use dfs_proto::conn::{Acceptor, Conn, Handler, Listener, PeerAddr, Responder, RoleSet, Welcome};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{BootId, ClusterId, GrantId, Ino, OsBootId, ServerId, ServerNum};
@@ -81,6 +82,29 @@ async fn master_link_delivers_notices_and_its_closure() {
     net.hang_up(link);
     assert!(matches!(incoming.recv().await, Some(Notice::Closed(over)) if over == link));
     assert_eq!(net.call(&Peer::Master(link), request(), WAIT).await.unwrap_err(), NetError::Closed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn steps_and_notices_run_in_the_order_of_arrival_even_for_dropped_calls() {
+    let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
+    let net = net(vec![bound.to_string()]);
+    let (sender, mut applied) = mpsc::unbounded_channel();
+    let of_notices = sender.clone();
+    let link = net.dial_master(Arc::new(move |_| _ = of_notices.send(None))).await.unwrap();
+    for nth in 0..200 {
+        let sender = sender.clone();
+        let mut call = Box::pin(net.exchange(
+            link,
+            request(),
+            WAIT,
+            Step(Box::new(move |_| _ = sender.send(Some(nth)))),
+        ));
+        _ = poll_fn(|context| Poll::Ready(call.as_mut().poll(context))).await;
+    }
+    for nth in 0..200 {
+        let pair = async { [applied.recv().await, applied.recv().await] };
+        assert_eq!(tokio::time::timeout(WAIT, pair).await, Ok([Some(None), Some(Some(nth))]));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

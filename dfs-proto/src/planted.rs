@@ -139,8 +139,6 @@ mod active {
         MirrorDeletedEarly,
         /// A session expires after half of its lease (L7).
         SessionCutShort,
-        /// A client takes a grant without the size that came with it (R8).
-        GrantWithoutSize,
         /// Another client's change leaves a directory lease in force (N1).
         DirLeaseSurvivesChange,
         /// Another client's request is served while the directory is granted (N2).

@@ -1,7 +1,6 @@
 //! Reads from the learners that serve a crowd (R6). After any failure, the caller reads from the members.
 
 use std::sync::Arc;
-
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -18,7 +18,7 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped, SyncedChunk, Unsynced};
 use crate::net::{Net, NetError};
-use crate::rpc::{Backoff, ChunkNext, Refused, Scope, after_chunk};
+use crate::rpc::{Backoff, ChunkNext, Refused, after_chunk};
 
 /// Chunks per SYNC. The reply arrives in time even if each costs the disk tens of milliseconds.
 const SYNC_BATCH: usize = 64;

@@ -119,6 +119,7 @@ impl<N: Net> Shared<N> {
         self.env.activity.hurry(None);
         self.files.register_all();
         while !self.session.view().closed {
+            self.early.lock().clear();
             let (error, reached) = match self.env.net.dial_master(self.notices()).await {
                 Ok(link) => match self.resume_session(link).await {
                     Ok(()) => return,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dfs_proto::ids::{ChunkId, GrantId};
 use dfs_proto::meta::Commit;
 use dfs_proto::units::ChunkIndex;
+use futures_util::future::join_all;
 
 use crate::error::Error;
 use crate::file::Files;
@@ -51,10 +52,10 @@ impl<N: Net> Files<N> {
     /// delay the others.
     async fn evict_all(self: Arc<Self>, idle: Vec<(u64, Arc<Inode>)>) {
         let incarnation = self.session.incarnation();
-        let mut back = Vec::with_capacity(idle.len());
+        let mut flushed = Vec::with_capacity(idle.len());
         for (number, inode) in idle {
             if inode.incarnation == incarnation && inode.lock().is_flushed() {
-                back.extend(self.evict_if_idle(&inode, number).await);
+                flushed.push((number, inode));
                 continue;
             }
             let files = Arc::clone(&self);
@@ -68,6 +69,9 @@ impl<N: Net> Files<N> {
                 }
             });
         }
+        // Side by side, because a recall of any of them waits for this return.
+        let back = join_all(flushed.iter().map(|(number, inode)| self.evict_if_idle(inode, *number))).await;
+        let back: Vec<_> = back.into_iter().flatten().collect();
         self.io.trim_unsynced();
         if !back.is_empty() {
             self.send_returns(back, incarnation).await;

@@ -9,25 +9,25 @@ use crate::config::{Caller, SetAttrs};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::file::Files;
-use crate::inode::{FileHandle, Gate, Inode, Pages, State};
+use crate::inode::{FileHandle, Inode, Pages, State};
 use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
 /// The parameters of an open that the master has accepted.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Opening {
+#[derive(Clone)]
+pub(crate) struct Opening<N: Net> {
     pub(crate) handle: Handle,
     pub(crate) access: Access,
-    pub(crate) truncate: Option<Truncate>,
+    pub(crate) truncate: Option<Truncate<N>>,
 }
 
 /// How an open with O_TRUNC is ordered with this client's writes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Truncate {
-    /// This client's writes wait during the open.
-    Gated,
+#[derive(Clone)]
+pub(crate) enum Truncate<N: Net> {
+    /// This client's writes wait until the reply is applied, even if the caller is cancelled.
+    Gated(Arc<Barrier<N>>),
     /// The file was not known to be open here.
     Blind,
     /// A second request truncates the file.
@@ -38,7 +38,7 @@ pub(crate) enum Truncate {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OpenMode {
     Plain,
-    Truncate(Truncate),
+    Truncate,
     /// Runs the file as a program.
     Execute,
     /// Restores an open of an earlier session.
@@ -85,11 +85,16 @@ impl<N: Net> Installed<N> {
 }
 
 impl<N: Net> Files<N> {
-    pub(crate) async fn barrier_for_open(&self, ino: Ino, until: Until) -> Result<Option<Barrier<N>>> {
-        match self.inodes.get(ino) {
-            Some(inode) => Ok(Some(self.io.begin_truncate(&inode, until).await?)),
-            None => Ok(None),
-        }
+    /// Holds back this client's writes to a file that an open is about to truncate.
+    async fn order_truncation(&self, ino: Ino, access: Access, until: Until) -> Result<Truncate<N>> {
+        let Some(inode) = self.inodes.get(ino) else { return Ok(Truncate::Blind) };
+        let barrier = self.io.begin_truncate(&inode, until).await?;
+        // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
+        Ok(if access.write && barrier.holds_data() {
+            Truncate::Separate
+        } else {
+            Truncate::Gated(Arc::new(barrier))
+        })
     }
 
     /// Opens a file at the master.
@@ -101,22 +106,25 @@ impl<N: Net> Files<N> {
         caller: Caller,
         until: Until,
     ) -> Result<(ToldAttr, FileHandle)> {
-        let truncate = if let OpenMode::Truncate(how) = mode { Some(how) } else { None };
+        let truncate = match mode {
+            OpenMode::Truncate => Some(Box::pin(self.order_truncation(ino, access, until)).await?),
+            OpenMode::Plain | OpenMode::Execute | OpenMode::Reopen { .. } => None,
+        };
+        let truncates = matches!(truncate, Some(Truncate::Gated(_) | Truncate::Blind));
         loop {
             let handle = self.session.handle();
             let shares = self.env.shares_databases.load(std::sync::atomic::Ordering::Relaxed);
             let handle = match mode {
-                OpenMode::Plain | OpenMode::Truncate(_) if shares => handle.for_shared_database(),
-                OpenMode::Plain | OpenMode::Truncate(_) => handle,
+                OpenMode::Plain | OpenMode::Truncate if shares => handle.for_shared_database(),
+                OpenMode::Plain | OpenMode::Truncate => handle,
                 OpenMode::Execute => handle.for_execute(),
                 OpenMode::Reopen { executes: false } => handle.for_reopen(),
                 OpenMode::Reopen { executes: true } => handle.for_reopen().for_execute(),
             };
             let incarnation = self.session.incarnation();
-            let truncates = truncate.is_some_and(|how| how != Truncate::Separate);
             let make = |creds| Open { ino, handle, access, truncate: truncates, creds };
-            let files = Arc::clone(self);
-            let step = move |reply| files.install(Opening { handle, access, truncate }, reply);
+            let (files, opening) = (Arc::clone(self), Opening { handle, access, truncate: truncate.clone() });
+            let step = move |reply| files.install(&opening, reply);
             match self.rpc.apply_as(caller, Scope::Any, until, make, step).await {
                 // The outcome is unknown, but any handle that it opened ended with that session.
                 Err(Error::Io) if !truncates && self.session.incarnation() != incarnation => {}
@@ -126,9 +134,9 @@ impl<N: Net> Files<N> {
     }
 
     /// Applies the reply to an open to the inode, and creates the handle.
-    pub(crate) fn install(self: &Arc<Self>, new: Opening, reply: Reply<Opened>) -> Installed<N> {
+    pub(crate) fn install(self: &Arc<Self>, new: &Opening<N>, reply: Reply<Opened>) -> Installed<N> {
         self.session.assert_in_step();
-        let Opening { handle, access, truncate } = new;
+        let Opening { handle, access, ref truncate } = *new;
         let Opened { attr, grant, first, allowance, quotas } = reply.body;
         let (attr, chunk) = (ToldAttr { attr, told: reply.told }, self.session.facts().chunk_size);
         self.cache.note_attr(&attr, attr.told);
@@ -144,11 +152,15 @@ impl<N: Net> Files<N> {
         // A publish that timed out may have named a file that was then discarded.
         state.writeback.set_discarded(false);
         let was_granted = state.is_granted();
-        // If the inode was evicted meanwhile, its closed gate went with it.
-        let gated = truncate == Some(Truncate::Gated) && state.gate.get() == Gate::Truncating;
-        let truncate_again =
-            truncate.is_some_and(|how| how == Truncate::Separate || (!gated && state.writeback.writes() > 0));
-        if truncate.is_some() && !truncate_again {
+        let truncate_again = truncate.as_ref().is_some_and(|how| match how {
+            // If the inode was evicted meanwhile, its closed gate went with it.
+            Truncate::Gated(barrier) if barrier.is_of(&inode) => false,
+            Truncate::Gated(_) | Truncate::Blind => state.writeback.writes() > 0,
+            Truncate::Separate => true,
+        });
+        if truncate_again {
+            self.env.memory.free(state.drop_ahead());
+        } else if truncate.is_some() {
             self.env.memory.free(state.truncate_to(attr.size, chunk));
             state.attrs.clear_touched();
         }

@@ -147,7 +147,7 @@ impl<N: Net> Files<N> {
                 files.add_loose(attr.ino, handle);
             }
             let opening = Opening { handle, access: READ_WRITE, truncate: None };
-            (attr, class, purpose.is_file.then(|| files.install(opening, reply)))
+            (attr, class, purpose.is_file.then(|| files.install(&opening, reply)))
         };
         let (attr, class, installed) = if purpose.is_file || queued.is_some() {
             let make = |creds| CreateStaged { parent, name: None, mode, handle, creds, queued };

@@ -4,7 +4,6 @@
 
 use dfs_proto::ids::{ContentId, GrantId, LogIndex};
 use dfs_proto::meta::{Grant, GrantKind};
-use dfs_proto::planted;
 use dfs_proto::units::ChunkIndex;
 
 use crate::inode::locations::Locations;
@@ -102,9 +101,7 @@ impl State {
     /// Adopts a grant, together with the attributes that the master read at `index` when it issued that grant.
     pub(crate) fn take_grant(&mut self, grant: Grant, attr: &ToldAttr, index: LogIndex) {
         assert!(!self.is_dead(), "inode {} took a grant after its end", attr.ino);
-        if !planted!(GrantWithoutSize) || self.size.committed() == 0 {
-            self.take_attr(attr, index);
-        }
+        self.take_attr(attr, index);
         if self.may_cache() {
             return self.continue_grant(grant);
         }

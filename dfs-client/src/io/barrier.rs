@@ -16,6 +16,10 @@ pub(crate) struct Barrier<N: Net> {
 }
 
 impl<N: Net> Barrier<N> {
+    pub(crate) fn is_of(&self, inode: &Arc<Inode>) -> bool {
+        Arc::ptr_eq(&self.inode, inode)
+    }
+
     /// Returns whether dirty data waits behind the gate.
     pub(crate) fn holds_data(&self) -> bool {
         !self.inode.lock().buffer.is_clean()

@@ -35,6 +35,7 @@ pub(crate) struct Pauses<N: Net> {
 #[derive(Debug)]
 struct Entry {
     inos: BTreeSet<Ino>,
+    /// On the monotonic clock, because a skip must not end a pause that the master still counts on.
     expires: Micros,
     flush: Flush,
 }
@@ -72,7 +73,7 @@ impl<N: Net> Pauses<N> {
 
     /// Ends the pauses whose lease has expired.
     pub(crate) fn expire_pauses(&self) {
-        let now = self.env.now();
+        let now = self.env.net.now();
         self.end_pauses(|entry| entry.expires <= now);
     }
 
@@ -94,7 +95,8 @@ impl<N: Net> Pauses<N> {
 impl<N: Net> Io<N> {
     /// Begins or extends a pause, and reports its state to the master.
     pub(crate) fn pause_writers(self: &Arc<Self>, Pause { number, inos }: Pause) {
-        let (running, expires) = (Flush::Running(self.env.number()), self.env.now().plus_ms(PAUSE_LEASE_MS));
+        let (running, expires) =
+            (Flush::Running(self.env.number()), self.env.net.now().plus_ms(PAUSE_LEASE_MS));
         let before = {
             let mut all = self.pauses.all.lock();
             self.pauses.any.store(true, Ordering::Release);

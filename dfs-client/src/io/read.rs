@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Held, Inode, OpenFile, Slot, State};
 use crate::io::Io;
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
+use crate::rpc::Refused;
 use crate::split::{Piece, pieces};
 
 /// The most bytes per map request. For any chunk size, this is far below the limit of one reply.

@@ -1,8 +1,7 @@
 //! Fills, checks or empties the data cache for a range of a file.
 
-use std::sync::Arc;
-
 use std::ops::Range;
+use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 

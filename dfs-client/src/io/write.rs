@@ -17,7 +17,7 @@ use crate::inode::{FileHandle, Inode, OpenFile, Span};
 use crate::io::Io;
 use crate::io::writeback::SCATTERED_MAX;
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
+use crate::rpc::Refused;
 use crate::split::pieces;
 
 /// The complete windows that may wait to be sent, beyond one for each request in flight. They keep a stream flowing while its writer

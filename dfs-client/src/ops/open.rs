@@ -45,7 +45,7 @@ impl<N: Net> Client<N> {
         loop {
             let (handle, incarnation) = (shared.session.handle(), shared.session.incarnation());
             let files = Arc::clone(&shared.files);
-            let step = move |reply| files.install(Opening { handle, access, truncate: None }, reply);
+            let step = move |reply| files.install(&Opening { handle, access, truncate: None }, reply);
             match shared.rpc.apply_as(caller, Scope::Any, until, |creds| request(handle, creds), step).await {
                 Ok(installed) => return installed.finish(caller, until).await,
                 // Either the file or the directory is gone. Only the latter is an error.
@@ -118,7 +118,7 @@ impl<N: Net> Client<N> {
                 shared.cache.changed_attrs(parent);
             }
             let opening = Opening { handle, access, truncate: truncate.then_some(Truncate::Blind) };
-            let installed = shared.files.install(opening, opened.with_body(body));
+            let installed = shared.files.install(&opening, opened.with_body(body));
             let open = installed.file.open();
             let mut state = open.inode.lock();
             state.attrs.set_newly_created(made && access.write);
@@ -154,16 +154,8 @@ impl<N: Net> Client<N> {
         {
             return Ok(file);
         }
-        let mut barrier = if truncate { shared.files.barrier_for_open(ino, until).await? } else { None };
-        // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
-        let how = match barrier.take_if(|barrier| access.write && barrier.holds_data()).map(drop) {
-            Some(()) => Truncate::Separate,
-            None if barrier.is_some() => Truncate::Gated,
-            None => Truncate::Blind,
-        };
-        let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
+        let mode = if truncate { OpenMode::Truncate } else { OpenMode::Plain };
         let (_, file) = shared.files.open_file(ino, access, mode, caller, until).await?;
-        drop(barrier);
         shared.namespace.note_writer(caller, None, Some(&file));
         Ok(file)
     }

@@ -21,6 +21,7 @@ mod local_locks;
 mod locks;
 mod model;
 mod leases;
+mod order;
 mod quotas;
 mod rare_paths;
 mod sessions;
