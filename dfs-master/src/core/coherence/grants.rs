@@ -362,6 +362,7 @@ impl Grants {
         let before = inode.opens.len();
         inode.opens.retain(|open| open.session != session || stays(open.handle));
         let closed = (before - inode.opens.len()) as u64;
+        assert!(self.open_files(session) >= closed, "session {session} closes handles that were not counted");
         if let Some(handles) = self.handles.get_mut(&session) {
             *handles -= closed;
             if *handles == 0 {
@@ -371,15 +372,21 @@ impl Grants {
     }
 
     fn issue(&mut self, ino: Ino, session: SessionId, kind: GrantKind) -> Grant {
+        assert!(self.uses(ino, session), "a grant on {ino} for session {session}, which has not opened it");
         let inode = self.inodes.entry(ino).or_default();
         inode.held.retain(|held| held.session != session);
         if kind == GrantKind::None {
             return NO_GRANT;
         }
         let grant = Grant { id: GrantId(self.next), kind };
+        // If there are several grants, all are Read grants. The last one therefore stands for all.
+        if let Some(Held { grant: other, .. }) = inode.held.last() {
+            assert!(kind.max(other.kind) == GrantKind::Read, "{grant:?} on {ino} beside {other:?}");
+            assert!(grant.id > other.id, "{grant:?} on {ino} is numbered before {other:?}");
+        }
+        assert!(!inode.opened_by_others(session, true), "{grant:?} on {ino} beside another session's writer");
         self.next += 1;
         inode.held.push(Held { session, grant, recalled: None });
-        self.by_session.insert((session, ino), ());
         grant
     }
 
@@ -441,7 +448,7 @@ impl Grants {
         self.tidy(ino, session);
     }
 
-    /// Removes a returned grant, if it is the session's current one.
+    /// Removes a returned grant. A stale return, of any but the session's current grant, changes nothing.
     pub(crate) fn return_grant(&mut self, ino: Ino, session: SessionId, grant: GrantId) {
         if let Some(inode) = self.inodes.get_mut(&ino) {
             inode.held.retain(|held| held.session != session || held.grant.id != grant);
@@ -451,9 +458,9 @@ impl Grants {
 
     /// Returns whether to send the recall now, and records the time if so. It is due at once, then once a second.
     pub(super) fn recall(&mut self, recall: &RecallOf, now: Micros) -> bool {
-        let Some(inode) = self.inodes.get_mut(&recall.ino) else { return false };
+        let inode = self.inodes.get_mut(&recall.ino).expect("only a file with grants is recalled");
         let mine = |held: &&mut Held| held.session == recall.session && held.grant.id == recall.grant;
-        let Some(held) = inode.held.iter_mut().find(mine) else { return false };
+        let held = inode.held.iter_mut().find(mine).expect("only a current grant is recalled");
         let due = held.recalled.is_none_or(|last| now.ms_since(last) >= RECALL_EVERY_MS);
         if due && held.recalled.replace(now).is_none() {
             inode.offers.note_recall(now);
@@ -464,6 +471,7 @@ impl Grants {
     /// Removes all handles and grants of a session.
     pub(super) fn end_session(&mut self, session: SessionId) {
         self.inodes_of(session).into_iter().for_each(|ino| self.close_all(ino, session));
+        assert_eq!(self.open_files(session), 0, "handles outlive session {session}");
     }
 
     /// Removes the session's handles of the inode, and its grant.

@@ -67,7 +67,8 @@ impl Core {
         self.engine.log.records = 0;
         let terms = self.engine.log.terms_up_to(self.state.applied);
         let image = StateCheckpoint::new(self.state.clone(), members).with_terms(terms);
-        self.engine.log.held = Some((self.state.applied, self.engine.log.applied_term, image));
+        let earlier = self.engine.log.held.replace((self.state.applied, self.engine.log.applied_term, image));
+        assert!(earlier.is_none(), "a checkpoint replaces one that waits for the log");
         self.release_checkpoint();
     }
 

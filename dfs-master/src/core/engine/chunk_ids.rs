@@ -66,6 +66,11 @@ impl Ids {
 
     /// Records an applied reservation. Its ids are allocated once the record is durable.
     pub(super) fn reserved(&mut self, index: LogIndex, below: u64) {
+        assert!(
+            self.is_proposed && self.applied.is_none(),
+            "I1: this leader did not reserve the ids at {index}"
+        );
+        assert!(below > self.below, "I1: record {index} reserves no new ids");
         self.is_proposed = false;
         self.applied = Some((index, below));
     }

@@ -46,10 +46,12 @@ impl HeldReplies {
 
     /// Removes a callback, and returns the replies that waited only for it.
     fn acknowledge(&mut self, session: SessionId, number: u64) -> Vec<Effect> {
-        let (waiting, _) = self.calls.remove(&(session, number)).unwrap_or_default();
+        // The acknowledgement is stale if it is repeated or overdue, or if no reply has waited for it.
+        let Some((waiting, _)) = self.calls.remove(&(session, number)) else { return Vec::new() };
         let release = |request_key| {
-            let held = self.held.get_mut(&request_key)?;
-            held.calls.remove(&(session, number));
+            let held = self.held.get_mut(&request_key).expect("a reply is held until its last callback");
+            let was_awaited = held.calls.remove(&(session, number));
+            assert!(was_awaited, "{request_key:?} does not wait for callback {number} of session {session}");
             if held.calls.is_empty() { self.held.remove(&request_key)?.reply } else { None }
         };
         waiting.into_iter().filter_map(release).collect()
@@ -86,8 +88,9 @@ impl Engine {
         let held =
             self.replies.held.entry(request).or_insert(Held { calls: BTreeSet::new(), until, reply: None });
         held.until = until;
-        held.calls.insert((session, number));
-        self.replies.calls.entry((session, number)).or_insert((Vec::new(), now)).0.push(request);
+        if held.calls.insert((session, number)) {
+            self.replies.calls.entry((session, number)).or_insert((Vec::new(), now)).0.push(request);
+        }
     }
 
     /// Sends the replies that waited only for this callback.
@@ -105,9 +108,10 @@ impl Engine {
         let HeldReplies { calls, held } = &mut self.replies;
         let mut timed_out = Vec::new();
         for (request, held) in held.extract_if(.., |_, held| now >= held.until) {
+            assert!(!held.calls.is_empty(), "{request:?} was held beyond its last callback");
             for call in &held.calls {
                 log::info!("session {}: cache invalidation {} timed out", call.0, call.1);
-                let (mut waiting, sent) = calls.remove(call).unwrap_or((Vec::new(), now));
+                let (mut waiting, sent) = calls.remove(call).expect("an awaited callback is listed");
                 waiting.retain(|other| *other != request);
                 if !waiting.is_empty() {
                     calls.insert(*call, (waiting, sent));

@@ -152,6 +152,7 @@ impl Engine {
 
     /// Records the term of an entry that is being applied.
     pub(crate) fn note_applied(&mut self, entry: &LogEntry) {
+        assert!(entry.index <= self.raft.commit(), "I25: entry {} is applied before its commit", entry.index);
         self.log.note_term(entry.id());
         // A checkpoint names the term of the last command. A later election does not change the state.
         if entry.kind == EntryKind::Command {
@@ -163,6 +164,8 @@ impl Engine {
 
     /// Removes the proposal that was made for this index, if any.
     pub(crate) fn take_pending(&mut self, index: LogIndex) -> Option<Pending> {
+        let oldest = self.pending.first_key_value().map_or(index, |(oldest, _)| *oldest);
+        assert!(oldest >= index, "G2: record {index} is applied before the proposal at {oldest}");
         self.pending.remove(&index)
     }
 
@@ -260,6 +263,7 @@ impl Core {
             crate::core::raft::Refused::NotLeader(_) => Status::NotLeader,
             crate::core::raft::Refused::Busy => Status::Overloaded,
         })?;
+        assert!(id.index > self.engine.last_proposal(), "G2: {id:?} replaces a proposal in flight");
         if let Some(origin) = origin {
             self.engine.inflight.insert((origin.session, origin.rid), id.index);
         }

@@ -55,6 +55,20 @@ impl Core {
         };
         let (before, after) = (engine.log.written, hard_state.unwrap_or(engine.log.written));
         let voted = (after.term, after.vote) != (before.term, before.vote);
+        let keeps_vote = after.term == before.term && (before.vote.is_none() || !voted);
+        assert!(after.term > before.term || keeps_vote, "the term or vote of {before:?} becomes {after:?}");
+        if let Some((first, last)) = entries.first().zip(entries.last()) {
+            assert_eq!(
+                last.index.0 + 1,
+                first.index.0 + entries.len() as u64,
+                "I25: a gap in batch {number}"
+            );
+            assert!(last.term <= after.term, "I25: entry {} is written before its term", last.index);
+        }
+        assert!(
+            engine.log.syncing.back().is_none_or(|sync| sync.number < number),
+            "batch {number} is out of order"
+        );
         // Reporting a write also reports those before it, so none may overtake a sync.
         let must_sync = voted
             || !alone

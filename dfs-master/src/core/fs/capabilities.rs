@@ -16,6 +16,7 @@ use crate::core::state::chunks::{ChunkMeta, ChunkSlot, Fragment, Stripe};
 
 /// Returns the lanes of a finalized chunk, if the reader's grant excludes all writers (R6).
 pub(super) fn lane_locations(cx: &Context<'_>, capability: &Capability, meta: &ChunkMeta) -> Vec<LanePlace> {
+    assert!(!meta.open && !capability.rights.write, "R6: lanes of the writable chunk {}", capability.chunk);
     let grant = cx.coherence.grants().held(capability.ino, capability.session);
     let holder = capability_holder(cx, capability.session);
     let locate = |(server, lane)| {
@@ -96,6 +97,11 @@ pub(super) fn build_location(
     members: Vec<Member>,
     rights: Rights,
 ) -> ChunkPlace {
+    assert!(members.is_empty() || meta.is_active(), "I7: a location names members of the recovering {chunk}");
+    assert!(
+        members.iter().all(|member| meta.leaving != Some(member.server)),
+        "I7: a location of {chunk} names a member that is being removed"
+    );
     let size_epoch = cx.state.ns.getattr(at.ino).map(|attr| attr.size_epoch).unwrap_or_default();
     let heard = cx.coherence.sessions().get(session).map_or(cx.now.mono, |live| live.heard);
     let capability = Capability {
@@ -114,7 +120,9 @@ pub(super) fn build_location(
         mac: [0; 16],
     };
     let holder = capability_holder(cx, session);
-    let seals = members.iter().filter_map(|member| mac_for(cx, &capability, *member, holder)).collect();
+    let seal =
+        |member: &Member| mac_for(cx, &capability, *member, holder).expect("a serving member has a key");
+    let seals = members.iter().map(seal).collect();
     ChunkPlace {
         index: at.index,
         members,

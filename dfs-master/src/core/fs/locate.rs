@@ -87,6 +87,10 @@ impl Core {
             // Every chunk in the file table is in the chunk map (I18).
             let place =
                 self.read_location(client.session, ChunkSlot { ino, index }, chunk).ok_or(Status::Io)?;
+            assert_eq!(
+                place.capability.size_epoch, attr.size_epoch,
+                "I21: the map of {ino} is not of its size"
+            );
             if index == first {
                 let failed = |meta: ChunkMeta| {
                     self.replicas().is_failed_everywhere(chunk, &meta)
@@ -380,6 +384,12 @@ impl Core {
         assert!(
             meta.open && !meta.is_shared(),
             "I11, I19: a capability for {chunk}, which may not be written"
+        );
+        let primary = members.first().map(|member| member.server);
+        assert_eq!(
+            primary,
+            meta.layout.replicas().primary(),
+            "I11: writes to {chunk} would miss its primary"
         );
         members.retain(|member| meta.leaving != Some(member.server));
         let rights = Rights { read: true, write: true };

@@ -350,6 +350,15 @@ impl Core {
         cache: bool,
     ) -> Result<(), Status> {
         let write = flow.access.write;
+        assert!(!flow.truncate, "{ino} is opened before its truncation");
+        assert!(
+            !write || self.state.ns.intent(ino).is_none(),
+            "I21: {ino} gets a writer during a truncation"
+        );
+        assert!(
+            !write || self.missing_claim(flow.session, ino).is_none(),
+            "G4: {ino} gets a writer that is not logged"
+        );
         self.coherence.end_grant_wait(ino, flow.session, write);
         let grant = self.coherence.open_handle(ino, flow.session, flow.handle, flow.access, cache);
         if write && grant.kind == GrantKind::Write {

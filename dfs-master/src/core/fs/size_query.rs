@@ -86,6 +86,11 @@ impl Core {
         (ino, writer): (Ino, SessionId),
         flush: Option<(u64, u64)>,
     ) {
+        assert_ne!(writer, client.session, "a session would wait for its own size of {ino}");
+        assert!(
+            self.coherence.grants().has_write_grant(ino, writer),
+            "{writer} buffers {ino} without a grant"
+        );
         self.fs.last_size_query += 1;
         // The count restarts with each leader, and a writer may still reply to a query of an earlier one.
         let (number, now) = ((self.term().0 << TERM_SHIFT) ^ self.fs.last_size_query, self.now.mono);

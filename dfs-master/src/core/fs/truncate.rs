@@ -113,7 +113,7 @@ impl Truncations {
     }
 
     fn set_phase(&mut self, ino: Ino, phase: Phase) {
-        self.jobs.entry(ino).and_modify(|job| job.1 = phase);
+        self.jobs.get_mut(&ino).expect("only a truncation in progress has phases").1 = phase;
     }
 
     /// Schedules the next attempt after a ZERO has ended. Returns false if the job does not wait for that ZERO.
@@ -134,11 +134,12 @@ impl Truncations {
 
     /// Returns the inode's truncation, and the request id for its last record. That has one only if no attributes follow
     /// and the session still exists. The truncation must finish either way.
-    fn ending(&self, state: &State, ino: Ino) -> Option<(Truncation, Option<Origin>)> {
-        let (truncation, _) = self.jobs.get(&ino)?;
+    fn ending(&self, state: &State, ino: Ino) -> (Truncation, Option<Origin>) {
+        let (truncation, phase) = self.jobs.get(&ino).expect("only a truncation in progress ends");
+        assert_ne!(*phase, Phase::Ending, "the truncation of {ino} ends twice");
         let is_kept =
             |origin: &Origin| truncation.rest.is_none() && state.sessions.get(origin.session).is_some();
-        Some((truncation.clone(), truncation.origin.filter(is_kept)))
+        (truncation.clone(), truncation.origin.filter(is_kept))
     }
 }
 
@@ -333,6 +334,7 @@ impl Core {
         result: Result<Done, Status>,
     ) {
         let intent = self.state.ns.intent(ino).map(|intent| intent.boundary);
+        // The reply is stale if its truncation has ended, or has sent another ZERO since.
         let Some(boundary) = intent.filter(|boundary| boundary.size_epoch == size_epoch) else { return };
         if !self.fs.truncations.zero_ended(ino, version, &result, self.now.mono) {
             return;
@@ -365,7 +367,9 @@ impl Core {
     }
 
     fn finish_truncation(&mut self, ino: Ino, size_epoch: SizeEpoch) {
-        let Some((truncation, origin)) = self.fs.truncations.ending(&self.state, ino) else { return };
+        let intended = self.state.ns.intent(ino).map(|intent| intent.boundary.size_epoch);
+        assert_eq!(intended, Some(size_epoch), "I21: the ZERO of another truncation ends that of {ino}");
+        let (truncation, origin) = self.fs.truncations.ending(&self.state, ino);
         let ends = NsCommand::TruncateFinal(ops::TruncateFinal { ino, size_epoch, now: self.now.wall });
         if self.propose(origin, Command::Ns(ends), Then::Truncation(Box::new(truncation))).is_ok() {
             self.fs.truncations.set_phase(ino, Phase::Ending);

@@ -217,7 +217,11 @@ impl RaftNode {
     }
 
     /// Reports that the batch with this number, and all earlier ones, are persisted.
+    ///
+    /// # Panics
+    /// If no such batch has been returned yet.
     pub fn on_persisted(&mut self, number: u64) {
+        assert!(number <= self.newest, "I25: batch {number} is persisted before it exists");
         while self.waiting.front().is_some_and(|waiting| *waiting <= number) {
             self.waiting.pop_front();
         }
@@ -260,6 +264,10 @@ impl RaftNode {
         }
         entries.retain(|entry| entry.index > self.delivered_early);
         self.deliver_early(&mut entries);
+        assert!(
+            self.applied() <= self.commit(),
+            "I25: entries beyond the commit index are delivered: {self:?}"
+        );
         entries
     }
 

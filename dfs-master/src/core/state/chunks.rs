@@ -362,7 +362,7 @@ impl Chunks {
     /// Changes a chunk.
     ///
     /// # Panics
-    /// When there is no such chunk, or the change breaks I2 or I3.
+    /// When there is no such chunk, or the change breaks an invariant.
     pub fn update(&mut self, id: ChunkId, change: impl FnOnce(&mut ChunkMeta)) {
         let old = self.get(id).expect("the chunk to update exists");
         let mut new = old.clone();
@@ -385,6 +385,28 @@ impl Chunks {
         let same = new.layout.replicas() == old.layout.replicas();
         assert!(same || new.config > old.config, "I3: {id} has other members under the same config");
         assert!(!(new.is_coded() && new.open), "I19: {id} is coded and open");
+        let is_planned =
+            |meta: &ChunkMeta| meta.is_active() && !meta.is_coded() && meta.version == old.version;
+        if is_planned(&old) && is_planned(&new) {
+            let (before, after) = (old.layout.replicas(), new.layout.replicas());
+            assert_eq!(after.primary(), before.primary(), "I15: {id} changes its primary without a recovery");
+            assert!(
+                after.len() >= before.len() || old.leaving.is_some(),
+                "I15: {id} loses a member without a removal"
+            );
+            assert!(
+                after.len() <= before.len() || !old.learners.is_empty(),
+                "I16: {id} gains a member without a backfill"
+            );
+            assert!(
+                new.learners.len() <= old.learners.len() || new.leaving.is_none(),
+                "I16: {id} is backfilled during a removal"
+            );
+            assert!(
+                new.leaving.is_none() || old.leaving.is_some() || new.learners.is_empty(),
+                "I16: a removal interrupts a backfill of {id}"
+            );
+        }
         if new.layout != old.layout {
             self.count(id, &old.layout, -1);
             self.count(id, &new.layout, 1);

@@ -74,7 +74,11 @@ fn file_to_write(state: &State, op: Op, body: &[u8]) -> Option<(Ino, bool)> {
 impl Truncations {
     /// Notes the proposal of a truncation's first record.
     pub(super) fn begin(&mut self, ino: Ino, intent: LogIndex) {
-        self.turns.insert(ino, Turns { intent, ..Turns::default() });
+        let earlier = self.turns.insert(ino, Turns { intent, ..Turns::default() });
+        assert!(
+            earlier.is_none_or(|turns| turns.intent < intent),
+            "the truncations of {ino} are out of order"
+        );
     }
 
     /// Gives the session a turn. Call it when a truncation has invalidated a write that the session will repeat.

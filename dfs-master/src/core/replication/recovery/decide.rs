@@ -12,7 +12,7 @@ use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::replication::{Context, ReplicaEvent, Replication, context};
-use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::chunks::{ChunkMeta, ChunkState};
 use crate::core::state::command::{Activation, Command};
 use crate::core::state::comparison::ComparisonCommand;
 use crate::core::state::durability::DurabilityCommand;
@@ -107,6 +107,18 @@ impl Core {
             Verdict::Contents(step) => self.begin_content_step(ConflictId { chunk, version }, &meta, step),
             Verdict::Activate(plan) => {
                 let members: Vec<ServerNum> = plan.members.iter().map(|process| process.server).collect();
+                assert_eq!(
+                    plan.version, version,
+                    "I7: {chunk} is activated at a version that was not fenced"
+                );
+                // Once logged, a wrong plan would stop every master. Applying skips an outdated one.
+                if meta.state == ChunkState::Recovering(version) {
+                    let were_members = members.iter().all(|server| meta.layout.replicas().contains(*server));
+                    assert!(
+                        were_members && !members.is_empty(),
+                        "I14: {chunk} gets {members:?} out of {meta:?}"
+                    );
+                }
                 self.replication.maintenance.note_maintenance_exclusions(&self.state, chunk, &members);
                 let activation = Activation {
                     chunk,
@@ -129,7 +141,9 @@ impl Core {
     }
 
     fn reconcile(&mut self, chunk: ChunkId, process: Process, settle: Settle) {
-        let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else { return };
+        let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else {
+            panic!("I7: {chunk} is reconciled without a fence")
+        };
         let fencing = fencing.clone();
         let (version, mut index) = (fencing.version, fencing.index);
         let is_reported = self.state.durability.loss(chunk).is_some_and(|loss| loss.is_torn);

@@ -195,7 +195,7 @@ fn chunk_below_goal_is_reported_but_passes_check() {
     let mut sample = sample();
     let mut meta = sample.state.chunks.get(chunk(1)).unwrap();
     meta.layout = Layout::replicated(Members::of(&[ServerNum(1)]));
-    meta.config.0 += 1;
+    (meta.version.0, meta.config.0) = (meta.version.0 + 1, meta.config.0 + 1);
     sample.state.chunks.update(chunk(1), |at| *at = meta);
     let found = findings(&sample.state, 1 << 20);
     assert_eq!(found.len(), 1, "{found:?}");

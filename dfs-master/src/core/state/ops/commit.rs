@@ -97,7 +97,9 @@ impl Commit {
     }
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
-        let mut inode = self.check(ns)?;
+        let (mut inode, old) = (self.check(ns)?, ns.inode(self.ino)?);
+        assert!(inode.size >= old.size, "I9: a commit shrinks {}", self.ino);
+        assert_eq!(inode.size_epoch, old.size_epoch, "I21: a commit changes the size epoch of {}", self.ino);
         if self.clear_privileges {
             ns.take_capability(self.ino, &mut inode);
         }

@@ -152,11 +152,20 @@ impl Truncate {
     }
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<NsOutcome, Status> {
-        let inode = self.check(ns)?;
+        let (inode, old) = (self.check(ns)?, ns.file(self.ino)?);
+        let keeps_data = self.size >= old.size && inode.size_epoch == old.size_epoch;
+        assert!(
+            keeps_data || inode.size_epoch > old.size_epoch,
+            "I21: {} shrinks within a size epoch",
+            self.ino
+        );
         if self.size == 0 {
             ns.keep_contents(self.ino, self.now, self.by.caller.uid);
         }
-        Ok(ns.set_size(self.ino, inode, self.size, self.now))
+        let outcome = ns.set_size(self.ino, inode, self.size, self.now);
+        let drops = matches!(&outcome, NsOutcome::Truncated { dropped, .. } if !dropped.is_empty());
+        assert!(!(keeps_data && drops), "I21: {} loses chunks within a size epoch", self.ino);
+        Ok(outcome)
     }
 }
 
@@ -177,7 +186,9 @@ impl TruncateIntent {
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Boundary, Status> {
         let (inode, boundary) = self.check(ns)?;
         ns.inodes.set(self.ino, &inode);
-        ns.intents.insert(self.ino, Intent { size: self.size, boundary });
+        assert!(self.size <= inode.size, "I21: {} is zeroed for an extension", self.ino);
+        let earlier = ns.intents.insert(self.ino, Intent { size: self.size, boundary });
+        assert!(earlier.is_none(), "I21: {} has two truncations in progress", self.ino);
         Ok(boundary)
     }
 }
