@@ -39,7 +39,7 @@ pub(crate) struct DataPath {
 impl Core {
     /// Records that the local disk has applied a write or truncation of `version`.
     fn record_applied(&mut self, (chunk, version, seq): (ChunkId, ChunkVersion, Seq), op: AppliedOp) {
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
+        let replica = self.replicas.get_mut(&chunk).expect("a replica outlives its disk operations");
         replica.mark_on_disk();
         if let Some(to) = op.truncation {
             replica.record_truncation(to);

@@ -371,6 +371,13 @@ impl Replica {
         let unclean = config.version > self.version
             || self.state == MemberState::Fenced
             || (self.state == MemberState::Unconfirmed && !config.closed);
+        let (chunk, old, new) = (self.chunk, (self.version, self.config), (config.version, config.config));
+        assert!(new >= old, "I2: {chunk} goes back from {old:?} to {new:?}");
+        assert_ne!(self.state, MemberState::Failed, "I22: the failed replica of {chunk} is confirmed");
+        assert!(
+            !unclean || self.primary.is_none(),
+            "I4: writes to {chunk} stay in flight through a recovery"
+        );
         self.version = config.version;
         self.config = config.config;
         self.reopen(config.open_num);

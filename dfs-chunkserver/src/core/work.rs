@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Member, Range, WriteMeta};
-use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpId, Seq, ServerNum, SessionId, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpId, Seq, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 
 use crate::core::io::{CallToken, DiskIx, DiskOp, DiskTask, DiskToken, Effect, PeerToken};
@@ -279,7 +279,6 @@ impl AppliedOp {
 pub(crate) enum PeerWork {
     Write {
         id: WriteId,
-        server: ServerNum,
         /// The member is to sync after the write.
         durable: bool,
     },
@@ -387,12 +386,13 @@ impl Work {
         meta: ForwardMeta,
         payload: Bytes,
         out: &mut Vec<Effect>,
-    ) {
+    ) -> PeerToken {
         let durable = matches!(work, PeerWork::Write { durable: true, .. });
         let token = PeerToken(self.number());
         self.peer.insert(token, work);
         let meta = ForwardMeta { to: to.boot, ..meta };
         out.push(Effect::Forward { to, token, meta, payload, durable });
+        token
     }
 
     pub(crate) fn sync(

@@ -8,16 +8,19 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardMeta, Member};
-use dfs_proto::ids::{ChunkId, Seq, ServerNum};
+use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::meta::Suspicion;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::data::durable::is_synced_by_all;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, Reply, refuse, send_reply};
+use crate::core::io::{
+    CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, PeerToken, Reply, refuse, send_reply,
+};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::primary_state::{Ack, AckState, InFlightWrite, Local, LocalSync, PrimaryState};
+use crate::core::replica::seq_window::Seen;
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::timers::Timer;
 use crate::core::work::{AppliedOp, DiskWork, PeerWork, Work, WriteId};
@@ -68,15 +71,16 @@ impl Core {
     /// Sends a write to all other members, then to the local disk.
     pub(super) fn send_write(&mut self, write: NewWrite, op: DiskOp, out: &mut Vec<Effect>) {
         let NewWrite { meta, payload, blocks, calls, durable } = write;
-        let Some(me) = self.node.me() else { return };
-        let Some(replica) = self.replicas.get_mut(&meta.chunk) else { return };
+        let me = self.node.me().expect("a primary has registered");
+        let replica = self.replicas.get_mut(&meta.chunk).expect("a numbered write has a replica");
         replica.begun.record(&blocks);
         replica.disk_ops += 1;
         let id = WriteId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
         let work = DiskWork::PrimaryWrite { id, op: AppliedOp::of(&meta) };
         let disk = replica.disk;
         let members = std::mem::take(&mut replica.members);
-        let Some(primary) = replica.primary.as_mut() else { return };
+        let primary = replica.primary.as_mut().expect("only a primary numbers writes");
+        assert_eq!((id.version, id.seq), (replica.version, primary.last), "{id:?} is not the newest write");
         let learners = primary.learners();
         let others = members.iter().copied().filter(|member| *member != me).chain(learners);
         let mut acks = Vec::with_capacity(members.len());
@@ -85,14 +89,15 @@ impl Core {
         for member in others {
             // A learner's disk may be busy with its backfill, and must not delay the write by a sync.
             let syncs = durable && members.contains(&member);
-            send(&mut self.work, primary, member, syncs, &meta, &payload, &members, committed, out);
-            acks.push(Ack { member, state: AckState::Sent { tries: 1 }, synced: false });
+            let token =
+                send(&mut self.work, primary, member, syncs, &meta, &payload, &members, committed, out);
+            acks.push(Ack { member, token: Some(token), state: AckState::Sent { tries: 1 }, synced: false });
         }
         primary.sent_commit = committed;
-        let seq = meta.seq;
         let sync = if durable { LocalSync::Due } else { LocalSync::None };
         let write = InFlightWrite { blocks, meta, payload, local: Local::Running, sync, acks, calls };
-        primary.in_flight.insert(seq, Box::new(write));
+        let replaced = primary.in_flight.insert(id.seq, Box::new(write));
+        assert!(replaced.is_none(), "two writes in flight are {id:?}");
         replica.members = members;
         self.work.disk(disk, work, op, out);
     }
@@ -137,19 +142,24 @@ impl Core {
         fault
     }
 
-    /// Records a member's reply or timeout, and schedules a resend if that may help. Returns `None` for a stale reply.
+    /// Records a member's reply or timeout, and schedules a resend if that may help.
+    ///
+    /// Returns `None` for a stale reply: the write has ended, this server has stepped down, or the member has left.
     pub(crate) fn record_ack(
         &mut self,
         now: Micros,
         id: WriteId,
-        server: ServerNum,
+        token: PeerToken,
         reply: &PeerReply,
     ) -> Option<AckReport> {
         let WriteId { chunk, version, seq } = id;
-        let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)?;
+        let replica = self.replicas.get_mut(&chunk)?;
         let primary = replica.primary.as_mut()?;
-        let ack = primary.in_flight.get_mut(&seq)?.acks.iter_mut().find(|ack| ack.member.server == server)?;
-        let AckState::Sent { tries } = ack.state else { return None };
+        let ack = primary.in_flight.get_mut(&seq)?.acks.iter_mut().find(|ack| ack.token == Some(token))?;
+        assert_eq!(replica.version, version, "I4: {id:?} stayed in flight through a recovery");
+        let AckState::Sent { tries } = ack.state else {
+            panic!("I4: two replies to one FORWARD of {id:?}: {ack:?}")
+        };
         ack.synced = *reply == PeerReply::Durable;
         ack.state = match reply {
             PeerReply::Ok
@@ -157,7 +167,7 @@ impl Core {
             | PeerReply::Compared(_)
             | PeerReply::RepairData { .. }
             | PeerReply::Synced { .. } => {
-                primary.uncreated.remove(&server);
+                primary.uncreated.remove(&ack.member.server);
                 AckState::Acked
             }
             PeerReply::Unresponsive | PeerReply::Dead => retry_later(now, tries, None),
@@ -192,7 +202,7 @@ impl Core {
                 && !alike
             {
                 ack.state = AckState::Sent { tries: tries.saturating_add(1) };
-                send(
+                ack.token = Some(send(
                     &mut self.work,
                     primary,
                     ack.member,
@@ -202,7 +212,7 @@ impl Core {
                     &members,
                     committed,
                     out,
-                );
+                ));
             }
         }
         primary.in_flight.insert(seq, write);
@@ -240,7 +250,8 @@ impl Core {
         if !write.is_done() {
             return WriteOutcome::Pending;
         }
-        let Some(write) = primary.in_flight.remove(&seq) else { return WriteOutcome::Pending };
+        let write = primary.in_flight.remove(&seq).expect("the write is in flight");
+        assert_ne!(replica.applied.lookup(seq), Seen::New, "I4: the primary lacks write {seq} of {chunk}");
         let committed = primary.committed();
         let needs_notice = committed > primary.sent_commit;
         replica.commit(committed);
@@ -337,6 +348,13 @@ impl Core {
                 }
                 member.is_some() || learners.contains(&ack.member)
             });
+            // The client that created the chunk can have omitted a member. The write then waits for a recovery.
+            for &member in members.iter().skip(1) {
+                if write.acks.iter().all(|ack| ack.member.server != member.server) {
+                    let state = AckState::Refused(Status::NoChunk);
+                    write.acks.push(Ack { member, token: None, state, synced: false });
+                }
+            }
         }
         Some(primary.in_flight.keys().copied().collect())
     }
@@ -391,12 +409,12 @@ fn send(
     members: &[Member],
     committed: Seq,
     out: &mut Vec<Effect>,
-) {
+) -> PeerToken {
     let uncreated = primary.uncreated.contains(&to.server);
     let create = if uncreated { members.to_vec() } else { Vec::new() };
     let note = meta.note.as_ref().filter(|_| uncreated).cloned();
     let id = WriteId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
-    let peer = PeerWork::Write { id, server: to.server, durable };
+    let peer = PeerWork::Write { id, durable };
     let meta = ForwardMeta { committed, create, note, ..meta.clone() };
-    work.forward(to, peer, meta, payload.clone(), out);
+    work.forward(to, peer, meta, payload.clone(), out)
 }

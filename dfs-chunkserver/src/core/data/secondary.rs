@@ -89,6 +89,7 @@ impl Core {
             return refuse(call, if sure { Status::BadCapability } else { Status::Recovering }, out);
         }
         replica.reopen(meta.open_num);
+        assert!(!replica.finalized, "I10: a FORWARD for the finalized chunk {chunk}");
         replica.commit(meta.committed);
         match replica.applied.lookup(meta.seq) {
             Seen::Applied => return send_reply(call, Reply::Done, out),
@@ -131,11 +132,10 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
+        let replica = self.replicas.get_mut(&chunk).expect("a replica outlives its disk operations");
         let at = replica.applying.iter().position(|applying| applying.seq == seq);
-        let applying = at.map(|at| replica.applying.swap_remove(at));
-        let (calls, durable) =
-            applying.map(|applying| (applying.calls, applying.durable)).unwrap_or_default();
+        let Applying { calls, durable, .. } =
+            replica.applying.swap_remove(at.expect("a FORWARD is listed while it is on the disk"));
         let reply = match done {
             DiskDone::Failed(fault @ (DiskFault::BadChecksum | DiskFault::NoSpace)) => {
                 // Nothing changed locally. The primary decides the write's outcome.

@@ -183,9 +183,10 @@ impl Core {
             _ => &[],
         };
         let (mut retries, mut without_space) = (Vec::new(), Vec::new());
+        let until = self.data.syncs.awaiting(job).until;
+        let is_expired = now >= until;
         for (at, request) in chunks.into_iter().enumerate() {
             let status = results.get(at).copied().unwrap_or(failed);
-            let is_expired = self.data.syncs.get_mut(job).is_none_or(|job| now >= job.until);
             match status {
                 Status::Ok => self.sync_part(job, request.chunk, Status::Ok),
                 // The version has changed, so other data may need a sync, and on other members.
@@ -213,16 +214,11 @@ impl Core {
             let stalled = retries.iter().map(|request| request.chunk);
             self.suspect_of(now, stalled, to, what, out);
         }
-        if self
-            .data
-            .syncs
-            .get_mut(job)
-            .is_some_and(|job| now.plus_ms(SYNC_LIMIT_MS - FULL_WAIT_MS) >= job.until)
-        {
+        if now.plus_ms(SYNC_LIMIT_MS - FULL_WAIT_MS) >= until {
             self.suspect_of(now, without_space.into_iter(), to, Suspicion::Silent, out);
         }
-        if let (false, Some(sync)) = (retries.is_empty(), self.data.syncs.get_mut(job)) {
-            sync.retries.push((to, retries));
+        if !retries.is_empty() {
+            self.data.syncs.awaiting(job).retries.push((to, retries));
             self.timers.add(now.plus_ms(SYNC_RETRY_MS), Timer::RetrySync { job });
         }
         self.complete_sync(job, out);
@@ -230,11 +226,12 @@ impl Core {
 
     fn has_sync_failed(&mut self, job: JobId, chunk: ChunkId) -> bool {
         let has_failed = |part: &SyncPart| part.chunk == chunk && part.status != Status::Ok;
-        self.data.syncs.get_mut(job).is_none_or(|job| job.chunks.iter().any(has_failed))
+        self.data.syncs.awaiting(job).chunks.iter().any(has_failed)
     }
 
     /// Resends a sync to the members that have not confirmed it.
     pub(crate) fn retry_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
+        // The timer is stale if an earlier one took its retries, and they have ended the job.
         let Some(sync) = self.data.syncs.get_mut(job) else { return };
         for (to, chunks) in std::mem::take(&mut sync.retries) {
             let work = PeerWork::Sync { job, to, chunks: chunks.clone() };
@@ -256,21 +253,22 @@ impl Core {
     }
 
     fn sync_part(&mut self, job: JobId, chunk: ChunkId, status: Status) {
-        let Some(sync) = self.data.syncs.get_mut(job) else { return };
+        let mut parts = self.data.syncs.awaiting(job).chunks.iter_mut();
         // A chunk that is listed twice was requested twice.
-        if let Some(part) = sync.chunks.iter_mut().find(|part| part.chunk == chunk && part.waits > 0) {
-            part.waits -= 1;
-            if part.status == Status::Ok {
-                part.status = status;
-            }
+        let part =
+            parts.find(|part| part.chunk == chunk && part.waits > 0).expect("F2: each sync has one result");
+        part.waits -= 1;
+        if part.status == Status::Ok {
+            part.status = status;
         }
     }
 
     fn complete_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.data.syncs.get_mut(job).is_none_or(|sync| sync.chunks.iter().any(|part| part.waits > 0)) {
+        if self.data.syncs.awaiting(job).chunks.iter().any(|part| part.waits > 0) {
             return;
         }
         if let Some(sync) = self.data.syncs.remove(job) {
+            assert!(sync.retries.is_empty(), "F2: a SYNC is answered while a member has not synced");
             let results = sync.chunks.into_iter().map(|part| part.status).collect();
             send_reply(sync.call, Reply::Synced { results, digest: None }, out);
         }
@@ -382,12 +380,7 @@ impl Core {
                     Status::DiskFailed
                 }
             };
-            let parts = self
-                .data
-                .forward_syncs
-                .get_mut(job)
-                .map(|job| job.results.as_mut_slice())
-                .unwrap_or_default();
+            let parts = &mut self.data.forward_syncs.awaiting(job).results;
             for part in parts.iter_mut().filter(|part| part.0 == chunk) {
                 part.1 = status;
             }
@@ -422,15 +415,14 @@ impl Core {
     }
 
     pub(crate) fn forward_sync_part(&mut self, job: JobId, digest: Option<u128>, out: &mut Vec<Effect>) {
-        if let Some(sync) = self.data.forward_syncs.get_mut(job) {
-            sync.waits = sync.waits.saturating_sub(1);
-            sync.digest = sync.digest.or(digest);
-        }
+        let sync = self.data.forward_syncs.awaiting(job);
+        sync.waits = sync.waits.checked_sub(1).expect("F2: each disk operation has one result");
+        sync.digest = sync.digest.or(digest);
         self.complete_forward_sync(job, out);
     }
 
     fn complete_forward_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.data.forward_syncs.get_mut(job).is_none_or(|sync| sync.waits > 0) {
+        if self.data.forward_syncs.awaiting(job).waits > 0 {
             return;
         }
         if let Some(sync) = self.data.forward_syncs.remove(job) {

@@ -22,9 +22,7 @@ impl Core {
             return self.refuse_write(now, call, body.chunk, status, out);
         }
         let len = self.node.chunk_size().saturating_sub(body.offset);
-        let Some(replica) = self.replicas.get_mut(&body.chunk) else {
-            return refuse(call, Status::NoChunk, out);
-        };
+        let replica = self.replicas.get_mut(&body.chunk).expect("an admitted truncation has a replica");
         replica.reopen(body.open_num);
         let under_way = replica.primary.as_ref().is_some_and(|primary| {
             primary.in_flight.values().any(|write| write.meta.kind == ForwardKind::Zero)
@@ -70,12 +68,12 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let chunk_size = self.node.chunk_size();
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
+        let replica = self.replicas.get_mut(&chunk).expect("a truncation that can start has a replica");
         if size_epoch <= replica.applied_size_epoch() {
             // A duplicate of this truncation was ahead in the queue and has finished.
             return send_reply(call, Reply::Done, out);
         }
-        let Some(primary) = replica.primary.as_mut() else { return refuse(call, Status::NotServing, out) };
+        let primary = replica.primary.as_mut().expect("only a primary orders truncations");
         if primary.backfills.iter().any(|backfill| !backfill.takes_writes()) {
             // The learner was sent the previous size epoch, and would miss this one.
             return refuse(call, Status::Recovering, out);

@@ -62,7 +62,7 @@ impl Core {
             return self.refuse_write(now, call, meta.capability.chunk, status, out);
         }
         let chunk = meta.capability.chunk;
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
+        let replica = self.replicas.get_mut(&chunk).expect("an admitted write has a replica");
         let seq = replica.applied.highest();
         let primary = replica.primary.get_or_insert_with(|| Box::new(PrimaryState::starting_at(seq)));
         if let Some(calls) = primary.calls_of(meta.capability.session, meta.op) {
@@ -194,8 +194,9 @@ impl Core {
         if self.replicas.is_fenced_out(new.chunk, new.version) {
             return Err(Status::WrongChunkVersion);
         }
+        // A replica without a file may be a clone or a build in progress.
         if let Some(there) = self.replicas.get(&new.chunk)
-            && (there.state != MemberState::Unconfirmed || there.has_file)
+            && (there.state != MemberState::Unconfirmed || there.has_file || there.disk_ops > 0)
         {
             return Ok(());
         }
@@ -209,6 +210,9 @@ impl Core {
         }
         if !new.members.contains(&me) {
             return Err(Status::NotServing);
+        }
+        if new.members.iter().filter(|member| member.server == me.server).count() > 1 {
+            return Err(Status::Invalid);
         }
         let disk = self.disks.choose_for_new()?;
         let mut replica = Replica::empty(new.chunk, disk);
@@ -242,11 +246,14 @@ impl Core {
             }
             return;
         }
-        let Some(replica) = self.replicas.get_mut(&cap.chunk) else { return };
+        let replica = self.replicas.get_mut(&cap.chunk).expect("a checked write has a replica");
         replica.reopen(cap.open_num);
+        assert!(!replica.finalized, "I10: a write to the finalized chunk {}", cap.chunk);
+        assert_eq!(replica.open_num, cap.open_num, "I10: a write to {} in another write epoch", cap.chunk);
+        assert_eq!(replica.version, cap.version, "I6: a write to {} waited through a recovery", cap.chunk);
         let create = replica.due_header();
         self.disks.charge(replica.disk, &payload);
-        let Some(primary) = replica.primary.as_mut() else { return };
+        let primary = replica.primary.as_mut().expect("a checked write is at its primary");
         primary.last = Seq(primary.last.0 + 1);
         let seq = primary.last;
         let forward = forward_of(meta, seq, replica);

@@ -4,7 +4,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{DiskDone, DiskToken, Effect, PeerReply, PeerToken};
-use crate::core::work::{DiskWork, PeerWork, Pulled, WriteId};
+use crate::core::work::{DiskWork, PeerWork, Pulled};
 
 impl Core {
     pub(super) fn disk_done(&mut self, now: Micros, token: DiskToken, done: DiskDone, out: &mut Vec<Effect>) {
@@ -14,13 +14,6 @@ impl Core {
         }
         // These operations count in `Replica::disk_ops`, so a fence may be waiting for them.
         let counted = match work {
-            DiskWork::PrimaryWrite { id: WriteId { chunk, .. }, .. }
-            | DiskWork::Forward { chunk, .. }
-            | DiskWork::Pulled(Pulled { chunk, .. })
-                if !self.replicas.contains(chunk) =>
-            {
-                return;
-            }
             DiskWork::Forward { chunk, .. }
             | DiskWork::Pulled(Pulled { chunk, .. })
             | DiskWork::Backfill { chunk, .. }
@@ -113,7 +106,7 @@ impl Core {
     ) {
         let Some(work) = self.work.peer_done(token) else { return };
         match work {
-            PeerWork::Write { id, server, .. } => self.write_replied(now, id, server, &reply, out),
+            PeerWork::Write { id, .. } => self.write_replied(now, id, token, &reply, out),
             PeerWork::Sync { job, to, chunks } => self.sync_replied(now, job, to, chunks, &reply, out),
             PeerWork::Backfill(backfill) => self.backfill_replied(now, backfill, &reply, out),
             PeerWork::Build { job, step, source } => self.build_fetched(job, (step, source), reply, out),

@@ -3,7 +3,7 @@
 //! Writes, truncations, backfills and repairs wait in one queue per chunk, so the end of any of them can resume the
 //! others. Each calls [`Core::advance`] when it releases a lock.
 
-use dfs_proto::ids::{ChunkId, Seq, ServerNum};
+use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -11,7 +11,7 @@ use crate::core::Core;
 use crate::core::data::primary::WriteOutcome;
 use crate::core::data::read::wake_reads;
 use crate::core::data::write::ReadyWrite;
-use crate::core::io::{DiskDone, DiskFault, Effect, PeerReply};
+use crate::core::io::{DiskDone, DiskFault, Effect, PeerReply, PeerToken};
 use crate::core::replica::primary_state::Waiting;
 use crate::core::work::{AppliedOp, WriteId};
 
@@ -52,12 +52,12 @@ impl Core {
         &mut self,
         now: Micros,
         id: WriteId,
-        server: ServerNum,
+        token: PeerToken,
         reply: &PeerReply,
         out: &mut Vec<Effect>,
     ) {
         let WriteId { chunk, seq, .. } = id;
-        let Some(ack) = self.record_ack(now, id, server, reply) else { return };
+        let Some(ack) = self.record_ack(now, id, token, reply) else { return };
         if ack.is_failing && self.learner_failed(now, chunk, ack.member, out) {
             return;
         }

@@ -41,7 +41,7 @@ impl Core {
         self.replicas.stop_pulling(chunk, Status::WrongRole, out);
         self.replicas.unindex_sessions(chunk);
         let (term, may_be_rolled_back) = (self.node.term(), chunk.generation() < self.node.generation());
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return false };
+        let replica = self.replicas.get_mut(&chunk).expect("it was there or has just been added");
         let before = replica.header();
         let follows = config.config > replica.config;
         let is_rewound = may_be_rolled_back && replica.rewind_epochs(config);

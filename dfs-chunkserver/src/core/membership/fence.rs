@@ -128,6 +128,8 @@ impl Core {
                 Some(replica) if replica.disk_ops > 0 => {}
                 Some(replica) if !replica.has_file => part.state = FenceState::Done(FenceAnswer::Missing),
                 Some(replica) => {
+                    assert!(replica.primary.is_none(), "I7: the fenced {} still orders writes", part.chunk);
+                    assert!(replica.applying.is_empty(), "I7: the fence of {} overtakes a write", part.chunk);
                     part.state = FenceState::Fencing;
                     // Counting it keeps a retry from queueing a second fence on a hung disk.
                     replica.disk_ops += 1;

@@ -165,11 +165,8 @@ impl Core {
                     CloseAnswer::Refused(fault.status())
                 }
             };
-            if let Some(pending) = self.membership.finalize_jobs.get_mut(job) {
-                for part in pending.chunks.iter_mut().filter(|part| part.chunk == chunk) {
-                    part.result = Some(reply);
-                }
-            }
+            let parts = self.membership.finalize_jobs.awaiting(job).chunks.iter_mut();
+            parts.filter(|part| part.chunk == chunk).for_each(|part| part.result = Some(reply));
             self.drained(chunk, out);
         }
         self.complete_finalize(job, out);
@@ -182,14 +179,9 @@ impl Core {
         chunk: ChunkId,
         held: Option<(u128, u32, u32)>,
     ) -> CloseAnswer {
-        let part = self
-            .membership
-            .finalize_jobs
-            .get_mut(job)
-            .and_then(|pending| pending.chunks.iter().find(|part| part.chunk == chunk));
-        let (Some(part), Some((digest, blocks, extent))) = (part, held) else {
-            return CloseAnswer::Refused(Status::Recovering);
-        };
+        let mut parts = self.membership.finalize_jobs.awaiting(job).chunks.iter();
+        let part = parts.find(|part| part.chunk == chunk).expect("the job has started this finalization");
+        let Some((digest, blocks, extent)) = held else { return CloseAnswer::Refused(Status::Recovering) };
         let (version, open_num, seq) = (part.version, part.open_num, part.seq);
         match self.replicas.get_mut(&chunk) {
             Some(replica)
@@ -206,12 +198,7 @@ impl Core {
     }
 
     fn complete_finalize(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self
-            .membership
-            .finalize_jobs
-            .get_mut(job)
-            .is_none_or(|pending| pending.chunks.iter().any(|part| part.result.is_none()))
-        {
+        if self.membership.finalize_jobs.awaiting(job).chunks.iter().any(|part| part.result.is_none()) {
             return;
         }
         if let Some(pending) = self.membership.finalize_jobs.remove(job) {

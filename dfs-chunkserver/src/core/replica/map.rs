@@ -82,7 +82,8 @@ impl ReplicaMap {
     /// Adds a replica, and returns the one that it replaces.
     pub(super) fn insert(&mut self, replica: Replica) -> Option<Replica> {
         let chunk = replica.chunk;
-        if self.get_mut(chunk).is_some() {
+        if let Some(old) = self.get_mut(chunk) {
+            assert_eq!(old.disk_ops, 0, "the replica of {chunk} is replaced during a disk operation");
             self.unindex_sessions(chunk);
             return self.get_mut(chunk).map(|old| std::mem::replace(old, replica));
         }
@@ -98,7 +99,9 @@ impl ReplicaMap {
     }
 
     pub(super) fn remove(&mut self, chunk: ChunkId) -> Option<Replica> {
-        self.get_mut(chunk)?;
+        let old = self.get_mut(chunk)?;
+        assert_eq!(old.disk_ops, 0, "the replica of {chunk} is removed during a disk operation");
+        assert!(old.primary.is_none(), "the replica of {chunk} is removed with unanswered writes");
         self.unindex_sessions(chunk);
         self.packed.remove(chunk);
         self.unpacked.remove(&chunk).map(|entry| entry.replica)

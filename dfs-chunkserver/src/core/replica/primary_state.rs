@@ -11,7 +11,7 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::io::{CallToken, DiskFault};
+use crate::core::io::{CallToken, DiskFault, PeerToken};
 use crate::core::replica::backfill::Backfill;
 use crate::core::replica::blocks::Blocks;
 
@@ -82,6 +82,8 @@ pub(crate) enum LocalSync {
 #[derive(Debug)]
 pub(crate) struct Ack {
     pub(crate) member: Member,
+    /// Identifies the last FORWARD. A reply to any other is stale.
+    pub(crate) token: Option<PeerToken>,
     pub(crate) state: AckState,
     /// The acknowledgement confirmed a sync.
     pub(crate) synced: bool,

@@ -130,10 +130,6 @@ impl Replicas {
         self.get_mut(&chunk)?.learner_state.as_deref_mut()
     }
 
-    pub(crate) fn contains(&self, chunk: ChunkId) -> bool {
-        self.get(&chunk).is_some()
-    }
-
     /// Returns the replicas from `first` on, by ascending id.
     pub(crate) fn ascending(&self, first: ChunkId) -> impl Iterator<Item = ReplicaRef<'_>> {
         self.replicas.ascending(first)
@@ -229,9 +225,9 @@ impl Replicas {
     }
 
     pub(crate) fn finish_disk_op(&mut self, chunk: ChunkId) {
-        if let Some(replica) = self.get_mut(&chunk) {
-            replica.disk_ops = replica.disk_ops.saturating_sub(1);
-        }
+        let replica = self.get_mut(&chunk).expect("a replica outlives its disk operations");
+        replica.disk_ops =
+            replica.disk_ops.checked_sub(1).expect("each disk operation is counted, and ends once");
     }
 
     /// Records an applied write in the replica's op table.

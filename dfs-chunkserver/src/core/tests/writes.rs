@@ -134,6 +134,20 @@ fn write_still_waits_for_a_member_with_a_new_boot_id() {
 }
 
 #[test]
+fn first_write_with_a_wrong_member_list_is_not_acknowledged() {
+    let mut bench = Bench::new(2);
+    let repeated = bench.write_new(1, bench.cap(1, 1), 1, BLOCK0, 1, bench.members(&[1, 1]));
+    assert_eq!(failed(&bench, repeated), Status::Invalid);
+    bench.hold(|packet| is_disk_of(packet, 1));
+    let omitted = bench.write_new(1, bench.cap(1, 1), 2, BLOCK0, 2, bench.members(&[1]));
+    bench.active(&[1], 1, 1, bench.members(&[1, 2]));
+    bench.release();
+    assert!(!bench.replies.contains_key(&omitted), "the second member lacks the write");
+    bench.fence(1, 2);
+    assert_eq!(failed(&bench, omitted), Status::Recovering);
+}
+
+#[test]
 fn overlapping_writes_are_serialized() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);

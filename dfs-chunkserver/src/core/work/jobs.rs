@@ -31,6 +31,12 @@ impl<T> Jobs<T> {
         self.jobs.get_mut(&id)
     }
 
+    /// Returns a job that has no deadline, and so lasts until all its operations have reported.
+    #[track_caller]
+    pub(crate) fn awaiting(&mut self, id: JobId) -> &mut T {
+        self.get_mut(id).expect("a job was answered before all its operations had reported")
+    }
+
     pub(crate) fn remove(&mut self, id: JobId) -> Option<T> {
         self.jobs.remove(&id)
     }
