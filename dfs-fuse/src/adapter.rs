@@ -97,7 +97,7 @@ pub(crate) struct Shared {
     pub(crate) inodes: Arc<Inodes>,
     pub(crate) saved: Saved,
     pub(crate) callbacks: Callbacks,
-    pub(crate) pages: PageCache,
+    pub(crate) pages: Arc<PageCache>,
     numbers: Numbers,
     tasks: Tasks,
     files: Handles<files::Opened>,
@@ -153,12 +153,12 @@ impl Shared {
         let options = &config.options;
         let (stats, readers) = (Arc::new(Stats::default()), crate::sizing::readers(options));
         Arc::new(Shared {
+            pages: PageCache::new(client.clone(), recalls.pages.clone()),
             client,
             disk_cache,
             inodes: Arc::clone(&recalls.inodes),
             saved: recalls.saved.clone(),
             callbacks: recalls.callbacks.clone(),
-            pages: recalls.pages.clone(),
             numbers: Numbers::new(root, Some(recalls.saved.clone())),
             tasks: Tasks::new(runtime, options.retry_mode, Arc::clone(&stats), Arc::clone(&recalls.inodes)),
             files: Handles::new(),

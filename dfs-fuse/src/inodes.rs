@@ -1,14 +1,12 @@
-//! Tracks the kernel's view of each inode: its lookup count, the attributes last reported, its open descriptors, and
-//! the in-flight reads into its pages. Also tracks the inodes that this client changed recently.
+//! Tracks the kernel's view of each inode: its lookup count, the attributes last reported, and its
+//! [`CachedFile`]. Also tracks the inodes that this client changed recently.
 //!
 //! This table describes the kernel's cache, not the state of the filesystem. Every reply with attributes is recorded
 //! here before it is sent, so the kernel never knows more than the table.
 
 mod inherit;
-mod lag;
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hasher};
 use std::time::{Duration, Instant};
 
@@ -17,12 +15,10 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, FileKind};
 use dfs_proto::profile::ProfiledMutex;
 use dfs_proto::units::Timespec;
-use tokio::sync::mpsc;
 
 use crate::clock;
+use crate::page_cache::CachedFile;
 use crate::saved::{Record, Saved};
-
-pub(crate) use lag::{ForcedReply, Lag, Mark};
 
 /// An upper bound on the time that the kernel caches attributes: a metadata lease plus a margin.
 const KERNEL_TTL_MAX: Duration = Duration::from_secs(60);
@@ -100,15 +96,6 @@ enum Owner {
     Ambiguous,
 }
 
-/// Two kinds of write that overwrite each other when they meet in one file.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum SharedWrite {
-    /// The kernel wrote back a mapped page.
-    Mapped = 1,
-    /// Another client wrote the file.
-    Remote = 2,
-}
-
 #[derive(Debug, Default)]
 struct KernelInode {
     lookups: u64,
@@ -123,19 +110,15 @@ struct KernelInode {
     unnamed: bool,
     /// Lets a successor restore `generation` and `unnamed`, unless they have their defaults.
     record: Option<Box<Record>>,
-    /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
-    shared_writes: u8,
     /// The attributes last reported to the kernel, and when. A write invalidates the version, but not the mode or the owner.
     reported: Option<(Option<AttrVersion>, Instant)>,
     /// Differing attributes were reported in quick succession. Of concurrent replies the kernel keeps the one that it
     /// applies first, and this process cannot tell which that is.
     ambiguous: bool,
-    lag: Lag,
+    file: CachedFile,
     /// The full attributes last reported, for inodes that applications can hold without the cluster's knowledge:
     /// directories, FIFOs, sockets and devices.
     last_attr: Option<Box<Attr>>,
-    /// Each in-flight read into the page cache holds a sender. The first read creates the channel.
-    reads: Option<(mpsc::Sender<Infallible>, mpsc::Receiver<Infallible>)>,
 }
 
 /// The fields that distinguish versions of the attributes. Every change of an inode updates its ctime, and the kernel
@@ -154,7 +137,7 @@ impl KernelInode {
             old.is_some_and(|old| old != new) && now.duration_since(at) < CHANGE_RETENTION
         });
         self.reported = Some((Some(new), now));
-        self.lag.reported(attr.size);
+        self.file.reported(attr.size);
         let owner = Owner::Is(attr.uid);
         self.owner = if [Owner::Unreported, owner].contains(&self.owner) { owner } else { Owner::Ambiguous };
         if !matches!(attr.kind, FileKind::File | FileKind::Symlink) {
@@ -166,22 +149,6 @@ impl KernelInode {
 impl From<&Attr> for AttrVersion {
     fn from(attr: &Attr) -> AttrVersion {
         AttrVersion { size: attr.size, mtime: attr.mtime, ctime: attr.ctime }
-    }
-}
-
-/// Marks a read into the page cache as in flight until it is dropped.
-#[derive(Debug)]
-pub(crate) struct ReadToken(#[expect(dead_code, reason = "only its drop matters")] mpsc::Sender<Infallible>);
-
-/// The reads that were in flight when [`Inodes::reads`] was called.
-#[derive(Debug)]
-pub(crate) struct PendingReads(mpsc::Receiver<Infallible>);
-
-impl PendingReads {
-    /// Waits until all of them have finished.
-    pub(crate) async fn wait(mut self) {
-        // Nothing can be sent, so this returns when the last sender is dropped.
-        let None = self.0.recv().await;
     }
 }
 
@@ -270,22 +237,6 @@ impl Inodes {
         self.state.lock().known.get(&ino).is_some_and(|known| known.unnamed)
     }
 
-    /// Records a write, and warns once per open file when both kinds have occurred.
-    pub(crate) fn note_shared_write(&self, ino: Ino, write: SharedWrite) {
-        let conflicts =
-            self.state.lock().known.get_mut(&ino).filter(|known| known.lag.opens > 0).is_some_and(|known| {
-                let before = known.shared_writes;
-                known.shared_writes |= write as u8;
-                before != 0 && before != known.shared_writes
-            });
-        if conflicts {
-            log::warn!(ino:%;
-                "a file is written through a shared mapping (mmap) here while another mount also writes it: mapped pages \
-                 are not coherent across mounts, so updates can be lost; use the file from one mount, unless it is the \
-                 -shm file of SQLite, which dfs protects; 'find MOUNTPOINT -inum {ino}' shows its name");
-        }
-    }
-
     /// Records attributes before they are sent in a reply.
     pub(crate) fn attributes(&self, attr: &Attr) {
         if let Some(known) = self.state.lock().known.get_mut(&attr.ino) {
@@ -302,7 +253,7 @@ impl Inodes {
     pub(crate) fn attrs_invalidated(&self, ino: Ino) {
         if let Some(known) = self.state.lock().known.get_mut(&ino) {
             (known.reported, known.ambiguous) = (None, false);
-            known.lag.attrs_invalidated();
+            known.file.attrs_invalidated();
         }
     }
 
@@ -313,13 +264,13 @@ impl Inodes {
         state
             .known
             .values_mut()
-            .filter(|known| known.lag.opens > 0)
-            .for_each(|known| known.lag.callbacks_missed());
+            .filter(|known| known.file.is_open())
+            .for_each(|known| known.file.callbacks_missed());
     }
 
-    /// Reads or updates the file's [`Lag`]. Returns the default for an inode that the kernel does not know.
-    pub(crate) fn lag<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut Lag) -> T) -> T {
-        self.state.lock().known.get_mut(&ino).map(|known| with(&mut known.lag)).unwrap_or_default()
+    /// Reads or updates the [`CachedFile`]. Returns the default for an inode that the kernel does not know.
+    pub(crate) fn cached_file<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut CachedFile) -> T) -> T {
+        self.state.lock().known.get_mut(&ino).map(|known| with(&mut known.file)).unwrap_or_default()
     }
 
     /// Returns whether the kernel holds a reference to the inode.
@@ -329,7 +280,7 @@ impl Inodes {
 
     /// Returns whether the kernel has a descriptor of the file.
     pub(crate) fn is_open(&self, ino: Ino) -> bool {
-        self.state.lock().known.get(&ino).is_some_and(|known| known.lag.opens > 0)
+        self.state.lock().known.get(&ino).is_some_and(|known| known.file.is_open())
     }
 
     /// Returns the inodes whose attributes the kernel may have cached.
@@ -352,23 +303,14 @@ impl Inodes {
 
     /// Records an open before its reply is sent.
     pub(crate) fn opened(&self, ino: Ino, access: Access) {
-        let mut state = self.state.lock();
-        let lag = &mut state.known.entry(ino).or_default().lag;
-        lag.opens += 1;
-        lag.mappable += u32::from(access.read && access.write);
+        self.state.lock().known.entry(ino).or_default().file.opened(access);
     }
 
     /// Records that the kernel released a descriptor.
     pub(crate) fn released(&self, ino: Ino, access: Access) {
         let mut state = self.state.lock();
         if let Some(known) = state.known.get_mut(&ino) {
-            known.lag.opens = known.lag.opens.saturating_sub(1);
-            known.lag.mappable = known.lag.mappable.saturating_sub(u32::from(access.read && access.write));
-            if known.lag.opens == 0 {
-                known.shared_writes = 0;
-                // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
-                known.reads = known.reads.take().filter(|(sender, _)| sender.strong_count() > 1);
-            }
+            known.file.released(access);
             state.drop_if_unused(ino);
         }
     }
@@ -411,7 +353,7 @@ impl Inodes {
         state.note(ino, Change::Uncommitted);
         if let Some(known) = state.known.get_mut(&ino) {
             known.reported.iter_mut().for_each(|(version, _)| *version = None);
-            known.lag.touch(end);
+            known.file.touch(end);
         }
     }
 
@@ -426,24 +368,7 @@ impl Inodes {
             Some(Change::Committed(at)) => at < requested,
             Some(Change::Uncommitted) => false,
         };
-        known && state.known.get(&ino).is_none_or(|known| known.lag.opens == 0)
-    }
-
-    /// Registers a read that fills the page cache.
-    pub(crate) fn read_begins(&self, ino: Ino) -> ReadToken {
-        let mut state = self.state.lock();
-        let known = state.known.entry(ino).or_default();
-        let (sender, _) = known.reads.get_or_insert_with(|| mpsc::channel(1));
-        ReadToken(sender.clone())
-    }
-
-    /// Returns the reads started so far, or `None` if none is in flight.
-    pub(crate) fn reads(&self, ino: Ino) -> Option<PendingReads> {
-        let (sender, receiver) = self.state.lock().known.get_mut(&ino)?.reads.take()?;
-        // Later reads use a new channel, so they cannot prolong the wait.
-        let others = sender.strong_count() > 1;
-        drop(sender);
-        others.then_some(PendingReads(receiver))
+        known && state.known.get(&ino).is_none_or(|known| !known.file.is_open())
     }
 }
 
@@ -457,7 +382,7 @@ impl State {
     }
 
     fn drop_if_unused(&mut self, ino: Ino) {
-        if self.known.get(&ino).is_some_and(|known| known.lookups == 0 && known.lag.opens == 0) {
+        if self.known.get(&ino).is_some_and(|known| known.lookups == 0 && !known.file.is_open()) {
             self.known.remove(&ino);
         }
     }
@@ -572,41 +497,5 @@ mod tests {
         assert!(inodes.is_listing_valid(INO, requested));
         inodes.opened(INO, READ);
         assert!(!inodes.is_listing_valid(INO, requested));
-    }
-
-    #[tokio::test]
-    async fn recall_waits_for_earlier_reads_only() {
-        let inodes = Inodes::new();
-        assert!(inodes.reads(INO).is_none());
-        let first = inodes.read_begins(INO);
-        let pending = inodes.reads(INO).unwrap();
-        let later = inodes.read_begins(INO);
-        let wait = tokio::spawn(pending.wait());
-        tokio::task::yield_now().await;
-        assert!(!wait.is_finished());
-        drop(first);
-        wait.await.unwrap();
-        drop(later);
-        assert!(inodes.reads(INO).is_none());
-    }
-
-    #[test]
-    fn closed_file_keeps_its_channel_only_for_in_flight_reads() {
-        let inodes = Inodes::new();
-        inodes.entry(&attr(1), NameHash::default());
-        for _ in 0..2 {
-            inodes.opened(INO, READ);
-        }
-        drop(inodes.read_begins(INO));
-        let has_channel = || inodes.state.lock().known[&INO].reads.is_some();
-        inodes.released(INO, READ);
-        assert!(has_channel());
-        let in_flight = inodes.read_begins(INO);
-        inodes.released(INO, READ);
-        assert!(has_channel());
-        drop(in_flight);
-        inodes.opened(INO, READ);
-        inodes.released(INO, READ);
-        assert!(!has_channel());
     }
 }

@@ -1,236 +1,224 @@
-//! Refreshes the kernel's cached pages and sizes of files that other clients write.
+//! Decides every invalidation of the kernel's pages, from one record per file of what the kernel may have ([`CachedFile`]).
+//! Handlers report their requests here, and wait for the work that they get back.
 //!
-//! The kernel revalidates before a read(2) ([`crate::inodes::Lag`]), but not before sendfile, splice, copy_file_range,
-//! a page fault or an asynchronous read. For those, the cache is refreshed at open, and by a callback before each write
-//! of another client returns.
+//! The kernel may have:
+//! - **Pages**, from a request that fills one until an invalidation that began after it has ended. Closing the file drops none.
+//! - **Dirty pages**, if it may have pages and a descriptor reads and writes. A store into a mapping sends no request.
+//! - **A size**, from any reply, write or notification. It applies a larger size before it drops its last page, which has zeros
+//!   after the old end.
 //!
-//! The kernel cannot drop a page that a request holds, and that request may wait for a dead server, or for the very
-//! client that waits for this one. Every wait for a refresh therefore has a timeout. Each file has at most one refresh
-//! in progress, which occupies one thread.
+//! Three rules follow:
+//! 1. A change that bypasses the pages drops them before it returns: a direct write, a write that a read has overtaken, or another
+//!    client's write.
+//! 2. The pages are dropped before the kernel learns a size that they do not cover.
+//! 3. Dirty pages are written back before an operation that bypasses them: a recall, a sync, a search for holes, or direct I/O.
 
-use std::collections::HashMap;
+mod file;
+mod invalidate;
+pub(crate) mod notify;
+mod overtaken;
+
 use std::ops::Range;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
+use dfs_client::net::tcp::TcpNet;
+use dfs_client::{CacheState, Client, FileHandle};
 use dfs_proto::ids::Ino;
-use parking_lot::Mutex;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use dfs_proto::meta::{Attr, FileKind};
+use dfs_proto::units::Timespec;
 
-use crate::inodes::{ForcedReply, Inodes, Mark, SharedWrite};
-use crate::notify::Notify;
-use crate::page_reads::{Overtaken, PageReads};
-use crate::procfs;
+pub(crate) use file::{CachedFile, Mark};
+use file::{InFlight, SharedWrite};
+pub(crate) use invalidate::{Invalidator, RequestQueue};
+use overtaken::PageReads;
 
-/// The time to wait for a refresh. It exceeds the duration of a read whose server dies.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time that a callback waits while mapped pages are written back, which clients that map the same file trigger in
-/// each other constantly. It exceeds the duration of most writes.
-const MAPPED_WRITE_TIMEOUT: Duration = Duration::from_millis(10);
-/// A thread that has run this long since its wake-up has applied its reply, which takes microseconds.
-const APPLY_TIME: Duration = Duration::from_millis(1);
+/// Work that a reply must wait for.
+pub(crate) type Work<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// Coordinates the refreshes of one mount.
+/// How the data of a read or write travels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Route {
+    Direct,
+    Pages,
+    /// The kernel writes back a mapped page.
+    Writeback,
+}
+
+/// A read or write request.
 #[derive(Clone, Debug)]
-pub(crate) struct PageCache(Arc<Shared>);
+pub(crate) struct Transfer {
+    pub(crate) request: u64,
+    pub(crate) route: Route,
+    pub(crate) range: Range<u64>,
+}
 
 #[derive(Debug)]
-struct Shared {
-    inodes: Arc<Inodes>,
-    notify: Notify,
-    /// Held for map operations only.
-    in_progress: Mutex<HashMap<Ino, InProgress>>,
-    mapped: MappedWrite,
+pub(crate) struct PageCache {
+    client: Client<TcpNet>,
+    pub(crate) invalidator: Invalidator,
     reads: PageReads,
 }
 
-/// Each clone represents an in-flight write of mapped pages.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct MappedWrite(Arc<()>);
-
-/// A file that is being refreshed.
-#[derive(Debug)]
-struct InProgress {
-    since: Instant,
-    /// One further refresh, which serves all requests made since.
-    next: Option<Refresh>,
-}
-
-#[derive(Debug)]
-struct Refresh {
-    size: u64,
-    /// Dropped when the refresh is done.
-    waiters: watch::Sender<()>,
-}
-
 impl PageCache {
-    pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify) -> PageCache {
-        let (inodes, in_progress, mapped) = (Arc::clone(inodes), Mutex::default(), MappedWrite::default());
-        PageCache(Arc::new(Shared { inodes, notify, in_progress, mapped, reads: PageReads::default() }))
+    pub(crate) fn new(client: Client<TcpNet>, invalidator: Invalidator) -> Arc<PageCache> {
+        Arc::new(PageCache { client, invalidator, reads: PageReads::default() })
     }
 
-    pub(crate) fn mapped_write_begins(&self) -> MappedWrite {
-        self.0.mapped.clone()
+    fn file<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut CachedFile) -> T) -> T {
+        self.invalidator.file(ino, with)
     }
 
-    pub(crate) fn reads(&self) -> &PageReads {
-        &self.0.reads
+    fn is_shared(&self, ino: Ino) -> bool {
+        self.client.cache_state(ino) == CacheState::Shared
     }
 
-    /// Drops the pages that reads may have filled with older data than that of a write.
-    pub(crate) async fn drop_overtaken(&self, ino: Ino, written: Range<u64>, overtaken: Overtaken) {
-        let notify = self.0.notify.clone();
-        let dropping = tokio::spawn(async move {
-            for part in overtaken.parts {
-                notify.invalidate_range(ino, part).await;
+    /// Writes back and drops the file's pages. The library lets rate-limited reads pass meanwhile, because they hold pages.
+    pub(crate) fn drop_pages(&self, ino: Ino) -> Work<'_> {
+        Box::pin(self.client.forget_pages(ino))
+    }
+
+    pub(crate) fn may_be_dirty(&self, ino: Ino) -> bool {
+        self.file(ino, |file| file.may_be_dirty())
+    }
+
+    /// Writes back a sparse file that is opened for reading. cp and tar look for holes in a file that has fewer blocks than bytes,
+    /// and tar skips one that has none. It also reports a file whose ctime changes later, as at a writeback for its first seek.
+    pub(crate) async fn before_copy(&self, file: &FileHandle) {
+        let is_dense =
+            || self.client.try_getattr(file.ino()).is_some_and(|it| it.blocks.saturating_mul(512) >= it.size);
+        if !file.access().write && self.may_be_dirty(file.ino()) && !is_dense() {
+            self.drop_pages(file.ino()).await;
+        }
+    }
+
+    /// Prepares the reply to an open. sendfile and mappings use the pages and the size without revalidating them.
+    pub(crate) async fn before_open(&self, file: &FileHandle, has_stale_attrs: bool) {
+        if file.access().read && (!file.cached() || (has_stale_attrs && !file.keeps_pages())) {
+            Box::pin(self.invalidator.refresh(file.ino(), file.known_size())).await;
+        }
+    }
+
+    /// Records a read into pages, before its data is fetched.
+    pub(crate) fn fill_begins(&self, ino: Ino, request: u64, range: Range<u64>) {
+        self.file(ino, |file| file.fills(request));
+        self.reads.begins(request, ino, range);
+    }
+
+    /// Records that such a read must wait. Invalidations wait until the result is dropped, which must follow its reply.
+    pub(crate) fn fill_waits(&self, ino: Ino) -> Option<InFlight> {
+        self.file(ino, |file| Some(file.read_waits()))
+    }
+
+    /// Records a write, before it is applied.
+    pub(crate) fn write_begins(&self, ino: Ino, write: &Transfer) {
+        match write.route {
+            Route::Direct => {}
+            Route::Pages => self.file(ino, |file| {
+                file.fills(write.request);
+                file.cover(write.range.end);
+            }),
+            Route::Writeback => self.invalidator.note_shared_write(ino, SharedWrite::Mapped),
+        }
+    }
+
+    /// Returns the invalidation that an applied write needs. A read that begins later fetches the new data.
+    pub(crate) fn after_write(
+        self: &Arc<Self>,
+        file: &FileHandle,
+        write: Transfer,
+        appends: bool,
+    ) -> Option<Work<'static>> {
+        let (ino, Transfer { request, route, range }) = (file.ino(), write);
+        match route {
+            // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
+            Route::Direct if appends && file.known_size() > range.end => {
+                Some(Box::pin(self.invalidator.refresh(ino, file.known_size())))
             }
-        });
-        drop(timeout(REFRESH_TIMEOUT, dropping).await);
-        if overtaken.is_incomplete && !written.is_empty() {
-            // The writer may hold one of these pages until it has its reply.
-            let notify = self.0.notify.clone();
-            tokio::spawn(async move { notify.invalidate_range(ino, written).await });
-        }
-    }
-
-    /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
-    pub(crate) async fn invalidate(&self, ino: Ino) {
-        let fill = self.0.inodes.lag(ino, |lag| lag.last_fill());
-        if let Some(reads) = self.0.inodes.reads(ino) {
-            reads.wait().await;
-        }
-        self.0.notify.invalidate_pages(ino).await;
-        self.0.inodes.lag(ino, |lag| lag.emptied(fill));
-    }
-
-    /// Raises the kernel's file size, if necessary, to one that was fetched after `requested`.
-    pub(crate) async fn raise_size(&self, ino: Ino, size: u64, requested: Mark, is_shared: bool) {
-        let Shared { inodes, notify, .. } = &*self.0;
-        if let Some(reply) = inodes.lag(ino, |lag| lag.will_raise(size, requested)) {
-            drop(timeout(REFRESH_TIMEOUT, self.until_applied(ino, reply)).await);
-            inodes.lag(ino, |lag| lag.applied(reply));
-        }
-        if inodes.lag(ino, |lag| lag.must_raise(size, requested, is_shared)) {
-            notify.raise_size(ino, size).await;
-            inodes.lag(ino, |lag| lag.raised(size, requested));
-        }
-    }
-
-    /// Waits until the kernel has applied the reply. The kernel does not report that, but the woken thread does it
-    /// first, without sleeping.
-    async fn until_applied(&self, ino: Ino, reply: ForcedReply) {
-        let mut ran_before = None;
-        while let Some(reply) = self.0.inodes.lag(ino, |lag| lag.unapplied(reply)) {
-            if reply.is_sent {
-                let Some(ran) = procfs::time_if_running(reply.thread) else { return };
-                if ran.saturating_sub(*ran_before.get_or_insert(ran)) >= APPLY_TIME {
-                    return;
-                }
+            Route::Direct => {
+                self.file(ino, |file| file.last_fill())?;
+                let this = Arc::clone(self);
+                Some(Box::pin(async move {
+                    this.drop_pages(ino).await;
+                    this.file(ino, |file| file.cover(range.end));
+                }))
             }
-            sleep(APPLY_TIME).await;
+            Route::Pages => {
+                let overtaken = self.reads.overtaking(request, ino, &range)?;
+                Some(Box::pin(self.invalidator.clone().drop_overtaken(ino, range, overtaken)))
+            }
+            Route::Writeback => None,
         }
     }
 
-    /// Refreshes a file that another client has written and that now has this size. If the file has shrunk, the kernel
-    /// notices at its next read. The refresh completes in the background. The returned future resolves then, or when
-    /// the kernel has taken too long for this file.
-    pub(crate) fn refresh(&self, ino: Ino, size: u64) -> impl Future<Output = ()> + Send + use<> {
-        let mut all = self.0.in_progress.lock();
-        let file = all.entry(ino).or_insert_with(|| {
-            tokio::spawn(self.clone().run_refreshes(ino));
-            InProgress { since: Instant::now(), next: None }
-        });
-        let next = file.next.get_or_insert_with(|| Refresh { size, waiters: watch::Sender::default() });
-        next.size = next.size.max(size);
-        let (until, mut done) = (file.since + REFRESH_TIMEOUT, next.waiters.subscribe());
-        async move { drop(timeout_at(until, done.changed()).await) }
+    /// Returns whether a reply can have these attributes at once. `revalidates` is true before the kernel uses its cache.
+    pub(crate) fn is_ready_for(&self, attr: &Attr, revalidates: bool) -> bool {
+        let is_behind =
+            |file: &mut CachedFile| file.is_outgrown(attr.size) || revalidates && file.may_be_behind();
+        attr.kind != FileKind::File || !self.file(attr.ino, is_behind)
     }
 
-    /// Refreshes the files in a callback, whose writers wait for it.
-    pub(crate) async fn refresh_for_callback(&self, files: &[(Ino, u64)]) {
-        for (ino, _) in files {
-            self.0.inodes.note_shared_write(*ino, SharedWrite::Remote);
+    /// Prepares a reply that has these attributes, except that to a getattr.
+    pub(crate) async fn before_attrs(&self, attr: &Attr) {
+        if !self.is_ready_for(attr, false) {
+            self.drop_pages(attr.ino).await;
         }
-        let refreshes: Vec<_> = files.iter().map(|(ino, size)| self.refresh(*ino, *size)).collect();
-        for refresh in refreshes {
-            let mut refresh = std::pin::pin!(refresh);
-            while timeout(MAPPED_WRITE_TIMEOUT, &mut refresh).await.is_err() {
-                if Arc::strong_count(&self.0.mapped.0) > 1 {
-                    return;
-                }
+    }
+
+    /// Returns the mark for [`PageCache::before_getattr`]. Call it before fetching the attributes.
+    pub(crate) fn mark(&self, ino: Ino) -> Mark {
+        self.file(ino, |file| file.mark())
+    }
+
+    /// Updates the kernel's pages and size to `attr`, because the kernel may discard the reply. `route` is that of the descriptor
+    /// for which the kernel revalidates, and `None` for an application's stat.
+    pub(crate) async fn before_getattr(&self, attr: &mut Attr, requested: Mark, route: Option<Route>) {
+        let (ino, is_outgrown) = (attr.ino, !self.is_ready_for(attr, false));
+        if route.is_none() && !is_outgrown {
+            return;
+        }
+        let is_shared = self.is_shared(ino);
+        let is_current = || !self.file(ino, |file| file.is_truncated_since(requested));
+        if is_current() {
+            if route == Some(Route::Pages)
+                && self.file(ino, |file| file.must_drop(attr, requested, is_shared))
+            {
+                self.drop_pages(ino).await;
+                self.file(ino, |file| file.dropped(attr, requested));
+            } else if is_outgrown {
+                self.drop_pages(ino).await;
             }
         }
-    }
-
-    async fn run_refreshes(self, ino: Ino) {
-        while let Some(Refresh { size, waiters: _waiters }) = self.take_next(ino) {
-            let requested = self.0.inodes.lag(ino, |lag| {
-                lag.refresh_begins();
-                lag.mark()
-            });
-            // Drop the pages first, because the last one has zeros where the file has grown.
-            self.invalidate(ino).await;
-            self.0.inodes.lag(ino, |lag| lag.refresh_dropped(size));
-            self.raise_size(ino, size, requested, true).await;
-        }
-    }
-
-    fn take_next(&self, ino: Ino) -> Option<Refresh> {
-        let mut all = self.0.in_progress.lock();
-        let next = all.remove(&ino)?.next?;
-        all.insert(ino, InProgress { since: Instant::now(), next: None });
-        Some(next)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io;
-    use std::sync::mpsc;
-
-    use dfs_proto::meta::{Attr, FileKind};
-    use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-
-    use super::*;
-    use crate::inodes::NameHash;
-    use crate::notify::{self, KernelCache};
-
-    const HELD: Ino = Ino(7);
-    const FREE: Ino = Ino(8);
-
-    /// Blocks the invalidation of [`HELD`] until it is released, and reports each raised size.
-    struct Fake(Mutex<mpsc::Receiver<()>>, UnboundedSender<(Ino, u64)>);
-
-    impl KernelCache for Fake {
-        fn invalidate_pages(&self, ino: Ino, _: u64, _: u64) -> io::Result<()> {
-            if ino == HELD {
-                self.0.lock().recv().unwrap_err();
+        if is_current() {
+            self.invalidator.raise_size(ino, attr.size, requested, is_shared || is_outgrown).await;
+            if route.is_some() && !is_shared {
+                self.file(ino, |file| file.granted(attr));
             }
-            Ok(())
         }
-
-        fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()> {
-            self.1.send((ino, size)).map_err(io::Error::other)
+        if route.is_some() && attr.mtime != attr.ctime && self.is_shared(ino) {
+            // The kernel drops its pages only if the mtime changes, and another client may have written the file and restored its
+            // mtime. Applications never see this value, because the kernel refetches the attributes for each of their calls.
+            attr.mtime =
+                Timespec { sec: attr.ctime.sec, nsec: (attr.ctime.nsec + attr.mtime.nsec) % 1_000_000_000 };
         }
     }
 
-    #[tokio::test]
-    async fn locked_pages_delay_writers_once_and_do_not_block_other_files() {
-        let (inodes, (notify, jobs)) = (Arc::new(Inodes::new()), notify::channel());
-        let ((holder, held), (raised, mut sizes)) = (mpsc::channel(), unbounded_channel());
-        jobs.serve(Fake(Mutex::new(held), raised)).unwrap();
-        for ino in [HELD, FREE] {
-            inodes.entry(&Attr::new(ino, FileKind::File), NameHash::default());
+    /// Records a setattr or link request, whose reply must go through [`PageCache::force`].
+    pub(crate) fn change_requested(&self, ino: Ino) {
+        self.file(ino, CachedFile::change_requested);
+    }
+
+    /// Records that this client has set the size, before the reply is sent.
+    pub(crate) fn truncated(&self, ino: Ino) {
+        self.file(ino, CachedFile::truncated);
+    }
+
+    /// Calls `respond` with the size for the reply to a setattr or a link by the thread `pid`.
+    pub(crate) fn force(&self, attr: &Attr, truncates: bool, pid: u32, respond: impl FnOnce(u64)) {
+        let forced = self.file(attr.ino, |file| Some(file.force(attr.size, truncates, pid)));
+        respond(forced.map_or(attr.size, |forced| forced.size));
+        if let Some(forced) = forced {
+            self.file(attr.ino, |file| file.sent(forced));
         }
-        let (pages, began) = (PageCache::new(&inodes, notify), Instant::now());
-        for size in 1..=20 {
-            pages.refresh_for_callback(&[(HELD, size)]).await;
-        }
-        assert!((REFRESH_TIMEOUT..10 * REFRESH_TIMEOUT).contains(&began.elapsed()), "{:?}", began.elapsed());
-        pages.refresh_for_callback(&[(FREE, 5)]).await;
-        assert_eq!(sizes.try_recv(), Ok((FREE, 5)));
-        drop(holder);
-        assert_eq!([sizes.recv().await, sizes.recv().await], [Some((HELD, 1)), Some((HELD, 20))]);
     }
 }

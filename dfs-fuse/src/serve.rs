@@ -30,10 +30,10 @@ use crate::device::Device;
 use crate::disk_cache::DiskCache;
 use crate::inodes::Inodes;
 use crate::mount::{self, Mount};
-use crate::page_cache::PageCache;
+use crate::page_cache::{Invalidator, notify};
 use crate::saved::Saved;
 use crate::supervise::{Channel, Message};
-use crate::{callbacks, exec, notify, sizing};
+use crate::{callbacks, exec, sizing};
 use connect::Unreachable;
 use stop::{End, Signals};
 
@@ -202,7 +202,7 @@ impl Base {
         let inodes = Arc::new(Inodes::saving_in(Some(saved.clone())));
         let (notify, page_jobs) = notify::channel();
         let (callbacks, name_jobs) = callbacks::channel(&inodes);
-        let pages = PageCache::new(&inodes, notify);
+        let pages = Invalidator::new(&inodes, notify);
         let recalls = Recalls {
             inodes,
             pages,

@@ -140,7 +140,9 @@ impl Sink for Filling<'_> {
             // The record of a local change may have expired, so the attributes are shown but not cached.
             listed.told = Told::default();
         }
-        listed.or_else(|| self.shared.client.try_getattr(ino).filter(|attr| !self.shared.is_outgrown(attr)))
+        listed.or_else(|| {
+            self.shared.client.try_getattr(ino).filter(|attr| self.shared.pages.is_ready_for(attr, false))
+        })
     }
 }
 
@@ -255,7 +257,7 @@ async fn list(
                     Err(error) => return Err(error),
                 };
                 if let Some(attr) = &attr {
-                    shared.before_size(attr).await;
+                    shared.pages.before_attrs(attr).await;
                 }
                 dir.listing.lock().verified(ino, attr);
             }

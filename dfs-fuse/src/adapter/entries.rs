@@ -11,7 +11,7 @@ use dfs_client::{CacheState, Caller, Error, Found, SetAttrs, Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, NewMode, RenameMode, SetTime};
 use dfs_proto::protect::SpaceReport;
-use dfs_proto::units::{NAME_MAX, Timespec};
+use dfs_proto::units::NAME_MAX;
 use fuser::{
     Errno, FileAttr, FileHandle, INodeNo, RenameFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
     ReplyStatfs, ReplyStatx, StatxAttr, TimeOrNow,
@@ -22,7 +22,7 @@ use super::programs::unless_running;
 use super::retries::Cause;
 use super::tasks::code;
 use super::{GENERATION, Shared, empty, link_code};
-use crate::inodes::{Lag, Mark, NameHash};
+use crate::inodes::NameHash;
 
 /// The unit of sizes in statfs, in bytes.
 const STATFS_UNIT: u32 = 4096;
@@ -121,55 +121,6 @@ impl Shared {
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.kernel_attr_for(attr, viewer));
     }
 
-    /// Returns whether [`Shared::before_size`] has work to do.
-    pub(super) fn is_outgrown(&self, attr: &Attr) -> bool {
-        attr.kind == FileKind::File && self.inodes.lag(attr.ino, |lag| lag.is_outgrown(attr.size))
-    }
-
-    /// Prepares a reply that has these attributes. The kernel applies a larger size first, and only then drops its pages.
-    pub(super) async fn before_size(&self, attr: &Attr) {
-        if self.is_outgrown(attr) {
-            Box::pin(self.client.forget_pages(attr.ino)).await;
-        }
-    }
-
-    /// Updates the kernel's pages and size to `attr` if they may be behind. This works even if the kernel discards the
-    /// reply. `through_pages` is `None` for an application's stat.
-    async fn catch_up(&self, attr: &Attr, requested: Mark, through_pages: Option<bool>) {
-        let ino = attr.ino;
-        let is_truncated = || self.inodes.lag(ino, |lag| lag.is_truncated_since(requested));
-        let is_outgrown = self.is_outgrown(attr);
-        if !is_outgrown && through_pages.is_none() || is_truncated() {
-            return;
-        }
-        let is_shared = self.client.cache_state(ino) == CacheState::Shared;
-        let is_stale = through_pages == Some(true)
-            && self.inodes.lag(ino, |lag| lag.must_drop(attr, requested, is_shared));
-        // Drop the pages first, because the last one has zeros where the file has grown.
-        if is_stale || is_outgrown {
-            self.client.forget_pages(ino).await;
-        }
-        if is_stale {
-            self.inodes.lag(ino, |lag| lag.dropped(attr, requested));
-        }
-        if is_truncated() {
-            return;
-        }
-        self.pages.raise_size(ino, attr.size, requested, is_shared || is_outgrown).await;
-        if !is_shared && through_pages.is_some() {
-            self.inodes.lag(ino, |lag| lag.granted(attr));
-        }
-    }
-
-    /// Calls `respond` with the size for the reply to a setattr or a link by the thread `pid` (see [`Lag`]).
-    fn force(&self, attr: &Attr, truncates: bool, pid: u32, respond: impl FnOnce(u64)) {
-        let forced = self.inodes.lag(attr.ino, |lag| Some(lag.force(attr.size, truncates, pid)));
-        respond(forced.map_or(attr.size, |forced| forced.size));
-        if let Some(forced) = forced {
-            self.inodes.lag(attr.ino, |lag| lag.sent(forced));
-        }
-    }
-
     /// Replies to a successful setattr.
     fn reply_setattr(&self, mut attr: Attr, truncates: bool, caller: Caller, reply: ReplyAttr) {
         if self.client.cache_state(attr.ino) == CacheState::Shared {
@@ -178,7 +129,7 @@ impl Shared {
             // uses the pages or the mtime.
             attr.mtime.nsec ^= 1;
         }
-        self.force(&attr, truncates, caller.pid, |size| {
+        self.pages.force(&attr, truncates, caller.pid, |size| {
             let attr = Attr { size, ..attr };
             self.inodes.attributes_set(&attr);
             // The kernel applies this reply even over newer attributes, so it must not cache it.
@@ -221,7 +172,7 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
         let found = finder.lookup_with_retry(parent, &name, hash, caller).await;
         if let Ok(Some(Found::Inode(attr))) = &found {
             finder.numbers.note_entry(parent, &name, attr.ino);
-            finder.before_size(attr).await;
+            finder.pages.before_attrs(attr).await;
         }
         found
     };
@@ -242,19 +193,17 @@ pub(crate) fn getattr(
     fh: Option<FileHandle>,
     reply: AttrReply,
 ) {
-    let for_pages = fh.is_some();
     // In this order, attributes of a new session cannot pass a check that predates it.
     if let Some(attr) = shared.client.try_getattr(ino)
-        && !(for_pages && shared.inodes.lag(ino, |lag| lag.may_be_behind()))
-        && !shared.is_outgrown(&attr)
+        && shared.pages.is_ready_for(&attr, fh.is_some())
     {
         return shared.reply_attr(&attr, caller.uid, reply);
     }
     if let Some(attr) = shared.client.try_dir_attr(ino) {
         return shared.reply_attr(&attr, caller.uid, reply);
     }
-    let requested = shared.inodes.lag(ino, |lag| lag.mark());
-    let through_pages = fh.and_then(|fh| shared.files.get(fh.0)).map(|file| !file.direct);
+    let requested = shared.pages.mark(ino);
+    let route = fh.and_then(|fh| shared.files.get(fh.0)).map(|file| file.route());
     let (fetcher, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
         // The attributes are cached if only the kernel is stale.
@@ -262,34 +211,18 @@ pub(crate) fn getattr(
             Some(attr) => Ok(attr),
             None => fetcher.client.getattr(ino).await,
         };
-        let attr = match found {
+        let mut attr = match found {
             // The inode was removed, but is still open or a working directory.
             Err(Error::Stale) => fetcher.inodes.unlinked_attr(ino).ok_or(Error::Stale),
             found => found,
         }?;
-        fetcher.catch_up(&attr, requested, through_pages).await;
+        fetcher.pages.before_getattr(&mut attr.attr, requested, route).await;
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(mut attr) => {
-            if for_pages && fs.client.cache_state(ino) == CacheState::Shared {
-                attr.attr.mtime = revalidation_mtime(&attr);
-            }
-            fs.reply_attr(&attr, caller.uid, reply);
-        }
+        Ok(attr) => fs.reply_attr(&attr, caller.uid, reply),
         Err(code) => reply.error(code),
     });
-}
-
-/// Returns an mtime that differs after every change, because the kernel drops a file's pages only if the mtime changes.
-/// Another client may have written the file and restored its mtime. Applications never see this value, because the
-/// kernel refetches the attributes for each of their calls.
-fn revalidation_mtime(attr: &Attr) -> Timespec {
-    if attr.mtime == attr.ctime {
-        // This is the time of the last write, and any later change gives another value.
-        return attr.mtime;
-    }
-    Timespec { sec: attr.ctime.sec, nsec: (attr.ctime.nsec + attr.mtime.nsec) % 1_000_000_000 }
 }
 
 /// Converts the arguments of a setattr request.
@@ -317,7 +250,7 @@ pub(crate) fn setattr(
     kill_suid_gid: bool,
     reply: ReplyAttr,
 ) {
-    shared.inodes.lag(ino, Lag::change_requested);
+    shared.pages.change_requested(ino);
     let truncates = set.size.is_some();
     let set = SetAttrs { uid: set.uid.map(|uid| shared.meant_owner(uid, caller)), ..set };
     if !shared.is_sync()
@@ -337,7 +270,7 @@ pub(crate) fn setattr(
         let result =
             unless_running(|| changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid)).await;
         if truncates {
-            changer.inodes.lag(ino, Lag::truncated);
+            changer.pages.truncated(ino);
             changer.save_unsynced(ino);
         }
         changer.inodes.changed(ino);
@@ -345,7 +278,7 @@ pub(crate) fn setattr(
         changer.sync_inode(ino, file.as_ref()).await?;
         // A truncation adds only zeros, and blocks the writeback that an invalidation may need.
         if !truncates {
-            changer.before_size(&attr).await;
+            changer.pages.before_attrs(&attr).await;
         }
         Ok(attr)
     };
@@ -420,7 +353,7 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
     let (parent, name) = (to.0, owned(to.1));
     let hash = NameHash::of(parent, &name);
     let (linker, fs) = (Arc::clone(shared), Arc::clone(shared));
-    shared.inodes.lag(ino, Lag::change_requested);
+    shared.pages.change_requested(ino);
     let operation = async move {
         let attr = if linker.inodes.is_unnamed(ino) {
             let attr = Box::pin(linker.client.link_unnamed(ino, parent, &name, caller)).await?;
@@ -431,12 +364,12 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
         };
         linker.inodes.changed(ino);
         linker.sync_entries(&[(parent, &name)]).await?;
-        linker.before_size(&attr).await;
+        linker.pages.before_attrs(&attr).await;
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(linked) => {
-            fs.force(&linked, false, caller.pid, |size| {
+            fs.pages.force(&linked, false, caller.pid, |size| {
                 // The lease does not cover a size that the master did not report.
                 let stamp = if size == linked.size { linked.told } else { Told::default() };
                 fs.reply_entry(

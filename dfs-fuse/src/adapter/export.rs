@@ -18,7 +18,7 @@ pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, parent: boo
         let client = &finder.client;
         let ino = if parent && ino != root { client.parent(ino).await? } else { ino };
         let attr = client.getattr(ino).await?;
-        finder.before_size(&attr).await;
+        finder.pages.before_attrs(&attr).await;
         let outside_mount = ino == Ino::ROOT && ino != root;
         // The kernel reports ENOENT as a stale handle.
         if attr.nlink == 0 || outside_mount { Err(Error::NotFound) } else { Ok(attr) }

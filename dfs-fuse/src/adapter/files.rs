@@ -1,9 +1,8 @@
 //! Serves open files: open, create, read, write, flush, fsync and release.
 
 use std::ffi::OsStr;
-use std::ops::{Deref, Range};
+use std::ops::Deref;
 use std::os::unix::ffi::OsStrExt;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,7 +22,8 @@ use super::programs::unless_running;
 use super::tasks::{Interrupts, code, uncancellable};
 use super::{GENERATION, Shared, empty};
 use crate::device::RESENT;
-use crate::inodes::{NameHash, SharedWrite};
+use crate::inodes::NameHash;
+use crate::page_cache::{Route, Transfer};
 use crate::saved::{Entry, Record, flag};
 
 /// The kernel-internal flag of an open for execve(2), which FUSE passes on.
@@ -34,7 +34,7 @@ const FMODE_EXEC: i32 = 0x20;
 pub(crate) struct Opened {
     file: OpenFile,
     /// Reads and writes bypass the page cache.
-    pub(super) direct: bool,
+    direct: bool,
     /// The file was append-only when it was opened. The kernel allows a writable mapping regardless.
     append_only: bool,
     /// True until the first read. `None` if reads do not update the atime.
@@ -53,6 +53,10 @@ impl Opened {
             unread: flags.any(flag::NOTES_ACCESS).then(|| Arc::new(AtomicBool::new(true))),
             record: Arc::new(record),
         }
+    }
+
+    pub(super) fn route(&self) -> Route {
+        if self.direct { Route::Direct } else { Route::Pages }
     }
 
     /// Records a read. Returns whether [`Shared::access`] must follow: for the first read, or for each if `strict`.
@@ -115,15 +119,7 @@ impl Shared {
     /// Invalidates stale attributes and pages in the kernel before the application gets its descriptor.
     async fn invalidate_stale(&self, file: &OpenFile) {
         let ino = file.ino();
-        // cp and tar look for holes in a file that has fewer blocks than bytes, and tar skips one that has none. It also reports a
-        // file whose ctime changes after the open, as it would with a writeback at its first seek.
-        let is_dense = |attr: ToldAttr| attr.blocks.saturating_mul(512) >= attr.size;
-        if !file.access().write
-            && self.inodes.lag(ino, |lag| lag.may_be_dirty())
-            && !self.client.try_getattr(ino).is_some_and(is_dense)
-        {
-            Box::pin(self.client.forget_pages(ino)).await;
-        }
+        self.pages.before_copy(file).await;
         // Without a grant no comparison is possible, because other clients may write at any time.
         let fresh = if file.cached() { self.client.try_getattr(ino) } else { None };
         let is_wrong = !self.inodes.kernel_attrs_match(ino, fresh.as_deref());
@@ -131,9 +127,7 @@ impl Shared {
             self.inodes.attrs_invalidated(ino);
             self.callbacks.invalidate_attrs(ino).await;
         }
-        if file.access().read && (!file.cached() || (is_wrong && !file.keeps_pages())) {
-            Box::pin(self.pages.refresh(ino, file.known_size())).await;
-        }
+        self.pages.before_open(file, is_wrong).await;
     }
 
     /// Records an open before its reply is sent, and returns the handle and flags for the reply.
@@ -233,7 +227,7 @@ pub(crate) fn create(
         let (exclusive, truncate) = (flags & libc::O_EXCL != 0, flags & libc::O_TRUNC != 0);
         let create = || opener.client.create(parent, &name, mode, access(flags), exclusive, truncate, caller);
         let (attr, file) = unless_running(create).await?;
-        opener.before_size(&attr).await;
+        opener.pages.before_attrs(&attr).await;
         // Another client may have created the file first.
         let append_only = attr.xattrs && !exclusive && Box::pin(opener.check_open(&file, flags)).await?;
         opener.sync_entries(&[(parent, &name)]).await.inspect_err(|_| opener.client.release(file.clone()))?;
@@ -305,8 +299,7 @@ pub(crate) fn read(
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     if fills_pages {
         let (request, end) = (Interrupts::current() & !RESENT, offset.saturating_add(size.into()));
-        shared.inodes.lag(file.ino(), |lag| lag.fills(request));
-        shared.pages.reads().begins(request, file.ino(), offset..end);
+        shared.pages.fill_begins(file.ino(), request, offset..end);
     }
     let accesses = file.is_access(!fills_pages && shared.is_strictatime());
     let writes_back = !fills_pages && shared.must_write_back(&file);
@@ -319,15 +312,14 @@ pub(crate) fn read(
     if let Some(uid) = dfs_proto::actor::Actor::current().uid {
         shared.slots.note_read(uid, shared.tasks.in_progress());
     }
-    // An invalidation waits for reads into the page cache. A direct read leaves nothing to invalidate.
-    let token = (fills_pages && file.cached()).then(|| shared.inodes.read_begins(file.ino()));
+    let token = (fills_pages && file.cached()).then(|| shared.pages.fill_waits(file.ino()));
     let reader = Arc::clone(shared);
     let operation = async move {
         if accesses {
             Box::pin(reader.access(file.ino())).await;
         }
         if writes_back {
-            Box::pin(reader.client.forget_pages(file.ino())).await;
+            reader.pages.drop_pages(file.ino()).await;
         }
         // An asynchronous O_DIRECT read ends at the kernel's cached size.
         if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
@@ -372,12 +364,12 @@ pub(crate) fn write(
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let Write { offset, append, drops_privileges, mapped, flags } = how;
     let (ino, end) = (file.ino(), offset.saturating_add(data.len() as u64));
-    if mapped {
-        if file.append_only {
-            return reply.error(Errno::EPERM);
-        }
-        shared.inodes.note_shared_write(ino, SharedWrite::Mapped);
+    if mapped && file.append_only {
+        return reply.error(Errno::EPERM);
     }
+    let route = if mapped { Route::Writeback } else { file.route() };
+    let transfer = Transfer { request: Interrupts::current() & !RESENT, route, range: offset..end };
+    shared.pages.write_begins(ino, &transfer);
     // Under a grant the size is exact, so an append at that offset has no earlier request to wait for.
     let in_order =
         !append || offset == file.known_size() && shared.client.cache_state(ino) != CacheState::Shared;
@@ -385,16 +377,7 @@ pub(crate) fn write(
     // For O_SYNC and O_DSYNC, the kernel sends an fsync only after writes through the page cache.
     let syncs = flags & libc::O_DSYNC != 0 && (file.direct || flags & libc::O_DIRECT != 0);
     let is_guarded = mapped && shared.may_be_foreign_index(&file);
-    let through_cache = (!mapped && !file.direct).then(|| (Interrupts::current() & !RESENT, offset..end));
-    if let Some((request, _)) = through_cache {
-        shared.inodes.lag(ino, |lag| {
-            lag.fills(request);
-            lag.cover(end);
-        });
-    }
-    // Mapped writeback is exempt: its data is already in the page, and an invalidation would wait for this very write.
-    let bypasses = !mapped && file.direct;
-    let writes_back = bypasses && shared.must_write_back(&file);
+    let writes_back = route == Route::Direct && shared.must_write_back(&file);
     if no_privileges
         && !writes_back
         && !is_guarded
@@ -404,9 +387,7 @@ pub(crate) fn write(
     {
         shared.inodes.written(ino, end);
         shared.note_write(&file);
-        let Some(dropped) =
-            shared.drop_bypassed(ino, bypasses, end).or_else(|| shared.drop_overtaken(ino, through_cache))
-        else {
+        let Some(dropped) = shared.pages.after_write(&file, transfer, append) else {
             return reply_write(result.map_err(code), reply);
         };
         let dropped = async move { (dropped.await, result).1 };
@@ -415,7 +396,7 @@ pub(crate) fn write(
     // The reader thread reuses its buffer as soon as this function returns.
     let data = Bytes::copy_from_slice(data);
     let fs = Arc::clone(shared);
-    let holds_pages = mapped.then(|| shared.pages.mapped_write_begins());
+    let holds_pages = mapped.then(|| shared.pages.invalidator.writeback_waits(ino));
     let ticket = append.then(|| shared.appends.enqueue(ino, offset));
     let operation = async move {
         if let Some(ticket) = &ticket {
@@ -426,23 +407,17 @@ pub(crate) fn write(
             fs.before_data_change(ino, caller, change).await?;
         }
         if writes_back {
-            Box::pin(fs.client.forget_pages(ino)).await;
+            fs.pages.drop_pages(ino).await;
         }
         let (len, write) = (data.len(), fs.client.write(&file, offset, data, append));
         let result =
             if is_guarded { Box::pin(fs.write_index_pages(&file, len, write)).await } else { write.await };
-        drop((holds_pages, ticket));
+        drop(ticket);
         fs.inodes.written(ino, end);
         fs.note_write(&file);
         // Without a grant, nothing stays buffered.
         fs.review_write(&file);
-        if append && file.direct && file.known_size() > end {
-            // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
-            Box::pin(fs.pages.refresh(ino, file.known_size())).await;
-        } else if let Some(dropped) = fs.drop_bypassed(ino, bypasses, end) {
-            dropped.await;
-        }
-        if let Some(dropped) = fs.drop_overtaken(ino, through_cache) {
+        if let Some(dropped) = fs.pages.after_write(&file, transfer, append) {
             dropped.await;
         }
         let written = result?;
@@ -453,10 +428,13 @@ pub(crate) fn write(
         }
         Ok(written)
     };
-    shared.tasks.run_or_cancel(caller.pid, operation, move |result| match result {
+    shared.tasks.run_or_cancel(caller.pid, operation, move |result| {
         // The kernel passes the error on to the next fsync, which applications repeat after EINTR.
-        Err(code) if mapped && code == Errno::EINTR => reply.error(Errno::EIO),
-        result => reply_write(result, reply),
+        reply_write(
+            result.map_err(|code| if mapped && code == Errno::EINTR { Errno::EIO } else { code }),
+            reply,
+        );
+        drop(holds_pages);
     });
 }
 
@@ -471,34 +449,7 @@ pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 impl Shared {
     /// Returns whether a direct read could miss stores into a mapping, or their writeback could undo a direct write.
     fn must_write_back(&self, file: &Opened) -> bool {
-        !self.features().orders_direct_io() && self.inodes.lag(file.ino(), |lag| lag.may_be_dirty())
-    }
-
-    /// Returns the work that an applied write must wait for, if it `bypasses` pages. A later read fetches the new data.
-    fn drop_bypassed(
-        &self,
-        ino: Ino,
-        bypasses: bool,
-        end: u64,
-    ) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
-        self.inodes.lag(ino, |lag| lag.last_fill().filter(|_| bypasses))?;
-        let (client, inodes) = (self.client.clone(), Arc::clone(&self.inodes));
-        Some(Box::pin(async move {
-            client.forget_pages(ino).await;
-            inodes.lag(ino, |lag| lag.cover(end));
-        }))
-    }
-
-    /// Returns the work that an applied write must wait for, if reads have overtaken it. `write` has its request ID and range.
-    fn drop_overtaken(
-        &self,
-        ino: Ino,
-        write: Option<(u64, Range<u64>)>,
-    ) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
-        let (request, written) = write?;
-        let overtaken = self.pages.reads().overtaking(request, ino, &written)?;
-        let pages = self.pages.clone();
-        Some(Box::pin(async move { pages.drop_overtaken(ino, written, overtaken).await }))
+        !self.features().orders_direct_io() && self.pages.may_be_dirty(file.ino())
     }
 
     /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.

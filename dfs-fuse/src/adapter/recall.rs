@@ -11,8 +11,8 @@ use super::numbers::Numbers;
 use crate::callbacks::{Callbacks, KernelNames};
 use crate::device::Device;
 use crate::inodes::Inodes;
-use crate::notify::KernelCache;
-use crate::page_cache::PageCache;
+use crate::page_cache::Invalidator;
+use crate::page_cache::notify::KernelCache;
 use crate::procfs;
 use crate::saved::{ChangeRecords, Saved};
 use crate::slots::Slots;
@@ -21,7 +21,7 @@ use crate::slots::Slots;
 #[derive(Clone, Debug)]
 pub(crate) struct Recalls {
     pub(crate) inodes: Arc<Inodes>,
-    pub(crate) pages: PageCache,
+    pub(crate) pages: Invalidator,
     pub(crate) callbacks: Callbacks,
     pub(crate) saved: Saved,
     pub(crate) changes: ChangeRecords,

@@ -83,14 +83,14 @@ pub(crate) fn seek(
     let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
     let fs = Arc::clone(shared);
     let operation = async move {
-        let may_be_dirty = fs.inodes.lag(file.ino(), |lag| lag.may_be_dirty());
+        let may_be_dirty = fs.pages.may_be_dirty(file.ino());
         let found = fs.client.seek(&file, offset, target).await?;
         let without_holes = if target == Seek::Data { offset } else { file.known_size() };
         if !may_be_dirty || found == Some(without_holes) {
             return Ok(found);
         }
         // A store into a mapping may have filled the hole.
-        fs.client.forget_pages(file.ino()).await;
+        fs.pages.drop_pages(file.ino()).await;
         fs.client.seek(&file, offset, target).await
     };
     shared.tasks.run(pid, operation, |found| match found {

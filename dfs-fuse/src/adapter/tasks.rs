@@ -244,7 +244,7 @@ impl Waiter {
         // A request gets one interrupt at most, so a later SIGKILL must be polled for.
         if procfs::killed(pid) || fills_pages && procfs::has_exited(pid) {
             // An invalidation by a killed predecessor writes back the mapped pages of applications that are still running.
-            return !procfs::has_name(pid, crate::notify::THREAD_NAME);
+            return !procfs::has_name(pid, crate::page_cache::notify::THREAD_NAME);
         }
         // A failed page fault would raise SIGBUS instead of running the handler.
         let may_be_fault = fills_pages && Box::pin(procfs::blocking::may_be_in_page_fault(pid)).await;

@@ -71,12 +71,11 @@ pub(crate) fn get(
         return respond(requested.and_then(|()| shared.status()), size, reply);
     }
     if name == SYNC_XATTR.as_bytes() {
-        let (client, pages) = (shared.client.clone(), shared.pages.clone());
-        let mappable = shared.files.select(|file| file.access().read && file.access().write);
-        let mappable: BTreeSet<Ino> = mappable.into_iter().map(|(_, file)| file.ino()).collect();
+        let (client, pages) = (shared.client.clone(), shared.pages.invalidator.clone());
+        let dirty = shared.files.select(|file| shared.pages.may_be_dirty(file.ino()));
+        let dirty: BTreeSet<Ino> = dirty.into_iter().map(|(_, file)| file.ino()).collect();
         let sync = async move {
-            // Only an invalidation waits for the writeback of pages that are dirty in a shared mapping.
-            for ino in mappable {
+            for ino in dirty {
                 pages.invalidate(ino).await;
             }
             client.sync_all(None).await.map(|()| Vec::new())

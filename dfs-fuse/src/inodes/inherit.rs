@@ -28,7 +28,7 @@ impl Inodes {
 
     /// Restores a descriptor. See [`Inodes::opened`].
     pub(crate) fn inherit_open(&self, ino: Ino, access: Access) {
-        self.state.lock().held(ino).lag.inherited();
+        self.state.lock().held(ino).file.inherited();
         self.opened(ino, access);
     }
 

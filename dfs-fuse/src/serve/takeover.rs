@@ -138,7 +138,7 @@ pub(super) fn start(
         // The kernel may have pages that the predecessor was about to invalidate, or that hold its lost writes.
         let invalidate = |ino| {
             let pages = shared.pages.clone();
-            async move { pages.invalidate(ino).await }
+            async move { pages.invalidator.invalidate(ino).await }
         };
         let pages = tokio::spawn(
             shared.open_inodes().into_iter().map(invalidate).collect::<JoinSet<()>>().join_all(),

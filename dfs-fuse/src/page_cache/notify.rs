@@ -5,10 +5,9 @@
 //! process. These rules prevent a deadlock:
 //! - No lock is held during a call into the kernel.
 //! - These threads serve no requests.
-//! - Only three replies wait for pages to be dropped: those to a direct write, an open, and the getattr before a read.
-//!   None of these requests holds a page. A write through the cache waits only for pages that it does not hold ([`crate::page_reads`]).
+//! - A reply waits only for pages that its request does not hold ([`super::overtaken`]).
 //! - Before pages are dropped, a task waits for the earlier reads, so that one slow read does not delay other inodes.
-//! - Waits on behalf of other clients have a timeout ([`crate::page_cache`]).
+//! - Waits on behalf of other clients have a timeout ([`super::invalidate`]).
 //! - Attributes, for which other requests wait too, are invalidated by another thread ([`crate::callbacks`]).
 
 use std::io;
@@ -64,17 +63,17 @@ pub(crate) fn channel() -> (Notify, Jobs) {
 
 impl Notify {
     /// See [`KernelCache::invalidate_pages`].
-    pub(crate) async fn invalidate_pages(&self, ino: Ino) {
+    pub(super) async fn invalidate_pages(&self, ino: Ino) {
         self.submit(ino, Action::InvalidatePages { offset: 0, len: 0 }).await;
     }
 
     /// Invalidates only the pages that overlap a range, which must not be empty.
-    pub(crate) async fn invalidate_range(&self, ino: Ino, range: std::ops::Range<u64>) {
+    pub(super) async fn invalidate_range(&self, ino: Ino, range: std::ops::Range<u64>) {
         self.submit(ino, Action::InvalidatePages { offset: range.start, len: range.end - range.start }).await;
     }
 
     /// See [`KernelCache::raise_size`].
-    pub(crate) async fn raise_size(&self, ino: Ino, size: u64) {
+    pub(super) async fn raise_size(&self, ino: Ino, size: u64) {
         self.submit(ino, Action::RaiseSize(size)).await;
     }
 

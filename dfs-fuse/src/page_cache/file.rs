@@ -1,4 +1,4 @@
-//! Tracks how stale the kernel's pages and size may be for a file that other clients change.
+//! Records what the kernel may have cached of one file, and how stale that may be.
 //!
 //! A descriptor that was opened before the file became shared keeps reading through the page cache. Before each read
 //! the kernel requests the attributes, to update the size and to drop its pages if the mtime has changed. But it
@@ -16,20 +16,39 @@
 //! raised in the meantime, and a later raise waits for that thread ([`ForcedReply`]). The kernel's inode lock
 //! serializes these requests.
 
-use dfs_proto::meta::Attr;
+use dfs_proto::meta::{Access, Attr};
 use dfs_proto::units::Timespec;
+use tokio::sync::watch;
 
-/// The possible staleness of one inode in the kernel.
+/// Marks a request as in flight until it is dropped. The channel's value counts the requests.
+pub(crate) type InFlight = watch::Receiver<u32>;
+
+/// Two kinds of write that overwrite each other when they meet in one file.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SharedWrite {
+    /// The kernel wrote back a mapped page.
+    Mapped = 1,
+    /// Another client wrote the file.
+    Remote = 2,
+}
+
+/// The kernel's descriptors, pages and size of one file.
 #[derive(Debug, Default)]
-pub(crate) struct Lag {
+pub(crate) struct CachedFile {
     /// The kernel's descriptors.
-    pub(super) opens: u32,
+    opens: u32,
     /// Those that read and write. A shared mapping can store only through one, and keeps it until its pages are written back.
-    pub(super) mappable: u32,
+    mappable: u32,
     /// The last request that put data into a page, unless all pages were dropped since.
     last_fill: Option<u64>,
     /// The size for which the pages are valid. Beyond it, they may have zeros in place of data.
     covered: u64,
+    /// The reads into pages that wait for their data.
+    pub(super) reads: Option<watch::Sender<u32>>,
+    /// The same for the writebacks of mapped pages.
+    pub(super) writebacks: Option<watch::Sender<u32>>,
+    /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
+    shared_writes: u8,
     pages: Pages,
     /// The bounds of the size that the kernel has cached.
     size_min: u64,
@@ -57,14 +76,14 @@ struct RemoteTruncation {
 
 /// A reply whose size the kernel applies unconditionally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ForcedReply {
+pub(super) struct ForcedReply {
     /// Distinguishes the reply from others for the same inode.
     number: u32,
-    pub(crate) size: u64,
+    pub(super) size: u64,
     /// The thread that applies the reply.
-    pub(crate) thread: u32,
+    pub(super) thread: u32,
     /// The reply was sent, which woke that thread.
-    pub(crate) is_sent: bool,
+    pub(super) is_sent: bool,
 }
 
 /// The freshness of the kernel's cached pages.
@@ -91,60 +110,95 @@ pub(crate) struct Mark {
     sessions: u32,
 }
 
-impl Lag {
+impl CachedFile {
+    pub(crate) fn is_open(&self) -> bool {
+        self.opens > 0
+    }
+
+    pub(crate) fn opened(&mut self, access: Access) {
+        self.opens += 1;
+        self.mappable += u32::from(access.read && access.write);
+    }
+
+    pub(crate) fn released(&mut self, access: Access) {
+        self.opens = self.opens.saturating_sub(1);
+        self.mappable = self.mappable.saturating_sub(u32::from(access.read && access.write));
+        if self.opens == 0 {
+            // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
+            (self.reads, self.writebacks, self.shared_writes) = (None, None, 0);
+        }
+    }
+
+    /// Records a write. Returns true once per open file, when both kinds have occurred.
+    pub(super) fn writes_conflict(&mut self, write: SharedWrite) -> bool {
+        let before = self.shared_writes;
+        self.shared_writes |= if self.is_open() { write as u8 } else { 0 };
+        before != 0 && before != self.shared_writes
+    }
+
+    pub(super) fn read_waits(&mut self) -> InFlight {
+        self.reads.get_or_insert_default().subscribe()
+    }
+
+    pub(super) fn writeback_waits(&mut self) -> InFlight {
+        let writebacks = self.writebacks.get_or_insert_default();
+        writebacks.send_modify(|count| *count = count.wrapping_add(1));
+        writebacks.subscribe()
+    }
+
     /// Records that a predecessor has served the file, so that the kernel may have any pages and any size.
-    pub(super) fn inherited(&mut self) {
+    pub(crate) fn inherited(&mut self) {
         (self.last_fill, self.pages, self.size_max) = (Some(0), Pages::Unknown, u64::MAX);
     }
 
     /// Records a request that puts data into pages. Call it before a read fetches its data.
-    pub(crate) fn fills(&mut self, request: u64) {
+    pub(super) fn fills(&mut self, request: u64) {
         self.last_fill = Some(request);
     }
 
     /// Returns `None` if the kernel has no pages.
-    pub(crate) fn last_fill(&self) -> Option<u64> {
+    pub(super) fn last_fill(&self) -> Option<u64> {
         self.last_fill
     }
 
     /// Returns whether pages may hold stores that this process has not seen.
-    pub(crate) fn may_be_dirty(&self) -> bool {
+    pub(super) fn may_be_dirty(&self) -> bool {
         self.mappable > 0 && self.last_fill.is_some()
     }
 
-    /// Records that all pages were dropped, after [`Lag::last_fill`] had returned `fill`.
-    pub(crate) fn emptied(&mut self, fill: Option<u64>) {
+    /// Records that all pages were dropped, after [`CachedFile::last_fill`] had returned `fill`.
+    pub(super) fn emptied(&mut self, fill: Option<u64>) {
         self.last_fill.take_if(|last| Some(*last) == fill);
     }
 
     /// Records that the pages are valid for a file that extends to `end`.
-    pub(crate) fn cover(&mut self, end: u64) {
+    pub(super) fn cover(&mut self, end: u64) {
         self.covered = self.covered.max(end);
     }
 
     /// Returns whether this size could expose the zeros that follow an earlier end of the file in its page.
-    pub(crate) fn is_outgrown(&self, size: u64) -> bool {
+    pub(super) fn is_outgrown(&self, size: u64) -> bool {
         size > self.covered && self.last_fill.is_some() && self.opens > 0
     }
 
     /// Records the size in a reply.
-    pub(super) fn reported(&mut self, size: u64) {
+    pub(crate) fn reported(&mut self, size: u64) {
         self.covered = size;
         self.record_reply(size);
     }
 
     /// Returns the current counters. Call it when the request arrives, before fetching the attributes.
-    pub(crate) fn mark(&self) -> Mark {
+    pub(super) fn mark(&self) -> Mark {
         self.mark
     }
 
     /// Returns whether the kernel's cache may be stale even if the file is not shared now.
-    pub(crate) fn may_be_behind(&self) -> bool {
+    pub(super) fn may_be_behind(&self) -> bool {
         self.pages != Pages::Granted || self.was_stale
     }
 
     /// Records an event after which the kernel may assume that the file extends to `end`.
-    pub(super) fn touch(&mut self, end: u64) {
+    pub(crate) fn touch(&mut self, end: u64) {
         self.size_max = self.size_max.max(end);
         self.longest = self.longest.max(end);
         self.mark.touches = self.mark.touches.wrapping_add(1);
@@ -156,60 +210,59 @@ impl Lag {
         self.touch(size);
     }
 
-    pub(super) fn attrs_invalidated(&mut self) {
+    pub(crate) fn attrs_invalidated(&mut self) {
         self.was_stale = true;
         self.touch(0);
     }
 
     /// Records that other clients may have changed the file without a callback.
-    pub(super) fn callbacks_missed(&mut self) {
+    pub(crate) fn callbacks_missed(&mut self) {
         self.pages = Pages::Unknown;
         self.mark.sessions = self.mark.sessions.wrapping_add(1);
     }
 
-    /// Records that this client has set the size, before the reply is sent.
-    pub(crate) fn truncated(&mut self) {
+    pub(super) fn truncated(&mut self) {
         self.mark.truncations = self.mark.truncations.wrapping_add(1);
         (self.truncation, self.longest) = (None, 0);
     }
 
     /// Returns whether attributes fetched after `requested` may predate another client's truncation. If so, the kernel
     /// discards the reply, and no notification must be sent for it.
-    pub(crate) fn is_truncated_since(&self, requested: Mark) -> bool {
+    pub(super) fn is_truncated_since(&self, requested: Mark) -> bool {
         self.mark.remote_truncations != requested.remote_truncations
     }
 
     /// Records a setattr or link request, which proves that the kernel has applied the reply to the previous one.
-    pub(crate) fn change_requested(&mut self) {
+    pub(super) fn change_requested(&mut self) {
         (self.raised_to, self.forced) = (0, None);
     }
 
     /// Records the reply to a setattr or link that found or set this size, before it is sent.
-    pub(crate) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> ForcedReply {
+    pub(super) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> ForcedReply {
         // The order of another client's write and this truncation is unknown here.
         let size = if truncates { size } else { size.max(self.raised_to) };
         self.record_reply(size);
         *self.forced.insert(ForcedReply { number: self.mark.touches, size, thread, is_sent: false })
     }
 
-    pub(crate) fn sent(&mut self, reply: ForcedReply) {
+    pub(super) fn sent(&mut self, reply: ForcedReply) {
         if let Some(forced) = self.forced.as_mut().filter(|forced| forced.number == reply.number) {
             forced.is_sent = true;
         }
     }
 
     /// Returns the reply's current state, or `None` if the kernel has applied it.
-    pub(crate) fn unapplied(&self, reply: ForcedReply) -> Option<ForcedReply> {
+    pub(super) fn unapplied(&self, reply: ForcedReply) -> Option<ForcedReply> {
         self.forced.filter(|forced| forced.number == reply.number)
     }
 
-    pub(crate) fn applied(&mut self, reply: ForcedReply) {
+    pub(super) fn applied(&mut self, reply: ForcedReply) {
         self.forced.take_if(|forced| forced.number == reply.number);
     }
 
     /// Announces a raise to a size that was fetched after `requested`. Returns the pending reply that could lower it
     /// again.
-    pub(crate) fn will_raise(&mut self, size: u64, requested: Mark) -> Option<ForcedReply> {
+    pub(super) fn will_raise(&mut self, size: u64, requested: Mark) -> Option<ForcedReply> {
         if self.mark.truncations != requested.truncations {
             return None;
         }
@@ -218,7 +271,7 @@ impl Lag {
     }
 
     /// Returns whether pages must be dropped before replying with `attr`.
-    pub(crate) fn must_drop(&mut self, attr: &Attr, requested: Mark, is_shared: bool) -> bool {
+    pub(super) fn must_drop(&mut self, attr: &Attr, requested: Mark, is_shared: bool) -> bool {
         if self.pages == Pages::Granted && !is_shared {
             return false;
         }
@@ -239,20 +292,20 @@ impl Lag {
     }
 
     /// Records that the pages were dropped after `attr` was fetched, which proves nothing if that was in an earlier session.
-    pub(crate) fn dropped(&mut self, attr: &Attr, requested: Mark) {
+    pub(super) fn dropped(&mut self, attr: &Attr, requested: Mark) {
         if self.mark.sessions == requested.sessions {
             self.pages = Pages::Since(attr.ctime);
         }
     }
 
     /// Records that pages are about to be dropped without a request from the kernel.
-    pub(crate) fn refresh_begins(&mut self) {
+    pub(super) fn refresh_begins(&mut self) {
         self.truncation = None;
         self.record_reply(0);
     }
 
     /// Records that a refresh has dropped the pages of a file that now has this size.
-    pub(crate) fn refresh_dropped(&mut self, size: u64) {
+    pub(super) fn refresh_dropped(&mut self, size: u64) {
         self.covered = size;
         if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
             self.mark.remote_truncations = self.mark.remote_truncations.wrapping_add(1);
@@ -262,7 +315,7 @@ impl Lag {
 
     /// Returns whether the size must be raised to one that was fetched after `requested`. It is never raised over a
     /// truncation that may be newer.
-    pub(crate) fn must_raise(&mut self, size: u64, requested: Mark, is_shared: bool) -> bool {
+    pub(super) fn must_raise(&mut self, size: u64, requested: Mark, is_shared: bool) -> bool {
         let may_be_short = size > self.size_min && (is_shared || self.may_be_behind());
         let raises = may_be_short && self.mark.truncations == requested.truncations;
         if raises {
@@ -272,14 +325,14 @@ impl Lag {
     }
 
     /// Records that the size was raised.
-    pub(crate) fn raised(&mut self, size: u64, requested: Mark) {
+    pub(super) fn raised(&mut self, size: u64, requested: Mark) {
         if self.mark.truncations == requested.truncations {
             self.size_min = self.size_min.max(size);
         }
     }
 
     /// Records that the kernel has caught up with `attr`, which was fetched under a grant.
-    pub(crate) fn granted(&mut self, attr: &Attr) {
+    pub(super) fn granted(&mut self, attr: &Attr) {
         self.was_stale = false;
         // This also lifts the truncation's ban on dropping the pages again.
         self.truncation = None;
@@ -301,96 +354,111 @@ mod tests {
     }
 
     #[test]
+    fn pages_last_until_an_invalidation_that_began_after_their_fill() {
+        let (mut file, access) = (CachedFile::default(), Access { read: true, write: true });
+        file.opened(access);
+        file.fills(2);
+        let before = file.last_fill();
+        file.fills(4);
+        file.emptied(before);
+        assert!(file.may_be_dirty() && file.is_outgrown(1));
+        file.released(access);
+        assert!(!file.may_be_dirty() && file.last_fill().is_some());
+        file.emptied(file.last_fill());
+        assert_eq!(file.last_fill(), None);
+    }
+
+    #[test]
     fn pages_are_dropped_once_per_change_until_a_grant() {
-        let mut lag = Lag::default();
+        let mut file = CachedFile::default();
         for changed in [attr(10, 1), attr(10, 2), attr(20, 3)] {
-            assert!(lag.must_drop(&changed, lag.mark(), true));
-            assert!(lag.must_drop(&changed, lag.mark(), true), "a second reader must not pass the first");
-            lag.dropped(&changed, lag.mark());
-            assert!(!lag.must_drop(&changed, lag.mark(), true));
+            assert!(file.must_drop(&changed, file.mark(), true));
+            assert!(file.must_drop(&changed, file.mark(), true), "a second reader must not pass the first");
+            file.dropped(&changed, file.mark());
+            assert!(!file.must_drop(&changed, file.mark(), true));
         }
-        lag.granted(&attr(20, 4));
-        assert!(lag.may_be_behind());
-        lag.granted(&attr(20, 3));
-        assert!(!lag.may_be_behind());
+        file.granted(&attr(20, 4));
+        assert!(file.may_be_behind());
+        file.granted(&attr(20, 3));
+        assert!(!file.may_be_behind());
     }
 
     #[test]
     fn size_is_raised_after_remote_growth_unless_truncated_locally() {
-        let (mut lag, long) = (Lag::default(), 20);
-        assert!(!lag.must_raise(long, lag.mark(), false));
-        lag.attrs_invalidated();
-        assert!(lag.must_raise(long, lag.mark(), false));
-        lag.raised(long, lag.mark());
-        assert!(!lag.must_raise(long, lag.mark(), true));
-        let requested = lag.mark();
-        lag.truncated();
-        lag.record_reply(5);
-        assert!(!lag.must_raise(long, requested, true));
-        assert!(lag.must_raise(long, lag.mark(), true));
+        let (mut file, long) = (CachedFile::default(), 20);
+        assert!(!file.must_raise(long, file.mark(), false));
+        file.attrs_invalidated();
+        assert!(file.must_raise(long, file.mark(), false));
+        file.raised(long, file.mark());
+        assert!(!file.must_raise(long, file.mark(), true));
+        let requested = file.mark();
+        file.truncated();
+        file.record_reply(5);
+        assert!(!file.must_raise(long, requested, true));
+        assert!(file.must_raise(long, file.mark(), true));
     }
 
     #[test]
     fn missed_callbacks_drop_pages_and_raise_the_size_under_a_new_grant() {
-        let (mut lag, grown) = (Lag::default(), attr(20, 2));
-        lag.record_reply(10);
-        let before = lag.mark();
-        lag.callbacks_missed();
-        lag.dropped(&attr(10, 1), before);
-        lag.granted(&attr(10, 1));
-        assert!(lag.must_drop(&grown, lag.mark(), false), "a getattr of the old session changes nothing");
-        lag.dropped(&grown, lag.mark());
-        assert!(lag.must_raise(grown.size, lag.mark(), false));
-        lag.granted(&grown);
-        assert!(!lag.may_be_behind());
+        let (mut file, grown) = (CachedFile::default(), attr(20, 2));
+        file.record_reply(10);
+        let before = file.mark();
+        file.callbacks_missed();
+        file.dropped(&attr(10, 1), before);
+        file.granted(&attr(10, 1));
+        assert!(file.must_drop(&grown, file.mark(), false), "a getattr of the old session changes nothing");
+        file.dropped(&grown, file.mark());
+        assert!(file.must_raise(grown.size, file.mark(), false));
+        file.granted(&grown);
+        assert!(!file.may_be_behind());
     }
 
     #[test]
     fn forced_reply_includes_earlier_raises_and_delays_later_ones() {
-        let mut lag = Lag::default();
-        lag.change_requested();
-        assert_eq!(lag.will_raise(20, lag.mark()), None);
-        let first = lag.force(10, false, 1);
+        let mut file = CachedFile::default();
+        file.change_requested();
+        assert_eq!(file.will_raise(20, file.mark()), None);
+        let first = file.force(10, false, 1);
         assert_eq!(first.size, 20);
-        assert_eq!([20, 30].map(|size| lag.will_raise(size, lag.mark())), [None, Some(first)]);
-        lag.change_requested();
-        assert_eq!(lag.will_raise(40, lag.mark()), None);
-        let second = lag.force(5, true, 1);
+        assert_eq!([20, 30].map(|size| file.will_raise(size, file.mark())), [None, Some(first)]);
+        file.change_requested();
+        assert_eq!(file.will_raise(40, file.mark()), None);
+        let second = file.force(5, true, 1);
         assert_eq!(second.size, 5, "a truncation keeps its own size");
-        lag.sent(first);
-        lag.applied(first);
-        assert_eq!([lag.unapplied(first), lag.unapplied(second)], [None, Some(second)]);
+        file.sent(first);
+        file.applied(first);
+        assert_eq!([file.unapplied(first), file.unapplied(second)], [None, Some(second)]);
     }
 
     #[test]
     fn shrinking_reply_is_not_preceded_by_an_invalidation() {
-        let mut lag = Lag::default();
-        lag.touch(20);
-        assert!(!lag.must_drop(&attr(10, 1), lag.mark(), true));
-        assert!(lag.must_drop(&attr(10, 1), lag.mark(), true), "the kernel may not have applied the reply");
-        let requested = lag.mark();
-        lag.touch(0);
-        assert!(lag.must_drop(&attr(5, 2), requested, true), "the reply is discarded anyway");
+        let mut file = CachedFile::default();
+        file.touch(20);
+        assert!(!file.must_drop(&attr(10, 1), file.mark(), true));
+        assert!(file.must_drop(&attr(10, 1), file.mark(), true), "the kernel may not have applied the reply");
+        let requested = file.mark();
+        file.touch(0);
+        assert!(file.must_drop(&attr(5, 2), requested, true), "the reply is discarded anyway");
     }
 
     #[test]
     fn no_invalidation_after_remote_truncation_until_the_next_change() {
-        let mut lag = Lag::default();
-        lag.touch(20);
-        assert!(!lag.must_drop(&attr(10, 2), lag.mark(), true), "the kernel may discard the reply");
-        let before = lag.mark();
-        lag.refresh_dropped(10);
-        let requested = lag.mark();
-        assert!(lag.is_truncated_since(before) && !lag.is_truncated_since(requested));
+        let mut file = CachedFile::default();
+        file.touch(20);
+        assert!(!file.must_drop(&attr(10, 2), file.mark(), true), "the kernel may discard the reply");
+        let before = file.mark();
+        file.refresh_dropped(10);
+        let requested = file.mark();
+        assert!(file.is_truncated_since(before) && !file.is_truncated_since(requested));
         for _ in 0..2 {
-            assert!(!lag.must_drop(&attr(10, 2), requested, true));
-            lag.record_reply(10);
+            assert!(!file.must_drop(&attr(10, 2), requested, true));
+            file.record_reply(10);
         }
-        assert!(lag.must_drop(&attr(10, 3), lag.mark(), true));
-        lag.refresh_dropped(10);
-        assert!(lag.must_drop(&attr(10, 4), lag.mark(), true), "the size did not shrink");
-        lag.refresh_dropped(5);
-        lag.refresh_begins();
-        assert!(lag.must_drop(&attr(5, 6), before, true), "the pages are not dropped yet");
+        assert!(file.must_drop(&attr(10, 3), file.mark(), true));
+        file.refresh_dropped(10);
+        assert!(file.must_drop(&attr(10, 4), file.mark(), true), "the size did not shrink");
+        file.refresh_dropped(5);
+        file.refresh_begins();
+        assert!(file.must_drop(&attr(5, 6), before, true), "the pages are not dropped yet");
     }
 }

@@ -15,7 +15,7 @@ const READS_KEPT: usize = 1024;
 
 /// The latest reads into the page cache. Request IDs increase in the order in which the kernel has queued the requests.
 #[derive(Debug, Default)]
-pub(crate) struct PageReads {
+pub(super) struct PageReads {
     /// The highest request ID, which spares most writes the search.
     newest: AtomicU64,
     log: Mutex<Log>,
@@ -30,16 +30,16 @@ struct Log {
 
 /// The parts of a write whose pages may have older data.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Overtaken {
+pub(super) struct Overtaken {
     /// A later read has covered these. The writer therefore does not hold their pages.
-    pub(crate) parts: Vec<Range<u64>>,
+    pub(super) parts: Vec<Range<u64>>,
     /// There were too many later reads to name all parts.
-    pub(crate) is_incomplete: bool,
+    pub(super) is_incomplete: bool,
 }
 
 impl PageReads {
     /// Records a read. Call it before its data is fetched.
-    pub(crate) fn begins(&self, request: u64, ino: Ino, range: Range<u64>) {
+    pub(super) fn begins(&self, request: u64, ino: Ino, range: Range<u64>) {
         let mut log = self.log.lock();
         if log.reads.len() == READS_KEPT
             && let Some((oldest, ..)) = log.reads.pop_front()
@@ -51,7 +51,7 @@ impl PageReads {
     }
 
     /// Returns what later reads have fetched of a write, if anything. Call it after the write is applied.
-    pub(crate) fn overtaking(&self, request: u64, ino: Ino, written: &Range<u64>) -> Option<Overtaken> {
+    pub(super) fn overtaking(&self, request: u64, ino: Ino, written: &Range<u64>) -> Option<Overtaken> {
         if self.newest.load(Ordering::SeqCst) < request {
             return None;
         }

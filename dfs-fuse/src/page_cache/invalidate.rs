@@ -1,0 +1,244 @@
+//! Drops the kernel's pages of a file, and raises its size.
+//!
+//! The kernel revalidates before a read(2), but not before sendfile, splice, copy_file_range,
+//! a page fault or an asynchronous read. For those, the cache is refreshed at open, and by a callback before each write
+//! of another client returns.
+//!
+//! The kernel cannot drop a page that a request holds, and that request may wait for a dead server, or for the very
+//! client that waits for this one. Every wait for a refresh therefore has a timeout. Each file has at most one refresh
+//! in progress, which occupies one thread.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::Work;
+use super::file::{CachedFile, ForcedReply, InFlight, Mark, SharedWrite};
+use super::notify::Notify;
+use super::overtaken::Overtaken;
+use crate::inodes::Inodes;
+use crate::procfs;
+
+/// The time to wait for a refresh. It exceeds the duration of a read whose server dies.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a callback waits while mapped pages are written back, which clients that map the same file trigger in
+/// each other constantly. It exceeds the duration of most writes.
+const MAPPED_WRITE_TIMEOUT: Duration = Duration::from_millis(10);
+/// A thread that has run this long since its wake-up has applied its reply, which takes microseconds.
+const APPLY_TIME: Duration = Duration::from_millis(1);
+
+/// Coordinates the refreshes of one mount.
+#[derive(Clone, Debug)]
+pub(crate) struct Invalidator(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    inodes: Arc<Inodes>,
+    notify: Notify,
+    /// Held for map operations only.
+    in_progress: Mutex<HashMap<Ino, InProgress>>,
+    /// Each writeback that waits holds a clone.
+    writebacks: Arc<()>,
+}
+
+/// A file that is being refreshed.
+#[derive(Debug)]
+struct InProgress {
+    since: Instant,
+    /// One further refresh, which serves all requests made since.
+    next: Option<Refresh>,
+}
+
+#[derive(Debug)]
+struct Refresh {
+    size: u64,
+    /// Dropped when the refresh is done.
+    waiters: watch::Sender<()>,
+}
+
+impl Invalidator {
+    pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify) -> Invalidator {
+        let (inodes, in_progress, writebacks) = (Arc::clone(inodes), Mutex::default(), Arc::default());
+        Invalidator(Arc::new(Shared { inodes, notify, in_progress, writebacks }))
+    }
+
+    pub(super) fn file<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut CachedFile) -> T) -> T {
+        self.0.inodes.cached_file(ino, with)
+    }
+
+    /// Records that the writeback of a mapped page must wait. Drop the result after its reply.
+    pub(crate) fn writeback_waits(&self, ino: Ino) -> (Arc<()>, Option<InFlight>) {
+        (Arc::clone(&self.0.writebacks), self.file(ino, |file| Some(file.writeback_waits())))
+    }
+
+    pub(super) fn note_shared_write(&self, ino: Ino, write: SharedWrite) {
+        if self.file(ino, |file| file.writes_conflict(write)) {
+            log::warn!(ino:%;
+                "a file is written through a shared mapping (mmap) here while another mount also writes it: mapped pages \
+                 are not coherent across mounts, so updates can be lost; use the file from one mount, unless it is the \
+                 -shm file of SQLite, which dfs protects; 'find MOUNTPOINT -inum {ino}' shows its name");
+        }
+    }
+
+    /// Drops the pages that reads may have filled with older data than that of a write.
+    pub(super) async fn drop_overtaken(self, ino: Ino, written: Range<u64>, overtaken: Overtaken) {
+        let notify = self.0.notify.clone();
+        let dropping = tokio::spawn(async move {
+            for part in overtaken.parts {
+                notify.invalidate_range(ino, part).await;
+            }
+        });
+        drop(timeout(REFRESH_TIMEOUT, dropping).await);
+        if overtaken.is_incomplete && !written.is_empty() {
+            // The writer may hold one of these pages until it has its reply.
+            let notify = self.0.notify.clone();
+            tokio::spawn(async move { notify.invalidate_range(ino, written).await });
+        }
+    }
+
+    /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
+    pub(crate) async fn invalidate(&self, ino: Ino) {
+        // Later reads use a new channel, so they cannot prolong the wait.
+        let (fill, reads) = self.file(ino, |file| (file.last_fill(), file.reads.take()));
+        if let Some(reads) = reads {
+            reads.closed().await;
+        }
+        self.0.notify.invalidate_pages(ino).await;
+        self.file(ino, |file| file.emptied(fill));
+    }
+
+    /// Raises the kernel's file size, if necessary, to one that was fetched after `requested`.
+    pub(super) async fn raise_size(&self, ino: Ino, size: u64, requested: Mark, is_shared: bool) {
+        if let Some(reply) = self.file(ino, |file| file.will_raise(size, requested)) {
+            drop(timeout(REFRESH_TIMEOUT, self.until_applied(ino, reply)).await);
+            self.file(ino, |file| file.applied(reply));
+        }
+        if self.file(ino, |file| file.must_raise(size, requested, is_shared)) {
+            self.0.notify.raise_size(ino, size).await;
+            self.file(ino, |file| file.raised(size, requested));
+        }
+    }
+
+    /// Waits until the kernel has applied the reply. The kernel does not report that, but the woken thread does it
+    /// first, without sleeping.
+    async fn until_applied(&self, ino: Ino, reply: ForcedReply) {
+        let mut ran_before = None;
+        while let Some(reply) = self.file(ino, |file| file.unapplied(reply)) {
+            if reply.is_sent {
+                let Some(ran) = procfs::time_if_running(reply.thread) else { return };
+                if ran.saturating_sub(*ran_before.get_or_insert(ran)) >= APPLY_TIME {
+                    return;
+                }
+            }
+            sleep(APPLY_TIME).await;
+        }
+    }
+
+    /// Refreshes a file that another client has written and that now has this size. If the file has shrunk, the kernel
+    /// notices at its next read. The refresh completes in the background. The returned future resolves then, or when
+    /// the kernel has taken too long for this file.
+    pub(super) fn refresh(&self, ino: Ino, size: u64) -> impl Future<Output = ()> + Send + use<> {
+        let mut all = self.0.in_progress.lock();
+        let file = all.entry(ino).or_insert_with(|| {
+            tokio::spawn(self.clone().run_refreshes(ino));
+            InProgress { since: Instant::now(), next: None }
+        });
+        let next = file.next.get_or_insert_with(|| Refresh { size, waiters: watch::Sender::default() });
+        next.size = next.size.max(size);
+        let (until, mut done) = (file.since + REFRESH_TIMEOUT, next.waiters.subscribe());
+        async move { drop(timeout_at(until, done.changed()).await) }
+    }
+
+    /// Refreshes the files in a callback, whose writers wait for it.
+    pub(crate) async fn refresh_for_callback(&self, files: &[(Ino, u64)]) {
+        for (ino, _) in files {
+            self.note_shared_write(*ino, SharedWrite::Remote);
+        }
+        let refreshes: Vec<_> = files.iter().map(|(ino, size)| self.refresh(*ino, *size)).collect();
+        for refresh in refreshes {
+            let mut refresh = std::pin::pin!(refresh);
+            while timeout(MAPPED_WRITE_TIMEOUT, &mut refresh).await.is_err() {
+                if Arc::strong_count(&self.0.writebacks) > 1 {
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn run_refreshes(self, ino: Ino) {
+        while let Some(Refresh { size, waiters: _waiters }) = self.take_next(ino) {
+            let requested = self.file(ino, |file| {
+                file.refresh_begins();
+                file.mark()
+            });
+            // Drop the pages first, because the last one has zeros where the file has grown.
+            self.invalidate(ino).await;
+            self.file(ino, |file| file.refresh_dropped(size));
+            self.raise_size(ino, size, requested, true).await;
+        }
+    }
+
+    fn take_next(&self, ino: Ino) -> Option<Refresh> {
+        let mut all = self.0.in_progress.lock();
+        let next = all.remove(&ino)?.next?;
+        all.insert(ino, InProgress { since: Instant::now(), next: None });
+        Some(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::sync::mpsc;
+
+    use dfs_proto::meta::{Attr, FileKind};
+    use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+    use super::*;
+    use crate::inodes::NameHash;
+    use crate::page_cache::notify::{self, KernelCache};
+
+    const HELD: Ino = Ino(7);
+    const FREE: Ino = Ino(8);
+
+    /// Blocks the invalidation of [`HELD`] until it is released, and reports each raised size.
+    struct Fake(Mutex<mpsc::Receiver<()>>, UnboundedSender<(Ino, u64)>);
+
+    impl KernelCache for Fake {
+        fn invalidate_pages(&self, ino: Ino, _: u64, _: u64) -> io::Result<()> {
+            if ino == HELD {
+                self.0.lock().recv().unwrap_err();
+            }
+            Ok(())
+        }
+
+        fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()> {
+            self.1.send((ino, size)).map_err(io::Error::other)
+        }
+    }
+
+    #[tokio::test]
+    async fn locked_pages_delay_writers_once_and_do_not_block_other_files() {
+        let (inodes, (notify, jobs)) = (Arc::new(Inodes::new()), notify::channel());
+        let ((holder, held), (raised, mut sizes)) = (mpsc::channel(), unbounded_channel());
+        jobs.serve(Fake(Mutex::new(held), raised)).unwrap();
+        for ino in [HELD, FREE] {
+            inodes.entry(&Attr::new(ino, FileKind::File), NameHash::default());
+        }
+        let (pages, began) = (Invalidator::new(&inodes, notify), Instant::now());
+        for size in 1..=20 {
+            pages.refresh_for_callback(&[(HELD, size)]).await;
+        }
+        assert!((REFRESH_TIMEOUT..10 * REFRESH_TIMEOUT).contains(&began.elapsed()), "{:?}", began.elapsed());
+        pages.refresh_for_callback(&[(FREE, 5)]).await;
+        assert_eq!(sizes.try_recv(), Ok((FREE, 5)));
+        drop(holder);
+        assert_eq!([sizes.recv().await, sizes.recv().await], [Some((HELD, 1)), Some((HELD, 20))]);
+    }
+}
