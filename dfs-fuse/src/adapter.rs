@@ -201,6 +201,10 @@ impl Session {
         let (fuser, handshake) = handshake::start(adapter, device, earlier)?;
         let features = shared.features.get_or_init(|| handshake.features());
         features.shortfalls().for_each(|shortfall| log::warn!("on this kernel, {shortfall}"));
+        if !features.awaits_writeback() {
+            let queue = recall::Queue(Device::of(device)?, Arc::clone(&shared.appends));
+            shared.pages.invalidator.await_writebacks_in(queue);
+        }
         if !handshake.can_resend && shared.saved.survives_crash() {
             shared.saved.set_readers(shared.readers);
             shared.tasks.interrupts.record_in(shared.saved.clone());

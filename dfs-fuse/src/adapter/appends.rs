@@ -22,7 +22,7 @@ use crate::procfs;
 /// fuser names its reader threads with this prefix and their index.
 pub(crate) const READER_NAME: &str = "fuser-";
 /// The pause between checks of a running reader.
-const RECHECK: Duration = Duration::from_millis(1);
+pub(super) const RECHECK: Duration = Duration::from_millis(1);
 /// Checks before the first pause. A reader that has a processor needs only microseconds.
 const QUICK_CHECKS: u32 = 8;
 /// The time that a reader gets if `/proc` does not show its state.
@@ -80,6 +80,22 @@ impl Appends {
         Ticket { appends: Arc::clone(self), key: (ino, offset), reader: reader_index() }
     }
 
+    /// Returns the number of requests that the readers have dispatched.
+    pub(super) fn dispatched(&self) -> u64 {
+        self.readers.iter().map(|reader| reader.phase.load(Ordering::Acquire) / 2).sum()
+    }
+
+    /// Waits until all readers but one have dispatched the requests that they hold now.
+    pub(super) async fn drain_readers(&self, except: Option<usize>) {
+        let mut is_known = true;
+        for index in (0..self.readers.len()).filter(|index| Some(*index) != except) {
+            is_known &= self.drain_reader(index).await;
+        }
+        if !is_known {
+            tokio::time::sleep(BLIND_WAIT).await;
+        }
+    }
+
     /// Waits until a reader has dispatched any request that it holds now. Returns false if its state is unknown.
     async fn drain_reader(&self, index: usize) -> bool {
         let Reader { phase, proc_dir } = &self.readers[index];
@@ -102,13 +118,7 @@ impl Appends {
 impl Ticket {
     /// Waits until the earlier requests of the same call have finished.
     pub(super) async fn turn(&self) {
-        let mut is_known = true;
-        for index in (0..self.appends.readers.len()).filter(|index| Some(*index) != self.reader) {
-            is_known &= self.appends.drain_reader(index).await;
-        }
-        if !is_known {
-            tokio::time::sleep(BLIND_WAIT).await;
-        }
+        self.appends.drain_readers(self.reader).await;
         loop {
             let finished = self.appends.finished.notified();
             if self.appends.queue.lock().range((self.key.0, 0)..self.key).next().is_none() {

@@ -12,6 +12,8 @@ use super::init::{ACLS, LOCKS};
 const ORDERED_INVALIDATION_MINOR: u32 = 32;
 /// The protocol version of Linux 5.14. Before 5.13, which shares 7.33 with 5.11, `chattr` reached FUSE without any check.
 const CHECKED_FLAGS_MINOR: u32 = 34;
+/// The protocol version of Linux 6.16. Earlier kernels write back a copy of a page, and treat the page as clean at once.
+const AWAITED_WRITEBACK_MINOR: u32 = 44;
 
 /// The minor protocol version and the flags of an INIT request.
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +58,11 @@ impl Features {
     /// Returns whether the kernel writes dirty mapped pages back before a direct read or write, as Linux 6.6 does.
     pub(super) fn orders_direct_io(self) -> bool {
         self.flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+    }
+
+    /// Returns whether an invalidation waits for the writebacks that are in flight.
+    pub(super) fn awaits_writeback(self) -> bool {
+        self.minor >= AWAITED_WRITEBACK_MINOR
     }
 
     /// Returns whether the kernel can safely cache attributes.

@@ -7,12 +7,13 @@ use dfs_client::{Ack, Changed, Process, Upcalls};
 use dfs_proto::ids::{Ino, SessionId};
 use tokio::runtime::Handle;
 
+use super::appends::{Appends, RECHECK};
 use super::numbers::Numbers;
 use crate::callbacks::{Callbacks, KernelNames};
 use crate::device::Device;
 use crate::inodes::Inodes;
-use crate::page_cache::Invalidator;
 use crate::page_cache::notify::KernelCache;
+use crate::page_cache::{Invalidator, RequestQueue, Work};
 use crate::procfs;
 use crate::saved::{ChangeRecords, Saved};
 use crate::slots::Slots;
@@ -85,6 +86,25 @@ impl Upcalls for Recalls {
 
     fn change_at_risk(&self, ino: Ino, begins: bool) {
         self.changes.update(&self.saved, ino, begins);
+    }
+}
+
+/// The device and its readers.
+#[derive(Debug)]
+pub(super) struct Queue(pub(super) Device, pub(super) Arc<Appends>);
+
+impl RequestQueue for Queue {
+    fn dispatched(&self) -> Work<'_> {
+        /// The queue of a busy mount is never empty, but it is shorter than this.
+        const QUEUED_MAX: u64 = 2048;
+        let Queue(device, readers) = self;
+        let until = readers.dispatched() + QUEUED_MAX;
+        Box::pin(async move {
+            while device.has_request() && readers.dispatched() < until && !device.is_disconnected() {
+                tokio::time::sleep(RECHECK).await;
+            }
+            readers.drain_readers(None).await;
+        })
     }
 }
 

@@ -77,6 +77,7 @@ pub(crate) fn get(
         let sync = async move {
             for ino in dirty {
                 pages.invalidate(ino).await;
+                pages.until_written_back(ino).await;
             }
             client.sync_all(None).await.map(|()| Vec::new())
         };

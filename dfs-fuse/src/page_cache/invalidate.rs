@@ -33,6 +33,12 @@ const MAPPED_WRITE_TIMEOUT: Duration = Duration::from_millis(10);
 /// A thread that has run this long since its wake-up has applied its reply, which takes microseconds.
 const APPLY_TIME: Duration = Duration::from_millis(1);
 
+/// The kernel's queue of requests.
+pub(crate) trait RequestQueue: std::fmt::Debug + Send + Sync {
+    /// Waits until the requests that are queued now have reached their handlers.
+    fn dispatched(&self) -> Work<'_>;
+}
+
 /// Coordinates the refreshes of one mount.
 #[derive(Clone, Debug)]
 pub(crate) struct Invalidator(Arc<Shared>);
@@ -45,6 +51,8 @@ struct Shared {
     in_progress: Mutex<HashMap<Ino, InProgress>>,
     /// Each writeback that waits holds a clone.
     writebacks: Arc<()>,
+    /// Set if the kernel drops a page without waiting for its writeback.
+    queue: OnceLock<Box<dyn RequestQueue>>,
 }
 
 /// A file that is being refreshed.
@@ -65,7 +73,12 @@ struct Refresh {
 impl Invalidator {
     pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify) -> Invalidator {
         let (inodes, in_progress, writebacks) = (Arc::clone(inodes), Mutex::default(), Arc::default());
-        Invalidator(Arc::new(Shared { inodes, notify, in_progress, writebacks }))
+        Invalidator(Arc::new(Shared { inodes, notify, in_progress, writebacks, queue: OnceLock::new() }))
+    }
+
+    /// Makes invalidations wait for the writebacks in this queue, as Linux 6.16 does itself.
+    pub(crate) fn await_writebacks_in(&self, queue: impl RequestQueue + 'static) {
+        drop(self.0.queue.set(Box::new(queue)));
     }
 
     pub(super) fn file<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut CachedFile) -> T) -> T {
@@ -110,7 +123,27 @@ impl Invalidator {
             reads.closed().await;
         }
         self.0.notify.invalidate_pages(ino).await;
-        self.file(ino, |file| file.emptied(fill));
+        // A mapping that is written without a pause must not hold up other clients.
+        if timeout(REFRESH_TIMEOUT, self.until_written_back(ino)).await.is_ok() {
+            self.file(ino, |file| file.emptied(fill));
+        }
+    }
+
+    /// Waits for the writebacks that the kernel has started. It queues more of them with each reply.
+    pub(crate) async fn until_written_back(&self, ino: Ino) {
+        let Some(queue) = self.0.queue.get().filter(|_| self.file(ino, |file| file.may_be_dirty())) else {
+            return;
+        };
+        let mut seen = None;
+        loop {
+            queue.dispatched().await;
+            let Some(writebacks) = self.file(ino, |file| file.writebacks.clone()) else { return };
+            let count = *writebacks.borrow();
+            if seen.replace(count) == Some(count) {
+                return;
+            }
+            writebacks.closed().await;
+        }
     }
 
     /// Raises the kernel's file size, if necessary, to one that was fetched after `requested`.

@@ -109,3 +109,16 @@ fn direct_reads_and_appends_are_ordered_with_stores() {
     drop((mapping, direct));
     assert_eq!(&fs::read(&path).unwrap()[STORED..], b"xxxxxxxxxxend");
 }
+
+/// Before Linux 6.16, munmap only starts the writeback, and an invalidation does not wait for it.
+#[test]
+fn another_mount_reads_the_stores_of_a_mapping_that_has_just_ended() {
+    const LEN: usize = 4 << 20;
+    let cluster = Cluster::shared();
+    let second = cluster.mount_again();
+    let mapping = Mapping::of(&cluster.path("file"), LEN);
+    // Each of these pages takes a request.
+    (0..LEN).step_by(8192).for_each(|offset| mapping.store(offset, 1));
+    drop(mapping);
+    assert_eq!(stored_at(&File::open(second.0.join("file")).unwrap(), LEN - STORED), STORED / 8192);
+}
