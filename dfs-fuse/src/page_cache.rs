@@ -10,7 +10,7 @@
 //! Three rules follow:
 //! 1. A change that bypasses the pages drops them before it returns: a direct write, a write that a read has overtaken, or another
 //!    client's write.
-//! 2. The pages are dropped before the kernel learns a size that they do not cover.
+//! 2. The last page is dropped before the kernel learns a size that it does not cover.
 //! 3. Dirty pages are written back before an operation that bypasses them: a recall, a sync, a search for holes, or direct I/O.
 
 mod file;
@@ -118,7 +118,11 @@ impl PageCache {
                 file.fills(write.request);
                 file.cover(write.range.end);
             }),
-            Route::Writeback => self.invalidator.note_shared_write(ino, SharedWrite::Mapped),
+            Route::Writeback => {
+                // Counted even if it does not wait, because the kernel may queue more with its reply.
+                self.file(ino, |file| drop(file.writeback_waits()));
+                self.invalidator.note_shared_write(ino, SharedWrite::Mapped);
+            }
         }
     }
 
@@ -161,7 +165,7 @@ impl PageCache {
     /// Prepares a reply that has these attributes, except that to a getattr.
     pub(crate) async fn before_attrs(&self, attr: &Attr) {
         if !self.is_ready_for(attr, false) {
-            self.drop_pages(attr.ino).await;
+            self.invalidator.drop_outgrown(attr.ino, attr.size).await;
         }
     }
 
@@ -186,7 +190,7 @@ impl PageCache {
                 self.drop_pages(ino).await;
                 self.file(ino, |file| file.dropped(attr, requested));
             } else if is_outgrown {
-                self.drop_pages(ino).await;
+                self.invalidator.drop_outgrown(ino, attr.size).await;
             }
         }
         if is_current() {

@@ -34,10 +34,13 @@ impl Slots {
             self.is_shared.store(true, Ordering::Relaxed);
         }
         if self.is_shared.load(Ordering::Relaxed) {
-            self.make_room(
-                in_progress.saturating_sub(self.connection.get().map_or(0, |(_, slots)| slots / 2)),
-            );
+            self.keep_half_free(in_progress);
         }
+    }
+
+    /// Keeps half of the configured slots free beside this many calls.
+    pub(crate) fn keep_half_free(&self, in_progress: usize) {
+        self.make_room(in_progress.saturating_sub(self.connection.get().map_or(0, |(_, slots)| slots / 2)));
     }
 
     /// Keeps the configured slots free beside this many waiting calls. The slots never shrink.

@@ -430,10 +430,8 @@ pub(crate) fn write(
     };
     shared.tasks.run_or_cancel(caller.pid, operation, move |result| {
         // The kernel passes the error on to the next fsync, which applications repeat after EINTR.
-        reply_write(
-            result.map_err(|code| if mapped && code == Errno::EINTR { Errno::EIO } else { code }),
-            reply,
-        );
+        let reported = |code| if mapped && code == Errno::EINTR { Errno::EIO } else { code };
+        reply_write(result.map_err(reported), reply);
         drop(holds_pages);
     });
 }
@@ -449,7 +447,12 @@ pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 impl Shared {
     /// Returns whether a direct read could miss stores into a mapping, or their writeback could undo a direct write.
     fn must_write_back(&self, file: &Opened) -> bool {
-        !self.features().orders_direct_io() && self.pages.may_be_dirty(file.ino())
+        let must = !self.features().orders_direct_io() && self.pages.may_be_dirty(file.ino());
+        if must {
+            // Asynchronous requests that wait for the writeback must leave it a background slot.
+            self.slots.keep_half_free(self.tasks.in_progress());
+        }
+        must
     }
 
     /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.

@@ -42,7 +42,7 @@ pub(crate) struct CachedFile {
     /// The last request that put data into a page, unless all pages were dropped since.
     last_fill: Option<u64>,
     /// The size for which the pages are valid. Beyond it, they may have zeros in place of data.
-    covered: u64,
+    pub(super) covered: u64,
     /// The reads into pages that wait for their data.
     pub(super) reads: Option<watch::Sender<u32>>,
     /// The same for the writebacks of mapped pages.

@@ -115,6 +115,14 @@ impl Invalidator {
         }
     }
 
+    /// Drops the pages that may have zeros where the file has grown to `size`. A stat or a lookup must not wait for reads of other pages.
+    pub(super) async fn drop_outgrown(&self, ino: Ino, size: u64) {
+        let grown = self.file(ino, |file| file.covered)..size;
+        if !grown.is_empty() {
+            drop(timeout(REFRESH_TIMEOUT, self.0.notify.invalidate_range(ino, grown)).await);
+        }
+    }
+
     /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
     pub(crate) async fn invalidate(&self, ino: Ino) {
         // Later reads use a new channel, so they cannot prolong the wait.

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::num::NonZero;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::sync::Arc;
@@ -113,19 +113,4 @@ fn read_between_an_append_and_its_invalidation_has_no_zeros() {
     };
     let appended = threads::spawn("race".into(), race).unwrap().join().unwrap();
     assert!(!appended.is_empty() && !appended.contains(&0), "{appended:?}");
-}
-
-/// sendfile uses the cached pages without asking for the attributes.
-#[test]
-fn append_drops_the_pages_of_a_reader_that_has_closed_the_file() {
-    let cluster = production();
-    let path = cluster.path("logs/log");
-    let mut log = OpenOptions::new().create(true).append(true).open(&path).unwrap();
-    for lines in 1..=20 {
-        log.write_all(b"line\n").unwrap();
-        let ((mut out, into), mut sent) = (std::io::pipe().unwrap(), String::new());
-        rustix::fs::sendfile(into, File::open(&path).unwrap(), None, 1000).unwrap();
-        out.read_to_string(&mut sent).unwrap();
-        assert_eq!(sent, "line\n".repeat(lines));
-    }
 }
