@@ -246,20 +246,7 @@ pub(super) async fn script(shared: Arc<Shared>) {
         slots.spawn(run_slot(Arc::clone(&shared), slot));
     }
     let drains = shared.act(|world| world.fabric.one_in(3));
-    let super::world::Shape { heat, maintains, goals, evicts, secure, .. } = shape;
-    let duties = operator::Duties { drains, heat, maintains, goals, evicts, secure };
-    if drains || heat || maintains || goals || evicts || secure {
-        slots.spawn(operator::run(Arc::clone(&shared), duties));
-    }
-    if shape.rate_limits {
-        slots.spawn(users::change_limits(Arc::clone(&shared)));
-    }
-    if let Some(settings) = shape.coding {
-        slots.spawn(super::coding::run(Arc::clone(&shared), settings));
-    }
-    if shape.protection.snapshots || shape.protection.quotas != Quotas::None {
-        slots.spawn(protection::operator::run(Arc::clone(&shared)));
-    }
+    start_operators(&shared, &mut slots, drains);
     let now_us = shared.act(|world| world.fabric.now_us());
     shared.sleep_us(chaos_ends_us.saturating_sub(now_us)).await;
     shared.act(|world| {
@@ -273,6 +260,25 @@ pub(super) async fn script(shared: Arc<Shared>) {
         return;
     }
     judge_healed(&shared, drains).await;
+}
+
+/// Starts the administrators' tasks that the run's shape asks for.
+fn start_operators(shared: &Arc<Shared>, slots: &mut JoinSet<()>, drains: bool) {
+    let shape = shared.act(|world| world.shape);
+    let super::world::Shape { heat, maintains, goals, evicts, secure, .. } = shape;
+    let duties = operator::Duties { drains, heat, maintains, goals, evicts, secure };
+    if drains || heat || maintains || goals || evicts || secure {
+        slots.spawn(operator::run(Arc::clone(shared), duties));
+    }
+    if shape.rate_limits {
+        slots.spawn(users::change_limits(Arc::clone(shared)));
+    }
+    if let Some(settings) = shape.coding {
+        slots.spawn(super::coding::run(Arc::clone(shared), settings));
+    }
+    if shape.protection.snapshots || shape.protection.quotas != Quotas::None {
+        slots.spawn(protection::operator::run(Arc::clone(shared)));
+    }
 }
 
 /// Ends the operator's measures and runs the oracles of the healed cluster.
