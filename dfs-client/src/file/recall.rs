@@ -17,7 +17,7 @@ use dfs_proto::planted;
 
 use crate::deadline::Until;
 use crate::file::Files;
-use crate::inode::{Gate, Inode, State};
+use crate::inode::{Inode, State};
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
@@ -84,13 +84,8 @@ impl<N: Net> Files<N> {
         state.gate.begin_drain();
         let (files, inode) = (Arc::clone(self), Arc::clone(inode));
         self.env.spawn(async move {
-            inode
-                .until(|state| {
-                    // A truncation in progress may itself wait for this return. There is nothing to write then.
-                    let clean = !state.may_buffer() && state.is_flushed();
-                    (state.is_dead() || state.gate.get() != Gate::Truncating || clean).then_some(())
-                })
-                .await;
+            // Any other truncation may itself wait for this return. There is nothing to write then.
+            inode.until(|state| (!state.is_truncating_own_data()).then_some(())).await;
             files.return_grant(&inode, id).await;
         });
     }

@@ -99,6 +99,12 @@ impl State {
         self.buffer.is_clean() && !self.must_commit() && !self.writeback.has_queued()
     }
 
+    /// Returns whether a truncation is in progress under a write grant, or with unflushed data. The master recalls nothing from this
+    /// client for it.
+    pub(crate) fn is_truncating_own_data(&self) -> bool {
+        self.gate.get() == Gate::Truncating && !self.is_dead() && (self.may_buffer() || !self.is_flushed())
+    }
+
     /// Returns whether this client's writes may change the attributes.
     pub(crate) fn is_written(&self) -> bool {
         self.handles.has_writer() || !self.is_flushed()

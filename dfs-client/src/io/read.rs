@@ -98,7 +98,7 @@ impl<N: Net> Io<N> {
             };
             parts.push(bytes);
         }
-        check_not_truncated(inode, truncations)?;
+        check_not_truncated(inode, truncations, until).await?;
         Ok(assemble(parts, &held, offset, len))
     }
 
@@ -165,7 +165,7 @@ impl<N: Net> Io<N> {
         for piece in pieces(chunk, offset, len) {
             parts.push(self.chunks.get(inode, piece, Source::Map(view.clone()), until).await?);
         }
-        check_not_truncated(inode, truncations)?;
+        check_not_truncated(inode, truncations, until).await?;
         Ok(assemble(parts, &held.below(offset + len), offset, len))
     }
 
@@ -224,7 +224,7 @@ impl<N: Net> Io<N> {
         }
         let inode = &open.inode;
         let mut state = inode.lock();
-        if !state.may_cache() {
+        if !state.may_cache() || state.is_truncating_own_data() {
             return None;
         }
         let len = u64::from(len).min(state.visible_size().saturating_sub(offset));
@@ -240,8 +240,16 @@ impl<N: Net> Io<N> {
 
 /// Fails if this client has truncated the file since the read took its size. Truncating only uncommitted data does not
 /// change the size epoch. The replicas may afterwards hold another client's write there, beyond the committed size.
-fn check_not_truncated(inode: &Inode, truncations: u64) -> Result<(), Refused> {
-    if inode.lock().size.truncations() == truncations { Ok(()) } else { Err(Refused::OldEpoch) }
+///
+/// The replicas lose such data before the truncation's reply arrives, so the read waits for one that is in progress.
+async fn check_not_truncated(inode: &Inode, truncations: u64, until: Until) -> Result<(), Refused> {
+    let count = |state: &mut State| (!state.is_truncating_own_data()).then(|| state.size.truncations());
+    let known = count(&mut inode.lock());
+    let now = match known {
+        Some(now) => now,
+        None => Box::pin(until.bound(inode.until(count))).await?,
+    };
+    if now == truncations { Ok(()) } else { Err(Refused::OldEpoch) }
 }
 
 /// Returns the first chunk of a byte range, and the number of chunks.

@@ -150,3 +150,19 @@ async fn recall_is_applied_while_a_caller_is_not_polled() {
         (CacheState::Shared, pattern(5000, 1))
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn read_beside_a_truncation_returns_no_zeros() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(1000, 1)).await;
+    client.flush(&file).await.unwrap();
+    net.fault(Op::Setattr, Fault::LateReply(Duration::from_secs(1)));
+    let read = async {
+        sleep(Duration::from_millis(100)).await;
+        get(&client, &file, 0, 1000).await
+    };
+    let ((), read) = tokio::join!(truncate(&client, file.ino(), 10), read);
+    assert_eq!(read, pattern(1000, 1)[..10]);
+}

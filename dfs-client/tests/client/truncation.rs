@@ -61,7 +61,7 @@ async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHand
 }
 
 #[tokio::test(start_paused = true)]
-async fn prefetched_data_is_not_served_after_zeros_were_read() {
+async fn prefetched_data_is_not_served_beside_a_truncation_or_a_punch() {
     let chunk = u64::from(CHUNK);
     let truncated =
         read_under(Op::Setattr, async |client, file| truncate_file(client, file, chunk + 100).await).await;
@@ -69,13 +69,14 @@ async fn prefetched_data_is_not_served_after_zeros_were_read() {
         client.punch(file, chunk, chunk).await.unwrap();
     })
     .await;
-    for bytes in [truncated, punched].as_flattened() {
+    assert_eq!(truncated.map(|bytes| bytes.len()), [0, 0]);
+    for bytes in punched {
         assert!(bytes.len() == 4096 && bytes.iter().all(|byte| *byte == 0), "{:?}", &bytes[..8]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn truncated_chunk_is_not_served_after_a_hole_was_read() {
+async fn truncated_chunk_is_served_neither_as_data_nor_as_a_hole() {
     let net = FakeNet::new();
     let maker = net.client().await;
     let ino = make(&maker, "a").await.ino();
@@ -102,7 +103,7 @@ async fn truncated_chunk_is_not_served_after_a_hole_was_read() {
         truncate_file(&client, &file, 100).await;
     };
     let ((), reads, ()) = tokio::join!(whole, reads, truncating);
-    assert!(reads.iter().flatten().all(|byte| *byte == 0), "{:?}", reads.map(|bytes| bytes.len()));
+    assert_eq!(reads.map(|bytes| bytes.len()), [0, 0]);
 }
 
 /// A map that was requested before this client wrote a chunk shows a hole there.
