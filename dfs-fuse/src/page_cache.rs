@@ -7,11 +7,12 @@
 //! - **A size**, from any reply, write or notification. It applies a larger size before it drops its last page, which has zeros
 //!   after the old end.
 //!
-//! Three rules follow:
+//! Four rules follow:
 //! 1. A change that bypasses the pages drops them before it returns: a direct write, a write that a read has overtaken, or another
 //!    client's write.
 //! 2. The last page is dropped before the kernel learns a size that it does not cover.
 //! 3. Dirty pages are written back before an operation that bypasses them: a recall, a sync, a search for holes, or direct I/O.
+//! 4. A read that a truncation on this mount has shortened gets its reply after the kernel has the new size.
 
 mod file;
 mod invalidate;
@@ -108,6 +109,22 @@ impl PageCache {
     /// Records that such a read must wait. Invalidations wait until the result is dropped, which must follow its reply.
     pub(crate) fn fill_waits(&self, ino: Ino) -> Option<InFlight> {
         self.file(ino, |file| Some(file.read_waits()))
+    }
+
+    /// Prepares the reply to a read into pages that found `len` of `wanted` bytes. The kernel fills the rest with zeros, and
+    /// returns them up to the size that it knows.
+    pub(crate) fn before_fill(
+        &self,
+        ino: Ino,
+        offset: u64,
+        len: usize,
+        wanted: u32,
+    ) -> Option<Work<'static>> {
+        let read = offset..offset + len as u64;
+        if len == wanted as usize || !self.file(ino, |file| file.ends_at_new_size(&read)) {
+            return None;
+        }
+        Some(Box::pin(self.invalidator.clone().until_size_is_set(ino, read)))
     }
 
     /// Records a write, before it is applied.
@@ -207,14 +224,20 @@ impl PageCache {
         }
     }
 
-    /// Records a setattr or link request, whose reply must go through [`PageCache::force`].
-    pub(crate) fn change_requested(&self, ino: Ino) {
-        self.file(ino, CachedFile::change_requested);
+    /// Records a setattr or link request, whose reply must go through [`PageCache::force`]. `size` is the size that it sets.
+    pub(crate) fn change_requested(&self, ino: Ino, size: Option<u64>) {
+        self.file(ino, |file| file.change_requested(size));
     }
 
-    /// Records that this client has set the size, before the reply is sent.
-    pub(crate) fn truncated(&self, ino: Ino) {
+    /// Records that a setattr has failed, so that the kernel keeps its size.
+    pub(crate) fn change_failed(&self, ino: Ino) {
+        self.change_requested(ino, None);
+    }
+
+    /// Records that this client has set the size, before the reply is sent. A raise to an earlier size must not follow the reply.
+    pub(crate) async fn truncated(&self, ino: Ino) {
         self.file(ino, CachedFile::truncated);
+        self.invalidator.until_raised(ino).await;
     }
 
     /// Calls `respond` with the size for the reply to a setattr or a link by the thread `pid`.

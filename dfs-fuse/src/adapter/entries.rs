@@ -250,7 +250,7 @@ pub(crate) fn setattr(
     kill_suid_gid: bool,
     reply: ReplyAttr,
 ) {
-    shared.pages.change_requested(ino);
+    shared.pages.change_requested(ino, set.size);
     let truncates = set.size.is_some();
     let set = SetAttrs { uid: set.uid.map(|uid| shared.meant_owner(uid, caller)), ..set };
     if !shared.is_sync()
@@ -270,7 +270,7 @@ pub(crate) fn setattr(
         let result =
             unless_running(|| changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid)).await;
         if truncates {
-            changer.pages.truncated(ino);
+            changer.pages.truncated(ino).await;
             changer.save_unsynced(ino);
         }
         changer.inodes.changed(ino);
@@ -284,7 +284,10 @@ pub(crate) fn setattr(
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(attr) => fs.reply_setattr(attr, truncates, caller, reply),
-        Err(code) => reply.error(code),
+        Err(code) => {
+            fs.pages.change_failed(ino);
+            reply.error(code);
+        }
     });
 }
 
@@ -353,7 +356,7 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
     let (parent, name) = (to.0, owned(to.1));
     let hash = NameHash::of(parent, &name);
     let (linker, fs) = (Arc::clone(shared), Arc::clone(shared));
-    shared.pages.change_requested(ino);
+    shared.pages.change_requested(ino, None);
     let operation = async move {
         let attr = if linker.inodes.is_unnamed(ino) {
             let attr = Box::pin(linker.client.link_unnamed(ino, parent, &name, caller)).await?;

@@ -305,7 +305,13 @@ pub(crate) fn read(
     let writes_back = !fills_pages && shared.must_write_back(&file);
     let buffered = if accesses || writes_back { None } else { shared.client.try_read(&file, offset, size) };
     match buffered {
-        Some(Ok(data)) => return reply.data(&data),
+        Some(Ok(data)) => {
+            let work = fills_pages.then(|| shared.pages.before_fill(file.ino(), offset, data.len(), size));
+            // Otherwise the operation below reads again, and waits.
+            if work.flatten().is_none() {
+                return reply.data(&data);
+            }
+        }
         Some(Err(error)) => return reply.error(code(error)),
         None => {}
     }
@@ -322,11 +328,15 @@ pub(crate) fn read(
             reader.pages.drop_pages(file.ino()).await;
         }
         // An asynchronous O_DIRECT read ends at the kernel's cached size.
-        if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
-            reader.client.read(&file, offset, size).await
+        let data = if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
+            reader.client.read(&file, offset, size).await?
         } else {
-            reader.client.read_uncached(&file, offset, size).await
+            reader.client.read_uncached(&file, offset, size).await?
+        };
+        if fills_pages && let Some(work) = reader.pages.before_fill(file.ino(), offset, data.len(), size) {
+            work.await;
         }
+        Ok(data)
     };
     let respond = move |result: Result<Bytes, Errno>| {
         match result {

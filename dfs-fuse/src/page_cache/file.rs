@@ -16,6 +16,8 @@
 //! raised in the meantime, and a later raise waits for that thread ([`ForcedReply`]). The kernel's inode lock
 //! serializes these requests.
 
+use std::ops::Range;
+
 use dfs_proto::meta::{Access, Attr};
 use dfs_proto::units::Timespec;
 use tokio::sync::watch;
@@ -47,6 +49,8 @@ pub(crate) struct CachedFile {
     pub(super) reads: Option<watch::Sender<u32>>,
     /// The same for the writebacks of mapped pages.
     pub(super) writebacks: Option<watch::Sender<u32>>,
+    /// The same for the notifications that raise the size.
+    pub(super) raises: Option<watch::Sender<u32>>,
     /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
     shared_writes: u8,
     pages: Pages,
@@ -62,6 +66,8 @@ pub(crate) struct CachedFile {
     raised_to: u64,
     /// The reply to that request, until the kernel is known to have applied it.
     forced: Option<ForcedReply>,
+    /// The size that this request sets, for as long.
+    setting_size: Option<u64>,
     truncation: Option<RemoteTruncation>,
 }
 
@@ -125,7 +131,7 @@ impl CachedFile {
         self.mappable = self.mappable.saturating_sub(u32::from(access.read && access.write));
         if self.opens == 0 {
             // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
-            (self.reads, self.writebacks, self.shared_writes) = (None, None, 0);
+            (self.reads, self.writebacks, self.raises, self.shared_writes) = (None, None, None, 0);
         }
     }
 
@@ -233,8 +239,17 @@ impl CachedFile {
     }
 
     /// Records a setattr or link request, which proves that the kernel has applied the reply to the previous one.
-    pub(super) fn change_requested(&mut self) {
-        (self.raised_to, self.forced) = (0, None);
+    pub(super) fn change_requested(&mut self, size: Option<u64>) {
+        (self.raised_to, self.forced, self.setting_size) = (0, None, size);
+    }
+
+    /// Returns whether a short read found the end that a truncation sets, of which the kernel may not know yet.
+    pub(super) fn ends_at_new_size(&self, read: &Range<u64>) -> bool {
+        self.setting_size.is_some_and(|size| read.end == size.max(read.start))
+    }
+
+    pub(super) fn forced(&self) -> Option<ForcedReply> {
+        self.forced
     }
 
     /// Records the reply to a setattr or link that found or set this size, before it is sent.
@@ -257,7 +272,9 @@ impl CachedFile {
     }
 
     pub(super) fn applied(&mut self, reply: ForcedReply) {
-        self.forced.take_if(|forced| forced.number == reply.number);
+        if self.forced.take_if(|forced| forced.number == reply.number).is_some() {
+            self.setting_size = None;
+        }
     }
 
     /// Announces a raise to a size that was fetched after `requested`. Returns the pending reply that could lower it
@@ -416,12 +433,12 @@ mod tests {
     #[test]
     fn forced_reply_includes_earlier_raises_and_delays_later_ones() {
         let mut file = CachedFile::default();
-        file.change_requested();
+        file.change_requested(None);
         assert_eq!(file.will_raise(20, file.mark()), None);
         let first = file.force(10, false, 1);
         assert_eq!(first.size, 20);
         assert_eq!([20, 30].map(|size| file.will_raise(size, file.mark())), [None, Some(first)]);
-        file.change_requested();
+        file.change_requested(None);
         assert_eq!(file.will_raise(40, file.mark()), None);
         let second = file.force(5, true, 1);
         assert_eq!(second.size, 5, "a truncation keeps its own size");

@@ -27,6 +27,9 @@ use crate::procfs;
 
 /// The time to wait for a refresh. It exceeds the duration of a read whose server dies.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a truncation waits for a raise of the size. The kernel takes the size at once, but the call may then wait for a
+/// page whose read waits for this truncation.
+const RAISE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time that a callback waits while mapped pages are written back, which clients that map the same file trigger in
 /// each other constantly. It exceeds the duration of most writes.
 const MAPPED_WRITE_TIMEOUT: Duration = Duration::from_millis(10);
@@ -160,10 +163,37 @@ impl Invalidator {
             drop(timeout(REFRESH_TIMEOUT, self.until_applied(ino, reply)).await);
             self.file(ino, |file| file.applied(reply));
         }
-        if self.file(ino, |file| file.must_raise(size, requested, is_shared)) {
+        let begin = |file: &mut CachedFile| {
+            file.must_raise(size, requested, is_shared)
+                .then(|| file.raises.get_or_insert_default().subscribe())
+        };
+        if let Some(_in_flight) = self.file(ino, begin) {
             self.0.notify.raise_size(ino, size).await;
             self.file(ino, |file| file.raised(size, requested));
         }
+    }
+
+    /// Waits until the kernel has been sent the raises that have begun.
+    pub(super) async fn until_raised(&self, ino: Ino) {
+        if let Some(raises) = self.file(ino, |file| file.raises.clone()) {
+            drop(timeout(RAISE_TIMEOUT, raises.closed()).await);
+        }
+    }
+
+    /// Waits until the kernel has the size that a truncation sets, at which this read ended.
+    pub(super) async fn until_size_is_set(self, ino: Ino, read: Range<u64>) {
+        let is_set = async {
+            while self.file(ino, |file| file.ends_at_new_size(&read)) {
+                match self.file(ino, |file| file.forced()) {
+                    Some(reply) => {
+                        self.until_applied(ino, reply).await;
+                        return self.file(ino, |file| file.applied(reply));
+                    }
+                    None => sleep(APPLY_TIME).await,
+                }
+            }
+        };
+        drop(timeout(REFRESH_TIMEOUT, is_set).await);
     }
 
     /// Waits until the kernel has applied the reply. The kernel does not report that, but the woken thread does it

@@ -1,4 +1,4 @@
-//! Readers of a log that grows. The kernel's last page of a file has zeros after the end, and appends bypass that page.
+//! Readers of a log that grows or is truncated. The kernel's last page of a file has zeros after the end, and appends bypass that page.
 
 #![allow(clippy::disallowed_methods, reason = "programs write to a mount as they like")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
@@ -66,6 +66,36 @@ fn readers_see_no_zeros_beside_appends_stats_and_listings() {
             }
         });
     }
+}
+
+/// The kernel fills a page with zeros after a short read, and shows them unless it knows the new size by then.
+#[test]
+fn readers_see_no_zeros_beside_truncations_on_their_mount() {
+    let cluster = production();
+    let path = cluster.path("logs/rotated");
+    let log = OpenOptions::new().append(true).create(true).open(&path).unwrap();
+    let until = now() + Duration::from_secs(6);
+    let rounds = || (0..).take_while(|round| *round < 30 || now() < until);
+    thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                for _ in rounds() {
+                    let mut bytes = vec![0; 1 << 17];
+                    let len = File::open(&path).unwrap().read_at(&mut bytes, 0).unwrap();
+                    assert_eq!(bytes[..len].iter().position(|byte| *byte == 0), None, "in {len} bytes");
+                }
+            });
+        }
+        for round in rounds() {
+            (0..4).for_each(|_| (&log).write_all(&[b'x'; 5000]).unwrap());
+            match round % 3 {
+                0 => drop(File::create(&path).unwrap()),
+                1 => log.set_len(0).unwrap(),
+                // Inside a page, Linux itself shows zeros to a reader, also on ext4.
+                _ => log.set_len(8192).unwrap(),
+            }
+        }
+    });
 }
 
 /// A rate limit delays an append until the last page is cached. A read from a paused server then delays the invalidation.
