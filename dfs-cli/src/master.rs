@@ -11,7 +11,7 @@ use clap::Subcommand;
 use dfs_manage::progress::Progress;
 use dfs_proto::admin::OrderReport;
 use dfs_proto::conn::{Endpoint, endpoint_of, port};
-use dfs_proto::group::{GroupReport, HandOver, ListMasters, MasterReport, PromoteMasters, RemoveMaster};
+use dfs_proto::group::{GroupReport, HandOver, ListMasters, MasterReport, RemoveMaster};
 use dfs_proto::ids::NodeId;
 use dfs_proto::request::Request;
 use dfs_proto::security::{Authn, CredentialReport, Mode, Revoke};
@@ -54,10 +54,6 @@ pub(crate) enum Command {
         #[arg(value_name = "MASTER")]
         member: Option<String>,
     },
-    /// Make voters of the learners, even if connected clients or chunk servers cannot follow a failover
-    ///
-    /// Learners are normally promoted automatically. `dfs master list` shows why a promotion is waiting.
-    Promote,
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
@@ -69,7 +65,6 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::List => list::run(target),
         Command::Remove { member, revoke } => change(&|group| group.remove(member, *revoke)),
         Command::HandOver { member } => change(&|group| group.hand_over(member.as_deref())),
-        Command::Promote => change(&Group::promote),
     }
 }
 
@@ -164,16 +159,6 @@ impl Group {
         );
         self.say(&format!("{leader} is now the leader"));
         self.settled_and(|report| health::hears_same_voters(before, report))
-    }
-
-    fn promote(&self) -> anyhow::Result<GroupReport> {
-        let before = self.settled()?;
-        self.order(&PromoteMasters {}).context("cannot promote")?;
-        let is_new = |voter: &&MasterReport| before.voters().all(|old| old.id != voter.id);
-        let after = self.wait("promoting", |report| report.voters().any(|voter| is_new(&voter)))?;
-        after.voters().filter(is_new).for_each(|voter| self.say(&format!("{} is now a voter", label(voter))));
-        self.say(&health::summary(&after));
-        Ok(after)
     }
 
     /// Sends an order and fails if it is refused. The caller must wait for its effect, since the reply can be lost.

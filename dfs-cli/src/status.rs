@@ -172,8 +172,7 @@ fn group(report: &GroupReport) -> Vec<(&'static str, String, Tone)> {
     }
     let learners = report.masters.len() - report.voters().count();
     if learners > 0 {
-        let waits = report.promotion_waits.as_ref().map(|why| format!("; promotion is waiting: {why}"));
-        lines.push(("  learners", format!("{learners}{}", waits.unwrap_or_default()), Tone::Plain));
+        lines.push(("  learners", learners.to_string(), Tone::Plain));
     }
     lines
 }

@@ -61,9 +61,6 @@ fn quorum(report: &GroupReport, findings: &mut Findings) {
             &format!("check the masters for overload and packet loss; {GUIDE}"),
         );
     }
-    if let Some(why) = &report.promotion_waits {
-        findings.advice("promotion", format!("is waiting: {why}"), GUIDE);
-    }
 }
 
 fn state(member: &MasterReport, findings: &mut Findings) {

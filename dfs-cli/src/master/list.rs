@@ -53,9 +53,6 @@ fn show(report: &GroupReport, survey: &Survey) {
             say!("{}: {why}", label(member));
         }
     }
-    if let Some(why) = &report.promotion_waits {
-        say!("promotion is waiting: {why}");
-    }
     if report.leader.is_none() && !has_quorum(report) {
         say!(
             "Start the unreachable masters. If they are permanently lost, see docs/guide/disaster-recovery.md."

@@ -2,11 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use dfs_proto::conn::{Conn, Endpoint, Hello, Role, port};
-use dfs_proto::ids::{LogIndex, OsBootId, Term};
-use dfs_proto::meta::{KeepAlive, OpenSession};
 use dfs_tests::cluster::{binaries, refusal};
 use dfs_tests::real::daemon::{Daemon, Host};
 use dfs_tests::sandbox::Sandbox;
@@ -164,43 +160,6 @@ fn group_is_found_by_name_by_mount_and_by_local_masters() {
     site.daemon("m3").kill().expect("it dies");
     site.assert_fails("dfs --master m1,m2 status", "tried m1:9400,m2:9400");
     site.assert_fails("dfs --master masters master list", "127.0.0.13:9400: connection refused");
-}
-
-#[test]
-fn promotion_waits_for_an_old_client_until_it_is_forced() {
-    let mut site = Site::new();
-    // Like a 0.2.0 client, this one opens a session without asking for the leader.
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(async {
-        let (name, limit) = ("old:/mnt".to_owned(), Duration::from_secs(30));
-        let master = Endpoint::parse("127.0.0.11", port::MASTER).expect("an address");
-        let (conn, _) =
-            Conn::dial(&master, &Hello::new(Role::Client, &name, None), limit).await.expect("m1 runs");
-        let open = OpenSession {
-            name,
-            os_boot: OsBootId(1),
-            recover: false,
-            promises: false,
-            seen_term: Term(0),
-            seen_index: LogIndex(0),
-            cache_lease: false,
-        };
-        conn.call(&open, limit).await.expect("a session");
-        let renewing = conn.clone();
-        tokio::spawn(async move {
-            while renewing.call(&KeepAlive { servers_epoch: 0 }, limit).await.is_ok() {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-        });
-    });
-    site.join("m2", "m1");
-    site.join("m3", "m1");
-    site.wait_for_list("m1", "promotion is waiting: .*old:/mnt");
-    site.sandbox.sh("dfs --master m1 status | grep 'learners  *2; promotion is waiting'");
-    let printed = site.sandbox.sh("dfs --master m2 master promote");
-    for line in ["m2 (2) is now a voter", "m3 (3) is now a voter", "3 of 3 voters up"] {
-        assert!(printed.contains(line), "{printed}");
-    }
 }
 
 #[test]
