@@ -5,7 +5,7 @@ mod export;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{anyhow, bail, ensure};
 use clap::Subcommand;
 use dfs_manage::progress::Progress;
 use dfs_proto::admin::{
@@ -104,11 +104,8 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the conflicts of one file or of all, or `None` if the master is too old to compare replicas.
-fn fetch(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<Option<Vec<ConflictReport>>> {
-    if conn.call(&ClusterStatus {})?.comparison.is_none() {
-        return Ok(None);
-    }
+/// Returns the conflicts of one file, or of all.
+fn fetch(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<Vec<ConflictReport>> {
     let (mut all, mut next) = (Vec::new(), Some(ConflictId::default()));
     while let Some(from) = next {
         let part = conn.call(&ListConflicts { ino, from })?;
@@ -116,7 +113,7 @@ fn fetch(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<Option<Vec<Confl
         next = part.next;
     }
     all.sort_by(|left, right| (&left.path, left.offset).cmp(&(&right.path, right.offset)));
-    Ok(Some(all))
+    Ok(all)
 }
 
 fn conflicts_of(target: &Target, path: Option<&Path>) -> anyhow::Result<(Connection, Vec<ConflictReport>)> {
@@ -131,8 +128,7 @@ fn conflicts_of(target: &Target, path: Option<&Path>) -> anyhow::Result<(Connect
     }
     let ino = path.map(|path| target.inode_of(path)).transpose()?;
     let conn = target.connection(path)?;
-    let conflicts =
-        fetch(&conn, ino)?.context("the master does not compare replicas by content; upgrade it")?;
+    let conflicts = fetch(&conn, ino)?;
     Ok((conn, conflicts))
 }
 
@@ -338,7 +334,7 @@ fn release(target: &Target, selection: &Selection, yes: bool) -> anyhow::Result<
 
 /// Warns if a drained server still keeps versions of resolved conflicts, which a drain does not move.
 pub(crate) fn warn_of_versions_on(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
-    let conflicts = fetch(&target.connection(None)?, None)?.unwrap_or_default();
+    let conflicts = fetch(&target.connection(None)?, None)?;
     let count = conflicts
         .iter()
         .flat_map(|conflict| &conflict.versions)
@@ -355,15 +351,11 @@ pub(crate) fn warn_of_versions_on(target: &Target, server: &ServerReport) -> any
 
 /// Returns the lines of `dfs status` about the comparison of a cluster's `chunks`.
 pub(crate) fn status_lines(report: &ComparisonReport, chunks: u64) -> Vec<(&'static str, String, Tone)> {
-    let &ComparisonReport { uncompared, awaits_upgrade, unresolved, resolved, .. } = report;
+    let &ComparisonReport { uncompared, unresolved, resolved, .. } = report;
     let mut lines = Vec::new();
     if uncompared > 0 {
-        let next = if awaits_upgrade {
-            "upgrade all masters and chunk servers"
-        } else {
-            "their replicas are being compared by content"
-        };
-        lines.push(("  not compared", format!("{uncompared} of {chunks}; {next}"), Tone::Bad));
+        let text = format!("{uncompared} of {chunks}; their replicas are being compared by content");
+        lines.push(("  not compared", text, Tone::Bad));
     }
     if unresolved + resolved > 0 {
         let text = format!("{unresolved} unresolved, {resolved} resolved; see `dfs conflict list`");

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+pub(crate) use dfs_manage::retry::status_of;
 use dfs_manage::retry::{CONNECT_TIMEOUT, REPLY_TIMEOUT};
-pub(crate) use dfs_manage::retry::{TooOld, status_of};
 use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, PeerAddr, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;

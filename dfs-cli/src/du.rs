@@ -149,9 +149,7 @@ impl Report {
                     unreadable += 1;
                     continue;
                 }
-                report => {
-                    report?.unchanged.context("this master does not support --older; upgrade dfs-master")?
-                }
+                report => report?.unchanged.context("the master's reply lacks the usage by age")?,
             };
             sum.add_live(page.usage);
             page.linked

@@ -8,7 +8,6 @@ use dfs_proto::words::printable;
 
 use crate::connect::Target;
 use crate::output::{Tone, colour, date, escape_json, paint, print_json};
-use crate::status::require_upgraded_master;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DEFAULT_COUNT: usize = 50;
@@ -30,7 +29,6 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
-    require_upgraded_master(target, "dfs events")?;
     let all = fetch(target)?;
     let kind = args.kind.as_deref().unwrap_or_default().to_ascii_lowercase().replace('_', "-");
     // A newer master can log kinds that this build does not list.

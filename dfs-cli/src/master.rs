@@ -26,7 +26,6 @@ use crate::output::{agrees, print_json, say};
 const CHANGE_MAX: Duration = Duration::from_secs(15);
 /// How long a new leader may take to hear from the other voters.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
-const TOO_OLD: &str = "this master's version does not support `dfs master`; upgrade it";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -76,9 +75,7 @@ struct Group {
 
 impl Group {
     fn connect(target: &Target) -> anyhow::Result<Group> {
-        let conn = target.connection(None)?;
-        ensure!(conn.supports_groups(), TOO_OLD);
-        Ok(Group { conn, json: target.json })
+        Ok(Group { conn: target.connection(None)?, json: target.json })
     }
 
     fn remove(&self, text: &str, revoke: bool) -> anyhow::Result<GroupReport> {

@@ -64,7 +64,7 @@ impl Mount {
         value.map_or_else(|| source.to_owned(), |value| String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// Returns the `credential` option that is in effect for a dfs mount. An older client does not tell.
+    /// Returns the `credential` option that is in effect for a dfs mount.
     pub(crate) fn credential(&self) -> Option<PathBuf> {
         self.xattr(CREDENTIAL_XATTR, XATTR_TIMEOUT).map(|value| OsString::from_vec(value).into())
     }
@@ -77,7 +77,7 @@ impl Mount {
         if let Some(value) = self.xattr(ROOT_XATTR, XATTR_TIMEOUT) {
             return Ok(Ino(String::from_utf8_lossy(&value).parse()?));
         }
-        // An older client lacks the attribute, and has no export.
+        // Without a reply, only a mount of the whole filesystem is known to show the cluster's root.
         ensure!(
             self.credential().is_none()
                 && without_subdirectory(&self.source) == self.source.trim_end_matches([':', '/']),

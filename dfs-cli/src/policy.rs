@@ -91,10 +91,6 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     if let Some(why) = &report.refused {
         bail!("nothing was changed: {why}");
     }
-    // An older master ignores the field.
-    if change.hot_class.is_some_and(|class| !class.is_empty()) && report.set.hot_class.is_none() {
-        bail!("the master does not support --hot-class; upgrade it");
-    }
     show(target, &report)
 }
 

@@ -4,13 +4,12 @@ use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::{ArgGroup, Subcommand};
 use dfs_proto::protect::{Limit, ListQuotas, QuotaReport, SetQuota, Subject};
-use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
-use crate::connect::{Connection, Refused, Target, status_of};
+use crate::connect::{Connection, Refused, Target};
 use crate::location::Resolver;
 use crate::output::{Table, Tone, bytes, from_root, print_json, say, shown, warn};
 use crate::values::{Bound, bound};
@@ -169,12 +168,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
 fn list_owners(target: &Target, first: Subject) -> anyhow::Result<()> {
     let (conn, mut owners, mut next) = (connect(target)?, Vec::new(), Some(first));
     while let Some(from) = next {
-        let page = match conn.call_protect(&ListQuotas::Owners { from }) {
-            Err(error) if status_of(&error) == Some(Status::Malformed) => {
-                bail!("this master cannot list all users or groups; upgrade dfs-master")
-            }
-            page => page.context("cannot list the usage")?,
-        };
+        let page = conn.call_protect(&ListQuotas::Owners { from }).context("cannot list the usage")?;
         owners.extend(page.quotas);
         next = page.next;
     }

@@ -17,8 +17,6 @@ use crate::connect::{Connection, Target};
 use crate::offline::run_master;
 use crate::output::{print_json, say};
 
-const TOO_OLD: &str = "this master's version does not support secure clusters; upgrade it";
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Start converting an open cluster, without downtime. Run this on the leader's machine
@@ -148,5 +146,5 @@ pub(crate) fn order(
 }
 
 pub(crate) fn report(conn: &Connection) -> anyhow::Result<SecurityReport> {
-    conn.call(&ClusterStatus {})?.security.context(TOO_OLD)
+    conn.call(&ClusterStatus {})?.security.context("the master's status lacks its security settings")
 }

@@ -16,7 +16,6 @@ use dfs_proto::words::printable;
 
 use crate::connect::Target;
 use crate::output::{Table, Tone, bytes, print_json, span, utilisation};
-use crate::status::require_upgraded_master;
 
 /// How often a drain or a hand-over is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -109,7 +108,6 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 fn remove(target: &Target, name: &str, force: bool) -> anyhow::Result<()> {
-    require_upgraded_master(target, "dfs server remove")?;
     let ServerReport { addr, name, replicas, .. } = find(&target.call(&ServerList {}, None)?, name)?;
     let request = RemoveServer { server: addr.num, force };
     let report = target.call(&request, None).with_context(|| format!("cannot remove {name}"))?;

@@ -117,7 +117,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
 
 /// Returns a client's version for display.
 pub(crate) fn version_of(session: &SessionReport) -> &str {
-    session.version.as_deref().unwrap_or(if session.connected { "0.3.0 or older" } else { "-" })
+    session.version.as_deref().unwrap_or("-")
 }
 
 /// Formats the state. A disconnected session keeps its locks and grants until its lease expires.

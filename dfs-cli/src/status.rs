@@ -4,7 +4,6 @@ pub(crate) mod protection;
 pub(crate) mod resources;
 pub(crate) mod storage;
 
-use anyhow::ensure;
 use dfs_proto::admin::{ClusterReport, ClusterStatus, LogCopy};
 use dfs_proto::group::{GroupReport, MasterUsage};
 
@@ -132,13 +131,6 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails with an explanation if the master is release 0.2.0, which closes the connection on a newer request.
-pub(crate) fn require_upgraded_master(target: &Target, command: &str) -> anyhow::Result<()> {
-    let report = target.call(&ClusterStatus {}, None)?;
-    ensure!(report.data.is_some(), "master {} does not support `{command}`; upgrade it", report.version);
-    Ok(())
-}
-
 fn line_of(Statement { label, text, remedy }: Statement) -> (&'static str, String, Tone) {
     match remedy {
         Some(remedy) => (label, format!("{text}; {remedy}"), Tone::Bad),
@@ -187,9 +179,7 @@ fn servers(report: &ClusterReport) -> (&'static str, String, Tone) {
 }
 
 fn data_usage(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
-    let Some(data) = report.data else {
-        return vec![("tombstones", report.tombstones.to_string(), Tone::Plain)];
-    };
+    let Some(data) = report.data else { return Vec::new() };
     let stored = match data.is_counting {
         true => "being counted".to_owned(),
         false => {

@@ -123,8 +123,7 @@ fn cluster(target: &Target, bundle: &mut Bundle) {
         }
     };
     let status = conn.call(&ClusterStatus {});
-    // A master that reports no mode predates secure clusters.
-    let report = status.as_ref().ok().map(|status| status.security.clone().unwrap_or_default());
+    let report = status.as_ref().ok().and_then(|status| status.security.clone());
     bundle.keep("security.txt", security(target, report.as_ref()).as_bytes());
     bundle.json("cluster/status.json", status);
     bundle.call(&conn, "servers", &ServerList {});
@@ -134,7 +133,6 @@ fn cluster(target: &Target, bundle: &mut Bundle) {
     let heat = conn.call(&Heat { ino: None, most: CHUNKS });
     bundle.json("cluster/heat.json", heat.map(|report| report.shown()));
     bundle.call(&conn, "changes", &ChunkChanges { most: CHANGES });
-    // Last, because a 0.2.0 master closes the connection on this request.
     bundle.call(&conn, "events", &Events { most: EVENTS });
 }
 

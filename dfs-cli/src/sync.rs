@@ -37,11 +37,7 @@ fn sync(path: &Path) -> anyhow::Result<()> {
     });
     match synced {
         Ok(()) => Ok(()),
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => {
-            bail!(
-                "it is not on a dfs mount, or its client is from 0.4.0 or earlier; `dfs-fuse --restart` upgrades a client"
-            )
-        }
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => bail!("it is not on a dfs mount"),
         Err(Errno::IO) => {
             bail!("some writes or changes are lost or not on disk; the client's log names their inodes")
         }

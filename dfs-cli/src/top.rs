@@ -8,7 +8,7 @@ use dfs_proto::admin::{ClusterReport, ClusterStatus, Heat, HeatReport, ServerLis
 
 use dfs_proto::users::{ActivityReport, GroupBy, ShowActivity};
 
-use crate::connect::{Connection, Target, TooOld};
+use crate::connect::{Connection, Target};
 use crate::heat;
 use crate::master::health::is_up;
 use crate::output::{Table, Tone, bytes, escape_json, micros, on_terminal, say, utilisation};
@@ -42,8 +42,7 @@ struct Update {
     status: ClusterReport,
     servers: Vec<ServerReport>,
     heat: HeatReport,
-    /// `None` from an older master.
-    users: Option<ActivityReport>,
+    users: ActivityReport,
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
@@ -89,10 +88,7 @@ fn fetch(conn: &Connection, chunks: u32) -> anyhow::Result<Update> {
     servers.retain(|server| !server.is_gone());
     servers.sort_by_key(|server| (server.up, std::cmp::Reverse(server.utilisation_permille)));
     let heat = conn.call(&Heat { ino: None, most: chunks })?;
-    let users = match conn.call_protect(&ShowActivity { by: GroupBy::User, most: USERS }) {
-        Err(error) if error.is::<TooOld>() => None,
-        users => Some(users?),
-    };
+    let users = conn.call_protect(&ShowActivity { by: GroupBy::User, most: USERS })?;
     Ok(Update { status, servers, heat, users })
 }
 
@@ -106,10 +102,8 @@ fn show(update: &Update) {
     }
     table.print();
     println!();
-    if let Some(users) = &update.users {
-        activity::print(users);
-        println!();
-    }
+    activity::print(&update.users);
+    println!();
     heat::print(&update.heat);
 }
 

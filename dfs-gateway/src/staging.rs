@@ -126,9 +126,7 @@ impl Staging {
     async fn charge(&self, user: &User, dir: &Path, to: Destination<'_>, more: u64) -> Result<(), Error> {
         match self.joining_fs(user, dir).await?.charge_upload(to.path, to.may_replace, more).await {
             Err(error) if error.errno() == libc::ENOENT => Err(Error::Gone),
-            // Until all masters are upgraded, the quotas apply only at the completion.
-            Err(error) if error.errno() != libc::EOPNOTSUPP => Err(Error::Target(error)),
-            _ => Ok(()),
+            charged => charged.map_err(Error::Target),
         }
     }
 

@@ -1,6 +1,5 @@
 //! The timeouts of administrative calls, and the failures after which a call may be repeated.
 
-use std::fmt;
 use std::time::Duration;
 
 use dfs_proto::conn::CallError;
@@ -47,16 +46,6 @@ impl Transient {
             }
             _ => None,
         }
-    }
-}
-
-/// The master does not know a request of [`dfs_proto::protect`].
-#[derive(Debug)]
-pub struct TooOld;
-
-impl fmt::Display for TooOld {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("this master has no usage totals, quotas, trash or snapshots; upgrade dfs-master")
     }
 }
 

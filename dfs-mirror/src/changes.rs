@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use anyhow::Context;
 use dfs_manage::diff::Diff;
 use dfs_manage::output::{date, shown, warn};
-use dfs_manage::retry::TooOld;
 use dfs_proto::meta::FileKind;
 use dfs_proto::protect::{MirrorPhase, MirrorState, Naming, Pairing, SnapshotReport};
 
@@ -28,38 +27,29 @@ pub(crate) struct Changes {
     pub(crate) paths: Vec<PathBuf>,
     /// The snapshot's id, if a later diff by inode against it shows only later changes. A restore replaces inodes by equal ones.
     pub(crate) baseline: Option<u64>,
-    /// `None` from a master that cannot compare snapshots.
-    diff: Option<Diff>,
+    diff: Diff,
 }
 
-/// Compares the live target with a snapshot. Returns `None` if the master cannot do that.
-fn diff_live(site: &Site, snapshot: u64, pairing: Pairing) -> anyhow::Result<Option<Diff>> {
-    match site.master.compare(site.root, (snapshot, None), pairing, PLAN_MAX) {
-        Err(error) if error.is::<TooOld>() => Ok(None),
-        result => result.map(Some).context("cannot check the target for changes"),
-    }
+/// Compares the live target with a snapshot.
+fn diff_live(site: &Site, snapshot: u64, pairing: Pairing) -> anyhow::Result<Diff> {
+    site.master
+        .compare(site.root, (snapshot, None), pairing, PLAN_MAX)
+        .context("cannot check the target for changes")
 }
 
 impl Changes {
     pub(crate) fn since(site: &Site, snapshot: &SnapshotReport) -> anyhow::Result<Changes> {
         let diff = diff_live(site, snapshot.id, Pairing::Path)?;
-        let (mut paths, mut baseline) = (Vec::new(), None);
-        if let Some(diff) = &diff {
-            let trees = [&diff.old, &diff.new].into_iter();
-            let mut changed =
-                Vec::from_iter(trees.flat_map(|tree| tree.visible_changes().map(move |it| (tree, it))));
-            // A directory's new mtime says less than the entry that has caused it.
-            changed.sort_by_key(|(_, (_, it))| it.naming == Naming::Kept && it.attr.kind == FileKind::Dir);
-            paths.extend(changed.into_iter().take(EXAMPLES + 1).map(|(tree, (at, _))| tree.path(at)));
-            paths.extend((diff.is_truncated && paths.is_empty()).then(|| ".".into()));
-            let is_restored = diff.new.changes().any(|(_, it)| it.differences.is_some_and(|it| it.inode));
-            baseline = (!is_restored).then_some(snapshot.id);
-        } else {
-            let comparison =
-                Comparison::new([site.fs.clone(), site.fs.clone()], Depth::Metadata, Transfer::new(None, 0));
-            site.driver.run(comparison.below([snapshot.ino, site.root]))?;
-            paths.extend(comparison.differences().0.into_iter().map(|(path, _)| path));
-        }
+        let trees = [&diff.old, &diff.new].into_iter();
+        let mut changed =
+            Vec::from_iter(trees.flat_map(|tree| tree.visible_changes().map(move |it| (tree, it))));
+        // A directory's new mtime says less than the entry that has caused it.
+        changed.sort_by_key(|(_, (_, it))| it.naming == Naming::Kept && it.attr.kind == FileKind::Dir);
+        let mut paths =
+            Vec::from_iter(changed.into_iter().take(EXAMPLES + 1).map(|(tree, (at, _))| tree.path(at)));
+        paths.extend((diff.is_truncated && paths.is_empty()).then(|| ".".into()));
+        let is_restored = diff.new.changes().any(|(_, it)| it.differences.is_some_and(|it| it.inode));
+        let baseline = (!is_restored).then_some(snapshot.id);
         let roots = async {
             let (old, mut live) = (
                 Metadata::of_root(&site.fs, snapshot.ino).await?,
@@ -80,7 +70,7 @@ impl Changes {
             site.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, ..state }))?;
         }
         // A restore skips immutable entries.
-        let entries = self.diff.iter().flat_map(|diff| &diff.new.nodes).map(|node| node.entry.attr);
+        let entries = self.diff.new.nodes.iter().map(|node| node.entry.attr);
         lock.guard(async {
             for ino in entries.filter(|attr| attr.xattrs).map(|attr| attr.ino.live()).chain([site.root]) {
                 site.fs.unprotect(ino).await?;
@@ -99,9 +89,7 @@ impl Changes {
 
 /// Returns some paths that have changed since the baseline, although the plan does not change them.
 pub(crate) fn beside_plan(site: &Site, baseline: u64, plan: &Plan) -> anyhow::Result<Vec<PathBuf>> {
-    Ok(diff_live(site, baseline, Pairing::Inode)?
-        .map(|diff| plan.unexplained(&diff).take(EXAMPLES + 1).collect())
-        .unwrap_or_default())
+    Ok(plan.unexplained(&diff_live(site, baseline, Pairing::Inode)?).take(EXAMPLES + 1).collect())
 }
 
 /// Returns some paths at which the live target's listings differ from those of the source's snapshot. It walks both trees.

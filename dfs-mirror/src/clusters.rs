@@ -32,8 +32,6 @@ pub struct Place {
 }
 
 /// A connection to a cluster's leader, with root's rights.
-///
-/// A master that does not know a request makes it fail with [`dfs_manage::retry::TooOld`].
 pub trait Master: Debug {
     /// Identifies the cluster and its leading process. A restored copy of a cluster differs only in the latter.
     fn identity(&self) -> (ClusterId, Option<BootId>);

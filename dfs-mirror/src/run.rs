@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, anyhow, ensure};
 use dfs_manage::output::warn;
-use dfs_manage::retry::{TooOld, status_of};
+use dfs_manage::retry::status_of;
 use dfs_proto::protect::{MirrorPhase, MirrorState, Pairing, SNAPSHOTS_DIR, SnapshotId, SnapshotReport};
 use dfs_proto::words::in_words;
 use serde::Serialize;
@@ -162,7 +162,6 @@ impl Run<'_> {
                     "The changes are too many, or involve a hard link from outside or an entry named .snapshots"
                 }
             },
-            Some(Err(error)) if error.is::<TooOld>() => "The source's master is too old to list changes",
             Some(Err(error)) if is_kept().unwrap_or(true) => {
                 return Err(error.context("cannot list the source's changes"));
             }

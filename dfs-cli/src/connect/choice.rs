@@ -149,6 +149,6 @@ fn leaders_socket(master: &LocalMaster) -> Option<MasterList> {
     master.dir.authority()?;
     let route = Route::direct(socket.into(), Credential::default());
     let survey = Survey::run(&route, Until::Leader).ok()?;
-    let leads = survey.replies().next()?.report.as_ref()?.serving;
+    let leads = survey.replies().next()?.report.serving;
     leads.then_some(route.masters)
 }

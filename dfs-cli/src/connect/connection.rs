@@ -4,14 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail, ensure};
-use dfs_manage::retry::{self, TooOld, Transient, cause_of, status_of};
-use dfs_proto::conn::{CallError, GROUPS, MasterList, PeerAddr, Welcome};
+use anyhow::anyhow;
+use dfs_manage::retry::{self, Transient, cause_of};
+use dfs_proto::conn::{CallError, MasterList, PeerAddr, Welcome};
 use dfs_proto::ids::{BootId, ClusterId};
 use dfs_proto::request::columns::Retry;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::security::Authn;
-use dfs_proto::status::Status;
 
 use super::Credential;
 use super::credential::RequestFailed;
@@ -22,8 +21,6 @@ use crate::clock::Deadline;
 
 /// How long a request is repeated after its first failure, while the leadership keeps moving.
 const FAILOVER_MAX: Duration = Duration::from_secs(15);
-/// A master closes the connection on an operation that it does not know. This many closes by one process mean that.
-const CLOSES_MAX: usize = 5;
 /// How long a request is repeated while the master defers it.
 const DEFERRED_MAX: Duration = Duration::from_secs(60);
 /// How long chunk servers may take to register with a new leader.
@@ -108,11 +105,6 @@ impl Connection {
         self.conn.borrow().boot()
     }
 
-    /// Returns whether the master knows the operations of [`dfs_proto::group`].
-    pub(crate) fn supports_groups(&self) -> bool {
-        self.welcome.features & GROUPS != 0
-    }
-
     /// Returns how often the connection was replaced. Each time, the master loses its state for this caller.
     pub(crate) fn reconnects(&self) -> u32 {
         self.reconnects.get()
@@ -130,7 +122,6 @@ impl Connection {
 
     /// Sends a request of [`dfs_proto::protect`], and repeats it while the master defers it.
     pub(crate) fn call_protect<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
-        ensure!(self.supports_groups(), TooOld);
         let deadline = Deadline::after(DEFERRED_MAX);
         loop {
             let error = match self.call(request) {
@@ -138,13 +129,12 @@ impl Connection {
                 Err(error) => error,
             };
             let is_deferred = cause_of(&error).and_then(Transient::of) == Some(Transient::Deferred);
-            match status_of(&error) {
-                Some(Status::UnknownOp) => bail!(TooOld),
-                _ if is_deferred && !deadline.passed() => std::thread::sleep(retry::PAUSE),
+            if !is_deferred || deadline.passed() {
                 // The caller adds the context.
-                _ if error.is::<RequestFailed>() => return Err(error.downcast::<CallError>()?.into()),
-                _ => return Err(error),
+                let is_plain = error.is::<RequestFailed>();
+                return Err(if is_plain { error.downcast::<CallError>()?.into() } else { error });
             }
+            std::thread::sleep(retry::PAUSE);
         }
     }
 
@@ -155,7 +145,6 @@ impl Connection {
     ) -> anyhow::Result<(R::Reply, bytes::Bytes)> {
         let mut deadline = None;
         let mut is_in_doubt = false;
-        let mut closed_by = Vec::new();
         let timeout = retry::timeout(R::OP, self.timeout);
         loop {
             let conn = self.current().map_err(|error| with_doubt(error, is_in_doubt))?;
@@ -168,7 +157,7 @@ impl Connection {
             // A single master that does not reply has no successor, but one that closed may have restarted.
             let may_be_back = matches!(error, CallError::Closed) && is_idempotent(R::OP);
             let is_failover = was_refused || (was_lost && self.in_group());
-            if self.leader().is_none() || !(is_failover || may_be_back) {
+            if self.leader.is_none() || !(is_failover || may_be_back) {
                 // A relayed request does not use this command's credential.
                 return Err(conn
                     .direct()
@@ -178,12 +167,6 @@ impl Connection {
             conn.close();
             if was_lost && !is_idempotent(R::OP) {
                 return Err(anyhow!(OutcomeUnknown));
-            }
-            if let Some(boot) = conn.boot().filter(|_| may_be_back) {
-                closed_by.push(boot);
-                if closed_by.ends_with(&[boot; CLOSES_MAX]) {
-                    return Err(self.credential.explain(CallError::Status(Status::UnknownOp, String::new())));
-                }
             }
             is_in_doubt |= was_lost && R::OP.row().retry != Retry::Reads;
             if deadline.get_or_insert_with(|| Deadline::after(FAILOVER_MAX)).passed() {
@@ -196,7 +179,7 @@ impl Connection {
 
     /// Makes the next request search for the leader again.
     pub(crate) fn reconnect(&self) {
-        if self.leader().is_some() {
+        if self.leader.is_some() {
             self.conn.borrow().close();
         }
     }
@@ -205,15 +188,10 @@ impl Connection {
         self.leader.as_ref().is_some_and(Leader::has_group)
     }
 
-    /// Returns the way to reconnect. A 0.2.0 master has none: it closes the connection on each unknown request.
-    fn leader(&self) -> Option<&Leader> {
-        self.leader.as_ref().filter(|_| self.supports_groups())
-    }
-
     /// Returns the connection, after replacing it if it led to a former leader.
     fn current(&self) -> anyhow::Result<Link> {
         let is_closed = self.conn.borrow().is_closed();
-        if let Some(leader) = self.leader().filter(|_| is_closed) {
+        if let Some(leader) = self.leader.as_ref().filter(|_| is_closed) {
             self.conn.replace(leader.connect(&self.runtime)?.0);
             self.reconnects.set(self.reconnects.get() + 1);
             self.registered_by.set(Deadline::after(REGISTRATION));

@@ -57,7 +57,7 @@ impl Leader {
     }
 
     pub(super) fn connect(&self, runtime: &Runtime) -> anyhow::Result<(Link, Welcome)> {
-        if let Some((relay, welcome)) = self.route.relay.as_ref().map(Way::connect).transpose()?.flatten() {
+        if let Some((relay, welcome)) = self.route.relay.as_ref().map(Way::connect).transpose()? {
             if relay.is_group {
                 self.dialer.pin(welcome.cluster);
             }

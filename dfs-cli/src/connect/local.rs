@@ -59,6 +59,8 @@ fn is_one_cluster(target: &Target, lists: &[MasterList]) -> anyhow::Result<bool>
 
 /// Returns the members' addresses, or none for a single master.
 fn group_members(reply: &Reply) -> Vec<Endpoint> {
-    let group = reply.report.iter().filter(|report| report.masters.len() > 1);
-    group.flat_map(|report| &report.masters).filter_map(|member| endpoint_of(&member.address)).collect()
+    match &reply.report.masters[..] {
+        [_] => Vec::new(),
+        members => members.iter().filter_map(|member| endpoint_of(&member.address)).collect(),
+    }
 }

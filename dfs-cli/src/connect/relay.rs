@@ -39,14 +39,11 @@ pub(super) struct Relay {
 }
 
 impl Way {
-    /// Connects to the leader. Returns `None` if the mount's client is too old to relay.
-    pub(super) fn connect(&self) -> anyhow::Result<Option<(Relay, Welcome)>> {
+    /// Connects to the leader.
+    pub(super) fn connect(&self) -> anyhow::Result<(Relay, Welcome)> {
         let failed = || format!("cannot reach the master through the mount {}", shown(&self.mount.at));
         let dir = self.open().with_context(failed)?;
         let number = match ioctl(&dir, relay::SEND, Part::of(&[], 0)) {
-            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOTTY | libc::ENOSYS)) => {
-                return Ok(None);
-            }
             Err(error) if error.raw_os_error() == Some(libc::EMFILE) => {
                 return Err(anyhow!("too many commands are using it at once; try again").context(failed()));
             }
@@ -62,7 +59,7 @@ impl Way {
         let _ = rustix::fs::fsetxattr(&dir, relay::WRITABLE_XATTR, number.as_bytes(), XattrFlags::empty());
         match exchange(&dir, &RelayRequest::Connect).with_context(failed)? {
             RelayReply::Connected { welcome, is_group } => {
-                Ok(Some((Relay { dir, boot: welcome.boot, is_group, is_closed: Cell::new(false) }, *welcome)))
+                Ok((Relay { dir, boot: welcome.boot, is_group, is_closed: Cell::new(false) }, *welcome))
             }
             RelayReply::NoLeader(why) => Err(anyhow!(NoLeader(why))),
             RelayReply::NotConnected(why) => Err(anyhow!(why).context(failed())),

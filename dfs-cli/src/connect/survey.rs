@@ -29,8 +29,7 @@ pub(crate) struct Reply {
     pub(crate) addr: PeerAddr,
     pub(crate) cluster: ClusterId,
     pub(crate) boot: Option<BootId>,
-    /// `None` if its build predates groups.
-    pub(crate) report: Option<GroupReport>,
+    pub(crate) report: GroupReport,
 }
 
 /// Why a master gave no reply.
@@ -105,7 +104,7 @@ impl Survey {
 
     /// Returns the leader's report. Without one, combines the masters' own: a member is up if it replied.
     pub(crate) fn report(&self) -> Option<GroupReport> {
-        let reports = || self.replies().filter_map(|reply| Some((reply.cluster, reply.report.as_ref()?)));
+        let reports = || self.replies().map(|reply| (reply.cluster, &reply.report));
         let (cluster, newest) =
             reports().max_by_key(|(_, report)| (report.serving, report.applied, report.term))?;
         let same_cluster: Vec<_> =
@@ -154,7 +153,7 @@ async fn query_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, 
             Step::Queried(endpoint, outcome) => {
                 let reply = outcome.as_ref().as_ref().ok().cloned();
                 outcomes.push((endpoint, *outcome));
-                let Some(Reply { report: Some(report), cluster, .. }) = reply else { continue };
+                let Some(Reply { report, cluster, .. }) = reply else { continue };
                 if report.serving && (until == Until::Leader || report.masters.len() == 1) {
                     break;
                 }
@@ -188,10 +187,7 @@ async fn query(
     let dialled = Conn::dial(endpoint, &hello, LIMIT).await;
     let (conn, welcome) =
         dialled.map_err(|error| Failure { is_refusal: is_refusal(&error), text: error.to_string() })?;
-    let mut report = None;
-    if welcome.features & GROUPS != 0 {
-        let reply = conn.call(&ListMasters {}, LIMIT).await;
-        report = Some(reply.map_err(|error| Failure::other(format!("{endpoint}: {error}")))?.body);
-    }
+    let reply = conn.call(&ListMasters {}, LIMIT).await;
+    let report = reply.map_err(|error| Failure::other(format!("{endpoint}: {error}")))?.body;
     Ok(Reply { addr: conn.peer().addr.clone(), cluster: welcome.cluster, boot: conn.peer().boot(), report })
 }

@@ -27,7 +27,7 @@ pub(super) fn holders(conn: &Connection, inos: impl Iterator<Item = Ino>) -> BTr
     let mut all: BTreeMap<Ino, Holder> = inos.map(|ino| (ino, holder(conn, ino))).collect();
     let mut from = Some(0);
     while let Some(at) = from.filter(|_| all.values().any(|holder| *holder == Holder::Deleted)) {
-        // A monitor may not list the trash, and an older master has none.
+        // A monitor may not list the trash.
         let Ok(page) = conn.call(&ListTrash { dir: Ino::ROOT, rest: Vec::new(), from: at }) else { break };
         for entry in page.entries {
             if let Some(holder @ Holder::Deleted) = all.get_mut(&entry.ino) {

@@ -48,7 +48,6 @@ impl Daemon {
         let log = log.with_context(|| self.log_file.display().to_string())?;
         let child = Command::new(&binary)
             .args(args)
-            // Not an option, which the binaries of older releases would refuse.
             .env("DFS_STATE_DIR", &self.state_dir)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

@@ -53,7 +53,7 @@ pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 /// Returns the address of the master that serves now, without waiting for an election.
 fn leader_addr(cluster: &Cluster) -> Option<String> {
     let survey = cluster.target().ok()?.survey(Until::Leader).ok()?;
-    let leader = survey.replies().find(|reply| reply.report.as_ref().is_none_or(|report| report.serving));
+    let leader = survey.replies().find(|reply| reply.report.serving);
     leader.map(|reply| reply.addr.to_string())
 }
 

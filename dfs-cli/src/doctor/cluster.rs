@@ -170,10 +170,7 @@ fn versions(
             .filter(|server| server.up)
             .map(|server| (server.version.as_str(), format!("chunk server {}", server.name))),
     );
-    // An older master does not report the clients' versions.
-    let clients = || {
-        sessions.sessions.iter().filter(|session| session.connected && !status.master_resources.is_empty())
-    };
+    let clients = || sessions.sessions.iter().filter(|session| session.connected);
     all.extend(clients().map(|session| (version_of(session), format!("client {}", session.name))));
     let mut names: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     all.into_iter().for_each(|(version, name)| names.entry(version).or_default().push(name));

@@ -121,7 +121,7 @@ fn mounts(findings: &mut Findings) {
 }
 
 /// Opens the mount's root on another thread, because the call blocks while the cluster is unreachable. Returns its
-/// client's status, which releases before 0.4.0 lack.
+/// client's status, if that can be read.
 fn probe(at: PathBuf) -> Option<std::io::Result<Option<Status>>> {
     let (sender, receiver) = channel();
     thread::spawn(move || {

@@ -92,7 +92,7 @@ fn reachability(member: &MasterReport, survey: &Survey, findings: &mut Findings)
     let (subject, at) = (format!("port of master {}", label(member)), &member.address);
     let todo = "check that it runs, the firewall, and that its `advertise` leads to it from every machine";
     match survey.at(member) {
-        Some(Ok(reply)) if reply.report.as_ref().is_some_and(|report| report.me == member.id) => {
+        Some(Ok(reply)) if reply.report.me == member.id => {
             findings.good(&subject, format!("{at} is reachable from this machine"));
         }
         Some(Ok(_)) => findings.wrong(&subject, format!("{at} leads to another process"), todo),

@@ -3,10 +3,9 @@
 use std::thread;
 
 use dfs_proto::admin::ServerReport;
-use dfs_proto::conn::{CallError, Keyring};
+use dfs_proto::conn::Keyring;
 use dfs_proto::control::{PROBES_MAX, ProbePeers};
 use dfs_proto::ids::{BootId, ClusterId};
-use dfs_proto::status::Status;
 
 use super::{Findings, NEEDS_CREDENTIAL};
 use crate::connect::{Connection, Refused, chunk_server};
@@ -89,11 +88,6 @@ fn judge_peers(
     let subject = format!("peers of {}", server.name);
     let results = match reached.peers {
         Ok(results) => results,
-        Err(error) if matches!(error.downcast_ref(), Some(CallError::Status(Status::WrongRole, _))) => {
-            let todo =
-                "upgrade the server: this version also cannot replicate to servers that advertise a name";
-            return findings.advice(&subject, "not checked: the server is too old for this check", todo);
-        }
         Err(error) => {
             return findings.wrong(&subject, format!("not checked: {error:#}"), "read the server's log");
         }

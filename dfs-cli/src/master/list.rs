@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::Context;
 use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 
-use super::TOO_OLD;
 use super::health::{has_quorum, is_settled, is_up, label, summary};
 use crate::clock::Deadline;
 use crate::connect::{Survey, Target, Until};
@@ -20,7 +19,7 @@ pub(super) fn run(target: &Target) -> anyhow::Result<()> {
     let (survey, report) = loop {
         let survey = target.survey(Until::Leader)?;
         survey.require_reply()?;
-        let report = survey.report().context(TOO_OLD)?;
+        let report = survey.report().context("no master replied")?;
         // Followers still name a failed leader until their election timeout.
         let may_change = report.leader.is_some() || has_quorum(&report);
         // Scripts get the first report of a new leader.

@@ -46,7 +46,6 @@ fn find(options: &Target, text: &OsStr) -> anyhow::Result<Place> {
         (location.conn, Some(start), rest)
     };
     let (masters, credential) = conn.route().context("run the command as root, or use --credential")?;
-    ensure!(conn.supports_groups(), "its master has no snapshots; upgrade dfs-master");
     Ok(Place { master: conn, masters, keyring: credential.keyring, credential: credential.path, start, rest })
 }
 

@@ -16,7 +16,6 @@ use crate::clock::Deadline;
 use crate::connect::{Connection, Target, status_of};
 use crate::damaged::{losses, titles};
 use crate::output::{counted, print_json, say};
-use crate::status::require_upgraded_master;
 
 /// The master finds damage in the background. The command ends when it has adopted nothing for this long, or when every
 /// unavailable chunk is listed as damaged.
@@ -153,7 +152,6 @@ pub(super) fn check_none_recoverable(conn: &Connection) -> anyhow::Result<()> {
 }
 
 pub(super) fn adopt(target: &Target, allow_older: bool) -> anyhow::Result<()> {
-    require_upgraded_master(target, "dfs recover --adopt-fragments")?;
     let conn = target.connection(None)?;
     let mut search = Search::new(&conn)?;
     // Each adopted chunk, and the files that now have a later one.

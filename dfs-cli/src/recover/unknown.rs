@@ -12,7 +12,6 @@ use serde_json::json;
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target};
 use crate::output::{Table, Tone, confirm, print_json};
-use crate::status::require_upgraded_master;
 
 /// Servers register again after a hold ends. The list is incomplete until they have.
 const REGISTER_WITHIN: Duration = Duration::from_secs(10);
@@ -36,7 +35,6 @@ pub(super) fn fetch(conn: &Connection) -> anyhow::Result<Vec<UnknownChunk>> {
 }
 
 pub(super) fn list(target: &Target) -> anyhow::Result<()> {
-    require_upgraded_master(target, "dfs recover --list-unknown")?;
     let conn = target.connection(None)?;
     let chunks = fetch(&conn)?;
     let servers = conn.call(&ServerList {})?.servers;
@@ -64,7 +62,6 @@ pub(super) fn list(target: &Target) -> anyhow::Result<()> {
 }
 
 pub(super) fn delete(target: &Target, yes: bool, force: bool) -> anyhow::Result<()> {
-    require_upgraded_master(target, "dfs recover --delete-unknown")?;
     let chunks = fetch(&target.connection(None)?)?;
     let (count, replicas) = (chunks.len(), chunks.iter().map(|chunk| chunk.servers.len()).sum::<usize>());
     if force && count > 0 {

@@ -12,7 +12,7 @@ use dfs_manage::progress::Progress;
 use dfs_proto::admin::{ClusterReport, ClusterStatus};
 use dfs_proto::security::Mode;
 
-use super::{TOO_OLD, report};
+use super::report;
 use crate::clock::Deadline;
 use crate::connect::Target;
 use crate::discover::LocalMaster;
@@ -77,7 +77,7 @@ fn local_leader(target: &Target, local: &[LocalMaster]) -> anyhow::Result<Master
 
 fn check(status: &ClusterReport, dir: &MasterDir) -> anyhow::Result<()> {
     ensure!(
-        status.security.as_ref().context(TOO_OLD)?.mode == Mode::Open,
+        status.security.as_ref().is_some_and(|security| security.mode == Mode::Open),
         "this cluster already has a CA; give this master its credential with `dfs token create --role master` and `dfs join`"
     );
     if let Some(why) = &status.hold {
@@ -107,7 +107,7 @@ fn wait_until_logged(admin: &Target) -> anyhow::Result<()> {
         ensure!(
             !deadline.passed(),
             "the CA was created, but is not in effect after {} s{cause}; it takes effect once this master leads and \
-             all masters are upgraded and running; see `dfs master list` and `dfs status`",
+             a majority of the masters is running; see `dfs master list` and `dfs status`",
             LOGGED_MAX.as_secs()
         );
         std::thread::sleep(POLL_PAUSE);

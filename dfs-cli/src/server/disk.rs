@@ -52,13 +52,8 @@ fn order(
     let failure =
         format!("cannot {} {} on {}", if drain { "drain" } else { "undrain" }, shown(path), server.name);
     for _ in 0..ORDERS_MAX {
-        // An older master, which may take over at any time, would drain the whole server.
-        match (disk.state, &disk.failed) {
-            (Some(_), _) => {}
-            (None, Some(why)) if disk.total_bytes == 0 => {
-                bail!("{failure}: the server does not use it: {why}")
-            }
-            (None, _) => bail!("{failure}: upgrade the masters and this server first"),
+        if let Some(why) = disk.failed.as_ref().filter(|_| disk.state.is_none()) {
+            bail!("{failure}: the server does not use it: {why}");
         }
         let request = DrainServer { server: server.addr.num, drain, force, disk: Some(disk.disk) };
         if let Some(why) = target.call(&request, None).context(failure.clone())?.refused {

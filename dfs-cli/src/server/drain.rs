@@ -123,10 +123,7 @@ fn describe_obstacles(server: &ServerReport) -> Option<String> {
         (no_space, "cannot move: the other servers are full; add a disk or a server"),
         (no_disk, "cannot move: the other servers have no writable disk; see `dfs server list`"),
         (unready, "are being recovered or waiting for a server"),
-        (
-            uncompared,
-            "move after their replicas are compared, which needs all masters and chunk servers upgraded",
-        ),
+        (uncompared, "move after their replicas are compared"),
         (
             conflicts,
             "have a conflict that may need this server's version; resolve it: see `dfs conflict list`",

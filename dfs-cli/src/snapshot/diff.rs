@@ -6,7 +6,7 @@ use std::io::{BufWriter, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use dfs_manage::diff::Diff;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
@@ -14,7 +14,7 @@ use dfs_proto::protect::{Differences, Naming, Pairing};
 use serde::Serialize;
 
 use super::{compare, find};
-use crate::connect::{Target, TooOld};
+use crate::connect::Target;
 use crate::location::Location;
 use crate::output::{print_json, shown};
 
@@ -93,8 +93,6 @@ fn fetch(dir: &Location, args: &Args) -> anyhow::Result<Diff> {
     let pairing = if args.null { Pairing::Path } else { Pairing::Inode };
     let to = args.to.as_ref().map(|name| find(dir, name)).transpose()?.map(|it| it.id);
     let diff = compare(&dir.conn, ino, (from, to), pairing, usize::MAX);
-    let too_old = || anyhow!("this master cannot compare snapshots; upgrade dfs-master");
-    let diff = diff.map_err(|error| if error.is::<TooOld>() { too_old() } else { error });
     let to = args.to.as_deref().unwrap_or(OsStr::new("the live directory"));
     diff.with_context(|| {
         format!("cannot compare snapshot {} of {} with {}", shown(&args.from), dir.name(), shown(to))

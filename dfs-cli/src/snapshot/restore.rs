@@ -10,13 +10,12 @@ use anyhow::{Context, anyhow, ensure};
 use dfs_manage::retry::new_token;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{CopyProgress, CopyTree};
-use dfs_proto::status::Status;
 use dfs_proto::words::in_words;
 
 use super::{find, path_of};
-use crate::connect::{Target, status_of};
+use crate::connect::Target;
 use crate::copy_tree;
-use crate::location::{Location, Resolver, make_dir_like};
+use crate::location::{Location, Resolver};
 use crate::output::{counted, shown};
 
 pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&Path>) -> anyhow::Result<()> {
@@ -28,7 +27,7 @@ pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&P
         name: None,
         exclusive: false,
     };
-    let (mut selected, mut lacks_parents) = (PathBuf::new(), false);
+    let mut selected = PathBuf::new();
     if let Some(path) = path {
         let is_visible = dir.inode_at(&root).is_ok_and(|ino| ino == snapshot.ino);
         ensure!(
@@ -41,23 +40,13 @@ pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&P
         if below.parent().is_some() {
             let existing = existing_parent(&dir.dir, &below)?;
             aim(&mut request, dir, &root, &below, existing)?;
-            lacks_parents = Some(existing) != below.parent();
             selected = below;
         }
     }
     let live: PathBuf = dir.path().iter().chain(&selected).collect();
     let subject = format!("{} from snapshot {}", shown(dir.spell(&live)), shown(name));
     let (mut total, interrupted) = (CopyProgress::default(), AtomicBool::new(false));
-    let mut result = copy_tree::run(&dir.conn, &mut request, &mut total, &interrupted);
-    // An older master takes only one name.
-    if lacks_parents
-        && result.as_ref().is_err_and(|error| status_of(error) == Some(Status::Invalid))
-        && let Some(parent) = selected.parent()
-    {
-        make_parents(&dir.dir, &root, parent)?;
-        aim(&mut request, dir, &root, &selected, parent)?;
-        result = copy_tree::run(&dir.conn, &mut request, &mut total, &interrupted);
-    }
+    let result = copy_tree::run(&dir.conn, &mut request, &mut total, &interrupted);
     result.map_err(|error| {
         let hint = if total == CopyProgress::default() { "" } else { "; repeat the command to continue" };
         anyhow!("cannot restore {subject}: {}{hint}", in_words(error.as_ref()))
@@ -117,18 +106,5 @@ fn aim(
     request.from = dir.inode_at(&root.join(from))?;
     request.parent = dir.inode_at(&dir.dir.join(existing))?;
     request.name = Some(Name::from(below.strip_prefix(existing)?.as_os_str().as_bytes()));
-    Ok(())
-}
-
-/// Creates the missing directories of `below` in `live`, like those in the snapshot.
-fn make_parents(live: &Path, snapshot: &Path, below: &Path) -> anyhow::Result<()> {
-    let (mut live, mut model) = (live.to_owned(), snapshot.to_owned());
-    for name in below {
-        live.push(name);
-        model.push(name);
-        if live.symlink_metadata().is_err() {
-            make_dir_like(&live, &model)?;
-        }
-    }
     Ok(())
 }

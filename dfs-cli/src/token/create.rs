@@ -116,10 +116,6 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 
     let conn = admin_connection(target)?;
     let created = log(&conn, &request)?;
-    ensure!(
-        created.squash_groups == request.squash_groups,
-        "the leader is too old to keep supplementary groups; upgrade all masters"
-    );
     let token = assemble(target, &conn, (args.role, secret), &created)?;
     let id = PrincipalId(request.hash.short());
     if let Some((file, path)) = output.zip(path) {

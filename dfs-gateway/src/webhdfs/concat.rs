@@ -164,8 +164,6 @@ async fn delete(call: &Call, path: &Path, appended: &[u8]) -> Result<()> {
     }
     let removed = match call.user.fs.remove_file_if_unchanged(path, &source).await {
         Err(error) if error.errno() == libc::ESTALE => return Err(changed(path)),
-        // Until all masters are upgraded.
-        Err(error) if error.errno() == libc::EOPNOTSUPP => call.user.fs.remove_file(path).await,
         removed => removed,
     };
     Ok(found(removed).map(drop)?)

@@ -16,7 +16,7 @@ use dfs_auth::{Authority, MasterFiles};
 use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, DiskFile, Open, replace_file};
 use dfs_master::wal::{self, RecordNum, checkpoint, segment};
-use dfs_proto::conn::{CallError, Conn, GROUPS, Hello, LeaderDial, Masters, PeerAddr, Role, Welcome};
+use dfs_proto::conn::{CallError, Conn, Hello, LeaderDial, Masters, PeerAddr, Role, Welcome};
 use dfs_proto::control::{LOG_READ_MAX, ListLog, LogFile, LogListing, ReadLog};
 use dfs_proto::ids::LogIndex;
 use dfs_proto::listing::{BACKUP, Backup, CopyAbout, ListedCopy};
@@ -183,14 +183,14 @@ async fn copy_once(conn: &Conn, welcome: &Welcome, disk: &RealDisk) -> Result<Co
         whole: true,
     };
     let about = Backup { format: FORMAT, index: listing.durable, made: clock::now().wall.sec, copy };
-    Ok(Copied { about, bytes, authority: fetch_authority(conn, welcome).await? })
+    Ok(Copied { about, bytes, authority: fetch_authority(conn).await? })
 }
 
 /// Returns the CA, or `None` if the cluster has none, the caller is not an admin, or the master has lost the key. The
 /// metadata is worth a backup in each case.
-async fn fetch_authority(conn: &Conn, welcome: &Welcome) -> Result<Option<Authority>, CallError> {
-    // In plaintext, only a local process can be an admin. A 0.2.0 master would close the connection on this request.
-    let is_local = matches!(conn.peer().addr, PeerAddr::Unix(_)) && welcome.features & GROUPS != 0;
+async fn fetch_authority(conn: &Conn) -> Result<Option<Authority>, CallError> {
+    // In plaintext, only a local process can be an admin.
+    let is_local = matches!(conn.peer().addr, PeerAddr::Unix(_));
     if conn.peer().authn == Authn::Plaintext && !is_local {
         return Ok(None);
     }

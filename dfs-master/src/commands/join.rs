@@ -12,8 +12,7 @@ use dfs_master::core::state::command::VERSION;
 use dfs_master::wal::member::Member;
 use dfs_master::wal::{self, EntryId, Identity};
 use dfs_proto::conn::{
-    CallError, Conn, Endpoint, GROUPS, Hello, LeaderDial, MasterList, Masters, PeerAddr, Role, host_name,
-    port,
+    CallError, Conn, Endpoint, Hello, LeaderDial, MasterList, Masters, PeerAddr, Role, host_name, port,
 };
 use dfs_proto::group::{JoinMaster, JoinReport, Joined};
 use dfs_proto::ids::ClusterId;
@@ -79,9 +78,6 @@ async fn register(args: &Join) -> anyhow::Result<(ClusterId, JoinMaster, Joined)
             masters.connect(&dial).await.map_err(|error| anyhow!("cannot reach the leader: {error}"))?;
         if welcome.name != "master" {
             bail!("{} is not a master; check the address and port", conn.peer().addr);
-        }
-        if welcome.features & GROUPS == 0 {
-            bail!("the master at {} is too old to form a group; upgrade it first", conn.peer().addr);
         }
         dial.hello.cluster = Some(welcome.cluster);
         let own = address.take().map_or_else(|| own_address(&conn), Ok)?;
