@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use dfs_manage::progress::Progress;
-use dfs_proto::admin::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, SetStorage, ShowGoal};
+use dfs_proto::admin::{GOAL_MAX, Goal, GoalReport, GoalSet, SetStorage, ShowGoal};
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
@@ -136,14 +136,7 @@ fn walk(conn: &Connection, request: &SetStorage, path: &Path, changed: &mut Chan
 }
 
 fn send(conn: &Connection, request: &SetStorage, path: &Path) -> anyhow::Result<GoalSet> {
-    let set = match *request {
-        // Masters of earlier releases know only this request.
-        SetStorage { ino, goal: Some(goal), ref changes, below } if changes.is_empty() => {
-            conn.call(&SetGoal { ino, goal, below })
-        }
-        _ => conn.call(request),
-    };
-    let set = set.with_context(|| shown(path))?;
+    let set = conn.call(request).with_context(|| shown(path))?;
     if let Some(why) = &set.refused {
         bail!("nothing was changed: {why}");
     }

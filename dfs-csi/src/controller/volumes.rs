@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use dfs_client::fs::DirBuilder;
-use dfs_proto::admin::{Goal, GoalSet, SetGoal, SetStorage};
+use dfs_proto::admin::{Goal, GoalSet, SetStorage};
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{Limit, SetQuota, SetTrash, Subject};
 use tonic::Status;
@@ -98,13 +98,7 @@ async fn set_quota(cluster: &Cluster, dir: Ino, limit: Limit) -> Result<()> {
 
 /// Sets the goal, the storage class and the cold layout.
 async fn place(cluster: &Cluster, request: &SetStorage) -> Result<GoalSet> {
-    let set = match *request {
-        // Masters of earlier releases know only this request.
-        SetStorage { ino, goal: Some(goal), ref changes, below } if changes.is_empty() => {
-            cluster.leader.call(&SetGoal { ino, goal, below }).await?
-        }
-        _ => cluster.leader.call(request).await?,
-    };
+    let set = cluster.leader.call(request).await?;
     // The usual cause is a lack of servers, which may be temporary.
     set.refused.clone().map_or(Ok(set), |why| Err(Status::resource_exhausted(why).into()))
 }

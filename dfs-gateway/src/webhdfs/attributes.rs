@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::response::Response;
 use dfs_client::fs::File;
-use dfs_proto::admin::{GOAL_MAX, Goal, SetGoal};
+use dfs_proto::admin::{GOAL_MAX, Goal, SetStorage};
 use dfs_proto::ids::Ino;
 
 use super::error::{Kind, Result, found};
@@ -95,7 +95,8 @@ async fn replicate(call: &Call, account: Option<&Account>, ino: u64, wanted: u8)
         return Ok(());
     }
     let goal = Goal { goal: Some(goal), max: now.own.max.map(|max| max.max(goal)) };
-    let set = call.tools().call(account, &SetGoal { ino: Ino(ino), goal, below: None }).await?;
+    let request = SetStorage { ino: Ino(ino), goal: Some(goal), changes: Vec::new(), below: None };
+    let set = call.tools().call(account, &request).await?;
     set.refused.map_or(Ok(()), |why| {
         Err(Kind::Refused
             .because(format_args!("cannot set the replication of {}: {why}", call.path.display())))
