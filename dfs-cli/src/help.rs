@@ -16,15 +16,6 @@ const TASKS: [(&str, &str); 7] = [
     ("Backup and repair", "mirror"),
 ];
 
-/// The verb for each meaning, and the other words that are accepted for it unless the group uses them itself.
-const SYNONYMS: [(&str, &[&str]); 5] = [
-    ("list", &["ls"]),
-    ("show", &["info", "get"]),
-    ("create", &["add"]),
-    ("remove", &["rm", "delete"]),
-    ("revoke", &["rm", "delete", "remove"]),
-];
-
 /// Words that other tools have taught, and what to run instead.
 const HINTS: [(&str, &str); 10] = [
     ("mount", "dfs setup client"),
@@ -39,7 +30,7 @@ const HINTS: [(&str, &str); 10] = [
     ("client", "dfs session"),
 ];
 
-/// Adds the synonyms, and the help that lists the commands by task.
+/// Adds the help that lists the commands by task.
 pub(crate) fn arrange(command: Command) -> Command {
     let styles = command.get_styles();
     let (heading, literal) = (*styles.get_header(), *styles.get_literal());
@@ -58,19 +49,7 @@ pub(crate) fn arrange(command: Command) -> Command {
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{listing}\nRun `dfs help COMMAND` for details.\n\n\
          {heading}Options:{heading:#}\n{{options}}"
     );
-    command.help_template(template).mut_subcommands(accept_synonyms)
-}
-
-fn accept_synonyms(mut group: Command) -> Command {
-    for (verb, words) in SYNONYMS {
-        for word in words {
-            if group.find_subcommand(word).is_none() && group.find_subcommand(verb).is_some() {
-                group =
-                    group.mut_subcommands(|sub| if sub.get_name() == verb { sub.alias(*word) } else { sub });
-            }
-        }
-    }
-    group
+    command.help_template(template)
 }
 
 /// Returns the parser's message, with the commands or options that the user may have meant in its first paragraph.
@@ -145,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn former_verbs_and_synonyms_are_accepted() {
+    fn documented_aliases_are_accepted() {
         crate::command().debug_assert();
         for (line, verb) in [
             ("dfs user add a --uid 1", "create"),
@@ -155,8 +134,6 @@ mod tests {
             ("dfs scrub now", "start"),
             ("dfs heat top", "list"),
             ("dfs heat file f", "show"),
-            ("dfs server ls", "list"),
-            ("dfs credential rm a", "revoke"),
         ] {
             let matches = crate::command().try_get_matches_from(line.split(' ')).unwrap();
             assert_eq!(matches.subcommand().unwrap().1.subcommand_name(), Some(verb), "{line}");

@@ -88,7 +88,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "N")]
     keep_weekly: Option<u16>,
     /// Replace a target that was changed, or that is not a mirror of this source. Its contents are first saved in a snapshot
-    #[arg(long, alias = "rollback")]
+    #[arg(long)]
     overwrite: bool,
     /// Read all data at both sites, and rewrite whatever differs or is unreadable at the target
     #[arg(long)]

@@ -38,10 +38,9 @@ enum Role {
     /// Create a secure cluster, or join one as a further master with a token
     Master(master::Args),
     /// Store data on this machine's disks. Nothing is formatted
-    #[command(name = "chunkserver", alias = "server")]
+    #[command(name = "chunkserver")]
     ChunkServer(chunk_server::Args),
     /// Mount the cluster, now and at every boot
-    #[command(alias = "mount")]
     Client(client::Args),
     /// Serve S3, WebHDFS and the file browser
     Gateway(gateway::Args),
