@@ -6,7 +6,6 @@
 //! - An upload is acknowledged only after its data and its name are durable.
 
 mod admin;
-mod commands;
 mod conditions;
 mod config;
 mod gateway;
@@ -39,7 +38,7 @@ const HEAP_SPARE_MAX: i32 = 32 << 20;
 const HEAP_SPARE_MIN: i32 = 2 << 20;
 
 fn main() -> ExitCode {
-    if let Some(code) = web::thumbnail::worker::run_if_named().or_else(commands::run_if_named) {
+    if let Some(code) = web::thumbnail::worker::run_if_named() {
         return code;
     }
     match pages::generate_if_requested(|| vec![Config::command()]) {

@@ -218,19 +218,3 @@ def test_only_dev_up_needs_the_gateway_program(cluster, tmp_path):
     result = run(alone, "dev", "up", "--gateway", "--dir", tmp_path / "cluster", check=False, env=env)
     assert result.returncode == 1 and "install the package dfs-gateway" in result.stderr
     assert not (tmp_path / "cluster").exists()
-
-
-@pytest.mark.parametrize("group", ["user", "key", "share"])
-def test_dfs_offers_every_option_of_the_gateway(group):
-    def usage(program, *words):
-        return run(BIN / program, group, *words, "--help").stdout
-
-    def subcommands(program):
-        return set(re.findall(r"(?m)^  ([a-z]+)\b", usage(program).split("Commands:")[1].split("Options:")[0])) - {"help"}
-
-    def options(program, subcommand):
-        return set(re.findall(r"(?m)^ +(--[a-z-]+)", usage(program, subcommand))) - {"--master", "--credential", "--state-dir"}
-
-    assert subcommands("dfs") == subcommands("dfs-gateway") != set()
-    for subcommand in subcommands("dfs"):
-        assert options("dfs", subcommand) == options("dfs-gateway", subcommand), subcommand

@@ -90,8 +90,8 @@ def test_ordinary_user_runs_a_gateway_that_others_cannot_manage():
             log_in(env)
 
             assert "Permission denied" in dev("env", uid=STRANGER, check=False).stderr
-            for program, group, *words in [("dfs", "user", "add", "x", "--uid", 0), ("dfs-gateway", "key", "create", "dev"), ("dfs", "share", "list")]:
-                refused = as_user(STRANGER, program, group, "--master", master, *words, check=False)
+            for group, *words in [("user", "add", "x", "--uid", 0), ("key", "create", "dev"), ("share", "list")]:
+                refused = as_user(STRANGER, "dfs", group, "--master", master, *words, check=False)
                 assert refused.returncode == 1 and "requires root or an admin credential" in refused.stderr
 
             dev("down")

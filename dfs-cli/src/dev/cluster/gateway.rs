@@ -16,7 +16,6 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use super::{Cluster, START_TIMEOUT, words};
-use crate::dev::member::Member;
 use crate::dev::process::{Daemon, write_atomically};
 use crate::dev::{SERVERS_MAX, wait_for_targets};
 use crate::output::shown;
@@ -119,7 +118,7 @@ impl Cluster {
         let password = random_password()?;
         let set_password: &[&dyn AsRef<OsStr>] = match account {
             Some(_) => &[&"passwd", &ACCOUNT, &"--password-stdin"],
-            None => &[&"add", &ACCOUNT, &"--password-stdin", &"--uid=0", &"--root=/"],
+            None => &[&"create", &ACCOUNT, &"--password-stdin", &"--uid=0", &"--root=/"],
         };
         self.manage::<IgnoredAny>("user", set_password, &password)?;
         let token_file = self.token_file();
@@ -131,7 +130,7 @@ impl Cluster {
         secret_file::write_json(&self.login_file(), &login).with_context(|| shown(self.login_file()))
     }
 
-    /// Runs a command of `dfs-gateway` with the gateway's credential, and parses its output.
+    /// Runs `dfs user` or `dfs key` on this cluster, and parses its output.
     fn manage<T: DeserializeOwned>(
         &self,
         group: &str,
@@ -142,10 +141,10 @@ impl Cluster {
         let (stdin, mut feed) = std::io::pipe()?;
         feed.write_all(input.as_bytes())?;
         drop(feed);
-        let output = Command::new(crate::programs::find_gateway()?)
-            .args([group, "--json", "--master", &self.master_addr()?])
+        let output = Command::new(std::env::current_exe()?)
+            .args([group, "--json", "--master", &self.master_addr()?, "--credential"])
+            .arg(self.target()?.credential()?.option())
             .args(words(args))
-            .env("DFS_STATE_DIR", self.state_dir(Member::Gateway))
             .stdin(stdin)
             .stderr(Stdio::piped())
             .output()?;
@@ -156,8 +155,7 @@ impl Cluster {
             message.trim().trim_start_matches("dfs: "),
             output.status
         );
-        serde_json::from_slice(&output.stdout)
-            .with_context(|| format!("invalid output from `dfs-gateway {group}`"))
+        serde_json::from_slice(&output.stdout).with_context(|| format!("invalid output from `dfs {group}`"))
     }
 
     fn login(&self) -> anyhow::Result<Option<Login>> {
