@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::fs::Metadata;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
@@ -35,12 +34,8 @@ pub(crate) fn snapshot_inode(path: &Path, stat: &Metadata) -> anyhow::Result<Ino
     } else {
         rustix::fs::getxattr(path, INODE_XATTR, &mut value[..])
     };
-    match result {
-        Ok(len) => Ok(Ino(String::from_utf8_lossy(&value[..len]).parse()?)),
-        // An older client shows the cluster's numbers.
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(Ino(stat.ino())),
-        Err(error) => Err(error).with_context(|| shown(path)),
-    }
+    let len = result.with_context(|| shown(path))?;
+    Ok(Ino(String::from_utf8_lossy(&value[..len]).parse()?))
 }
 
 /// One entry of the mount table.

@@ -84,10 +84,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         }
         Command::Undrain { server, disk: Some(path) } => disk::undrain(target, server, path),
         Command::Drain { server, disk: None, wait, force } => {
-            let server = match find(&target.call(&ServerList {}, None)?, server) {
-                Err(_) if drain::accept_unlisted(target, server) => return Ok(()),
-                found => found?,
-            };
+            let server = find(&target.call(&ServerList {}, None)?, server)?;
             drain::begin(target, &server, *force)?;
             if *wait { drain::follow(target, &server) } else { Ok(()) }
         }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use dfs_manage::progress::Progress;
 use dfs_proto::admin::{DrainServer, ServerList, ServerReport, ServerStake};
-use dfs_proto::ids::ServerNum;
 use dfs_proto::words::printable;
 
 use super::POLL_INTERVAL;
@@ -21,18 +20,6 @@ pub(super) fn begin(target: &Target, server: &ServerReport, force: bool) -> anyh
     let server = fetch(target, server)?;
     println!("{} is being drained: {}", printable(&server.name), left(&server, None));
     Ok(())
-}
-
-/// Drains a removed server that has already left the list, and tells whether `number` names one. Scripts for release
-/// 0.2.0 drain the old number after replacing a server.
-pub(super) fn accept_unlisted(target: &Target, number: &str) -> bool {
-    let Ok(server) = number.strip_prefix('s').unwrap_or(number).parse().map(ServerNum) else { return false };
-    let reply = target.call(&DrainServer { server, drain: true, force: true, disk: None }, None);
-    let accepted = reply.is_ok_and(|report| report.refused.is_none());
-    if accepted {
-        println!("{server} is drained: it is safe to remove");
-    }
-    accepted
 }
 
 pub(super) fn end(target: &Target, server: &ServerReport) -> anyhow::Result<()> {

@@ -80,7 +80,6 @@ fn replaced_disk_is_backfilled() {
 fn replaced_server_is_backfilled() {
     let cluster = up();
     cluster.wait_for("closed chunks", |status| status["chunks_open"] == 0);
-    let old = servers(&cluster).into_iter().find(|server| server["name"] == "cs3").unwrap();
     cluster.dev("kill", &["cs3"]);
     for name in ["cs3/disk", "cs3/disk2"] {
         empty(&disk(&cluster, name));
@@ -89,9 +88,6 @@ fn replaced_server_is_backfilled() {
     cluster.wait_for("the replacement", |status| status["servers_up"] == 3 && status["servers_known"] == 3);
     wait_for_goal(&cluster);
     assert_eq!(servers(&cluster).iter().filter(|server| server["name"] == "cs3").count(), 1);
-    // Release 0.2.0 required this step.
-    let drained = cluster.dfs(&["server", "drain", &format!("s{}", old["addr"]["num"]), "--wait"]);
-    assert!(drained.contains("safe to remove"), "{drained}");
     assert!(refusal(&cluster.try_dfs(&["server", "drain", "s99"])).contains("no server \"s99\""));
     assert_eq!(cluster.json(&["status"])["copies"].as_array().unwrap().len(), 3);
     assert_intact(&cluster);
