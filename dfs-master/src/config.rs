@@ -370,9 +370,11 @@ pub(crate) enum Sync {
 }
 
 /// Returns the log's settings. The test suite starts hundreds of masters, and spares each the zeroing of two full segments.
+/// A release build ignores its variable, because a record that is larger than a segment stops the master.
 pub(crate) fn log_config() -> LogConfig {
-    match std::env::var_os("DFS_TEST_SMALL_SEGMENTS") {
-        Some(_) => LogConfig::with_segments_of(4 << 20),
-        None => LogConfig::default(),
+    if cfg!(debug_assertions) && std::env::var_os("DFS_TEST_SMALL_SEGMENTS").is_some() {
+        LogConfig::with_segments_of(4 << 20)
+    } else {
+        LogConfig::default()
     }
 }
