@@ -8,6 +8,7 @@ mod join;
 mod master_files;
 pub mod paths;
 pub mod secret_file;
+pub mod text;
 
 pub use authority::Authority;
 pub use credential_file::{CredentialFile, NONE, keyring};

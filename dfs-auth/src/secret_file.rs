@@ -76,11 +76,9 @@ pub fn read_json<T: DeserializeOwned>(path: &Path, kind: &str) -> io::Result<Opt
         other => File::from(other?),
     };
     let mut bytes = Vec::new();
-    file.take(SIZE_MAX).read_to_end(&mut bytes)?;
+    crate::text::decoded(file).take(SIZE_MAX).read_to_end(&mut bytes)?;
     let invalid = |_| {
         io::Error::new(io::ErrorKind::InvalidData, format!("the file is not a dfs {kind}, or is damaged"))
     };
-    serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes))
-        .map(Some)
-        .map_err(invalid)
+    serde_json::from_slice(&bytes).map(Some).map_err(invalid)
 }

@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dfs_daemon::settings;
 use dfs_daemon::sockets::listeners;
 use dfs_proto::conn::{Endpoint, PeerAddr, port};
 
@@ -80,7 +81,7 @@ impl Process {
     /// Returns an option from the command line, or else from the configuration file.
     fn option(&self, name: &str) -> Option<OsString> {
         self.flag(name).or_else(|| {
-            let config: toml::Table = toml::from_str(&self.read(&self.flag("config")?)?).ok()?;
+            let config = settings::parse_table(&self.read(&self.flag("config")?)?).ok()?;
             Some(config.get(name)?.as_str()?.into())
         })
     }
@@ -88,7 +89,7 @@ impl Process {
     /// Reads a regular file, relative to the daemon's working directory.
     fn read(&self, path: &OsStr) -> Option<String> {
         let path = Some(self.dir.join("cwd").join(path)).filter(|path| path.is_file())?;
-        std::fs::read_to_string(path).ok()
+        settings::read_text(&path).ok()
     }
 
     /// Returns the address at which this master listens.

@@ -18,7 +18,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, Parser};
 use dfs_proto::words::{printable, wrong_usage};
 
-pub use file::FileError;
+pub use file::{FileError, parse_table, read_text};
 
 use file::Entry;
 

@@ -1,8 +1,9 @@
 //! Reads a new password from a terminal or from standard input. Other users could see it on a command line.
 
-use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 
 use anyhow::{Context, ensure};
+use dfs_auth::text::decoded;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
 use crate::password::LENGTH_MAX;
@@ -21,9 +22,7 @@ pub(super) fn password(from_stdin: bool) -> anyhow::Result<String> {
     }
     ensure!(from_stdin, "cannot ask for a password without a terminal; pipe it in and use --password-stdin");
     let mut line = Vec::new();
-    io::stdin()
-        .lock()
-        .take(LINE_MAX.into())
+    BufReader::new(decoded(io::stdin()).take(LINE_MAX.into()))
         .read_until(b'\n', &mut line)
         .context("cannot read the password")?;
     checked(line)

@@ -8,6 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use dfs_daemon::settings;
 use dfs_proto::checksum::crc32c;
 use toml::{Table, Value};
 
@@ -43,7 +44,7 @@ fn signed(text: &str) -> String {
 
 /// Returns the file's origin, and its text without the checksum.
 fn read(path: &Path, template: &str) -> anyhow::Result<(Origin, String)> {
-    let text = match std::fs::read_to_string(path) {
+    let text = match settings::read_text(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => template.to_owned(),
         other => other.with_context(|| format!("cannot read {}", shown(path)))?,
     };
@@ -97,10 +98,7 @@ impl ConfigFile {
     pub(super) fn open(path: impl Into<PathBuf>, template: &str) -> anyhow::Result<ConfigFile> {
         let path = path.into();
         let (origin, text) = read(&path, template)?;
-        let table = text
-            .trim_start_matches('\u{feff}')
-            .parse()
-            .with_context(|| format!("cannot parse {}", shown(&path)))?;
+        let table = settings::parse_table(&text).with_context(|| format!("cannot parse {}", shown(&path)))?;
         let is_changed = !path.exists();
         Ok(ConfigFile { path, origin, text, table, is_changed, conflicts: Vec::new(), advice: Vec::new() })
     }

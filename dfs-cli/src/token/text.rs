@@ -5,6 +5,7 @@ use std::io::{BufRead, IsTerminal, Read};
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use dfs_auth::text::decoded;
 use dfs_proto::ids::PrincipalId;
 use dfs_proto::security::{BadToken, Token};
 
@@ -23,12 +24,12 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Token> {
     let (mut bytes, limit) = (Vec::new(), FILE_MAX as u64 + 1);
     let is_stdin = path == Path::new("-");
     let read = if !is_stdin {
-        std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes))
+        std::fs::File::open(path).and_then(|file| decoded(file).take(limit).read_to_end(&mut bytes))
     } else if std::io::stdin().is_terminal() {
         eprint!("Paste the token, and press Enter: ");
         std::io::stdin().lock().take(limit).read_until(b'\n', &mut bytes)
     } else {
-        std::io::stdin().take(limit).read_to_end(&mut bytes)
+        decoded(std::io::stdin()).take(limit).read_to_end(&mut bytes)
     };
     let source = if is_stdin { "standard input".to_owned() } else { shown(path) };
     read.map_err(anyhow::Error::new)
@@ -38,8 +39,7 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Token> {
 
 fn parse(bytes: &[u8]) -> anyhow::Result<Token> {
     ensure!(bytes.len() <= FILE_MAX, "it is larger than {} KiB; a token is one line", FILE_MAX >> 10);
-    // A token is ASCII, so dropping the zero bytes also decodes UTF-16, which PowerShell writes.
-    let text = String::from_utf8_lossy(bytes).replace('\0', "");
+    let text = String::from_utf8_lossy(bytes);
     let found: Vec<_> = candidates(&text).collect();
     let mut tokens = found.iter().flatten();
     match tokens.next() {
@@ -109,7 +109,9 @@ mod tests {
         }
         let utf16: Vec<u8> =
             format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(parse(&utf16).unwrap(), token(3));
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        std::io::Write::write_all(&mut file, &utf16).unwrap();
+        assert_eq!(read(file.path()).unwrap(), token(3));
     }
 
     #[test]

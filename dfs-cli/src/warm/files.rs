@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fmt::Display;
+use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use dfs_auth::text::decoded;
 use dfs_manage::progress::Progress;
+use dfs_proto::words::shell_word;
 use parking_lot::Mutex;
 use walkdir::WalkDir;
 
@@ -43,7 +46,8 @@ impl Failures {
     pub(super) fn add(&self, path: &Path, error: &dyn Display) {
         let mut paths = self.0.lock();
         if paths.insert(path.to_owned()) && paths.len() <= FAILURES_SHOWN {
-            warn(&format!("{}: {error}", shown(path)));
+            // The quotes reveal a space at the end of a list's line.
+            warn(&format!("{}: {error}", shell_word(shown(path).as_ref())));
         }
     }
 
@@ -56,15 +60,13 @@ impl Failures {
 pub(super) fn roots(paths: &[PathBuf], list: Option<&Path>) -> anyhow::Result<Vec<PathBuf>> {
     let mut text = Vec::new();
     match list {
-        Some(list) if list == Path::new("-") => _ = std::io::stdin().read_to_end(&mut text)?,
-        Some(list) => text = std::fs::read(list).with_context(|| format!("cannot read {}", shown(list)))?,
+        Some(list) if list == Path::new("-") => _ = decoded(std::io::stdin()).read_to_end(&mut text)?,
+        Some(list) => {
+            let read = File::open(list).and_then(|file| decoded(file).read_to_end(&mut text));
+            read.with_context(|| format!("cannot read {}", shown(list)))?;
+        }
         None => {}
     }
-    ensure!(
-        !text.starts_with(b"\xff\xfe") && !text.starts_with(b"\xfe\xff"),
-        "the list is in UTF-16; save it as UTF-8"
-    );
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
     let separator = if text.contains(&0) { 0 } else { b'\n' };
     let lines = text
         .split(|byte| *byte == separator)

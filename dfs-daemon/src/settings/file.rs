@@ -1,5 +1,7 @@
 //! Converts a TOML file to command-line arguments.
 
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, Command};
@@ -10,10 +12,11 @@ use super::{key_of, known};
 /// An unusable configuration file. Each message says how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    #[error("cannot read {}: {source}; check the --config path and its permissions", path.display())]
-    Unreadable { path: PathBuf, source: std::io::Error },
-    #[error("{}: invalid TOML: {wrong}", path.display())]
-    Syntax { path: PathBuf, wrong: String },
+    #[error("cannot read {}: {source}; check the --config path, its permissions and its encoding", path.display())]
+    Unreadable { path: PathBuf, source: io::Error },
+    /// The first line of toml's text has the position. The others quote the file.
+    #[error("{}: {}: {}", path.display(), source.to_string().lines().next().unwrap_or_default(), source.message())]
+    Syntax { path: PathBuf, source: Box<toml::de::Error> },
     #[error("{}: unknown key {key:?}; valid keys: {known}", path.display())]
     Unknown { path: PathBuf, key: String, known: String },
     #[error("{}: {key}: expected {wanted}, found {found}", path.display())]
@@ -35,13 +38,32 @@ pub(super) struct Entry {
     pub(super) operands: Vec<String>,
 }
 
+/// Returns the text of a settings file, in whichever way an editor has saved it.
+///
+/// # Errors
+/// If the file cannot be read, or is not Unicode text.
+pub fn read_text(path: &Path) -> io::Result<String> {
+    io::read_to_string(dfs_auth::text::decoded(File::open(path)?))
+}
+
+/// Parses a settings file. An array of masters becomes the list with commas that the option takes.
+///
+/// # Errors
+/// If the text is not TOML.
+pub fn parse_table(text: &str) -> Result<Table, toml::de::Error> {
+    let mut table: Table = text.parse()?;
+    if let Some(value) = table.get_mut("master")
+        && let Ok(masters) = value.clone().try_into::<Vec<String>>()
+    {
+        *value = masters.join(",").into();
+    }
+    Ok(table)
+}
+
 pub(super) fn read(path: &Path, command: &Command) -> Result<Vec<Entry>, FileError> {
-    let bytes =
-        std::fs::read(path).map_err(|source| FileError::Unreadable { path: path.to_owned(), source })?;
-    let syntax = |wrong| FileError::Syntax { path: path.to_owned(), wrong };
-    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    let text = text.ok_or_else(|| syntax("unsupported encoding; save the file as UTF-8".to_owned()))?;
-    let table: Table = text.parse().map_err(|error| syntax(explain(&text, &error)))?;
+    let text = read_text(path).map_err(|source| FileError::Unreadable { path: path.to_owned(), source })?;
+    let table = parse_table(&text)
+        .map_err(|source| FileError::Syntax { path: path.to_owned(), source: source.into() })?;
     let mut entries: Vec<Entry> = Vec::new();
     for (key, value) in &table {
         let entry = entry(path, command, key, value)?;
@@ -55,28 +77,6 @@ pub(super) fn read(path: &Path, command: &Command) -> Result<Vec<Entry>, FileErr
         entries.push(entry);
     }
     Ok(entries)
-}
-
-/// Describes a syntax error. For an unquoted value such as `64M`, it shows the corrected line.
-fn explain(text: &str, error: &toml::de::Error) -> String {
-    let Some(before) = error.span().and_then(|span| text.get(..span.start)) else {
-        return error.message().to_owned();
-    };
-    let index = before.matches('\n').count();
-    let line = text.lines().nth(index).and_then(|line| line.split('#').next()).unwrap_or_default();
-    let needs_quotes = |value: &str| {
-        !value.is_empty() && !value.contains(['"', '\'', '[', '{']) && value.parse::<Value>().is_err()
-    };
-    match line.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
-        Some((key, value)) if needs_quotes(value) => {
-            format!(
-                "line {}: the value needs quotes: {key} = {:?}",
-                index + 1,
-                value.trim_matches(['“', '”'])
-            )
-        }
-        _ => format!("line {}: {}", index + 1, error.message()),
-    }
 }
 
 /// Returns whether `key` is the option's name or one of its aliases.

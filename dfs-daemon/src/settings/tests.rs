@@ -103,7 +103,7 @@ fn errors_name_the_file_and_the_cause() {
         ("data = '/d'\nlease-ms = 'soon'\n", "invalid digit"),
         ("data = '/d'\nlease-ms = true\n", "a string or a number"),
         ("data = ['/d']\n", "found an array"),
-        ("lease-ms = 90s # comment\n", "lease-ms = \"90s\""),
+        ("lease-ms = 90s # comment\n", "must be quoted"),
         ("lease-ms = 700\nlease = 800\n", "the same option"),
         ("data = '/d'\nquiet = 1\n", "expected true or false"),
         ("data = '/d'\nquiet = \n", "line 2"),

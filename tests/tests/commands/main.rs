@@ -8,3 +8,4 @@ mod membership;
 mod master_options;
 mod mount_helper;
 mod service;
+mod typed_files;

@@ -1,0 +1,102 @@
+//! Passwords, settings and lists work as they were typed, however an editor has saved them.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Command, Output};
+
+use dfs_tests::cluster::{Cluster, binaries, refusal, sh};
+
+/// Returns the text with Windows line ends and a byte order mark: in UTF-8, and in UTF-16 of both byte orders.
+fn saved(text: &str) -> [Vec<u8>; 3] {
+    let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+    [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
+}
+
+/// Has a daemon check and print the options of a file.
+fn print_config(program: &str, text: &[u8]) -> Output {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, text).unwrap();
+    let mut command = Command::new(binaries().join(program));
+    command.args((program == "dfs-master").then_some("run")).env_remove("DFS_MASTER");
+    command.args(["--print-config", "--config"]).arg(file.path()).output().unwrap()
+}
+
+/// Sets the password of the account `alice` from a file, and returns the warnings.
+fn set_password(cluster: &Cluster, contents: &[u8]) -> String {
+    let file = cluster.local("password");
+    fs::write(&file, contents).unwrap();
+    let mut command = cluster.command("dfs");
+    command.args(["--master", &cluster.master_addrs(), "user", "passwd", "alice", "--password-stdin"]);
+    let output = command.stdin(File::open(file).unwrap()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+/// Returns the HTTP status of a login to the file browser.
+fn log_in(cluster: &Cluster, password: &str) -> String {
+    let env: serde_json::Value = serde_json::from_str(&cluster.dev("env", &["--json"])).unwrap();
+    let url = env["DFS_WEB_URL"].as_str().unwrap();
+    let body = serde_json::json!({ "name": "alice", "password": password });
+    let curl = format!("curl -sS --noproxy '*' -o /dev/null -w '%{{http_code}}' -H 'Origin: {url}'");
+    sh(Path::new("/"), &format!("{curl} -H 'Content-Type: application/json' -d '{body}' {url}/api/session"))
+}
+
+#[test]
+fn password_from_a_file_works_as_typed() {
+    let cluster = Cluster::up(&["--servers", "1", "--replicas", "1", "--gateway"]);
+    _ = cluster.dfs(&["user", "create", "alice", "--uid", "1234"]);
+    for index in 0..3 {
+        // In UTF-16, one byte of the Chinese character is that of a line feed.
+        let password = format!("correct-上-horse-{index}");
+        assert_eq!(set_password(&cluster, &saved(&format!("{password}\nnotes\n"))[index]), "");
+        assert_eq!(log_in(&cluster, &password), "200", "form {index}");
+    }
+    assert_eq!(log_in(&cluster, "correct-上-horse-0"), "403");
+}
+
+#[test]
+fn settings_are_read_in_each_encoding() {
+    for (program, text, expected) in [
+        ("dfs-master", "data = '/srv/é'\n", "data = \"/srv/é\""),
+        ("dfs-chunkserver", "master = 'm1'\ndisk = '/srv/é'\n", "\"/srv/é\""),
+        ("dfs-gateway", "master = ['m1', 'm2']\n", "master = \"m1,m2\""),
+    ] {
+        for contents in saved(text) {
+            let output = print_config(program, &contents);
+            assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{program}: {output:?}");
+        }
+    }
+    assert!(refusal(&print_config("dfs-master", b"data = '/srv/\xe9'")).contains("UTF-8"));
+    let message = refusal(&print_config("dfs-master", b"data = '/srv'\nrenew-after = 30d\n"));
+    assert!(message.contains("line 2") && message.contains("must be quoted"), "{message}");
+}
+
+#[test]
+fn list_is_read_in_each_encoding_and_keeps_raw_names() {
+    let cache = tempfile::tempdir_in(dfs_tests::cluster::scratch_dir()).unwrap();
+    let option = format!("cachedir={}", cache.path().display());
+    let cluster = Cluster::up(&["--servers", "1", "--replicas", "1", "-o", &option]);
+    sh(&cluster.mount(), r"touch plain 上 $'raw\xff'");
+    let warm = |contents: &[u8]| {
+        let list = cluster.local("list");
+        fs::write(&list, contents).unwrap();
+        let mut command = cluster.command("dfs");
+        command
+            .args(["warm", "--json", "--from-list"])
+            .arg(list)
+            .current_dir(cluster.mount())
+            .output()
+            .unwrap()
+    };
+    let raw = [&b"raw\xff\nplain\n"[..], b"raw\xff\0plain\0", b"\xef\xbb\xbfraw\xff\nplain"];
+    for contents in saved("plain\n上\n").iter().map(Vec::as_slice).chain(raw) {
+        let output = warm(contents);
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()["files"], 2);
+    }
+    let output = warm("plain \n上\n".as_bytes());
+    assert!(String::from_utf8_lossy(&output.stderr).contains("'plain ': No such file"), "{output:?}");
+}
