@@ -11,6 +11,7 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use unicode_normalization::UnicodeNormalization;
 
 use crate::secret;
 
@@ -28,6 +29,15 @@ const WAITING_MAX: usize = 64;
 
 /// Returns a salted hash in PHC format. Blocks for tens of milliseconds.
 pub fn hash(password: &str) -> String {
+    hash_exactly(&composed(password))
+}
+
+/// Returns the form NFC, because keyboards and editors differ in how they encode an accented letter.
+fn composed(password: &str) -> String {
+    password.nfc().collect()
+}
+
+fn hash_exactly(password: &str) -> String {
     Argon2::default()
         .hash_password_with_salt(password.as_bytes(), &secret::random::<16>())
         .expect("the default parameters and a salt of 16 bytes are valid")
@@ -35,11 +45,17 @@ pub fn hash(password: &str) -> String {
 }
 
 fn matches(password: &str, stored: Option<&str>) -> bool {
+    let composed = composed(password);
+    // Hashes of 0.5.0 and earlier are of the password as it was given.
+    matches_exactly(&composed, stored) || (composed != password && matches_exactly(password, stored))
+}
+
+fn matches_exactly(password: &str, stored: Option<&str>) -> bool {
     match stored.and_then(|stored| PasswordHash::new(stored).ok()) {
         Some(stored) => Argon2::default().verify_password(password.as_bytes(), &stored).is_ok(),
         None => {
             // Takes as long as a check, so that the delay does not reveal which accounts exist.
-            std::hint::black_box(hash(password));
+            std::hint::black_box(hash_exactly(password));
             false
         }
     }
@@ -141,6 +157,12 @@ impl Passwords {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stored_hash_of_a_decomposed_password_still_matches() {
+        let stored = hash_exactly("cafe\u{301}");
+        assert!(matches("cafe\u{301}", Some(&stored)) && !matches("cafe", Some(&stored)));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn failures_block_one_subject_until_the_window_ends() {

@@ -25,7 +25,11 @@ pub(super) fn password(from_stdin: bool) -> anyhow::Result<String> {
     BufReader::new(decoded(io::stdin()).take(LINE_MAX.into()))
         .read_until(b'\n', &mut line)
         .context("cannot read the password")?;
-    checked(line)
+    let password = checked(line)?;
+    if password.trim() != password {
+        super::output::note("warning: the password begins or ends with a space, which must be typed too");
+    }
+    Ok(password)
 }
 
 fn ask(question: &str) -> anyhow::Result<Vec<u8>> {

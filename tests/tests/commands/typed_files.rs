@@ -55,6 +55,13 @@ fn password_from_a_file_works_as_typed() {
         assert_eq!(log_in(&cluster, &password), "200", "form {index}");
     }
     assert_eq!(log_in(&cluster, "correct-上-horse-0"), "403");
+
+    set_password(&cluster, "cafe\u{301}-au-lait\n".as_bytes());
+    for typed in ["caf\u{e9}-au-lait", "cafe\u{301}-au-lait"] {
+        assert_eq!(log_in(&cluster, typed), "200", "{typed:?}");
+    }
+    assert!(set_password(&cluster, b"correct-horse \n").contains("ends with a space"));
+    assert_eq!(log_in(&cluster, "correct-horse "), "200");
 }
 
 #[test]
