@@ -8,7 +8,7 @@ use clap::Parser;
 use dfs_accounts::ClusterArgs;
 use dfs_admin::AdminArgs;
 use dfs_daemon::settings::FileArgs;
-use dfs_proto::conn::Endpoint;
+use dfs_proto::conn::{Endpoint, MasterList};
 use dfs_proto::values::{self, BadValue};
 
 /// Serve the files of a dfs cluster over S3, WebHDFS and a web interface
@@ -133,6 +133,7 @@ impl Config {
                 check_exposure(interface, &endpoint, self.tls_cert.is_some())?;
             }
         }
+        MasterList::parse(&self.cluster.master).context("--master")?;
         self.admin.check()?;
         ensure!(!self.upload_expiry.is_zero(), "--upload-expiry must be above zero");
         ensure!(

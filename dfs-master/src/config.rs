@@ -4,7 +4,7 @@
 #[path = "config/parse.rs"]
 mod parse;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use dfs_admin::AdminArgs;
@@ -332,7 +332,8 @@ pub(crate) struct Run {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AuditArgs {
     /// Write one JSON line for each change of a name, owner, mode or ACL, and for each truncation, purge and restore, to files in this
-    /// directory, such as /var/log/dfs-audit. A relative path starts at --data. Each master of a group writes all changes
+    /// directory, such as /var/log/dfs-audit. A relative path starts at --data. Each master of a group writes all changes.
+    /// `off` writes none
     #[arg(long, value_name = "DIR")]
     pub(crate) audit_log: Option<PathBuf>,
     /// Size limit of the audit log, such as 50G. From 80 % each user's changes are slowed, and at the limit they are omitted
@@ -341,6 +342,13 @@ pub(crate) struct AuditArgs {
     /// Age at which the audit log's files are deleted: 1h or more, such as 400d. Nothing else deletes them
     #[arg(long = "audit-log-keep", value_name = "DURATION", default_value = "30d", value_parser = parse::audit_keep)]
     pub(crate) audit_log_keep: std::time::Duration,
+}
+
+impl AuditArgs {
+    /// Returns the audit log's directory, or `None` if there is no log.
+    pub(crate) fn dir(&self) -> Option<&Path> {
+        self.audit_log.as_deref().filter(|dir| !dir.as_os_str().eq_ignore_ascii_case("off"))
+    }
 }
 
 impl Run {

@@ -213,7 +213,7 @@ fn recover(
 ) -> anyhow::Result<(start::Started, Option<AuditLog>)> {
     let mut audit_log = None;
     let started = start::recover(run, listening, startup, |identity, log| {
-        let Some(dir) = &run.audit.audit_log else { return Ok(None) };
+        let Some(dir) = run.audit.dir() else { return Ok(None) };
         let (started, from) = AuditLog::start(&run.data.join(dir), &run.audit, identity.cluster, log)?;
         audit_log = Some(started);
         Ok(Some(from))

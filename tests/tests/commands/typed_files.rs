@@ -107,3 +107,18 @@ fn list_is_read_in_each_encoding_and_keeps_raw_names() {
     let output = warm("plain \n上\n".as_bytes());
     assert!(String::from_utf8_lossy(&output.stderr).contains("'plain ': No such file"), "{output:?}");
 }
+
+#[test]
+fn gateway_refuses_an_empty_master_without_a_restart() {
+    let output = print_config("dfs-gateway", b"master = ''");
+    assert!(refusal(&output).contains("--master") && output.status.code() == Some(2), "{output:?}");
+}
+
+#[test]
+fn audit_log_off_is_not_a_directory() {
+    for (value, has_log) in [("off", false), ("./off", true)] {
+        let option = format!("--audit-log={value}");
+        let cluster = Cluster::up(&["--servers", "1", "--replicas", "1", "--", "master", &option]);
+        assert_eq!(cluster.master_dir().join("off").exists(), has_log, "{value}");
+    }
+}
