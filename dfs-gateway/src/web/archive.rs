@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use axum::body::Body;
-use axum::extract::Query;
+use axum::extract::{Form, Query};
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -75,15 +75,8 @@ pub(super) async fn of_folder(scope: Scope, Query(selection): Query<Selection>) 
 }
 
 /// Takes the parameters from a form, because a selection can be too long for a URL.
-pub(super) async fn of_selection(scope: Scope, form: String) -> Result<Response> {
-    let mut selection = serde_json::Map::new();
-    for (name, value) in form.split('&').filter_map(|pair| pair.split_once('=')) {
-        let value =
-            percent_encoding::percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned();
-        selection
-            .insert(name.to_owned(), if name == "check" { (value == "true").into() } else { value.into() });
-    }
-    respond(scope, serde_json::from_value(selection.into()).map_err(Error::invalid)?).await
+pub(super) async fn of_selection(scope: Scope, Form(selection): Form<Selection>) -> Result<Response> {
+    respond(scope, selection).await
 }
 
 async fn respond(scope: Scope, selection: Selection) -> Result<Response> {
