@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 pub use dfs_proto::words::escape_json;
 use dfs_proto::words::{printable, printable_bytes};
+use unicode_width::UnicodeWidthStr;
 
 /// The meaning of a cell, which selects its colour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +48,7 @@ impl Table {
             self.rows
                 .iter()
                 .filter_map(|row| row.get(column))
-                .map(|(text, _)| text.chars().count())
+                .map(|(text, _)| text.width())
                 .max()
                 .unwrap_or(0)
         };
@@ -57,7 +58,7 @@ impl Table {
             for (at, (text, tone)) in row.iter().enumerate() {
                 line.push_str(&paint(text, *tone, colour));
                 if at + 1 < row.len() {
-                    let pad = widths[at] - text.chars().count() + 2;
+                    let pad = widths[at] - text.width() + 2;
                     line.extend(std::iter::repeat_n(' ', pad));
                 }
             }
@@ -127,4 +128,18 @@ pub fn bytes(count: u64) -> String {
 /// Formats a count with the matching form of its noun.
 pub fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_align_after_wide_and_combining_characters() {
+        let mut table = Table::new(&["NAME", "N"]);
+        for name in ["日本語", "e\u{301}"] {
+            table.plain_row([name.to_owned(), "1".to_owned()]);
+        }
+        assert_eq!(Vec::from_iter(table.lines(false)), ["NAME    N", "日本語  1", "e\u{301}       1"]);
+    }
 }
