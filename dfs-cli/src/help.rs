@@ -1,9 +1,8 @@
-//! Makes the command line easy to scan: lists the commands by task, accepts common synonyms, and suggests near misses.
+//! Makes the command line easy to scan: lists the commands by task, and passes on the parser's tips.
 
 use std::fmt::Write;
 
 use clap::Command;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// The headings of the help, each with the first of its commands. The others follow in the order of their definition.
 const TASKS: [(&str, &str); 7] = [
@@ -14,20 +13,6 @@ const TASKS: [(&str, &str); 7] = [
     ("Gateway", "user"),
     ("Diagnosis", "events"),
     ("Backup and repair", "mirror"),
-];
-
-/// Words that other tools have taught, and what to run instead.
-const HINTS: [(&str, &str); 10] = [
-    ("mount", "dfs setup client"),
-    ("init", "dfs setup master"),
-    ("install", "dfs setup"),
-    ("undelete", "dfs trash restore"),
-    ("undo", "dfs trash restore"),
-    ("df", "dfs status"),
-    ("health", "dfs status"),
-    ("cp", "dfs clone"),
-    ("chunkserver", "dfs server"),
-    ("client", "dfs session"),
 ];
 
 /// Adds the help that lists the commands by task.
@@ -52,64 +37,23 @@ pub(crate) fn arrange(command: Command) -> Command {
     command.help_template(template)
 }
 
-/// Returns the parser's message, with the commands or options that the user may have meant in its first paragraph.
-pub(crate) fn with_suggestions(root: &Command, wrong: &clap::Error) -> String {
-    let texts = |kind| match wrong.get(kind) {
-        Some(ContextValue::String(text)) => vec![text.clone()],
-        // The best match is the last.
-        Some(ContextValue::Strings(texts)) => texts.iter().rev().cloned().collect(),
-        _ => Vec::new(),
-    };
-    let is_top_level = wrong.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dfs ["));
-    let mut meant = Vec::new();
-    if let [word] = &texts(ContextKind::InvalidSubcommand)[..]
-        && wrong.kind() == ErrorKind::InvalidSubcommand
-        && is_top_level
-    {
-        meant.extend(HINTS.iter().filter(|(hinted, _)| hinted == word).map(|(_, line)| (*line).to_owned()));
-        let groups =
-            root.get_subcommands().filter(|group| group.get_subcommands().any(|sub| sub.get_name() == word));
-        meant.extend(groups.map(|group| format!("dfs {} {word}", group.get_name())));
-    }
-    if meant.is_empty() {
-        let kinds =
-            [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedValue];
-        meant.extend(kinds.into_iter().flat_map(texts));
-    }
-    let message = wrong.to_string();
-    match message.split_once("\n\n").filter(|_| !meant.is_empty()) {
-        Some((first, _)) => {
-            let quoted: Vec<_> = meant.iter().take(3).map(|text| format!("`{text}`")).collect();
-            format!("{first} (did you mean {}?)", quoted.join(" or "))
-        }
-        None => message,
-    }
+/// Returns the parser's message with its tips in the first paragraph, which is all that is printed.
+pub(crate) fn with_tips(wrong: &clap::Error) -> String {
+    wrong.to_string().replace("\n\n  tip:", ";").replace("\n  tip:", ";")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn complaint(line: &str) -> String {
-        let wrong = crate::command().try_get_matches_from(line.split(' ')).unwrap_err();
-        with_suggestions(&crate::command(), &wrong)
-    }
-
     #[test]
     fn near_misses_are_suggested() {
-        for (line, meant) in [
-            ("dfs stauts", "`status`"),
-            ("dfs server drian", "`drain`"),
-            ("dfs drain", "`dfs server drain`"),
-            ("dfs undelete", "`dfs trash restore`"),
-            ("dfs status --jsno", "`--json`"),
-        ] {
-            assert!(complaint(line).contains(&format!("(did you mean {meant}")), "{}", complaint(line));
+        for (line, meant) in
+            [("dfs stauts", "'status'"), ("dfs server drian", "'drain'"), ("dfs status --jsno", "'--json'")]
+        {
+            let message = with_tips(&crate::command().try_get_matches_from(line.split(' ')).unwrap_err());
+            assert!(message.lines().next().unwrap().contains(meant), "{message}");
         }
-        assert!(
-            !complaint("dfs zzz").contains("did you mean")
-                && !complaint("dfs trash drain").contains("dfs server")
-        );
     }
 
     #[test]

@@ -282,7 +282,7 @@ fn main() -> ExitCode {
     let args = match command().try_get_matches().and_then(|matches| Args::from_arg_matches(&matches)) {
         Ok(args) => args,
         Err(wrong) if wrong.use_stderr() => {
-            return wrong_usage("dfs", &help::with_suggestions(&command(), &wrong));
+            return wrong_usage("dfs", &help::with_tips(&wrong));
         }
         Err(help) => help.exit(),
     };
