@@ -42,7 +42,6 @@ fn copy_log(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
     run_master(target, Progress::of_bytes("copying the log", size), fetched, |master| {
         master.arg("backup").arg("--from").arg(masters.to_string()).arg("--to").arg(&args.to);
         master.arg("--credential").arg(credential.option());
-        Ok(())
     })
 }
 
@@ -54,7 +53,6 @@ pub(crate) fn restore(target: &Target, args: &RestoreArgs) -> ExitCode {
         if let Some(dir) = &args.to {
             master.arg("--data").arg(dir);
         }
-        Ok(())
     });
     ended(result, ExitCode::FAILURE)
 }

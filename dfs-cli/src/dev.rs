@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use dfs_daemon::master_options;
 use dfs_proto::admin::{ServerList, ServerReport, ShowGoal};
 use dfs_proto::control::DiskReport;
 use dfs_proto::ids::Ino;
@@ -127,7 +128,7 @@ pub(crate) struct UpArgs {
     #[arg(long)]
     base_port: Option<u16>,
     /// Chunk size: a power of two from 64KiB to 64MiB (default: 64MiB). Fixed at creation. A bare number is bytes
-    #[arg(long, value_name = "SIZE", value_parser = crate::values::chunk_size)]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| master_options::chunk_size(text).map(ChunkSize::bytes))]
     chunk_size: Option<u32>,
     /// Mount options, as for dfs-fuse -o
     #[arg(short = 'o')]

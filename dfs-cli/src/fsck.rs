@@ -89,7 +89,6 @@ fn offline(target: &Target, dir: &std::path::Path) -> anyhow::Result<ExitCode> {
         |_| {},
         |master| {
             master.arg("check").arg("--data").arg(dir);
-            Ok(())
         },
     )
 }

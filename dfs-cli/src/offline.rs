@@ -90,11 +90,11 @@ pub(crate) fn run_master(
     target: &Target,
     progress: Progress,
     update: impl Fn(&Progress),
-    options: impl FnOnce(&mut Command) -> anyhow::Result<()>,
+    options: impl FnOnce(&mut Command),
 ) -> anyhow::Result<ExitCode> {
     let program = crate::programs::find("dfs-master")?;
     let mut master = Command::new(&program);
-    options(&mut master)?;
+    options(&mut master);
     if target.json {
         master.arg("--json");
     }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use dfs_auth::paths::default_credential;
+use dfs_daemon::master_options::RebuildOptions;
 use dfs_proto::conn::Keyring;
 use dfs_proto::ids::ClusterId;
 use dfs_proto::listing::Line;
@@ -30,15 +31,8 @@ pub(crate) struct Args {
     /// Write nothing, even with --to
     #[arg(long)]
     dry_run: bool,
-    /// Continue if servers are unreachable or replicas are missing. Data stored only on the missing disks is lost
-    #[arg(long)]
-    accept_missing_replicas: bool,
-    /// Goal of the rebuilt cluster (default: the most common replica count)
-    #[arg(long, value_name = "N")]
-    replicas: Option<u8>,
-    /// Chunk size, such as 64MiB, if no chunk header records it. A bare number is bytes
-    #[arg(long, value_name = "SIZE", value_parser = crate::values::chunk_size)]
-    chunk_size: Option<u32>,
+    #[command(flatten)]
+    options: RebuildOptions,
     /// Saved CA of a secure cluster (security/ca.key of a backup), to authenticate to the chunk servers
     #[arg(long, value_name = "FILE", requires = "servers")]
     ca: Option<PathBuf>,
@@ -71,7 +65,7 @@ fn rebuild(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
         }
         return offline::pipe(&args.disks, &[], master);
     }
-    let lines = online::listing(&args.disks, &args.servers, &keyring, args.accept_missing_replicas)?;
+    let lines = online::listing(&args.disks, &args.servers, &keyring, args.options.accept_missing_replicas)?;
     if args.secure || is_joined(&lines) {
         master.arg("--secure");
     }
@@ -92,15 +86,7 @@ fn master(target: &Target, args: &Args, binary: &std::path::Path) -> Command {
     if let Some(dir) = args.to.as_ref().filter(|_| !args.dry_run) {
         master.arg("--data").arg(dir);
     }
-    if args.accept_missing_replicas {
-        master.arg("--accept-missing-replicas");
-    }
-    if let Some(replicas) = args.replicas {
-        master.arg("--replicas").arg(replicas.to_string());
-    }
-    if let Some(bytes) = args.chunk_size {
-        master.arg("--chunk-size").arg(bytes.to_string());
-    }
+    args.options.pass_to(&mut master);
     if target.json {
         master.arg("--json");
     }

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Subcommand, ValueEnum};
+use dfs_daemon::master_options::CaRecovery;
 use dfs_manage::progress::Progress;
 use dfs_proto::admin::{ClusterStatus, OrderReport};
 use dfs_proto::request::Request;
@@ -39,24 +40,8 @@ pub(crate) enum Command {
         /// The new setting. Connections to masters are always encrypted
         protection: Option<Protection>,
     },
-    /// Give a stopped master the cluster's saved CA. All credentials stay valid
-    Restore {
-        /// The master's data directory
-        #[arg(long, value_name = "DIR")]
-        data: PathBuf,
-        /// The file security/ca.key of a backup or of another master
-        #[arg(long, value_name = "FILE")]
-        ca: PathBuf,
-    },
-    /// Replace a lost or stolen CA. All credentials and tokens become invalid, so every machine must join again
-    Reset {
-        /// The master's data directory
-        #[arg(long, value_name = "DIR")]
-        data: PathBuf,
-        /// Confirm the reset
-        #[arg(long)]
-        yes: bool,
-    },
+    #[command(flatten)]
+    Recover(CaRecovery),
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -68,29 +53,16 @@ pub(crate) enum Protection {
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<ExitCode> {
-    let offline = |step: &str, options: &[&std::ffi::OsStr]| {
-        run_master(
-            target,
-            Progress::show("reading the metadata"),
-            |_| {},
-            |master| {
-                master.args(["secure", step]).args(options);
-                Ok(())
-            },
-        )
-    };
     match command {
         Command::Begin { data } => begin::run(target, data.as_deref()),
         Command::Finish { force } => finish(target, *force).map(|()| ExitCode::SUCCESS),
         Command::DataPath { protection } => data_path(target, *protection).map(|()| ExitCode::SUCCESS),
-        Command::Restore { data, ca } => {
-            offline("restore", &["--data".as_ref(), data.as_ref(), "--ca".as_ref(), ca.as_ref()])
-        }
-        Command::Reset { data, yes } => {
-            let mut options = vec!["--data".as_ref(), data.as_os_str()];
-            options.extend(yes.then_some(std::ffi::OsStr::new("--yes")));
-            offline("reset", &options)
-        }
+        Command::Recover(step) => run_master(
+            target,
+            Progress::show("reading the metadata"),
+            |_| {},
+            |master| step.pass_to(master.arg("secure")),
+        ),
     }
 }
 

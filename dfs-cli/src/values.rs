@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use dfs_proto::conn::{Endpoint, port};
+pub(crate) use dfs_daemon::master_options::advertised;
 use dfs_proto::security::CREDENTIAL_NAME_MAX;
-use dfs_proto::units::ChunkSize;
 use dfs_proto::values::{self, BadValue};
 
 /// Parses a duration. A bare number is seconds.
@@ -16,13 +15,6 @@ pub(crate) fn seconds(text: &str) -> Result<Duration, BadValue> {
 /// Parses a duration. A bare number is milliseconds.
 pub(crate) fn milliseconds(text: &str) -> Result<Duration, BadValue> {
     values::duration(text, Some(Duration::from_millis(1)))
-}
-
-/// Parses a policy delay and returns milliseconds. A bare number is seconds.
-pub(crate) fn delay_ms(text: &str) -> anyhow::Result<u64> {
-    let delay = seconds(text)?;
-    ensure!(delay.subsec_nanos().is_multiple_of(1_000_000), "use whole milliseconds, such as 500ms or 90s");
-    Ok(delay.as_millis().try_into()?)
 }
 
 /// Parses a refresh interval. Servers report once a second, so a shorter one would show nothing new.
@@ -40,25 +32,6 @@ pub(crate) fn count(text: &str) -> anyhow::Result<u64> {
     let is_valid = ["", "K", "M", "G"].contains(&suffix.as_str());
     let count = values::size(&format!("{}B", text.to_ascii_uppercase()), 1).ok().filter(|_| is_valid);
     count.with_context(|| format!("{text:?} is not a count; use a value such as 20000, 20k or 5M"))
-}
-
-/// Parses a chunk size and returns bytes.
-pub(crate) fn chunk_size(text: &str) -> anyhow::Result<u32> {
-    let bytes = values::size(text, 1)?;
-    let valid = u32::try_from(bytes).ok().filter(|bytes| ChunkSize::try_from(*bytes).is_ok());
-    valid.with_context(|| {
-        format!("{bytes} bytes is not a power of two from 64KiB to 64MiB; use a value such as 16MiB")
-    })
-}
-
-/// Parses the address at which other machines reach a master.
-pub(crate) fn advertised(text: &str) -> anyhow::Result<Endpoint> {
-    let endpoint = Endpoint::parse(text, port::MASTER)?;
-    ensure!(
-        !endpoint.is_wildcard() && endpoint.port().is_some_and(|port| port != 0),
-        "other machines cannot connect to this; use a host name or IP address, such as master1.example"
-    );
-    Ok(endpoint)
 }
 
 /// Parses the name of a credential or token.

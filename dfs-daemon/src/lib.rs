@@ -1,7 +1,8 @@
 //! Host integration for dfs's programs, independent of the cluster: options from a file or the command line
 //! ([`settings`]), the service manager ([`notify`], [`reload`]), logging ([`logging`]), memory ([`memory`], [`memory_limit`]),
 //! the allocator ([`heap`]), the kernel's features ([`kernel`]), descriptors that outlive a process ([`fd_store`]), and
-//! manual pages and completions for packages ([`pages`]).
+//! manual pages and completions for packages ([`pages`]). It also has the options that `dfs` passes on to `dfs-master`
+//! ([`master_options`]).
 
 mod clock;
 pub mod descriptors;
@@ -10,6 +11,7 @@ pub mod fstab;
 pub mod heap;
 pub mod kernel;
 pub mod logging;
+pub mod master_options;
 pub mod memory;
 pub mod memory_limit;
 pub mod mount_cache;

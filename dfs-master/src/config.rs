@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use dfs_admin::AdminArgs;
+use dfs_daemon::master_options::{CaRecovery, NewCluster, PolicyOptions, RebuildOptions};
 use dfs_daemon::settings::FileArgs;
 use dfs_master::wal::LogConfig;
 use dfs_proto::conn::{Endpoint, MasterList, port};
-use dfs_proto::units::ChunkSize;
 
 /// The dfs master: stores the namespace and tracks chunk locations.
 #[derive(Debug, Parser)]
@@ -74,54 +74,16 @@ pub(crate) enum SecureStep {
         #[arg(long, value_name = "DIR")]
         data: PathBuf,
     },
-    /// Install a saved CA, so that all credentials in the metadata stay valid
-    Restore {
-        /// Data directory of the stopped master
-        #[arg(long, value_name = "DIR")]
-        data: PathBuf,
-        /// The file security/ca.key of a backup or of another master
-        #[arg(long, value_name = "FILE")]
-        ca: PathBuf,
-    },
-    /// Replace a lost or stolen CA. All machines must join again
-    Reset {
-        /// Data directory of a single master
-        #[arg(long, value_name = "DIR")]
-        data: PathBuf,
-        /// Confirm that all credentials and tokens become invalid
-        #[arg(long)]
-        yes: bool,
-    },
+    #[command(flatten)]
+    Recover(CaRecovery),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplayArgs {
     /// Load log file or directory
     pub(crate) log: PathBuf,
-    /// Read load per replica above which replicas are added: auto, 50MB/s or 2000req/s
-    #[arg(long, value_name = "LOAD")]
-    pub(crate) max_threshold: Option<String>,
-    /// Read load per replica below which surplus replicas are removed: auto, 10MB/s or 400req/s
-    #[arg(long, value_name = "LOAD")]
-    pub(crate) min_threshold: Option<String>,
-    /// Maximum replica count of a hot chunk
-    #[arg(long, value_name = "COUNT")]
-    pub(crate) max_replicas: Option<u64>,
-    /// Bandwidth for adding replicas: auto, 200MB/s or 1Gbit (bare number: bytes per second)
-    #[arg(long, value_name = "RATE")]
-    pub(crate) replication_budget: Option<String>,
-    /// Time above the max threshold before replicas are added, such as 5s (bare number: seconds)
-    #[arg(long = "raise-after", value_name = "DURATION", value_parser = parse::delay_ms)]
-    pub(crate) raise_after_ms: Option<u64>,
-    /// Time below the min threshold before replicas are removed, such as 10m (bare number: seconds)
-    #[arg(long = "lower-after", value_name = "DURATION", value_parser = parse::delay_ms)]
-    pub(crate) lower_after_ms: Option<u64>,
-    /// Minimum time between two reversals of a chunk's direction, such as 30s (bare number: seconds)
-    #[arg(long = "cooldown", value_name = "DURATION", value_parser = parse::delay_ms)]
-    pub(crate) cooldown_ms: Option<u64>,
-    /// Share of the free space that surplus replicas may use, such as 20%
-    #[arg(long = "surplus", value_name = "PERCENT", value_parser = dfs_proto::values::percent)]
-    pub(crate) surplus_permille: Option<u64>,
+    #[command(flatten)]
+    pub(crate) set: PolicyOptions,
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
@@ -194,15 +156,8 @@ pub(crate) struct Rebuild {
     /// Data directory to create. Omit it for a dry run
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// Continue even if some replicas are missing from the listed disks
-    #[arg(long)]
-    pub(crate) accept_missing_replicas: bool,
-    /// Chunk size to use if no header records it, such as 64MiB (bare number: bytes)
-    #[arg(long, value_name = "SIZE", value_parser = parse::chunk_size)]
-    pub(crate) chunk_size: Option<ChunkSize>,
-    /// Replication goal, from 1 to 16. Defaults to that of most chunks
-    #[arg(long, value_name = "COUNT", value_parser = parse::replicas)]
-    pub(crate) replicas: Option<u8>,
+    #[command(flatten)]
+    pub(crate) options: RebuildOptions,
     /// Make the rebuilt cluster secure, with a new CA
     #[arg(long)]
     pub(crate) secure: bool,
@@ -222,25 +177,24 @@ pub(crate) struct Check {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("advertise", |arg| arg.requires("secure")))]
 pub(crate) struct Init {
-    /// New or empty directory for the metadata log and checkpoints
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data: PathBuf,
-    /// Chunk size: a power of two from 64KiB to 64MiB (bare number: bytes). It cannot be changed later
-    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse::chunk_size)]
-    pub(crate) chunk_size: ChunkSize,
-    /// Default replication goal, from 1 to 16
-    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = parse::replicas)]
-    pub(crate) replicas: u8,
+    #[command(flatten)]
+    cluster: NewCluster,
     /// Create a secure cluster, with a CA and an admin credential in DIR/security (used by `dfs cluster create`)
     #[arg(long)]
     pub(crate) secure: bool,
-    /// Address at which other machines will reach this master. It is stored in the admin credential
-    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertise, requires = "secure")]
-    pub(crate) advertise: Option<Endpoint>,
     /// Print JSON
     #[arg(long, requires = "secure")]
     pub(crate) json: bool,
+}
+
+impl std::ops::Deref for Init {
+    type Target = NewCluster;
+
+    fn deref(&self) -> &NewCluster {
+        &self.cluster
+    }
 }
 
 // The defaults are bare numbers, so that `--print-config` keeps its released TOML types.

@@ -19,27 +19,13 @@ const LINE_MAX: u64 = 1 << 30;
 const ROWS: usize = 12;
 
 pub(crate) fn run(args: &ReplayArgs) -> anyhow::Result<()> {
-    let report = replay(&args.log, change(args))?;
+    let report = replay(&args.log, args.set.change())?;
     if args.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
         print(&report);
     }
     Ok(())
-}
-
-fn change(args: &ReplayArgs) -> Policy {
-    Policy {
-        max_threshold: args.max_threshold.clone(),
-        min_threshold: args.min_threshold.clone(),
-        max_replicas: args.max_replicas,
-        replication_budget: args.replication_budget.clone(),
-        raise_after_ms: args.raise_after_ms,
-        lower_after_ms: args.lower_after_ms,
-        cooldown_ms: args.cooldown_ms,
-        surplus_permille: args.surplus_permille,
-        hot_class: None,
-    }
 }
 
 fn replay(log: &Path, change: Policy) -> anyhow::Result<Report> {

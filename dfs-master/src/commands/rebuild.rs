@@ -32,12 +32,12 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
         check_empty(dir)?;
     }
     let disks: Vec<Disk> = header_dump::read(std::io::stdin().lock())?;
-    let options = Options { chunk_size: args.chunk_size, goal: args.replicas };
+    let options = Options { chunk_size: args.options.chunk_size, goal: args.options.replicas };
     let rebuilt = rebuild(&disks, options, clock::now().wall)?;
     show(args, &rebuilt.report)?;
     let missing = rebuilt.report.count(RemarkKind::Missing);
     let Some(dir) = &args.data else { return Ok(()) };
-    if missing > 0 && !args.accept_missing_replicas {
+    if missing > 0 && !args.options.accept_missing_replicas {
         bail!(
             "{missing} chunks have replicas missing from these disks, so nothing was written; include \
              all disks of all servers, or pass --accept-missing-replicas if the others are lost"

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use dfs_auth::{Authority, MasterFiles, Provision};
+use dfs_daemon::master_options::CaRecovery;
 use dfs_disk::Disk;
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
@@ -53,8 +54,12 @@ impl Directory<'_> {
 pub(crate) fn run(args: &Secure) -> anyhow::Result<()> {
     match &args.step {
         SecureStep::Begin { data } => begin(&Directory::open(data)?, args.json),
-        SecureStep::Restore { data, ca } => restore(&Directory::open(data)?, ca, args.json),
-        SecureStep::Reset { data, yes } => reset(&Directory::open(data)?, *yes, args.json),
+        SecureStep::Recover(CaRecovery::Restore { data, ca }) => {
+            restore(&Directory::open(data)?, ca, args.json)
+        }
+        SecureStep::Recover(CaRecovery::Reset { data, yes }) => {
+            reset(&Directory::open(data)?, *yes, args.json)
+        }
     }
 }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::control::LOG_MIRRORS_MAX;
-use dfs_proto::units::ChunkSize;
 use dfs_proto::values;
 
 const MIB: u64 = 1 << 20;
@@ -51,12 +50,6 @@ pub(super) fn session_lease_ms(text: &str) -> Result<u64> {
     Ok(ms)
 }
 
-pub(super) fn chunk_size(text: &str) -> Result<ChunkSize> {
-    let bytes = values::size(text, 1)?;
-    let size = u32::try_from(bytes).ok().and_then(|bytes| ChunkSize::try_from(bytes).ok());
-    size.with_context(|| format!("{bytes} bytes is not a power of two from 64KiB to 64MiB, such as 16MiB"))
-}
-
 pub(super) fn snapshot_bytes(text: &str) -> Result<u64> {
     let bytes = values::size(text, 1)?;
     ensure!(bytes >= 4096, "use at least 4KiB, such as 64MiB");
@@ -83,10 +76,6 @@ pub(super) fn audit_keep(text: &str) -> Result<Duration> {
 
 pub(super) fn snapshot_records(text: &str) -> Result<u64> {
     text.parse().ok().filter(|count| *count >= 10).context("use an integer of at least 10, such as 400000")
-}
-
-pub(super) fn replicas(text: &str) -> Result<u8> {
-    text.parse().ok().filter(|count| (1..=16).contains(count)).context("use 1 to 16 replicas, such as 3")
 }
 
 pub(super) fn log_mirrors(text: &str) -> Result<usize> {
