@@ -2,10 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use dfs_disk::real::replace_file_at;
 use dfs_tests::cluster::{Cluster, binaries, refusal, sh};
 
 /// Returns the text with Windows line ends and a byte order mark: in UTF-8, and in UTF-16 of both byte orders.
@@ -18,7 +19,7 @@ fn saved(text: &str) -> [Vec<u8>; 3] {
 /// Has a daemon check and print the options of a file.
 fn print_config(program: &str, text: &[u8]) -> Output {
     let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, text).unwrap();
+    replace_file_at(file.path(), text).unwrap();
     let mut command = Command::new(binaries().join(program));
     command.args((program == "dfs-master").then_some("run")).env_remove("DFS_MASTER");
     command.args(["--print-config", "--config"]).arg(file.path()).output().unwrap()
@@ -27,7 +28,7 @@ fn print_config(program: &str, text: &[u8]) -> Output {
 /// Sets the password of the account `alice` from a file, and returns the warnings.
 fn set_password(cluster: &Cluster, contents: &[u8]) -> String {
     let file = cluster.local("password");
-    fs::write(&file, contents).unwrap();
+    replace_file_at(&file, contents).unwrap();
     let mut command = cluster.command("dfs");
     command.args(["--master", &cluster.master_addrs(), "user", "passwd", "alice", "--password-stdin"]);
     let output = command.stdin(File::open(file).unwrap()).output().unwrap();
@@ -89,7 +90,7 @@ fn list_is_read_in_each_encoding_and_keeps_raw_names() {
     sh(&cluster.mount(), r"touch plain 上 $'raw\xff'");
     let warm = |contents: &[u8]| {
         let list = cluster.local("list");
-        fs::write(&list, contents).unwrap();
+        replace_file_at(&list, contents).unwrap();
         let mut command = cluster.command("dfs");
         command
             .args(["warm", "--json", "--from-list"])
