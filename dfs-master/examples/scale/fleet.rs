@@ -5,8 +5,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dfs_proto::control::{
-    ChunkHeat, Close, CloseAnswer, CloseChunk, Closed, Fence, FenceAnswer, FenceChunk, Fenced, HeatDetail,
-    ReplicaClass, ReplicaInfo, ReplicaState, ServerEvent,
+    ChunkHeat, Close, CloseAnswer, CloseChunk, Closed, ContentProof, Fence, FenceAnswer, FenceChunk, Fenced,
+    HeatDetail, ReplicaClass, ReplicaInfo, ReplicaState, ServerEvent,
 };
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, DiskId, Ino, OpenNum, Seq, ServerNum};
 use dfs_proto::status::Status;
@@ -204,7 +204,7 @@ impl Replicas {
                 bad_blocks: 0,
                 digest: DIGEST,
                 ops: Vec::new(),
-                proof: None,
+                proof: Some(ContentProof { is_exact: true, ..ContentProof::default() }),
             })
         };
         Fenced { answers: fence.chunks.iter().map(answer).collect() }

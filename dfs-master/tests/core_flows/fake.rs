@@ -52,8 +52,6 @@ pub(crate) struct Replica {
     /// Independent of the digest, like blocks that end in their own CRC.
     pub(crate) blocks: Blocks,
     pub(crate) disputed: BlockSet,
-    /// The numbers of the writes in its table of operations.
-    pub(crate) ops: Vec<u64>,
     pub(crate) open_num: OpenNum,
     /// It is finalized: it refuses writes of this write epoch, and its header has its digest.
     pub(crate) closed: bool,
@@ -70,7 +68,6 @@ pub(crate) struct FakeServer {
     pub(crate) boot: BootId,
     pub(crate) stopped_cleanly: bool,
     pub(crate) conn: ConnId,
-    pub(crate) features: ServerFeatures,
     pub(crate) alive: bool,
     /// The process runs, but no message gets through.
     pub(crate) cut_off: bool,
@@ -162,7 +159,6 @@ impl FakeServer {
             tcp: format!("10.0.0.{id}:7000"),
             boot: BootId(u64::try_from(id).unwrap() * 1000),
             conn,
-            features: ServerFeatures::ALL,
             alive: true,
             cut_off: false,
             stalled: false,
@@ -245,7 +241,7 @@ impl FakeServer {
             max_term: self.max_term,
             max_meta_index: self.max_meta_index,
             max_chunk: self.replicas.keys().max().copied(),
-            features: self.features,
+            features: ServerFeatures::ALL,
             stopped_cleanly: self.stopped_cleanly,
         }
     }
@@ -330,7 +326,6 @@ impl FakeServer {
                 digest,
                 blocks: Blocks::default(),
                 disputed: BlockSet::default(),
-                ops: Vec::new(),
                 open_num: OpenNum(1),
                 closed: false,
                 zeroed: None,
@@ -518,7 +513,6 @@ impl FakeServer {
                     digest: digest_of(&[]).0,
                     blocks: Blocks::default(),
                     disputed: BlockSet::default(),
-                    ops: Vec::new(),
                     open_num: OpenNum(1),
                     closed: false,
                     zeroed: None,
@@ -581,10 +575,21 @@ impl FakeServer {
             good_blocks: 1,
             bad_blocks: replica.bad_blocks,
             digest: replica.digest,
-            ops: replica.op_records(),
-            proof: self.features.has(ServerFeatures::CONTENTS).then(|| replica.proof()),
+            ops: Vec::new(),
+            proof: Some(replica.proof()),
         })
     }
+}
+
+/// Returns the details of chunks that get large reads at a steady rate.
+pub(crate) fn steady_reads(hot: &[ChunkHeat]) -> Vec<dfs_proto::control::HeatDetail> {
+    let detail = |heat: &ChunkHeat| dfs_proto::control::HeatDetail {
+        requests_milli: heat.read_milli / 17,
+        written: false,
+        readers: 0,
+        recent_milli: heat.read_milli,
+    };
+    hot.iter().map(detail).collect()
 }
 
 fn held(chunk: ChunkId, replica: &Replica) -> HeldReplica {

@@ -33,8 +33,7 @@ impl Core {
             } else {
                 counted.unwrap_or(u64::MAX).max(1).min(self.state.chunks.len())
             },
-            awaits_upgrade: !comparison.has_begun()
-                || self.listed_servers().any(|server| self.replicas().awaits_upgrade(server.num)),
+            awaits_upgrade: !comparison.has_begun(),
             unverifiable: comparison.unverifiable,
             forced: self.replicas().is_comparison_forced(),
             unresolved: unresolved as u64,

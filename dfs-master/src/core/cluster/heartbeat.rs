@@ -3,9 +3,7 @@
 
 use std::mem::take;
 
-use dfs_proto::control::{
-    DiskOrders, DiskReport, Heartbeat, HeartbeatReply, MirrorGap, MirrorOrder, ServerFeatures,
-};
+use dfs_proto::control::{DiskOrders, DiskReport, Heartbeat, HeartbeatReply, MirrorGap, MirrorOrder};
 use dfs_proto::ids::{BootId, KeyId, LogIndex, ServerNum};
 use dfs_proto::key::{IssuedKey, KEY_TURN_BITS};
 use dfs_proto::status::Status;
@@ -36,7 +34,6 @@ pub(crate) struct ServerProcess {
     /// See [`LiveServer::follows_clean_stop`](super::liveness::LiveServer::follows_clean_stop).
     pub(crate) follows_clean_stop: bool,
     pub(crate) disks: Vec<DiskReport>,
-    pub(crate) features: ServerFeatures,
 }
 
 impl Cluster {
@@ -143,7 +140,7 @@ impl Core {
         server: ServerNum,
         process: ServerProcess,
     ) -> bool {
-        let ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, disks, features } = process;
+        let ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, disks } = process;
         let key = self.key_of(server);
         if self.cluster.is_large() && self.cluster.servers.expect(server).incarnation.0 == 0 {
             self.cluster.servers.last_arrival = self.now.mono;
@@ -160,7 +157,7 @@ impl Core {
             live.boot_registered = self.now.mono;
         }
         live.heard = self.now.mono;
-        (live.disks, live.features) = (disks, features);
+        live.disks = disks;
         self.cluster.servers.push_soon(server);
         self.cluster.request_scan();
         same

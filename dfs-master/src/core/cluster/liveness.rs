@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::control::{
-    CopyReport, DiskReport, DiskState, PACED_INVENTORY_PART, ScrubReport, ServerFeatures, ServerLoad,
-};
+use dfs_proto::control::{CopyReport, DiskReport, DiskState, PACED_INVENTORY_PART, ScrubReport, ServerLoad};
 use dfs_proto::ids::{BootId, DiskId, LogIndex, ServerNum};
 use dfs_proto::key::IssuedKey;
 use dfs_proto::units::Micros;
@@ -55,12 +53,10 @@ pub(crate) struct LiveServer {
     /// From its last heartbeat.
     pub(crate) scrub: ScrubReport,
     pub(crate) copy: CopyReport,
-    pub(crate) features: ServerFeatures,
     pub(crate) inventory: Inventory,
     /// It serves before its inventory is complete; see [`dfs_proto::control::Registered::continued`].
     pub(crate) continued: bool,
-    /// It can report replicas ahead of its inventory. A 0.2.0 server cannot, and sends no heartbeat until its inventory is
-    /// complete.
+    /// It can report replicas ahead of its inventory: it continues a registration, or has sent a heartbeat.
     pub(crate) reports_on_demand: bool,
     pub(crate) events: EventQueue,
     /// The newest key that the server is known to have. The MACs of its capabilities use it.
@@ -107,7 +103,6 @@ impl LiveServer {
             drains: BTreeMap::new(),
             scrub: ScrubReport::default(),
             copy: CopyReport::default(),
-            features: ServerFeatures::default(),
             inventory: Inventory::Awaited,
             continued: false,
             reports_on_demand: false,

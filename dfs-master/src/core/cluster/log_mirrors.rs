@@ -176,9 +176,7 @@ impl Core {
         let is_safe = self.chosen_mirrors().count() == self.config.log_mirrors
             && (planted!(MirrorDeletedEarly)
                 || self.chosen_mirrors().all(|server| self.has_complete_mirror(server)));
-        // Servers up to release 0.3.0 report neither a gap nor a list.
-        let mut chosen = self.chosen_mirrors().filter_map(|server| self.cluster.servers.get(server.num));
-        let is_young = chosen.any(|live| live.copy.gap.is_some() || live.copy.listed.is_none());
+        let is_young = self.chosen_mirrors().any(|server| self.mirror_gap(server).is_some());
         is_safe.then_some(if is_young { MirrorOrder::Delete } else { MirrorOrder::DeleteAll })
     }
 

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use dfs_proto::control::{ServerEvent, ServerFeatures};
+use dfs_proto::control::ServerEvent;
 use dfs_proto::ids::{LogIndex, SessionId};
 use dfs_proto::units::Micros;
 
@@ -43,19 +43,8 @@ impl Cluster {
         }
         ends.next_batch = now.plus_ms(BATCH_MS);
         let sessions: Arc<[SessionId]> = std::mem::take(&mut ends.sessions).into();
-        let (index, mut older) = (ends.index, Vec::new());
-        for (server, live) in self.servers.iter_mut().filter(|(_, live)| live.boot.is_some()) {
-            if live.features.has(ServerFeatures::SESSION_BATCHES) {
-                live.events.add(index, ServerEvent::SessionsEnded { sessions: Arc::clone(&sessions) });
-            } else {
-                older.push(server);
-            }
-        }
-        // These are pushed, because heartbeat replies that are full of them would renew no lease.
-        for server in older {
-            sessions
-                .iter()
-                .for_each(|&session| self.queue_event(server, index, ServerEvent::SessionEnded { session }));
+        for (_, live) in self.servers.iter_mut().filter(|(_, live)| live.boot.is_some()) {
+            live.events.add(ends.index, ServerEvent::SessionsEnded { sessions: Arc::clone(&sessions) });
         }
     }
 }

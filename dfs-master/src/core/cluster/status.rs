@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::admin::ReplicaReport;
-use dfs_proto::control::ServerFeatures;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::units::Micros;
 
 use super::Cluster;
-use super::liveness::{LiveServer, Liveness};
+use super::liveness::{Incarnation, LiveServer, Liveness};
 use crate::core::Core;
 use crate::core::state::State;
 
@@ -32,8 +31,9 @@ impl Cluster {
         candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.usable_bytes() == 0)
     }
 
-    pub(crate) fn compares_contents(&self, server: ServerNum) -> bool {
-        self.servers.get(server).is_some_and(|live| live.features.has(ServerFeatures::CONTENTS))
+    /// Returns whether the server has registered with this leader at any time.
+    pub(crate) fn has_registered(&self, server: ServerNum) -> bool {
+        self.servers.get(server).is_some_and(|live| live.incarnation != Incarnation(0))
     }
 
     /// Returns whether the server reports a disk that does not respond.

@@ -94,8 +94,7 @@ impl Core {
             request;
         let info = ServerInfo { id, boot, os_boot, hb_ctr, name, tcp, unix, labels, version };
         let is_restored = is_restored || num.is_some_and(|num| self.state.durability.is_restored(num));
-        let features = request.features;
-        let process = ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, disks, features };
+        let process = ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, disks };
         let registration = Registration { caller, server: id, process };
         match num.filter(|_| logged.as_ref() == Some(&info)) {
             Some(num) => self.server_logged(registration, &CommandResult::Server(num), self.state.applied),

@@ -166,10 +166,6 @@ pub(crate) enum PendingCall {
         server: ServerNum,
     },
     Build(BuildId),
-    EmptyLearner {
-        chunk: ChunkId,
-        target: ServerNum,
-    },
     HashReplicas {
         server: ServerNum,
         number: u64,
@@ -273,9 +269,6 @@ impl Core {
                 self.cloned(slot, own, server, decode(result).map(|Built { .. }| Done {}))
             }
             PendingCall::Build(build) => self.build_completed(build, decode(result)),
-            PendingCall::EmptyLearner { chunk, target } => {
-                self.learner_emptied(chunk, target, decode(result))
-            }
             PendingCall::HashReplicas { server, number } => {
                 self.replication.replicas_hashed(server, number, decode(result))
             }

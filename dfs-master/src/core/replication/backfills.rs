@@ -5,7 +5,6 @@
 
 mod learners;
 mod limits;
-mod older_servers;
 mod rereplicate;
 mod target;
 
@@ -55,8 +54,6 @@ struct Backfill {
     /// The part that the learner serves. It copies nothing else until the backfill is widened.
     lane: Option<Lane>,
     is_widened: bool,
-    /// The target has deleted its stale replica; see [`older_servers`].
-    is_emptied: bool,
 }
 
 impl Backfill {
@@ -71,7 +68,6 @@ impl Backfill {
             is_for_load: false,
             lane: None,
             is_widened: false,
-            is_emptied: false,
         }
     }
 }
@@ -273,7 +269,7 @@ impl Backfills {
 
     /// Handles the primary's refusal of a backfill. Returns whether the learner must be dropped.
     fn refused(&mut self, chunk: ChunkId, target: ServerNum, status: Status, now: Micros) -> bool {
-        // A 0.2.0 primary backfills one learner at a time, and any primary can lag behind a sibling's promotion.
+        // The primary can lag behind a sibling's promotion.
         let is_transient =
             self.targets(chunk).count() > 1 && matches!(status, Status::Busy | Status::Recovering);
         let Some(backfill) = self.running.get_mut(&(chunk, target)) else { return false };

@@ -29,14 +29,9 @@ const PAUSED_MAX: usize = 4;
 const DRAIN_MS: u64 = 1_000;
 
 impl Context<'_> {
-    /// Returns whether the server is up, and runs release 0.4.0 or an earlier one.
-    pub(crate) fn awaits_upgrade(&self, server: ServerNum) -> bool {
-        self.cluster.servers().is_up(server, self.now.mono) && !self.cluster.compares_contents(server)
-    }
-
     fn can_compare(&self, meta: &ChunkMeta) -> bool {
         self.state.comparison.has_begun()
-            && meta.layout.replicas().iter().all(|server| self.cluster.compares_contents(server))
+            && meta.layout.replicas().iter().all(|server| self.cluster.has_registered(server))
     }
 }
 

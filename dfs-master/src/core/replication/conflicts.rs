@@ -72,12 +72,9 @@ impl Context<'_> {
         self.blocks_request(id, BlocksAction::Read { blocks, is_saved: conflict.saved.contains(&server) })
     }
 
-    /// A new replica must not overwrite a kept one, nor go to an older server, which would serve disputed blocks.
+    /// Returns whether a new replica on this server would overwrite no kept one.
     pub(super) fn conflicts_allow_replica(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.state.comparison.conflicts_of(chunk).all(|(_, conflict)| {
-            !conflict.unsaved.contains(&server)
-                && (conflict.disputes.is_empty() || self.cluster.compares_contents(server))
-        })
+        self.state.comparison.conflicts_of(chunk).all(|(_, conflict)| !conflict.unsaved.contains(&server))
     }
 
     pub(super) fn available_winners(&self, dispute: &Dispute) -> impl Iterator<Item = ServerNum> {
@@ -90,13 +87,9 @@ impl Context<'_> {
     }
 
     /// Returns what an operator must do before a conflict of this chunk can be logged.
-    fn remedy_before_conflict(&self, meta: &ChunkMeta) -> Option<&'static str> {
+    fn remedy_before_conflict(&self) -> Option<&'static str> {
         match &self.state.comparison {
             comparison if !comparison.has_begun() => Some("upgrade all masters"),
-            // Such a server has no vote, and would go on serving the disputed blocks.
-            _ if meta.layout.replicas().iter().any(|server| self.awaits_upgrade(server)) => {
-                Some("upgrade all chunk servers")
-            }
             comparison if comparison.conflicts.len() >= CONFLICTS_MAX => {
                 Some("release earlier conflicts with `dfs conflict release`")
             }
@@ -108,18 +101,9 @@ impl Context<'_> {
 impl Core {
     /// Returns whether the log can take another conflict. Records an event if it cannot.
     pub(super) fn may_log_conflict(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let Some(remedy) = self.replicas().remedy_before_conflict(meta) else { return true };
+        let Some(remedy) = self.replicas().remedy_before_conflict() else { return true };
         self.report_unlogged(chunk, meta, remedy);
         false
-    }
-
-    /// Handles the report of an older server's scrub that the digests of a chunk's replicas differ. That server lets the primary win a
-    /// tie, so its verdict is not used.
-    pub(super) fn digests_differ(&mut self, chunk: ChunkId) {
-        if let Some(meta) = self.state.chunks.get(chunk) {
-            self.replication.comparisons.repair(chunk);
-            self.may_log_conflict(chunk, &meta);
-        }
     }
 
     fn report_unlogged(&mut self, chunk: ChunkId, meta: &ChunkMeta, remedy: &str) {

@@ -65,6 +65,7 @@ impl Full {
             let heat = |chunk| ChunkHeat { chunk, read_milli: 10, write_milli: 0 };
             let here = held.iter().filter(|(_, members)| members.contains(server.num));
             server.hot = here.map(|(chunk, _)| heat(*chunk)).collect();
+            server.hot_detail = crate::fake::steady_reads(&server.hot);
         }
     }
 

@@ -109,14 +109,15 @@ fn heartbeat(
         service_p99_us: 900,
         ..ServerLoad::default()
     };
+    let hot = Vec::from_iter(hot[&server.num].iter().take(HOT).map(heat));
     let request = Heartbeat {
         boot: server.boot,
         t_send: Micros(cluster.now_ms * 1000),
         applied: server.applied,
         load,
         disks: server.disks(),
-        hot: hot[&server.num].iter().take(HOT).map(heat).collect(),
-        hot_detail: Vec::new(),
+        hot_detail: crate::fake::steady_reads(&hot),
+        hot,
         lost: Vec::new(),
         key: server.keys.last().map_or(KeyId(0), |key| key.id),
         scrub: server.scrub.clone(),

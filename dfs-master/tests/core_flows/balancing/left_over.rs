@@ -148,6 +148,7 @@ fn hot_chunk_keeps_its_replicas_after_a_failover() {
     fail_over(&mut hot.cluster);
     for server in &mut hot.cluster.servers {
         server.hot = vec![ChunkHeat { chunk: ChunkId(1 << 40), read_milli: 1, write_milli: 0 }];
+        server.hot_detail = crate::fake::steady_reads(&server.hot);
     }
     (0..50).for_each(|_| backfill(&mut hot.cluster));
     assert_eq!(hot.replicas(), 4);

@@ -43,7 +43,7 @@ fn inventory_outlasts_the_lease_and_the_repair_delay() {
     let chunks = cluster.finalized_files("f", 40);
     let before: Vec<_> = chunks.iter().map(|chunk| cluster.meta(*chunk)).collect();
     let inventory = restart_without_inventory(&mut cluster);
-    assert!(!is_readable(&mut cluster, chunks[39]), "before a heartbeat, it may be a 0.2.0 server");
+    assert!(!is_readable(&mut cluster, chunks[39]), "it has sent no heartbeat yet");
     assert!(!cluster.servers[0].replicas[&chunks[39]].active);
     for (at, part) in inventory.chunks(1).enumerate() {
         cluster.run(1_000);

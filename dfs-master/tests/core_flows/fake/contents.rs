@@ -2,10 +2,9 @@
 
 use dfs_proto::contents::{BlockData, BlockHash, ContentHash};
 use dfs_proto::control::{
-    BlocksAction, BlocksReply, ContentProof, HashReplicas, OpRecord, ReplicaBlocks, ReplicaClass,
-    ReplicaHash, ReplicaHashes, ServerFeatures,
+    BlocksAction, BlocksReply, ContentProof, HashReplicas, ReplicaBlocks, ReplicaClass, ReplicaHash,
+    ReplicaHashes,
 };
-use dfs_proto::ids::{OpId, Seq, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 
 use super::{FakeServer, Replica};
@@ -13,16 +12,6 @@ use super::{FakeServer, Replica};
 impl Replica {
     fn hashes(&self) -> Vec<BlockHash> {
         self.blocks.iter().map(|byte| BlockHash::of(&[*byte])).collect()
-    }
-
-    pub(super) fn op_records(&self) -> Vec<OpRecord> {
-        let record = |seq: &u64| OpRecord {
-            session: SessionId(1),
-            op: OpId(*seq),
-            seq: Seq(*seq),
-            size_epoch: SizeEpoch(0),
-        };
-        self.ops.iter().map(record).collect()
     }
 
     pub(super) fn proof(&self) -> ContentProof {
@@ -34,7 +23,6 @@ impl Replica {
 
 impl FakeServer {
     pub(super) fn hash_replicas(&mut self, request: &HashReplicas) -> ReplicaHashes {
-        assert!(self.features.has(ServerFeatures::CONTENTS));
         self.hashed += request.chunks.len();
         let results = request.chunks.iter().map(|(chunk, version)| match self.replicas.get(chunk) {
             Some(replica) if replica.active && replica.version == *version => {
@@ -49,7 +37,6 @@ impl FakeServer {
         &mut self,
         ReplicaBlocks { chunk, version, action, .. }: ReplicaBlocks,
     ) -> Result<BlocksReply, Status> {
-        assert!(self.features.has(ServerFeatures::CONTENTS));
         let replica = self.replicas.get_mut(&chunk).ok_or(Status::NoChunk);
         match action {
             _ if (self.refuses)(&action) => return Err(Status::NoSpace),

@@ -7,9 +7,9 @@ use dfs_proto::admin::{
     SetStorage, Setting,
 };
 use dfs_proto::conn::Role;
-use dfs_proto::control::{BlocksAction, DiskScrub, ReportTrouble, ServerFeatures};
+use dfs_proto::control::{BlocksAction, DiskScrub};
 use dfs_proto::ids::{ChunkId, Handle, ServerNum};
-use dfs_proto::meta::{GrantKind, OpenClaim, SuspectReport, Suspicion};
+use dfs_proto::meta::{GrantKind, OpenClaim};
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 
@@ -70,11 +70,6 @@ impl Site {
 
     fn has_event(&mut self, text: &str) -> bool {
         self.order(&Events { most: 1000 }).unwrap().events.iter().any(|event| event.message.contains(text))
-    }
-
-    fn set_features(&mut self, server: ServerNum, features: ServerFeatures) {
-        self.cluster.server_mut(server).features = features;
-        self.cluster.rejoin_all();
     }
 
     fn conflict(&mut self) -> ConflictReport {
@@ -199,19 +194,9 @@ fn server_that_cannot_save_its_version_keeps_its_replica_until_the_release() {
 #[test]
 fn upgrade_compares_each_chunk_once_and_a_drain_waits_for_it() {
     let mut site = Site::of_format(COMPARISON_VERSION - 1, &[[1, 7, 3], [1, 2, 3]]);
-    site.cluster.servers.iter_mut().for_each(|server| server.features = ServerFeatures::LANES);
     site.cluster.config.record_version = VERSION;
     site.restart();
     site.order(&DrainServer { server: site.servers[1], drain: true, force: false, disk: None }).unwrap();
-    site.run(120);
-    assert_eq!(site.cluster.members(site.chunk).as_slice(), site.servers);
-    assert_eq!(
-        site.report(),
-        ComparisonReport { uncompared: 3, awaits_upgrade: true, ..ComparisonReport::default() }
-    );
-
-    site.cluster.servers.iter_mut().for_each(|server| server.features = ServerFeatures::ALL);
-    site.cluster.rejoin_all();
     site.run(120);
     assert_eq!(site.report(), ComparisonReport { unresolved: 1, ..ComparisonReport::default() });
     assert!(!site.cluster.members(site.chunk).contains(site.servers[1]));
@@ -353,52 +338,6 @@ fn winner_that_cannot_save_its_version_stays_a_member() {
 }
 
 #[test]
-fn older_server_gets_no_replica_with_disputed_blocks() {
-    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
-    site.scrub();
-    let others = site.cluster.servers.iter_mut().filter(|server| !site.servers.contains(&server.num));
-    others.for_each(|server| server.features = ServerFeatures::LANES);
-    site.cluster.rejoin_all();
-    site.cluster.kill(site.servers[1]);
-    site.run(120);
-    assert_eq!(site.cluster.members(site.chunk).as_slice(), &site.servers[..1]);
-}
-
-#[test]
-fn vote_waits_for_the_upgrade_of_every_member() {
-    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3], [1, 2, 3]]);
-    let [stale, _, older] = site.servers.clone().try_into().unwrap();
-    site.set_features(older, ServerFeatures::LANES);
-    // This header needs a recovery, which compares the two upgraded members.
-    site.cluster.server_mut(stale).replicas.get_mut(&site.chunk).unwrap().open_num.0 = 0;
-    site.cluster.kill(stale);
-    site.cluster.revive(stale, false);
-    site.run(60);
-    assert!(site.has_event("cannot be repaired yet; upgrade all chunk servers"));
-    assert_eq!(site.report(), ComparisonReport { awaits_upgrade: true, ..ComparisonReport::default() });
-    site.set_features(older, ServerFeatures::ALL);
-    site.run(300);
-    site.assert_serves([1, 2, 3].map(Some));
-    assert_eq!(site.kept(1), [7, 2, 2]);
-}
-
-#[test]
-fn older_primary_does_not_win_a_tie() {
-    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
-    let [primary, other] = site.servers.clone().try_into().unwrap();
-    site.set_features(primary, ServerFeatures::LANES);
-    let (boot, conn) = (site.cluster.member(other).boot, site.cluster.server(primary).conn);
-    let report = SuspectReport { server: other, boot, chunk: Some(site.chunk), what: Suspicion::Diverged };
-    site.cluster.call(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
-    site.run(60);
-    assert!(site.has_event("the replicas of /f1 differ"));
-    site.set_features(primary, ServerFeatures::ALL);
-    site.run(300);
-    site.assert_serves([Some(1), None, Some(3)]);
-    assert_eq!(site.kept(1), [7, 2]);
-}
-
-#[test]
 fn drain_does_not_copy_an_uncompared_replica_while_the_other_is_away() {
     let mut site = Site::of_format(COMPARISON_VERSION - 1, &[[1, 7, 3], [1, 2, 3]]);
     let [stale, current] = site.servers.clone().try_into().unwrap();
@@ -464,8 +403,12 @@ fn cached_data_is_recalled_after_the_grace_period() {
 #[test]
 fn periodic_pass_reports_the_chunks_that_it_could_not_compare() {
     let mut site = Site::new(&[[1, 2, 3]; 3]);
-    site.set_features(site.servers[1], ServerFeatures::LANES);
-    site.cluster.servers[0].scrub.disks = vec![DiskScrub { period_s: 100, ..DiskScrub::default() }];
+    // It stays a member, because no repair is due.
+    site.cluster.config.repair_delay_ms = 10_000_000;
+    site.restart();
+    site.cluster.kill(site.servers[1]);
+    site.cluster.server_mut(site.servers[0]).scrub.disks =
+        vec![DiskScrub { period_s: 100, ..DiskScrub::default() }];
     site.run(1_400);
     assert!(site.has_event("the scrub could not compare the replicas of"));
 }

@@ -1,15 +1,13 @@
 //! A recovery keeps a member only with proof that it equals the base (I27). All replicas here have the same digest.
 
-use dfs_proto::control::{BlocksAction, ServerFeatures};
+use dfs_proto::control::BlocksAction;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Seq, ServerNum};
 
 use crate::cluster::Cluster;
 
 /// Returns an open, synced chunk with three members. The last has missed its second write.
-fn one_behind(features: ServerFeatures) -> (Cluster, ChunkId, [ServerNum; 3]) {
+fn one_behind() -> (Cluster, ChunkId, [ServerNum; 3]) {
     let mut cluster = Cluster::new(3, 3);
-    cluster.servers.iter_mut().for_each(|server| server.features = features);
-    cluster.rejoin_all();
     let client = cluster.client();
     let (attr, location) = cluster.written_file(client, "f");
     cluster.commit_synced(client, &attr, &location, 4096);
@@ -37,32 +35,14 @@ fn recovered(cluster: &mut Cluster, chunk: ChunkId) -> Vec<u8> {
 
 #[test]
 fn member_that_missed_a_write_in_flight_is_excluded() {
-    for features in [ServerFeatures::ALL, ServerFeatures::LANES] {
-        let (mut cluster, chunk, [primary, ..]) = one_behind(features);
-        cluster.kill(primary);
-        assert_eq!(recovered(&mut cluster, chunk), [1], "{features:?}");
-    }
-}
-
-#[test]
-fn older_server_stays_unless_it_lacks_an_operation_of_the_base() {
-    // An upgraded server has lost its table with its restart.
-    for (of_base, of_older, count) in
-        [(vec![], vec![1, 2], 2), (vec![1, 2], vec![1, 2], 2), (vec![1, 2], vec![2], 1)]
-    {
-        let (mut cluster, chunk, [primary, older, behind]) = one_behind(ServerFeatures::ALL);
-        cluster.server_mut(older).features = ServerFeatures::LANES;
-        cluster.rejoin_all();
-        cluster.server_mut(primary).replicas.get_mut(&chunk).unwrap().ops = of_base;
-        cluster.server_mut(older).replicas.get_mut(&chunk).unwrap().ops = of_older;
-        cluster.kill(behind);
-        assert_eq!(recovered(&mut cluster, chunk).len(), count);
-    }
+    let (mut cluster, chunk, [primary, ..]) = one_behind();
+    cluster.kill(primary);
+    assert_eq!(recovered(&mut cluster, chunk), [1]);
 }
 
 #[test]
 fn members_that_differ_after_a_power_cut_do_not_both_stay() {
-    let (mut cluster, chunk, servers) = one_behind(ServerFeatures::ALL);
+    let (mut cluster, chunk, servers) = one_behind();
     cluster.servers.iter_mut().for_each(|server| server.replicas.get_mut(&chunk).unwrap().applied = Seq(1));
     restart(&mut cluster, &servers, true);
     assert_eq!(recovered(&mut cluster, chunk), [1, 1]);
@@ -70,7 +50,7 @@ fn members_that_differ_after_a_power_cut_do_not_both_stay() {
 
 #[test]
 fn replica_from_an_old_image_stays_only_if_its_data_is_current() {
-    let (mut cluster, chunk, [_, current, old]) = one_behind(ServerFeatures::ALL);
+    let (mut cluster, chunk, [_, current, old]) = one_behind();
     [current, old].into_iter().for_each(|server| cluster.server_mut(server).starts = 0);
     restart(&mut cluster, &[current, old], true);
     assert_eq!(recovered(&mut cluster, chunk), [1, 1]);
@@ -78,7 +58,7 @@ fn replica_from_an_old_image_stays_only_if_its_data_is_current() {
 
 #[test]
 fn restarted_member_is_excluded_if_the_base_cannot_be_hashed() {
-    let (mut cluster, chunk, [primary, second, _]) = one_behind(ServerFeatures::ALL);
+    let (mut cluster, chunk, [primary, second, _]) = one_behind();
     cluster.server_mut(primary).refuses = |action| *action == BlocksAction::Hash;
     restart(&mut cluster, &[second], false);
     assert_eq!(recovered(&mut cluster, chunk), [1]);
@@ -86,18 +66,8 @@ fn restarted_member_is_excluded_if_the_base_cannot_be_hashed() {
 
 #[test]
 fn intact_members_with_the_same_writes_are_not_read() {
-    let (mut cluster, chunk, [.., behind]) = one_behind(ServerFeatures::ALL);
+    let (mut cluster, chunk, [.., behind]) = one_behind();
     cluster.kill(behind);
     assert_eq!(recovered(&mut cluster, chunk), [1, 1]);
     assert!(cluster.servers.iter().all(|server| server.hashed == 0));
-}
-
-#[test]
-fn backfill_between_older_servers_starts_from_an_empty_replica() {
-    for (features, is_kept) in [(ServerFeatures::ALL, true), (ServerFeatures::LANES, false)] {
-        let (mut cluster, chunk, [primary, _, behind]) = one_behind(features);
-        restart(&mut cluster, &[behind], false);
-        cluster.until(60_000, |cluster| !cluster.server(primary).backfill_requests.is_empty());
-        assert_eq!(cluster.server(behind).replicas.contains_key(&chunk), is_kept);
-    }
 }

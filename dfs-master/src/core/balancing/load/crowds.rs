@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU8;
 
 use dfs_proto::chunk::Lane;
-use dfs_proto::control::{ChunkHeat, HeatDetail, ServerFeatures};
+use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::{ChunkIndex, IO_MAX, Micros};
 
@@ -121,15 +121,8 @@ impl Core {
                 || sign.sent_bytes.saturating_mul(2 * replicas as u64) < bytes * u64::from(sign.readers))
             && !meta.is_coded()
             && !meta.layout.is_below(self.state.goal_of(meta))
-            && meta.layout.holders().all(|server| self.supports_lanes(server))
             && self.under_way(chunk, meta).is_none()
             && self.replicas().all_serve(chunk, meta, None)
-    }
-
-    fn supports_lanes(&self, server: ServerNum) -> bool {
-        // A learner of release 0.4.0 would serve stale blocks that have the right CRC.
-        self.cluster.servers().get(server).is_some_and(|live| live.features.has(ServerFeatures::LANES))
-            && self.cluster.compares_contents(server)
     }
 
     fn open_lanes(&mut self, chunk: ChunkId, meta: &ChunkMeta, readers: usize) {
@@ -206,7 +199,6 @@ impl Core {
                 && !it.stalled
                 && it.free_bytes.saturating_sub(bytes) >= it.total_bytes / 1000 * FREE_AFTER_COPY_PERMILLE
                 && copies_in.get(&it.server).is_none_or(|count| *count < COPIES_IN)
-                && self.supports_lanes(it.server)
         };
         let class = self.state.storage.hot_class.as_deref();
         self.cluster.choose_among(is_fit, holders, class, (want, 1), self.rng_for(chunk))

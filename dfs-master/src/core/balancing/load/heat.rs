@@ -7,7 +7,7 @@ use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
-use crate::core::policy::{CostRate, RequestSize, left_permille};
+use crate::core::policy::left_permille;
 
 /// How long a report stays valid. This allows for one late heartbeat.
 const REPORT_MS: u64 = 2_500;
@@ -51,19 +51,12 @@ impl Heat {
         matters: impl Fn(&ChunkHeat) -> bool,
         now: Micros,
     ) {
-        let report = |(at, &ChunkHeat { chunk, read_milli, write_milli }): (usize, &ChunkHeat)| {
-            // A 0.2.0 server sends no details. Assume large reads, and writes for as long as their rate is noticeable.
-            let detail = details.get(at).copied().unwrap_or_else(|| HeatDetail {
-                requests_milli: RequestSize::default().requests_milli(CostRate(read_milli)),
-                written: write_milli >= 1000,
-                readers: 0,
-                recent_milli: read_milli,
-            });
+        let report = |(&ChunkHeat { chunk, read_milli, write_milli }, &detail): (&ChunkHeat, &HeatDetail)| {
             Reported { chunk, read_milli, write_milli, detail }
         };
         let share = ENTRIES_MAX / self.reports.len().max(1);
-        let kept = hot.iter().enumerate().filter(|(at, heat)| *at < share || matters(heat));
-        self.reports.insert(server, (now, kept.map(report).collect()));
+        let kept = hot.iter().zip(details).enumerate().filter(|(at, (heat, _))| *at < share || matters(heat));
+        self.reports.insert(server, (now, kept.map(|(_, entry)| report(entry)).collect()));
     }
 
     /// Returns whether the server's last report has readers of the chunk.
@@ -123,9 +116,18 @@ mod tests {
     #[test]
     fn latest_report_per_server_counts_until_it_expires() {
         let mut load = Heat::default();
-        load.store_report(ServerNum(1), (&[heat(7, 5), heat(3, 1)], &[]), |_| true, Micros(0));
-        load.store_report(ServerNum(2), (&[heat(3, 90)], &[]), |_| true, Micros(0));
-        load.store_report(ServerNum(2), (&[heat(3, 10)], &[]), |_| true, Micros(1_000_000));
+        let mut store = |server, hot: &[ChunkHeat], now| {
+            let steady = |it: &ChunkHeat| HeatDetail { recent_milli: it.read_milli, ..HeatDetail::default() };
+            load.store_report(
+                ServerNum(server),
+                (hot, &Vec::from_iter(hot.iter().map(steady))),
+                |_| true,
+                now,
+            );
+        };
+        store(1, &[heat(7, 5), heat(3, 1)], Micros(0));
+        store(2, &[heat(3, 90)], Micros(0));
+        store(2, &[heat(3, 10)], Micros(1_000_000));
         let sums: Vec<_> =
             load.sums(Micros(1_000_000)).iter().map(|sum| (sum.chunk.0, sum.read_milli)).collect();
         assert_eq!(sums, [(3, 11), (7, 5)]);

@@ -110,9 +110,6 @@ impl Core {
         let (Some(boot), Some(source)) = (boot, meta.layout.replicas().primary()) else {
             return self.drop_learner(chunk, target);
         };
-        if self.replication.backfills.must_empty_learner(context!(self), chunk, source, target) {
-            return self.empty_learner(index, chunk, meta, target);
-        }
         let learner = Member { server: target, boot };
         let (version, config) = (meta.version, meta.config);
         let upstream = meta.learners.iter().copied().take_while(|learner| *learner != target).last();

@@ -235,7 +235,7 @@ impl Core {
             if self.state.comparison.has_begun() { self.replication.begin_slices(context!(self)) } else { 0 };
         if failures > 0 {
             let message = format!(
-                "the scrub could not compare the replicas of {}; run `dfs scrub start` when all servers are up and upgraded, and no repair is running",
+                "the scrub could not compare the replicas of {}; run `dfs scrub start` when all servers are up and no repair is running",
                 chunks(failures)
             );
             self.event(Severity::Warning, "replicas-compared", &message);

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::contents::{BlockHash, BlockSet, ContentHash};
-use dfs_proto::control::{ReplicaClass, ReplicaState};
-use dfs_proto::ids::{Seq, ServerNum};
+use dfs_proto::control::{ContentProof, ReplicaClass, ReplicaState};
+use dfs_proto::ids::ServerNum;
 use dfs_proto::planted;
 
 use super::Process;
@@ -53,16 +53,16 @@ pub(super) struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
+    fn proof(&self) -> ContentProof {
+        self.state.proof.unwrap_or_default()
+    }
+
     fn content(&self) -> Option<ContentHash> {
-        self.hashes.map(|hashes| hashes.content).or(self.state.proof?.content)
+        self.hashes.map(|hashes| hashes.content).or(self.proof().content)
     }
 
     fn is_altered(&self) -> bool {
-        self.state.proof.is_some_and(|proof| proof.is_altered)
-    }
-
-    fn is_exact(&self) -> bool {
-        self.state.proof.is_none_or(|proof| proof.is_exact)
+        self.proof().is_altered
     }
 }
 
@@ -101,24 +101,14 @@ impl<'a> Candidates<'a> {
 
     fn has_same_writes(&self, other: &Candidate<'_>) -> bool {
         let (base, state) = (self.base.state, other.state);
-        // Older servers report no gaps. A write that is missing below the last one shows in the table of operations.
-        let has_no_gap = |state: &ReplicaState, witness: &ReplicaState| {
-            state.proof.is_some() || {
-                let applied: BTreeSet<Seq> = state.ops.iter().map(|op| op.seq).collect();
-                witness.ops.iter().all(|op| applied.contains(&op.seq))
-            }
-        };
-        self.base.is_exact()
-            && other.is_exact()
-            && has_no_gap(base, state)
-            && has_no_gap(state, base)
+        self.base.proof().is_exact
+            && other.proof().is_exact
             && (base.version, base.applied) == (state.version, state.applied)
     }
 
     /// Returns whether a replica is a *peer* of the base: one that only a fault can have made different.
     fn is_peer(&self, other: &Candidate<'_>) -> bool {
-        [&self.base, other].iter().all(|it| it.state.proof.is_some() && !it.is_outdated)
-            && self.has_same_writes(other)
+        !self.base.is_outdated && !other.is_outdated && self.has_same_writes(other)
     }
 
     /// Returns whether a replica has the base's digest, and no torn blocks. An intact replica counts despite corrupt blocks: block
@@ -207,9 +197,7 @@ impl<'a> Candidates<'a> {
         let is_suspect =
             is_suspect || self.others.iter().any(|other| self.is_peer(other) && self.differs(other));
         let mut wanted = Vec::new();
-        for other in
-            self.others.iter().filter(|other| other.state.proof.is_some() && base.state.proof.is_some())
-        {
+        for other in &self.others {
             let is_open = self.may_be_equal(other) && !self.is_proven(other);
             let needs_both =
                 (is_suspect && self.is_peer(other)) || (is_open && (is_suspect || self.differs(other)));
