@@ -6,7 +6,6 @@
 //! Invariants E1 to E3 hold: see `docs/design/erasure-coding.md`.
 
 mod builds;
-mod compat;
 pub(crate) mod jobs;
 mod plan;
 mod report;

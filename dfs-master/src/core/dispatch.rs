@@ -198,10 +198,10 @@ impl Core {
         }
     }
 
-    /// Makes the clients that obey a cache lease resume, so that they learn it.
+    /// Makes the clients resume, so that they learn the cache lease.
     fn reconnect_clients(&mut self) {
         let conns: Vec<_> =
-            self.engine.links().filter(|(_, link)| link.cache_lease).map(|(conn, _)| conn).collect();
+            self.engine.links().filter(|(_, link)| link.session.is_some()).map(|(conn, _)| conn).collect();
         for conn in conns {
             self.disconnected(conn);
             self.engine.emit(Effect::CloseConn { conn });

@@ -70,8 +70,6 @@ struct TermState {
     proposed: LogIndex,
     /// Removal requests that await their reply.
     removals: Vec<(NodeId, Caller)>,
-    /// An operator has allowed promotion despite peers that cannot follow a failover.
-    promotion_forced: bool,
     checkpoint_needed: LogIndex,
     /// Since when a follower has been reached by chunk servers or clients that do not reach this leader.
     bypassed: Option<Micros>,

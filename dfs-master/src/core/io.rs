@@ -75,8 +75,6 @@ pub struct Peer {
     pub user: Option<Creds>,
     /// The limits of a connection that a mount has opened for that user.
     pub relayed: Option<Relayed>,
-    /// It can read or store erasure-coded chunks.
-    pub supports_coding: bool,
 }
 
 impl Peer {
@@ -84,17 +82,7 @@ impl Peer {
     #[must_use]
     pub fn new(role: Role, name: &str) -> Peer {
         let (name, authn) = (name.to_owned(), Authn::default());
-        Peer {
-            role,
-            name,
-            server: None,
-            boot: None,
-            authn,
-            version: None,
-            user: None,
-            relayed: None,
-            supports_coding: true,
-        }
+        Peer { role, name, server: None, boot: None, authn, version: None, user: None, relayed: None }
     }
 }
 

@@ -94,7 +94,6 @@ impl Handler for Service {
             version: hello.version.as_ref().map(|version| version.chars().take(VERSION_MAX).collect()),
             user: hello.user.clone(),
             relayed: hello.relayed,
-            supports_coding: hello.features & dfs_proto::conn::CODING != 0,
         };
         // The handshake may have found a new credential. The periodic check reports a failure.
         let _ = self.driver.follow_credential();

@@ -620,7 +620,7 @@ impl Running {
 }
 
 fn peer_of(Origin { role, name, server, boot, .. }: Origin, authn: Authn) -> Peer {
-    Peer { relayed: None, version: None, role, name, server, boot, authn, user: None, supports_coding: true }
+    Peer { relayed: None, version: None, role, name, server, boot, authn, user: None }
 }
 
 fn result_of(end: CallEnd) -> Result<bytes::Bytes, Status> {

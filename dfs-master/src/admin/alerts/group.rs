@@ -89,13 +89,6 @@ fn redundancy(group: &GroupReport, emit: &mut impl FnMut(Level, String, &str)) {
             "Add a master with `dfs setup master`, or remove one with `dfs master remove`.",
         );
     }
-    if let Some(why) = &group.promotion_waits {
-        emit(
-            Level::Warning,
-            format!("Learners are waiting for promotion: {why}"),
-            "Upgrade those chunk servers and remount those clients. `dfs master promote` overrides the wait.",
-        );
-    }
 }
 
 #[cfg(test)]
@@ -152,12 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_promotion_and_frequent_elections_are_reported() {
-        let waiting = GroupReport { promotion_waits: Some("client a is old".to_owned()), ..group(1, 2) };
-        assert_eq!(
-            messages(&waiting, 0),
-            [FRAGILE, "Warning: Learners are waiting for promotion: client a is old"]
-        );
+    fn frequent_elections_are_reported() {
         assert_eq!(messages(&group(3, 0), FREQUENT), ["Warning: The leader changed 8 times in 30 minutes"]);
     }
 }

@@ -87,8 +87,6 @@ pub(super) fn members(page: &mut Page<'_>, group: &GroupReport) -> fmt::Result {
     page.gauge("dfs_master_voting_members", "Masters that vote", number(voters as u64))?;
     let tolerated = "Further voters that can fail before the group loses its quorum";
     page.gauge("dfs_master_tolerated_failures", tolerated, number(group.failures_tolerated() as u64))?;
-    let waiting = "1 if learners have caught up, but their promotion is blocked";
-    page.gauge("dfs_master_promotion_waiting_state", waiting, state(group.promotion_waits.is_some()))?;
     let each = |value: fn(&MasterReport) -> Option<f64>| {
         group.masters.iter().filter_map(move |master| Some((labels(master), value(master)?)))
     };

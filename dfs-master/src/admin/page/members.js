@@ -315,7 +315,7 @@ export function showServers(servers, onHold) {
  * Returns a client's version. The master knows it only while the client is connected.
  * @param {Session} session
  */
-const clientVersion = (session) => session.version ?? (session.connected ? "0.3.0 or older" : "–");
+const clientVersion = (session) => session.version ?? "–";
 
 /** @type {Table<WithState<Session>>} */
 const clientTable = new Table("mount-table", {

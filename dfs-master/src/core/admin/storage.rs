@@ -70,7 +70,6 @@ impl Core {
             if !placement::survives_a_rack(self.cluster.candidates(), code) {
                 notes.push(format!("{code} puts more than {} fragments into one rack, so cold data is unavailable while that rack is down", code.parity));
             }
-            notes.extend(self.describe_older_peers());
         }
         notes
     }

@@ -278,10 +278,7 @@ impl Core {
         let command = match (job.kind, job.builds[0].piece) {
             (Kind::Encode, _) => {
                 let is_safe = meta.is_coded() || !self.may_get_writes(chunk, meta);
-                if !is_safe
-                    || self.wanted_code(meta) != Ok(job.shape.code)
-                    || self.older_peers().next().is_some()
-                {
+                if !is_safe || self.wanted_code(meta) != Ok(job.shape.code) {
                     return Err((Status::WrongChunkVersion, None));
                 }
                 if planted!(FragmentsSwapped) {

@@ -83,7 +83,7 @@ impl Core {
                 )
             })
         };
-        self.describe_older_peers().or_else(|| self.lacks_hosts(code)).or_else(lacks_space)
+        self.lacks_hosts(code).or_else(lacks_space)
     }
 
     /// Explains why the chunk is coded or replicated.

@@ -135,7 +135,6 @@ impl Core {
             Kind::Encode,
             Candidate::has_spare_space,
         ) {
-            Ok(_) if self.older_peers().next().is_some() => return Start::Impossible,
             Ok(targets) => targets,
             Err(start) => return start,
         };

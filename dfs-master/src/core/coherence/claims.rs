@@ -9,7 +9,6 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::engine::lease::expiry_bound;
-use crate::core::io::ConnId;
 use crate::core::state::command::Command;
 use crate::core::state::group::GroupCommand;
 
@@ -29,17 +28,16 @@ pub(super) struct ClaimReleases {
 }
 
 impl Core {
-    /// Returns the cache lease of a client on this connection, or 0 for none.
-    pub(super) fn cache_lease_ms(&self, conn: ConnId) -> u64 {
-        let obeys = self.engine.link(conn).is_some_and(|link| link.cache_lease);
-        if obeys && self.state.group.is_replicated() { self.config.cache_lease_ms } else { 0 }
+    /// Returns the clients' cache lease, or 0 for none.
+    pub(super) fn cache_lease_ms(&self) -> u64 {
+        if self.state.group.is_replicated() { self.config.cache_lease_ms } else { 0 }
     }
 
     /// Schedules the tracking of a session that has just received its cache lease. If it `has_caches` from before, the
     /// kernel may use those until the longer leases end.
-    pub(super) fn schedule_tracking(&mut self, session: SessionId, conn: ConnId, has_caches: bool) {
+    pub(super) fn schedule_tracking(&mut self, session: SessionId, has_caches: bool) {
         self.coherence.releases.candidates.extend(self.state.claims.of(session).map(|ino| (session, ino)));
-        let wanted = self.cache_lease_ms(conn) > 0 && !self.state.claims.tracks(session);
+        let wanted = self.cache_lease_ms() > 0 && !self.state.claims.tracks(session);
         let wait_ms = self.state.group.leases.max(self.config.leases()).longest_ms();
         let due = if has_caches { expiry_bound(self.now.mono, wait_ms) } else { self.now.mono };
         if let Some(live) = self.coherence.sessions.get_mut(session) {

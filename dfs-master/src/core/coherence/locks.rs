@@ -408,19 +408,6 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether another session may hold or await a lock on a file whose Write grant this one has. Only a leader of
-    /// an older release lets that state arise.
-    pub(super) fn may_share_locks_under_grant(&self, session: SessionId) -> bool {
-        let (grants, locks) = (&self.coherence.grants, &self.coherence.locks);
-        grants.inodes_of(session).into_iter().filter(|ino| grants.has_write_grant(*ino, session)).any(|ino| {
-            self.is_claimed_by_unresumed(ino)
-                || grants
-                    .sessions_of(ino)
-                    .into_iter()
-                    .any(|other| other != session && locks.has_any(ino, other))
-        })
-    }
-
     /// Restores the locks of a resuming session. Its opens must be restored first.
     ///
     /// # Errors

@@ -25,10 +25,8 @@ const NAME_MAX: usize = 1024;
 
 impl Core {
     pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
-        let OpenSession { mut name, os_boot, recover, promises, seen_term, seen_index, cache_lease } =
-            request.clone();
+        let OpenSession { mut name, os_boot, recover, promises, seen_term, seen_index, .. } = request.clone();
         name.truncate(name.floor_char_boundary(NAME_MAX));
-        self.engine.set_cache_lease(caller.conn, cache_lease);
         self.engine.set_client_options(caller.conn, recover, promises);
         if recover && self.engine.hold().is_active() {
             self.open_recovery_session(caller);
@@ -63,10 +61,9 @@ impl Core {
         self.coherence.sessions.opened(*session, caller.conn, self.now.mono);
         self.set_listening(*session, answers_callbacks);
         let after = self.after_durable(index);
-        let opened =
-            SessionOpened { tail_kept, cache_ms: self.cache_lease_ms(caller.conn), ..self.opened(*session) };
+        let opened = SessionOpened { tail_kept, cache_ms: self.cache_lease_ms(), ..self.opened(*session) };
         self.reply_at(caller, &opened, index, after);
-        self.schedule_tracking(*session, caller.conn, false);
+        self.schedule_tracking(*session, false);
     }
 
     fn opened(&self, session: SessionId) -> SessionOpened {
@@ -112,21 +109,20 @@ impl Core {
         let first = resumed.ok_or(Status::NoSession)?;
         self.engine.bind_resumed_session(caller.conn, session, request.recover);
         self.set_listening(session, request.promises);
-        self.engine.set_cache_lease(caller.conn, request.cache_lease);
         if first {
             self.restore_opens(session, &request);
         } else {
             self.reclaim(session, &request);
         }
-        self.schedule_tracking(session, caller.conn, true);
+        self.schedule_tracking(session, true);
         self.claim_locks(session, &request.locks)?;
         let resumed = SessionResumed {
             term: self.term(),
             lease_ms: self.config.session_lease_ms,
             tail_lost: self.lost_tail(request.seen_term, request.seen_index),
             grants: self.held_grants(session, &request),
-            local_locks: !self.may_share_locks_under_grant(session),
-            cache_ms: self.cache_lease_ms(caller.conn),
+            local_locks: true,
+            cache_ms: self.cache_lease_ms(),
             server_lease_ms: self.config.server_lease_ms,
             servers: self.state.servers.directory(request.known_servers),
             directory_leases: true,

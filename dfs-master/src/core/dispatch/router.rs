@@ -34,9 +34,6 @@ impl Core {
             Ok(limits) => limits,
             Err((status, why)) => return self.fail_with(caller, status, why),
         };
-        if let Some(why) = self.refuse_older_peer(caller) {
-            return self.fail_with(caller, Status::WrongVersion, why);
-        }
         // The connection has checked the verified role. `peer` is the announced one.
         let result = match caller.op.row().route {
             Route::Other => Err(Status::UnknownOp),

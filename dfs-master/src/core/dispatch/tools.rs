@@ -94,7 +94,6 @@ impl Core {
             Op::JoinMaster => return self.join_master(caller, decode(body)?),
             Op::RemoveMaster => return self.remove_master(caller, decode(body)?),
             Op::HandOver => return self.hand_over(caller, decode(body)?),
-            Op::PromoteMasters => return self.promote_masters(caller),
             _ => return self.serve_users(caller, limits, body),
         }
         Ok(())

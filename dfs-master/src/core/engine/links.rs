@@ -18,8 +18,6 @@ pub(crate) struct Link {
     pub(crate) answers_callbacks: bool,
     /// Its last goal request was part of a recursive change.
     pub(crate) in_goal_walk: bool,
-    /// Its client obeys the cache lease.
-    pub(crate) cache_lease: bool,
     /// Its peer is notified of changes of the group, and so can follow a failover.
     pub(crate) subscribed: bool,
     /// It has sent a request to this master as the leader.
@@ -46,7 +44,6 @@ impl Engine {
             recover: false,
             answers_callbacks: false,
             in_goal_walk: false,
-            cache_lease: false,
             subscribed: false,
             served: false,
             watches_trust: false,
@@ -77,10 +74,6 @@ impl Engine {
 
     pub(crate) fn mark_served(&mut self, conn: ConnId) {
         self.links.entry(conn).and_modify(|link| link.served = true);
-    }
-
-    pub(crate) fn set_cache_lease(&mut self, conn: ConnId, obeys: bool) {
-        self.links.entry(conn).and_modify(|link| link.cache_lease = obeys);
     }
 
     pub(crate) fn remove_link(&mut self, conn: ConnId) -> Option<Link> {

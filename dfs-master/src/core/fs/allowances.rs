@@ -25,7 +25,7 @@ use crate::core::engine::request::Client;
 use crate::core::state::State;
 use crate::core::state::namespace::Namespace;
 
-/// An open brings this much without a reservation, for files without a pool and for older clients.
+/// An open brings this much without a reservation, for files without a pool.
 const FIRST_BYTES: u64 = 256 << 10;
 /// The open files of a session that get [`FIRST_BYTES`]. Together they can exceed a quota by 1 MiB.
 const FIRST_FILES: usize = 4;

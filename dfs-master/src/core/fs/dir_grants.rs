@@ -17,7 +17,7 @@ use super::namei::remover_in;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::state::command::{Command, CommandResult, DIRECTORY_VERSION, RESERVATION_VERSION};
+use crate::core::state::command::{Command, CommandResult, DIRECTORY_VERSION};
 use crate::core::state::dir_grants::{DirCommand, Step};
 use crate::core::state::namespace::{Caller as By, DEPTH_MAX};
 use crate::core::state::ops;
@@ -48,7 +48,6 @@ fn terms_of(
     note: Option<FileNote>,
 ) -> GrantTerms {
     let ns = &cx.state.ns;
-    let has_quota = ns.quotas_above(dir).chain(ns.owner_quotas()).next().is_some();
     let has_memory = cx.engine.growth().pressure() == MemoryPressure::None;
     let has_space = has_memory && free > (total / FREE_PARTS_MIN).min(FREE_BYTES_MIN);
     let mut quotas = QuotaTerms { class, has_space, users: IdFilter::default(), groups: IdFilter::default() };
@@ -61,8 +60,8 @@ fn terms_of(
     }
     GrantTerms {
         class: (ns.subtrees().of(dir).0, u8::try_from(cx.state.goal_at(dir)).unwrap_or(u8::MAX)),
-        may_grow: !has_quota && has_space,
-        quotas: cx.supports_version(RESERVATION_VERSION).then_some(quotas),
+        may_grow: false,
+        quotas: Some(quotas),
         depth_left: u32::try_from(DEPTH_MAX.saturating_sub(ns.depth(dir))).unwrap_or(0),
         is_removable: ns.snapshots().listed(dir).next().is_none(),
         note,

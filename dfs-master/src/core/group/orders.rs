@@ -1,4 +1,4 @@
-//! Operators' orders that add, promote and remove members. [`super::reconcile`] carries them out.
+//! Operators' orders that add and remove members. [`super::reconcile`] carries them out.
 
 use dfs_proto::admin::{OrderReport, Severity};
 use dfs_proto::conn::{Endpoint, PeerAddr, port};
@@ -188,17 +188,5 @@ impl Core {
         {
             self.reply(caller, &report);
         }
-    }
-
-    pub(crate) fn promote_masters(&mut self, caller: Caller) -> Result<(), Status> {
-        let learners = self.promotable();
-        if learners.is_empty() {
-            let why = "no promotion is possible: an even number of voters needs one learner that has caught up, an odd \
-                       number needs two, and a group has at most 5 voters";
-            return self.refuse_order(caller, why.to_owned());
-        }
-        self.group.term.promotion_forced = true;
-        let labels: Vec<String> = learners.iter().map(|id| self.master_label(*id)).collect();
-        self.order_done(caller, format!("promoting {}", labels.join(" and ")))
     }
 }

@@ -18,8 +18,6 @@ use crate::core::state::group::GroupCommand;
 
 /// A member within this many records of the commit index has caught up.
 pub(super) const CAUGHT_UP: u64 = 4_096;
-/// Peers named in the reason for a delayed promotion.
-const NAMED_MAX: usize = 8;
 
 impl Core {
     pub(crate) fn reconcile_group(&mut self) {
@@ -52,10 +50,7 @@ impl Core {
                 _ => {}
             }
         }
-        match self.promotion_waits() {
-            Some(_) => Vec::new(),
-            None => self.promotable().into_iter().map(MemberChange::AddVoter).collect(),
-        }
+        self.promotable().into_iter().map(MemberChange::AddVoter).collect()
     }
 
     fn change_members(&mut self, changes: &[MemberChange]) -> Option<LogIndex> {
@@ -143,7 +138,7 @@ impl Core {
 
     /// Returns the learners whose promotion gives the next odd number of voters. Promoting one beside a single voter
     /// would make both of them necessary for a quorum.
-    pub(super) fn promotable(&self) -> Vec<NodeId> {
+    fn promotable(&self) -> Vec<NodeId> {
         let (conf, masters) = (self.engine.raft().members(), &self.state.group.masters);
         let is_healthy =
             |id: NodeId| self.group.peers.status(id).is_some_and(|status| status.trouble.is_none());
@@ -156,28 +151,6 @@ impl Core {
         } else {
             Vec::new()
         }
-    }
-
-    /// Returns why the first promotion waits: connected peers would stay with this master after a failover.
-    pub(super) fn promotion_waits(&self) -> Option<String> {
-        let is_first = self.engine.raft().members().is_sole_voter(self.config.node);
-        if !is_first || self.group.term.promotion_forced || self.promotable().is_empty() {
-            return None;
-        }
-        let old: Vec<String> = self
-            .engine
-            .links()
-            .filter(|(_, link)| !link.subscribed && (link.session.is_some() || link.server.is_some()))
-            .map(|(_, link)| format!("{} {}", link.peer.role.word(), printable(&link.peer.name)))
-            .collect();
-        let more = old.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
-        let more = more.map(|more| format!(" and {more} more")).unwrap_or_default();
-        (!old.is_empty()).then(|| {
-            format!(
-                "older versions cannot find a new leader: {}{more}; upgrade them, or override with `dfs master promote`",
-                old[..old.len().min(NAMED_MAX)].join(", ")
-            )
-        })
     }
 
     /// Records events for members that stop or resume responding.

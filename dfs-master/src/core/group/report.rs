@@ -46,7 +46,7 @@ impl Core {
             } else {
                 self.config.record_version
             },
-            promotion_waits: if raft.leads() { self.promotion_waits() } else { None },
+            promotion_waits: None,
             masters: ids.into_iter().map(|id| self.master_report(id)).collect(),
             election_timeout_ms: self.group.election.backoff.timeout_ms(self.now.mono),
             election_backoff_ms: self.group.election.backoff.added_ms(self.now.mono),

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::actor::{Actor, Sender};
+use dfs_proto::actor::Actor;
 use dfs_proto::ids::{PrincipalId, SessionId};
 use dfs_proto::meta::{ApplyChanges, Change, Open, Setattr};
 use dfs_proto::protect::QuotaNotice;
@@ -177,11 +177,8 @@ impl Core {
             let actor =
                 Some(work.sender.actor).filter(|actor| actor.uid == Some(uid)).unwrap_or(Actor::user(uid));
             self.sharing.accounts.of(actor, work.session).add_ops(Kind::Change, count);
-            // An older client would never pause, and its debt would stop the user's other clients.
-            if work.sender != Sender::default() {
-                let accounts = self.accounts_of(Some(uid), work.credential, Spending::Ops(Kind::Change));
-                self.sharing.limiter.charge(accounts, count, self.now.mono);
-            }
+            let accounts = self.accounts_of(Some(uid), work.credential, Spending::Ops(Kind::Change));
+            self.sharing.limiter.charge(accounts, count, self.now.mono);
         }
     }
 

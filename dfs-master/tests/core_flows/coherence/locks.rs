@@ -171,16 +171,9 @@ fn resume_discards_lock_requests_of_the_old_connection() {
 }
 
 #[test]
-fn classes_are_independent_but_conflict_with_locks_of_older_clients() {
-    use LockClass::{Fcntl, Flock, Unspecified};
-    let pairs = [
-        (Flock, Fcntl, true),
-        (Fcntl, Flock, true),
-        (Flock, Flock, false),
-        (Flock, Unspecified, false),
-        (Unspecified, Flock, false),
-        (Unspecified, Fcntl, false),
-    ];
+fn locks_conflict_only_within_their_class() {
+    use LockClass::{Fcntl, Flock};
+    let pairs = [(Flock, Fcntl, true), (Fcntl, Flock, true), (Flock, Flock, false), (Fcntl, Fcntl, false)];
     for (held, wanted, independent) in pairs {
         let mut cluster = Cluster::new(3, 3);
         let (a, b) = (cluster.client(), cluster.client());

@@ -180,7 +180,7 @@ fn changes_wait_for_an_unacknowledged_revocation() {
 }
 
 #[test]
-fn old_clients_get_no_metadata_leases() {
+fn session_that_answers_no_callbacks_gets_no_metadata_leases() {
     let (mut cluster, a, b, file) = leased_file();
     let request = ResumeSession { promises: false, ..resume_of(a.session) };
     cluster.call(a.conn, &request).unwrap();

@@ -95,19 +95,22 @@ fn second_of_two_concurrent_requests_gets_no_grant() {
 }
 
 #[test]
-fn quota_recalls_grants_and_keeps_older_clients_from_queueing_growth() {
+fn quota_recalls_grants_and_changes_their_terms() {
     let limit = Limit { bytes: None, inodes: Some(100) };
     for by_owner in [false, true] {
         let mut site = Site::new();
         let (dir, beside) = (site.mkdir(site.dir, "sub"), site.mkdir(Ino::ROOT, "beside"));
-        assert!(site.grant(dir).unwrap().terms.may_grow);
+        let before = site.grant(dir).unwrap().terms.quotas;
         let subject = if by_owner { Subject::User(5) } else { Subject::Directory(site.dir) };
         let req = site.cluster.start(site.tool, &SetQuota { subject, limit });
         assert_eq!(site.status(site.tool, req), None);
         assert_eq!(site.apply([Change::Return { dir }]), None);
         assert_eq!(site.status(site.tool, req), Some(Status::Ok));
         site.cluster.run(10_100);
-        assert_eq!([dir, beside].map(|dir| site.grant(dir).unwrap().terms.may_grow), [false, !by_owner]);
+        assert_eq!(
+            [dir, beside].map(|dir| site.grant(dir).unwrap().terms.quotas == before),
+            [false, !by_owner]
+        );
     }
 }
 

@@ -119,7 +119,7 @@ fn read_of_a_follower_waits_for_the_flush_and_ends_at_the_flushed_size() {
 }
 
 #[test]
-fn writer_of_an_older_release_is_recalled_instead() {
+fn writer_that_has_not_flushed_is_recalled_instead() {
     let mut shared = Shared::followed();
     let Shared { writer, reader, ino, .. } = shared;
     let read = shared.cluster.start(reader.conn, &shared.read(Some(FOLLOW)));

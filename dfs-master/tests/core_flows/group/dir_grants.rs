@@ -5,7 +5,7 @@ use dfs_master::core::state::command::DIRECTORY_VERSION;
 use dfs_proto::conn::Role;
 use dfs_proto::group::FindLeader;
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::{Change, CloseSession, GrantDir, OpenSession, ResumeSession};
+use dfs_proto::meta::{Change, CloseSession, GrantDir, OpenSession};
 
 use super::harness::{Group, Link};
 use crate::cluster::resume_of;
@@ -27,7 +27,7 @@ fn grant_survives_a_failover() {
     group.call(link, &GrantDir { dir }).unwrap().unwrap();
     let leader = group.fail_over();
     let holder = group.connect(leader, Role::Client);
-    group.call(holder, &ResumeSession { cache_lease: true, ..resume_of(session) }).unwrap();
+    group.call(holder, &resume_of(session)).unwrap();
     let (other, _) = group.session();
     let req = group.send(other, &lookup(Ino::ROOT, "d"));
     group.run(500);

@@ -6,8 +6,8 @@ use dfs_proto::group::HandOver;
 use dfs_proto::ids::{Handle, Ino, NodeId, SessionId};
 use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    Create, Creds, GrantBack, GrantKind, KeepAlive, LockClaim, MapRead, Open, OpenClaim, ResumeSession,
-    SetLock, TestLock,
+    Create, Creds, GrantBack, GrantKind, KeepAlive, MapRead, Open, OpenClaim, ResumeSession, SetLock,
+    TestLock,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -31,7 +31,7 @@ fn create(name: &str, handle: u64) -> Create {
 
 fn resume(group: &mut Group, session: SessionId) -> Result<Link, Status> {
     let link = group.connect(group.leader(), Role::Client);
-    group.call(link, &ResumeSession { cache_lease: true, ..resume_of(session) }).map(|_| link)
+    group.call(link, &resume_of(session)).map(|_| link)
 }
 
 fn open(group: &mut Group, link: Link, ino: Ino) -> Result<(), Status> {
@@ -64,7 +64,7 @@ fn writer_can_truncate_beside_a_reader_that_resumed_late() {
         let opens =
             vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, follows: false, grant }];
         let link = group.connect(group.leader(), Role::Client);
-        let resume = ResumeSession { cache_lease: true, promises: false, opens, ..resume_of(session) };
+        let resume = ResumeSession { promises: false, opens, ..resume_of(session) };
         (link, group.call(link, &resume).unwrap().grants)
     };
     let (reader, _) = resume_with(reader, false, GrantKind::Read);
@@ -85,38 +85,33 @@ fn writer_can_truncate_beside_a_reader_that_resumed_late() {
 #[test]
 fn reader_that_resumed_late_locks_only_after_a_recall_of_the_write_grant() {
     let (range, kind) = (Range::ALL, LockKind::Write);
-    // An older leader may have given the reader a lock without a recall.
-    for has_lock in [false, true] {
-        let mut group = Group::of(3);
-        let ((link, writer), (_, reader)) = (group.session(), group.session());
-        let ino = group.call(link, &create("f", 1)).unwrap().opened.attr.ino;
-        group.fail_over();
-        let mut resume_with = |session, write, grant, locks| {
-            let opens =
-                vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, follows: false, grant }];
-            let link = group.connect(group.leader(), Role::Client);
-            let resume = ResumeSession { cache_lease: true, opens, locks, ..resume_of(session) };
-            (link, group.call(link, &resume).unwrap())
-        };
-        let locks = Vec::from_iter(has_lock.then_some(LockClaim { ino, owner: 1, pid: 1, range, kind }));
-        let (reader, _) = resume_with(reader, false, GrantKind::Read, locks);
-        let (writer, resumed) = resume_with(writer, true, GrantKind::Write, Vec::new());
-        assert_eq!(resumed.local_locks, !has_lock);
+    let mut group = Group::of(3);
+    let ((link, writer), (_, reader)) = (group.session(), group.session());
+    let ino = group.call(link, &create("f", 1)).unwrap().opened.attr.ino;
+    group.fail_over();
+    let mut resume_with = |session, write, grant| {
+        let opens =
+            vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, follows: false, grant }];
+        let link = group.connect(group.leader(), Role::Client);
+        let resume = ResumeSession { opens, ..resume_of(session) };
+        (link, group.call(link, &resume).unwrap())
+    };
+    let (reader, _) = resume_with(reader, false, GrantKind::Read);
+    let (writer, resumed) = resume_with(writer, true, GrantKind::Write);
 
-        let test = TestLock { ino, owner: 1, range, kind };
-        assert_eq!(group.call(reader, &test).err(), Some(Status::Recalling));
-        let lock = SetLock { ino, owner: 1, pid: 1, range, kind: Some(kind), wait: None };
-        for _ in 0..2 {
-            assert_eq!(group.call(reader, &lock).err(), Some(Status::Recalling));
-            group.run(100);
-        }
-        let back = GrantBack { grants: vec![(ino, resumed.grants[0].1.id)], unsettled: Vec::new() };
-        group.call(writer, &back).unwrap();
-        // The first attempt logs the reader's claim.
+    let test = TestLock { ino, owner: 1, range, kind };
+    assert_eq!(group.call(reader, &test).err(), Some(Status::Recalling));
+    let lock = SetLock { ino, owner: 1, pid: 1, range, kind: Some(kind), wait: None };
+    for _ in 0..2 {
         assert_eq!(group.call(reader, &lock).err(), Some(Status::Recalling));
         group.run(100);
-        assert_eq!(group.call(reader, &lock).err(), None);
     }
+    let back = GrantBack { grants: vec![(ino, resumed.grants[0].1.id)], unsettled: Vec::new() };
+    group.call(writer, &back).unwrap();
+    // The first attempt logs the reader's claim.
+    assert_eq!(group.call(reader, &lock).err(), Some(Status::Recalling));
+    group.run(100);
+    assert_eq!(group.call(reader, &lock).err(), None);
 }
 
 #[test]
@@ -167,7 +162,7 @@ fn running_program_excludes_writers_while_its_client_reconnects() {
         grant: GrantKind::None,
     }];
     let running = group.connect(group.leader(), Role::Client);
-    group.call(running, &ResumeSession { cache_lease: true, opens, ..resume_of(runner) }).unwrap();
+    group.call(running, &ResumeSession { opens, ..resume_of(runner) }).unwrap();
     assert_eq!(group.call(link, &write).err(), Some(Status::Busy));
 }
 

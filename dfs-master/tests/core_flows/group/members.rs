@@ -4,7 +4,7 @@ use dfs_master::core::offline;
 use dfs_master::core::state::command::VERSION;
 use dfs_master::wal::ConfState;
 use dfs_proto::conn::Role;
-use dfs_proto::group::{PromoteMasters, RemoveMaster};
+use dfs_proto::group::RemoveMaster;
 use dfs_proto::ids::NodeId;
 use dfs_proto::meta::OpenSession;
 
@@ -20,20 +20,6 @@ fn voters_go_from_one_to_three_to_five() {
         assert_eq!(group.report().voters().count(), voters);
     }
     assert!(group.join(VERSION).unwrap().contains("already has 7 members"));
-}
-
-#[test]
-fn promotion_waits_for_clients_that_cannot_follow_a_failover() {
-    let mut group = Group::single();
-    let old = group.connect(1, Role::Client);
-    group.call(old, &OpenSession::default()).unwrap();
-    (0..2).for_each(|_| assert_eq!(group.join(VERSION), None));
-    group.run(3_000);
-    assert_eq!(group.report().voters().count(), 1);
-    assert!(group.report().promotion_waits.unwrap().contains(" peer;"));
-    assert_eq!(group.order(&PromoteMasters {}).refused, None);
-    group.run(1_000);
-    assert_eq!((group.report().voters().count(), group.report().promotion_waits), (3, None));
 }
 
 #[test]

@@ -158,7 +158,7 @@ fn move_to(dir: Ino, file: &str) -> Rename {
 }
 
 #[test]
-fn opens_of_an_older_client_bring_one_mib_in_all() {
+fn opens_without_a_pool_bring_one_mib_in_all() {
     let mut site = with_quota();
     let client = site.cluster.client();
     let first =

@@ -1,17 +1,14 @@
 //! The conditions under which chunks are encoded. The simulator and the tests with real processes cover the data.
 
-use dfs_master::core::{ConnId, Input, Peer};
-use dfs_proto::admin::{ClusterStatus, Cold, ExplainChunk, RepairChunk, RepairWay, SetStorage, Setting};
+use dfs_proto::admin::{Cold, ExplainChunk, RepairChunk, RepairWay, SetStorage, Setting};
 use dfs_proto::coding::Code;
 use dfs_proto::conn::Role;
 use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::meta::{OpenSession, SuspectReport, Suspicion};
+use dfs_proto::meta::{SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Cluster, RW};
-
-const OLD_MOUNT: ConnId = ConnId(1 << 40);
 
 fn cluster() -> Cluster {
     Cluster::with(4, 2, |config| config.cold_min_bytes = 1)
@@ -26,35 +23,9 @@ fn set_cold(cluster: &mut Cluster, code: &str, after_s: u64) -> Option<String> {
     set.note
 }
 
-fn connect_old_mount(cluster: &mut Cluster) -> Result<(), Status> {
-    let peer = Peer { supports_coding: false, ..Peer::new(Role::Client, "old:/mnt") };
-    cluster.input(Input::Connected { conn: OLD_MOUNT, peer });
-    cluster.call(OLD_MOUNT, &OpenSession { name: "old:/mnt".into(), ..OpenSession::default() }).map(drop)
-}
-
 fn explain(cluster: &mut Cluster, chunk: ChunkId) -> String {
     let tool = cluster.connect(Role::Tool);
     cluster.call(tool, &ExplainChunk::Chunk(chunk)).unwrap().layout.unwrap()
-}
-
-#[test]
-fn older_client_prevents_encoding_and_is_refused_afterwards() {
-    let mut cluster = cluster();
-    connect_old_mount(&mut cluster).unwrap();
-    assert!(set_cold(&mut cluster, "2+1", 0).unwrap().contains("upgrade mount old:/mnt"));
-    let chunk = cluster.finalized_files("f", 1)[0];
-    cluster.run(10_000);
-    assert!(!cluster.core.state().has_fragments());
-    let tool = cluster.connect(Role::Tool);
-    let blocked = cluster.call(tool, &ClusterStatus {}).unwrap().storage.unwrap().blocked;
-    assert!(
-        blocked[0].contains("old:/mnt") && explain(&mut cluster, chunk).contains("old:/mnt"),
-        "{blocked:?}"
-    );
-
-    cluster.input(Input::Disconnected { conn: OLD_MOUNT });
-    cluster.until(120_000, |cluster| cluster.meta(chunk).is_coded());
-    assert!(connect_old_mount(&mut cluster).is_err());
 }
 
 #[test]
