@@ -219,7 +219,27 @@ impl Namespace {
             {
                 (op.parent, op.parent)
             }
-            _ => return Ok(()),
+            // No wildcard: a new command that gives an existing inode a name must be checked above.
+            NsCommand::Unlink(_)
+            | NsCommand::UnlinkIf(..)
+            | NsCommand::Rmdir(_)
+            | NsCommand::Create(_)
+            | NsCommand::CreateUnnamed(_)
+            | NsCommand::Stage(_)
+            | NsCommand::Mkdir(_)
+            | NsCommand::Mknod(_)
+            | NsCommand::Symlink(_)
+            | NsCommand::Setattr(_)
+            | NsCommand::Setxattr(_)
+            | NsCommand::Removexattr(_)
+            | NsCommand::Truncate(_)
+            | NsCommand::TruncateIntent(_)
+            | NsCommand::TruncateFinal(_)
+            | NsCommand::Commit(_)
+            | NsCommand::SetChunk(_)
+            | NsCommand::ClearChunk(_)
+            | NsCommand::Share(_)
+            | NsCommand::FreeInodes(_) => return Ok(()),
         };
         if self.is_being_marked(from) || self.is_being_marked(to) {
             return Err(Status::Recovering);
