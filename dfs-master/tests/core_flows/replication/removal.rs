@@ -373,6 +373,7 @@ fn member_without_a_replica_file_can_be_removed() {
     cluster.server_mut(drained).ignores_withdraw = true;
     drain(&mut cluster, drained, true).unwrap();
     run_with_backfills(&mut cluster, 3_000);
+    assert_eq!((cluster.members(chunk).len(), cluster.meta(chunk).leaving), (4, Some(drained)));
     drain(&mut cluster, drained, false).unwrap();
     // The member that is removed now has no replica file, and no server is being drained.
     let primary = cluster.members(chunk).primary();
@@ -381,5 +382,7 @@ fn member_without_a_replica_file_can_be_removed() {
         server.ignores_withdraw = false;
     }
     run_with_backfills(&mut cluster, 20_000);
-    assert_eq!(cluster.members(chunk).len(), 3);
+    assert_eq!((cluster.members(chunk).len(), cluster.members(chunk).primary()), (3, primary));
+    assert!(!cluster.members(chunk).contains(drained));
+    assert_eq!(cluster.meta(chunk).leaving, None);
 }
