@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use dfs_master::core::state::command::USERS_VERSION;
 use dfs_proto::admin::{
     ChangeReport, ChunkChanges, ChunkHeatShown, ClusterReport, ClusterStatus, EventList, Events, Heat,
     HeatShown, Policy, PolicyReport, ServerList, ServerReports, SessionList, SessionReports,
@@ -49,7 +48,7 @@ pub(super) struct View {
     event_log: EventList,
     policy: PolicyReport,
     sessions: SessionReports,
-    /// By user, client and job. Empty while the leader may be too old to know them.
+    /// By user, client and job.
     activity: Vec<ActivityReport>,
     /// `None` on a follower.
     pub(super) master: Option<MasterStats>,
@@ -96,9 +95,8 @@ impl View {
         let status = source.call(&ClusterStatus {}).await?;
         let servers = source.call(&ServerList {}).await?;
         let sessions = source.call(&SessionList {}).await?;
-        let is_current = status.group.as_ref().is_none_or(|group| group.record_version >= USERS_VERSION);
         let mut activity = Vec::new();
-        for by in [GroupBy::User, GroupBy::Client, GroupBy::Job].into_iter().filter(|_| is_current) {
+        for by in [GroupBy::User, GroupBy::Client, GroupBy::Job] {
             activity.push(source.call(&ShowActivity { by, most: BUSIEST }).await?);
         }
         Ok(View {

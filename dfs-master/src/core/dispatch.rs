@@ -7,13 +7,14 @@ mod tools;
 mod tool_recalls;
 mod start;
 mod role;
+mod migrate;
 pub(crate) mod continuations;
 mod router;
 mod schedule;
 pub(crate) mod apply;
 
 use dfs_proto::actor::Sender;
-use dfs_proto::ids::{ChunkId, Term};
+use dfs_proto::ids::{ChunkId, LogIndex, Term};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -35,6 +36,8 @@ pub(super) struct Dispatcher {
     elected_in: Option<Term>,
     /// Whether this node leads and has applied all records of earlier leaders.
     leading: bool,
+    /// The last record of the migration that this leader has proposed.
+    migration_proposed: LogIndex,
     last_tick: Micros,
 }
 
@@ -216,7 +219,10 @@ impl Core {
 
     /// Returns whether this node may answer requests and grant leases now.
     pub(crate) fn is_serving(&self) -> bool {
-        self.dispatcher.leading && self.has_leader_lease() && self.are_leases_logged()
+        self.dispatcher.leading
+            && self.has_leader_lease()
+            && self.are_leases_logged()
+            && !self.awaits_migration()
     }
 
     /// Routes a replica change to the balancing folder, before replication continues.

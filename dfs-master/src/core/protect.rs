@@ -37,9 +37,7 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
 use crate::core::state::audit::Requester;
-use crate::core::state::command::{
-    Command, CommandResult, GATEWAY_VERSION, PROTECTION_VERSION, SAFETY_VERSION,
-};
+use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::namespace::{Caller as User, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
@@ -191,25 +189,9 @@ impl Core {
         }
     }
 
-    /// Fails unless every master can apply the records of this folder.
-    fn check_protection_version(&self) -> Result<(), Refusal> {
-        self.check_record_version(PROTECTION_VERSION)
-    }
-
-    fn check_record_version(&self, version: u8) -> Result<(), Refusal> {
-        if !self.supports_version(version) {
-            let why = "a master of the group is too old for this; upgrade and start all masters (see `dfs master list`)";
-            return Err(refusal(Status::NotSupported, why));
-        }
-        Ok(())
-    }
-
     fn propose_step(&mut self, command: ProtectCommand, mut step: Step) -> Result<(), Refusal> {
-        self.check_protection_version()?;
         let command = match command {
-            ProtectCommand::CreateSnapshot(new)
-                if new.creator != 0 && self.supports_version(SAFETY_VERSION) =>
-            {
+            ProtectCommand::CreateSnapshot(new) if new.creator != 0 => {
                 let creator = new.creator;
                 ProtectCommand::CreateUserSnapshot(new, creator)
             }
@@ -291,12 +273,8 @@ impl Core {
         self.protection.barrier.wake();
         self.charges_tick();
         self.protection.diffs.expire(self.now.mono);
-        if self.engine.hold().is_active() || !self.state.ns.uses_protection() || self.protection.in_flight > 0
-        {
+        if self.engine.hold().is_active() || self.protection.in_flight > 0 {
             return;
-        }
-        if !self.state.ns.keeps_data_versions && self.supports_version(GATEWAY_VERSION) {
-            self.propose_background(ProtectCommand::KeepDataVersions);
         }
         self.trash_tick();
         if self.state.ns.needs_sweep() {

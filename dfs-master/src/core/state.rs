@@ -6,6 +6,7 @@
 mod apply;
 mod membership;
 mod hash;
+mod migrate;
 pub mod command;
 pub mod checkpoint;
 pub mod table;
@@ -91,7 +92,7 @@ pub struct State {
     pub durability: Durability,
     pub users: users::Users,
     /// See [`Command::KeepContentEpochs`](command::Command::KeepContentEpochs).
-    pub keeps_content_epochs: bool,
+    keeps_content_epochs: bool,
     /// Part of every content ID. Each adoption of a stripe changes it.
     pub content_salt: u64,
     pub security: Arc<Security>,

@@ -118,7 +118,6 @@ impl Core {
     }
 
     pub(crate) fn sharing_tick(&mut self) {
-        self.begin_users();
         self.refuse_overdue_turns();
         if self.sharing.accounts.advance(self.now.mono) {
             self.review_limits();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use dfs_master::core::state::checkpoint::CheckpointDecoder;
+use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::core::state::chunks::{ChunkMeta, Members};
 use dfs_master::core::state::command::{Command, Record};
 use dfs_master::core::{
@@ -137,6 +137,9 @@ pub(crate) fn resume_of(session: SessionId) -> ResumeSession {
         known_servers: None,
     }
 }
+
+/// The checkpoint sections that the migration begins. A cluster of 0.3.0 has none of them.
+pub(crate) const MIGRATED_SECTIONS: [u16; 5] = [22, 24, 25, 27, 28];
 
 pub(crate) fn now_at(ms: u64) -> Now {
     Now {
@@ -717,6 +720,21 @@ impl Cluster {
         self.run(1_000);
         assert_eq!(self.checkpoint.as_ref().map(|(_, term, ..)| *term), Some(self.hard_state.term));
         self.config.checkpoint_records = records;
+        self.restart(0);
+    }
+
+    /// Restarts the master from a checkpoint as an earlier release wrote it, with no records after it.
+    pub(crate) fn restart_unmigrated(&mut self) {
+        let (index, term) = (self.core.state().applied, self.hard_state.term);
+        let image = StateCheckpoint::new(self.core.state().clone(), ConfState::of(&[NodeId(1)]));
+        let (mut sections, mut blocks) = (image.sections(), Vec::new());
+        let written: Result<(), ()> = image.write(&mut |section, block| {
+            blocks.extend((!MIGRATED_SECTIONS.contains(&section)).then(|| (section, block.to_vec())));
+            Ok(())
+        });
+        written.unwrap();
+        sections.retain(|section| !MIGRATED_SECTIONS.contains(&section.id));
+        (self.checkpoint, self.hard_state.commit) = (Some((index, term, sections, blocks)), index);
         self.restart(0);
     }
 

@@ -117,6 +117,6 @@ mod group {
     mod failover;
     mod harness;
     mod members;
+    mod migration;
     mod publish;
-    mod versions;
 }

@@ -25,15 +25,14 @@ impl Core {
     /// `counted` is a recent count of the uncompared chunks, if there is one.
     pub(super) fn comparison_report(&self, counted: Option<u64>) -> ComparisonReport {
         let comparison = &self.state.comparison;
-        let is_complete = comparison.has_begun() && comparison.uncompared_from(ChunkId(0)).next().is_none();
         let unresolved = self.state.unresolved_conflicts().count();
         ComparisonReport {
-            uncompared: if is_complete {
+            uncompared: if comparison.is_complete() {
                 0
             } else {
                 counted.unwrap_or(u64::MAX).max(1).min(self.state.chunks.len())
             },
-            awaits_upgrade: !comparison.has_begun(),
+            awaits_upgrade: false,
             unverifiable: comparison.unverifiable,
             forced: self.replicas().is_comparison_forced(),
             unresolved: unresolved as u64,
@@ -153,7 +152,6 @@ impl Core {
         ResolveConflict { id, resolution }: ResolveConflict,
     ) -> Result<(), Status> {
         let (command, saved) = match (resolution, self.state.comparison.conflicts.get(&id)) {
-            _ if !self.state.comparison.has_begun() => return Err(Status::NotFound),
             // A repeated request must not override the blocks that have a majority.
             (Resolution::Choose(_), Some(conflict)) if !conflict.is_undecided() => {
                 self.reply(caller, &Done {});

@@ -67,7 +67,6 @@ impl Core {
             return Ok(());
         }
         let command = match (goal, request.changes) {
-            // Masters of earlier releases can apply this one.
             (Some(goal), changes) if changes.is_empty() => Command::SetGoal(ops::SetGoal { inos, goal }),
             (goal, changes) => Command::Storage(StorageCommand::Set { inos, goal, changes }),
         };

@@ -4,15 +4,11 @@ use std::collections::BTreeSet;
 
 use dfs_proto::admin::{SetStorage, Setting, Settings};
 
-use crate::core::state::command::STORAGE_VERSION;
 use crate::core::{Core, placement};
 
 impl Core {
     /// Returns why the settings are refused. A recursive change is checked against the servers only at its start.
     pub(super) fn refuse_settings(&self, request: &SetStorage) -> Option<String> {
-        if !request.changes.is_empty() && !self.supports_version(STORAGE_VERSION) {
-            return Some("a master of the group is too old for this; upgrade and start all masters (see `dfs master list`)".to_owned());
-        }
         let changed = Settings::default().changed_by(&request.changes);
         let classes = changed.class.iter().chain(changed.cold.iter().flat_map(|cold| &cold.class));
         if let Some(why) = classes.filter_map(|class| self.refuse_class(class)).next() {

@@ -17,7 +17,7 @@ use dfs_proto::units::Micros;
 use super::liveness::Liveness;
 use crate::core::Core;
 use crate::core::placement::{MirrorHost, choose_log_mirrors};
-use crate::core::state::command::{Command, LOG_MIRROR_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::servers::Server;
 
 const REVIEW_MS: u64 = 1_000;
@@ -71,7 +71,7 @@ impl Core {
         (mirrors.next_review, mirrors.deletion) = (now.plus_ms(REVIEW_MS), None);
         // A new leader must first hear from the servers, and from any that would put it on hold.
         let is_informed = now.ms_since(self.engine.elected()) > self.config.server_lease_ms;
-        if !is_informed || self.engine.hold().is_active() || !self.supports_version(LOG_MIRROR_VERSION) {
+        if !is_informed || self.engine.hold().is_active() {
             return;
         }
         self.note_failed_mirrors();

@@ -16,7 +16,7 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
 use crate::core::state::adoption::{Adoption, Pieces};
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot, Fragment, Stripe};
-use crate::core::state::command::{Command, DURABILITY_VERSION, STORAGE_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::durability::DurabilityCommand;
 use crate::core::state::storage::StorageCommand;
 
@@ -53,7 +53,7 @@ impl Core {
     /// `Busy` unless the chunk is damaged and has no newer data, and `NoSource` if there are fewer than k fragments.
     pub(crate) fn adopt_stripe(&mut self, caller: Caller, request: &AdoptStripe) -> Result<(), Status> {
         let &AdoptStripe { chunk, open_num, digest, .. } = request;
-        let (meta, faults) = self.adoptable(chunk, STORAGE_VERSION)?;
+        let (meta, faults) = self.adoptable(chunk)?;
         if self.may_have_newer_data(&meta, &faults, request) {
             return Err(Status::Busy);
         }
@@ -67,7 +67,7 @@ impl Core {
     /// As [`Core::adopt_stripe`].
     pub(crate) fn adopt_chunk(&mut self, caller: Caller, request: &AdoptChunk) -> Result<(), Status> {
         let &AdoptChunk { ino, index, chunk: damaged, allow_older, is_trial, .. } = request;
-        let (meta, faults) = self.adoptable(damaged, DURABILITY_VERSION)?;
+        let (meta, faults) = self.adoptable(damaged)?;
         let (chunk, open_num) = request.copy.age();
         let is_successor = chunk > damaged && self.is_retired_id(chunk) && !self.state.is_allocated(chunk);
         if chunk != damaged && !(is_successor && self.state.ns.chunk_at(ino, index) == Ok(Some(damaged))) {
@@ -118,13 +118,10 @@ impl Core {
     }
 
     /// Returns a chunk that has no usable piece, and the faults of its pieces.
-    fn adoptable(&self, chunk: ChunkId, version: u8) -> Result<(ChunkMeta, Vec<DamagedReplica>), Status> {
+    fn adoptable(&self, chunk: ChunkId) -> Result<(ChunkMeta, Vec<DamagedReplica>), Status> {
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         if self.engine.hold().is_active() {
             return Err(Status::Hold);
-        }
-        if !self.supports_version(version) {
-            return Err(Status::NotSupported);
         }
         // A replica with corrupt blocks still serves, and may be written.
         let faults = self.replicas().faults(chunk, &meta).ok_or(Status::Busy)?;

@@ -52,6 +52,7 @@ impl Core {
             self.lead_if_ready();
             self.serve_deferred();
             if self.dispatcher.leading {
+                self.migrate();
                 self.serve_truncation_queues();
                 self.recovery_pump();
                 self.send_report_requests();

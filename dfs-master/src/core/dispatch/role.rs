@@ -3,7 +3,7 @@
 //! Invariant (G2): a leader that steps down answers nothing that is in flight. It closes the connections that it has
 //! served, so their peers treat each outcome as unknown and retry under the same request id. All leader state is dropped.
 
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
@@ -21,7 +21,7 @@ use crate::core::io::Effect;
 use crate::core::protect::Protection;
 use crate::core::scan::Scan;
 use crate::core::state::checkpoint::StateCheckpoint;
-use crate::core::state::command::{Command, PROTECTION_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::protect::ProtectCommand;
 use crate::core::users::Sharing;
 use crate::wal::entry::EntryId;
@@ -49,11 +49,10 @@ impl Core {
             return;
         }
         self.reset_folders();
-        self.dispatcher.leading = true;
+        (self.dispatcher.leading, self.dispatcher.migration_proposed) = (true, LogIndex(0));
         self.observe_election();
         self.log_longer_leases();
-        let is_new = self.state.cluster.is_none();
-        if is_new {
+        if self.state.cluster.is_none() {
             let CoreConfig { cluster, generation, chunk_size, goal, .. } = self.config;
             self.propose_own(Command::Genesis { cluster, generation, chunk_size, goal });
         } else {
@@ -69,10 +68,6 @@ impl Core {
             );
         }
         self.resume_truncations();
-        if is_new {
-            // Before the first chunk, so that none counts as uncompared.
-            self.log_comparison();
-        }
     }
 
     /// Turns the trash on in a new cluster. The first id reservation follows this record, so a leader that finds none
@@ -82,7 +77,7 @@ impl Core {
             .state
             .cluster
             .is_none_or(|cluster| cluster.ids_below == 0 && self.state.ns.counts().inodes == 1);
-        if is_new && self.config.trash_keep_s > 0 && self.config.record_version >= PROTECTION_VERSION {
+        if is_new && self.config.trash_keep_s > 0 {
             let keep_s = Some(self.config.trash_keep_s);
             self.propose_own(Command::Protect(ProtectCommand::SetRetention { dir: Ino::ROOT, keep_s }));
         }

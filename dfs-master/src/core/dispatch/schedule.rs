@@ -32,7 +32,10 @@ impl Core {
                 _ => self.fail(request.caller, Status::Recovering),
             }
         }
-        while let Some(arrival) = self.next_in_turn() {
+        // A request can end a hold.
+        while !self.awaits_migration()
+            && let Some(arrival) = self.next_in_turn()
+        {
             has_served = true;
             self.serve_charged(&arrival);
         }

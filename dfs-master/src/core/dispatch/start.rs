@@ -1,6 +1,6 @@
 //! Builds a core from the recovered checkpoint and log.
 
-use dfs_proto::ids::Term;
+use dfs_proto::ids::{LogIndex, Term};
 
 use super::Dispatcher;
 use super::apply::AppliedState;
@@ -90,7 +90,12 @@ impl Core {
             LogProgress::recovered(last.index, base.index, last_command.term, checkpoint.index, hard_state);
         terms.into_iter().for_each(|id| log.note_term(id));
         Ok(Core {
-            dispatcher: Dispatcher { elected_in: None, leading: false, last_tick: now.mono },
+            dispatcher: Dispatcher {
+                elected_in: None,
+                leading: false,
+                migration_proposed: LogIndex(0),
+                last_tick: now.mono,
+            },
             admin: Admin::default(),
             protection: Protection::default(),
             sharing: Sharing::default(),

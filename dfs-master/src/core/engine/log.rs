@@ -211,11 +211,6 @@ impl Engine {
 }
 
 impl Core {
-    /// Returns whether every master can apply records of this version.
-    pub(crate) fn supports_version(&self, version: u8) -> bool {
-        version <= self.state.group.usable_version(self.config.record_version)
-    }
-
     /// Proposes a command. Its record has this index if it is ever applied.
     ///
     /// # Errors
@@ -246,6 +241,7 @@ impl Core {
         self.check_log_space(&command)?;
         self.check_growth(&command)?;
         let group = &self.state.group;
+        // The only gate on record versions. A feature whose records are newer than the migration's fails here during an upgrade.
         if group.is_formed() && command.version() > group.record_version {
             return Err(Status::NotSupported);
         }
@@ -271,10 +267,9 @@ impl Core {
         Ok(id.index)
     }
 
-    /// Proposes a record of format 14, once every master supports that. Returns its index.
+    /// Proposes a change of the data that a crash may lose. Returns its index if it was accepted.
     pub(crate) fn propose_durability(&mut self, command: DurabilityCommand) -> Option<LogIndex> {
-        let has_begun = self.state.durability.has_begun();
-        has_begun.then(|| self.propose(None, Command::Durability(command), Then::Nothing).ok()).flatten()
+        self.propose(None, Command::Durability(command), Then::Nothing).ok()
     }
 
     /// Proposes an internal command that has no caller. Returns whether it was accepted.

@@ -97,6 +97,10 @@ impl Core {
         let (needed, refusal) = match command {
             // It is proposed only once, and keeps inode numbers from being reused.
             Command::SkipInodes { .. } => return Ok(()),
+            // So is each of these, and not even reads are served without them.
+            _ if !self.state.is_migrated() && self.state.missing_migrations().any(|it| it == *command) => {
+                return Ok(());
+            }
             Command::Ns(NsCommand::TruncateFinal(_) | NsCommand::Commit(_) | NsCommand::FreeInodes(_)) => {
                 (EXHAUSTED_BELOW, Status::Overloaded)
             }

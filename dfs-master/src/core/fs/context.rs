@@ -45,10 +45,6 @@ impl Context<'_> {
     pub(super) fn push(&mut self, action: Action) {
         self.actions.push(action);
     }
-
-    pub(super) fn supports_version(&self, version: u8) -> bool {
-        version <= self.state.group.usable_version(self.config.record_version)
-    }
 }
 
 impl Core {

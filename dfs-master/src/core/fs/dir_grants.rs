@@ -17,7 +17,7 @@ use super::namei::remover_in;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::state::command::{Command, CommandResult, DIRECTORY_VERSION};
+use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::dir_grants::{DirCommand, Step};
 use crate::core::state::namespace::{Caller as By, DEPTH_MAX};
 use crate::core::state::ops;
@@ -34,10 +34,6 @@ enum Batch {
     Steps(Vec<Step>),
     /// It gets this result without a record.
     Unlogged(CommandResult),
-}
-
-fn grants_dirs(cx: &Context<'_>) -> bool {
-    cx.config.directory_grants && cx.supports_version(DIRECTORY_VERSION)
 }
 
 fn terms_of(
@@ -76,7 +72,7 @@ fn batch_of(cx: &Context<'_>, session: SessionId, request: ApplyChanges) -> Resu
     {
         return Err(Status::TooBig);
     }
-    if !grants_dirs(cx) && !cx.state.dir_grants.is_used() {
+    if !cx.config.directory_grants && !cx.state.dir_grants.is_used() {
         // A client returns a grant after any error of its request. A record for that would raise the log's format.
         let mut changes = (0..).zip(&request.changes);
         let refused = changes.find(|(_, it)| !matches!(it.change, Change::Return { .. }));
@@ -150,7 +146,7 @@ impl Fs {
         let ns = &cx.state.ns;
         // Every path leads through a root.
         let is_root = dir == Ino::ROOT || ns.subtrees().at(dir).is_some();
-        grants_dirs(cx)
+        cx.config.directory_grants
             && !is_root
             && ns.live_dir(dir).is_ok()
             && ns.subtrees().marking().is_none()

@@ -16,7 +16,7 @@ use crate::core::Core;
 use crate::core::cluster::liveness::Liveness;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client, decode};
-use crate::core::state::command::{Command, SAFETY_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::namespace::{Caller as By, Namespace};
 use crate::core::state::ops::{self, NsCommand};
 
@@ -74,7 +74,7 @@ pub(super) fn remover_in(
     open: &[Ino],
 ) -> Option<Remover> {
     let ns = &cx.state.ns;
-    let remover = remover.filter(|_| ns.retention(parent) > 0 && cx.supports_version(SAFETY_VERSION))?;
+    let remover = remover.filter(|_| ns.retention(parent) > 0)?;
     let is_in_parent = |ino: &Ino| ns.inodes.get(*ino).is_some_and(|it| it.nlink > 0 && it.parent == parent);
     Some(if open.iter().take(OPEN_FILES_MAX).any(is_in_parent) {
         remover.with_open_file(has_listed)

@@ -11,7 +11,7 @@ use super::open::OpenFlow;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::state::command::{Command, CommitFile, GATEWAY_VERSION, RESERVATION_VERSION};
+use crate::core::state::command::{Command, CommitFile};
 use crate::core::state::dir_grants::DirCommand;
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand};
@@ -39,7 +39,7 @@ impl Fs {
         let (ns, now, by) = (&cx.state.ns, cx.now.wall, By::from(&creds));
         let commit = ops::Commit::of_size(ino, size_epoch, size_at_least, now);
         ns.check(&NsCommand::Commit(commit.clone()))?;
-        let logged = ops::Condition::new(condition, data_version.filter(|_| ns.keeps_data_versions));
+        let logged = ops::Condition::new(condition, data_version);
         // The final size is checked when the record is applied, after its commit.
         let publish = ops::Publish {
             ino,
@@ -83,7 +83,7 @@ impl Core {
         let meta::CreateStaged { parent, name, mode, .. } = request.clone();
         let stage = ops::Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
         if request.queued.is_some() {
-            if stage.name.is_some() || !self.supports_version(RESERVATION_VERSION) {
+            if stage.name.is_some() {
                 return Err(Status::NotSupported);
             }
             self.fs.staging.check(&self.state.ns, self.state.ns.quotas_of_new(parent, &stage.by)?)?;
@@ -112,9 +112,6 @@ impl Core {
 
     pub(crate) fn unlink_if(&mut self, client: &Client, request: meta::UnlinkIf) -> Result<(), Status> {
         let meta::UnlinkIf { parent, name, link, ino, version, creds } = request;
-        if !self.supports_version(GATEWAY_VERSION) {
-            return Err(Status::NotSupported);
-        }
         let unlink = ops::Unlink { parent, name, now: self.now.wall, by: By::from(&creds) };
         let condition = ops::UnlinkIf { link, ino, version };
         condition.check_name(&unlink, &self.state.ns)?;

@@ -17,7 +17,7 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 use crate::core::state::State;
-use crate::core::state::command::{Command, GATEWAY_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::namespace::Caller;
 use crate::core::state::ops::{NsCommand, Stage};
 use crate::core::state::uploads::{Target, UploadCommand};
@@ -33,12 +33,8 @@ const FINALIZE_AHEAD_MAX: usize = 1024;
 pub(super) struct ShareWaits(BTreeMap<Ino, Micros>);
 
 /// Both requests lift quota checks, so only root may send them.
-fn check_keeper(cx: &Context<'_>, keeper: &Creds) -> Result<(), Status> {
-    match keeper.uid {
-        0 if cx.supports_version(GATEWAY_VERSION) => Ok(()),
-        0 => Err(Status::NotSupported),
-        _ => Err(Status::NotPermitted),
-    }
+fn check_keeper(keeper: &Creds) -> Result<(), Status> {
+    if keeper.uid == 0 { Ok(()) } else { Err(Status::NotPermitted) }
 }
 
 /// Returns the draft of a part's upload and the part's chunks with writes in doubt, if their finalization is worth a wait.
@@ -93,7 +89,7 @@ impl Fs {
         request: ChargeUpload,
     ) -> Result<Option<UploadCommand>, Status> {
         let ChargeUpload { dir, parent, name, more, creds, keeper } = request;
-        check_keeper(cx, &keeper)?;
+        check_keeper(&keeper)?;
         let (ns, target) = (&cx.state.ns, Target { dir, parent, name, uid: creds.uid, gid: creds.gid });
         let (payer, like) = target.resolve(ns)?;
         // Otherwise a user could fill the quota of any file or directory that a path leads to.
@@ -124,7 +120,7 @@ impl Core {
     }
 
     pub(crate) fn join_upload(&mut self, client: &Client, request: JoinUpload) -> Result<(), Status> {
-        check_keeper(&self.fs_context(), &request.keeper)?;
+        check_keeper(&request.keeper)?;
         let (dir, staged) = (request.dir, CreateStaged::from(request));
         if self.state.ns.uploads.get(dir).is_none() {
             return self.create_staged(client, &staged);

@@ -11,7 +11,7 @@ use dfs_proto::words::printable;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
-use crate::core::state::command::{Command, PROTECTION_VERSION, STORAGE_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::group::{GroupCommand, MASTERS_MAX, Master};
 
 /// The longest name or address of a member, in bytes.
@@ -53,7 +53,7 @@ impl Core {
             let first =
                 Master { name: self.config.name.clone(), address: own_address, token: 0, leaving: false };
             let (id, node) = ((self.config.seed ^ request.token) | 1, self.config.node);
-            let record_version = self.config.record_version.min(request.record_version);
+            let record_version = self.config.record_version;
             let form = GroupCommand::Form { id, node, first, record_version, leases: self.config.leases() };
             self.propose(None, Command::Group(form), Then::Nothing)?;
         }
@@ -66,7 +66,8 @@ impl Core {
     fn why_not_to_join(&self, request: &JoinMaster, own_address: &str) -> Option<String> {
         let (group, address) = (&self.state.group, &request.address);
         // A single master uses every version that it knows.
-        let logged_version = if group.is_formed() { PROTECTION_VERSION } else { self.config.record_version };
+        let logged_version =
+            if group.is_formed() { group.record_version } else { self.config.record_version };
         if request.token == 0 || request.name.is_empty() || request.name.len() > TEXT_MAX {
             Some(format!("the name must have 1 to {TEXT_MAX} bytes"))
         } else if group.joined_with(request.token).is_some() {
@@ -89,15 +90,8 @@ impl Core {
             ))
         } else if group.masters.len() >= MASTERS_MAX {
             Some(format!("the group already has {MASTERS_MAX} members; remove one first"))
-        } else if self.state.ns.uses_protection() && request.record_version < logged_version {
-            Some("the cluster uses quotas, the trash or snapshots; upgrade the new master".to_owned())
-        } else if self.state.uses_storage() && request.record_version < STORAGE_VERSION {
-            Some("the cluster uses storage classes or erasure coding; upgrade the new master".to_owned())
-        } else if request.record_version < group.record_version {
-            Some(format!(
-                "the group uses log records of version {}; upgrade the new master",
-                group.record_version
-            ))
+        } else if request.record_version < logged_version {
+            Some(format!("the cluster uses log records of version {logged_version}; upgrade the new master"))
         } else {
             None
         }

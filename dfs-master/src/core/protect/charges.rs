@@ -14,7 +14,6 @@ use dfs_proto::units::Micros;
 
 use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
 use crate::core::Core;
-use crate::core::state::command::SAFETY_VERSION;
 use crate::core::state::namespace::{Held, Holdings, SNAPSHOTS_MAX};
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
@@ -200,7 +199,6 @@ impl Core {
                     "only root, with a credential that has no export, may do this",
                 ));
             }
-            self.check_record_version(SAFETY_VERSION)?;
             return self.propose_step(
                 ProtectCommand::LimitUserSnapshots { per_user },
                 Step::Limited(request.caller, per_user),

@@ -24,7 +24,6 @@ use self::plan::{Plan, Target};
 use self::rights::Rights;
 use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
 use crate::core::Core;
-use crate::core::state::command::SAFETY_VERSION;
 use crate::core::state::namespace::{ROW_BYTES, SEARCH, Snapshot, check_name};
 use crate::core::state::ops::CopyStep;
 use crate::core::state::protect::{CLONES_MAX, ProtectCommand};
@@ -231,7 +230,7 @@ impl Core {
     /// Decides whether a checked restore may begin.
     fn admit_restore(&self, plan: &Plan) -> Result<Strategy, Refusal> {
         let others = self.protection.copies.jobs.running(self.now.mono);
-        let verdict = plan.forecast().judge(&self.state.ns, &others, self.supports_version(SAFETY_VERSION));
+        let verdict = plan.forecast().judge(&self.state.ns, &others);
         verdict.map_err(|shortage| match shortage {
             Shortage::Contended => refusal(Status::Overloaded, "another restore is using the same quota; try again"),
             Shortage::Clones => refusal(

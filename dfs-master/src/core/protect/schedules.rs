@@ -17,7 +17,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
-use crate::core::state::command::SAFETY_VERSION;
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
 /// A schedule that failed is tried again after this long.
@@ -83,7 +82,7 @@ impl Core {
             "snapshot schedule {} --hourly {hourly} --daily {daily} --weekly {weekly}",
             self.path_label(dir)
         );
-        let command = if uid != 0 && self.supports_version(SAFETY_VERSION) {
+        let command = if uid != 0 {
             ProtectCommand::SetUserSchedule { dir, schedule, uid }
         } else {
             ProtectCommand::SetSchedule { dir, schedule }

@@ -64,7 +64,6 @@ impl Core {
         } else {
             self.check_clone_source(request, root)?;
         }
-        self.check_protection_version()?;
         let snapshot = NewSnapshot {
             root,
             name: name.unwrap_or_default(),

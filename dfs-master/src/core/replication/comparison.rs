@@ -30,8 +30,7 @@ const DRAIN_MS: u64 = 1_000;
 
 impl Context<'_> {
     fn can_compare(&self, meta: &ChunkMeta) -> bool {
-        self.state.comparison.has_begun()
-            && meta.layout.replicas().iter().all(|server| self.cluster.has_registered(server))
+        meta.layout.replicas().iter().all(|server| self.cluster.has_registered(server))
     }
 }
 

@@ -85,24 +85,15 @@ impl Context<'_> {
     pub(super) fn awaits_repair(&self, chunk: ChunkId) -> bool {
         self.state.comparison.disputes(chunk).any(|dispute| self.available_winners(dispute).next().is_some())
     }
-
-    /// Returns what an operator must do before a conflict of this chunk can be logged.
-    fn remedy_before_conflict(&self) -> Option<&'static str> {
-        match &self.state.comparison {
-            comparison if !comparison.has_begun() => Some("upgrade all masters"),
-            comparison if comparison.conflicts.len() >= CONFLICTS_MAX => {
-                Some("release earlier conflicts with `dfs conflict release`")
-            }
-            _ => None,
-        }
-    }
 }
 
 impl Core {
     /// Returns whether the log can take another conflict. Records an event if it cannot.
     pub(super) fn may_log_conflict(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let Some(remedy) = self.replicas().remedy_before_conflict() else { return true };
-        self.report_unlogged(chunk, meta, remedy);
+        if self.state.comparison.conflicts.len() < CONFLICTS_MAX {
+            return true;
+        }
+        self.report_unlogged(chunk, meta, "release earlier conflicts with `dfs conflict release`");
         false
     }
 
@@ -146,7 +137,8 @@ impl Core {
         result: &CommandResult,
     ) {
         match command {
-            ComparisonCommand::Begin | ComparisonCommand::Advance(_) => self.replication.passes.logged(),
+            ComparisonCommand::Begin => {}
+            ComparisonCommand::Advance(_) => self.replication.passes.logged(),
             ComparisonCommand::Compared(_) => self.compared_logged(),
             ComparisonCommand::Found(id, conflict) => {
                 if *result == CommandResult::Done {

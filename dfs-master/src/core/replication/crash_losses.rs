@@ -9,15 +9,12 @@ use dfs_proto::units::Micros;
 use super::Replication;
 use crate::core::Core;
 use crate::core::state::State;
-use crate::core::state::command::{Command, DURABILITY_VERSION};
-use crate::core::state::durability::DurabilityCommand;
 
 /// The files of this interval share one event, so that a power cut does not flood the event log.
 const EVENT_INTERVAL_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct CrashLosses {
-    is_beginning: bool,
     /// The chunks that no event has covered yet.
     unannounced: BTreeSet<ChunkId>,
     next_event: Micros,
@@ -46,11 +43,6 @@ impl Replication {
 
 impl Core {
     pub(crate) fn crash_losses_tick(&mut self) {
-        let needs_begin = !self.state.durability.has_begun() && !self.replication.crash_losses.is_beginning;
-        if needs_begin && self.supports_version(DURABILITY_VERSION) {
-            self.replication.crash_losses.is_beginning =
-                self.propose_own(Command::Durability(DurabilityCommand::Begin));
-        }
         let files = self.replication.crash_losses.take_due(&self.state, self.now.mono);
         let Some(first) = files.first().map(|ino| self.path_label(*ino)) else { return };
         let others = match files.len() - 1 {

@@ -32,7 +32,7 @@ use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::After;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::{BlockCount, CONTENT_VERSION, Command, FinalizedChunk};
+use crate::core::state::command::{BlockCount, Command, FinalizedChunk};
 use crate::core::state::durability::DurabilityCommand;
 use crate::core::state::storage::StorageCommand;
 
@@ -104,8 +104,6 @@ pub(crate) struct Finalizer {
     reconfigured: BTreeSet<ChunkId>,
     /// Replicas that differed although all members reported them as intact, since this leader's election.
     diverged: u64,
-    /// This leader has proposed [`Command::KeepContentEpochs`].
-    has_proposed_content_epochs: bool,
 }
 
 impl Finalizer {
@@ -435,12 +433,6 @@ impl Core {
         if !self.engine.hold().is_active() {
             let wave = self.replication.start_wave(context!(self));
             self.send_finalize(wave);
-        }
-        let has_begun =
-            self.state.keeps_content_epochs || self.replication.finalizer.has_proposed_content_epochs;
-        if !has_begun && self.supports_version(CONTENT_VERSION) {
-            self.replication.finalizer.has_proposed_content_epochs =
-                self.propose_own(Command::KeepContentEpochs);
         }
     }
 

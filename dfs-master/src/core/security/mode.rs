@@ -10,7 +10,7 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
 use crate::core::group::is_loopback;
 use crate::core::io::ConnId;
-use crate::core::state::command::{Command, SECURITY_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::security::SecurityCommand;
 
 /// Plaintext peers that a report names.
@@ -91,21 +91,17 @@ impl Core {
             Ok((SecurityCommand::Finish, vec![format!("cut off until they join: {peers}")]))
         } else {
             Err(format!(
-                "these have not joined: {peers}; run `dfs join` on their machines (and restart those older than 0.3), or \
-                 cut them off with --force"
+                "these have not joined: {peers}; run `dfs join` on their machines, or cut them off with --force"
             ))
         }
     }
 
     /// Returns why credentials cannot be managed now.
     pub(super) fn check_manageable(&self) -> Result<(), String> {
-        let group = &self.state.group;
         Err(if self.security().settings.authority.is_none() {
             "this cluster is open; secure it with `dfs secure begin`"
         } else if self.engine.hold().is_active() {
             "the master is on hold; run `dfs recover` first"
-        } else if group.is_formed() && group.record_version < SECURITY_VERSION {
-            "some masters are too old for a secure cluster; upgrade them first"
         } else {
             return Ok(());
         }

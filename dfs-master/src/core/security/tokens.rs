@@ -14,7 +14,7 @@ use dfs_proto::words::path_in_words;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
-use crate::core::state::command::{Command, USERS_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::namespace::{Phase, SubtreeId};
 use crate::core::state::security::{Limits, SecurityCommand, TOKENS_MAX, Token};
 
@@ -140,9 +140,6 @@ impl Core {
             format!("{} is not a valid uid or gid", u32::MAX)
         } else if !groups.is_empty() && !matches!(request.squash, Squash::All { .. }) {
             "only a client whose users are all mapped to one can keep supplementary groups".to_owned()
-        } else if !groups.is_empty() && !self.supports_version(USERS_VERSION) {
-            "a master of the group is too old to keep supplementary groups; upgrade and start all masters"
-                .to_owned()
         } else if security.settings.mode == Mode::Mixed
             && missing > 0
             && request.role != PrincipalRole::Master

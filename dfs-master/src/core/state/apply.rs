@@ -114,7 +114,6 @@ impl State {
                 Outcome::of(CommandResult::Done)
             }
             Command::Ns(command) => {
-                // The flag keeps masters of earlier formats out of the group.
                 self.ns.uses_protection |= matches!(command, NsCommand::UnlinkIf(..));
                 self.apply_ns(at, command)
             }
@@ -333,7 +332,6 @@ impl State {
     }
 
     pub(super) fn stage(&mut self, at: At, stage: &Stage, first: Option<&NewChunk>) -> Outcome {
-        // From here on the log has records of format 7, which keeps older masters out of the group.
         self.ns.uses_protection = true;
         let outcome = self.apply_ns(at, &NsCommand::Stage(stage.clone()));
         if let (CommandResult::Attr(attr), Some(chunk)) = (&outcome.result, first) {

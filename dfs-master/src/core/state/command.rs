@@ -31,30 +31,6 @@ use crate::core::policy::Thresholds;
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
 pub const VERSION: u8 = 17;
-/// The version that introduced rate limits, the groups of squashed users and the clients of trash entries.
-pub const USERS_VERSION: u8 = 17;
-/// The version that keeps content epochs.
-pub const CONTENT_VERSION: u8 = 16;
-/// The version that introduced queued changes under quotas and ACLs.
-pub const RESERVATION_VERSION: u8 = 15;
-/// The version that introduced the reports of data lost in a crash, and the adoption of replicas.
-pub const DURABILITY_VERSION: u8 = 14;
-/// The version that introduced the comparison of replicas by content.
-pub const COMPARISON_VERSION: u8 = 13;
-/// The version that introduced the choice of log mirrors.
-pub const LOG_MIRROR_VERSION: u8 = 12;
-/// The version that introduced data versions, the changes that depend on them, and uploads in parts.
-pub const GATEWAY_VERSION: u8 = 11;
-/// The version that introduced storage classes and erasure coding.
-pub const STORAGE_VERSION: u8 = 10;
-/// The version that introduced directory grants.
-pub const DIRECTORY_VERSION: u8 = 9;
-/// The version that introduced deletions in the trash, per-user limits and safer restores.
-pub const SAFETY_VERSION: u8 = 8;
-/// The version that introduced quotas, the trash, snapshots and staged files.
-pub const PROTECTION_VERSION: u8 = 7;
-/// The version that introduced secure clusters.
-pub const SECURITY_VERSION: u8 = 6;
 
 /// Returns the version of an encoded record: its first byte.
 #[must_use]
@@ -282,46 +258,42 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
-            Command::Users(_) | Command::Security(SecurityCommand::AddTokenWithGroups { .. }) => {
-                USERS_VERSION
-            }
-            Command::KeepContentEpochs => CONTENT_VERSION,
-            Command::Dirs(DirCommand::Stage { .. }) => RESERVATION_VERSION,
+            Command::Users(_) | Command::Security(SecurityCommand::AddTokenWithGroups { .. }) => 17,
+            Command::KeepContentEpochs => 16,
+            Command::Dirs(DirCommand::Stage { .. }) => 15,
             Command::Dirs(DirCommand::Batch { steps, .. })
                 if steps.iter().any(|step| matches!(step, Step::Setxattr(_) | Step::Removexattr(_))) =>
             {
-                RESERVATION_VERSION
+                15
             }
-            Command::Durability(_) => DURABILITY_VERSION,
-            Command::Comparison(_) => COMPARISON_VERSION,
-            Command::SetLogMirrors { .. } => LOG_MIRROR_VERSION,
-            Command::Upload(_) => GATEWAY_VERSION,
-            Command::Protect(ProtectCommand::KeepDataVersions) | Command::Ns(NsCommand::UnlinkIf(..)) => {
-                GATEWAY_VERSION
-            }
+            Command::Durability(_) => 14,
+            Command::Comparison(_) => 13,
+            Command::SetLogMirrors { .. } => 12,
+            Command::Upload(_) => 11,
+            Command::Protect(ProtectCommand::KeepDataVersions) | Command::Ns(NsCommand::UnlinkIf(..)) => 11,
             Command::Publish { publish, .. } | Command::Ns(NsCommand::Publish(publish))
                 if matches!(publish.condition, ops::Condition::SameVersion { .. }) =>
             {
-                GATEWAY_VERSION
+                11
             }
-            Command::Storage(_) => STORAGE_VERSION,
-            Command::Dirs(_) | Command::Ns(NsCommand::Bind(_)) => DIRECTORY_VERSION,
+            Command::Storage(_) => 10,
+            Command::Dirs(_) | Command::Ns(NsCommand::Bind(_)) => 9,
             Command::Remove { .. }
             | Command::Protect(
                 ProtectCommand::CreateUserSnapshot(..)
                 | ProtectCommand::SetUserSchedule { .. }
                 | ProtectCommand::LimitUserSnapshots { .. },
-            ) => SAFETY_VERSION,
+            ) => 8,
             Command::Protect(ProtectCommand::Copy { steps, .. })
                 if steps.iter().any(|step| matches!(step, ops::CopyStep::Restore { .. })) =>
             {
-                SAFETY_VERSION
+                8
             }
             Command::Protect(_)
             | Command::Stage { .. }
             | Command::Publish { .. }
-            | Command::Ns(NsCommand::Stage(_) | NsCommand::Publish(_)) => PROTECTION_VERSION,
-            Command::Security(_) => SECURITY_VERSION,
+            | Command::Ns(NsCommand::Stage(_) | NsCommand::Publish(_)) => 7,
+            Command::Security(_) => 6,
             Command::Group(_) => 5,
             _ => 4,
         }

@@ -120,9 +120,14 @@ pub fn wall_ms(wall: Timespec) -> u64 {
 }
 
 impl Comparison {
-    #[must_use]
-    pub fn has_begun(&self) -> bool {
+    pub(super) fn has_begun(&self) -> bool {
         self.has_begun
+    }
+
+    /// Returns whether no chunk awaits its first comparison.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.has_begun && self.uncompared_from(ChunkId(0)).next().is_none()
     }
 
     /// Returns whether an earlier release may have left the chunk with different replicas.

@@ -33,7 +33,7 @@ pub type Connections = BTreeSet<(Ino, SessionId)>;
 
 #[derive(Clone, Debug, Default)]
 pub struct Durability {
-    /// Nothing is tracked before [`DurabilityCommand::Begin`], because an older master could not read the checkpoints.
+    /// Nothing is tracked before [`DurabilityCommand::Begin`], so that the logs of earlier releases replay unchanged.
     has_begun: bool,
     /// For each open chunk whose file has grown over unsynced data, the offset at which that data begins.
     unsynced: CowTable<u32>,
@@ -76,8 +76,7 @@ pub(super) enum Entry {
 }
 
 impl Durability {
-    #[must_use]
-    pub fn has_begun(&self) -> bool {
+    pub(super) fn has_begun(&self) -> bool {
         self.has_begun
     }
 

@@ -128,12 +128,6 @@ impl Group {
         self.id != 0
     }
 
-    /// Returns the newest record version that may be proposed by a master whose own is `own`.
-    #[must_use]
-    pub fn usable_version(&self, own: u8) -> u8 {
-        if self.is_formed() { self.record_version } else { own }
-    }
-
     /// Returns whether there is more than one master.
     #[must_use]
     pub fn is_replicated(&self) -> bool {

@@ -22,7 +22,7 @@ pub enum UsersCommand {
 #[derive(Clone, Debug, Default)]
 pub struct Users {
     /// A record of format 17 was applied. From then on, trash entries name their clients.
-    pub has_begun: bool,
+    pub(super) has_begun: bool,
     pub limits: Arc<BTreeMap<Limited, Rate>>,
 }
 

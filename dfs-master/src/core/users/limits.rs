@@ -25,7 +25,7 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client, Deferred, decode};
 use crate::core::engine::waiting::{REFUSE_AFTER_MS, Wait};
 use crate::core::state::audit::Audited;
-use crate::core::state::command::{Command, USERS_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::users::UsersCommand;
 
 /// A user may be ahead of a limit by the amount of this time. It covers the tick at which a delayed request is served.
@@ -63,7 +63,6 @@ pub(super) struct Limiter {
     /// Counts the changes of the limits.
     version: u64,
     slows_changes: bool,
-    has_proposed_begin: bool,
 }
 
 impl Limiter {
@@ -247,10 +246,6 @@ impl Core {
             principal.is_some_and(|it| matches!(it.role, PrincipalRole::Client | PrincipalRole::Admin))
         };
         Err(match subject {
-            _ if !self.supports_version(USERS_VERSION) => (
-                Status::NotSupported,
-                "a master of the group is too old for rate limits; upgrade and start all masters".to_owned(),
-            ),
             _ if rate == Rate::default() => return Ok(()),
             _ if rate.ops_per_s == Some(0) || rate.bytes_per_s == Some(0) => {
                 (Status::Invalid, "a limit must be at least 1 per second".to_owned())
@@ -296,14 +291,6 @@ impl Core {
             .any(|it| it.resources.audit.is_some_and(|log| log.is_nearly_full()));
         if std::mem::replace(&mut self.sharing.limiter.slows_changes, is_low) != is_low {
             self.announce_limits();
-        }
-    }
-
-    /// Makes trash entries name their clients, once every master can.
-    pub(super) fn begin_users(&mut self) {
-        let has_begun = self.state.users.has_begun || self.sharing.limiter.has_proposed_begin;
-        if !has_begun && self.state.ns.uses_protection() && self.supports_version(USERS_VERSION) {
-            self.sharing.limiter.has_proposed_begin = self.propose_own(Command::Users(UsersCommand::Begin));
         }
     }
 }

@@ -113,7 +113,6 @@ fn outdated_sqlite_connection_stays_refused_after_a_reconnection_and_a_restart()
     use dfs_proto::wal_index::{self, ATTACHED, WRITER};
 
     let mut cluster = Cluster::new(3, 3);
-    cluster.until(1_000, |cluster| cluster.core.state().durability.has_begun());
     let (a, mut b) = (cluster.client(), cluster.client());
     let ino = shared(&mut cluster, a, b);
     let lock = |range, kind| SetLock { range, ..set_lock(ino, kind, None) };

@@ -111,3 +111,14 @@ fn part_is_opened_without_a_grant_if_its_servers_stay_away() {
 fn part_does_not_wait_without_a_draft() {
     assert_eq!(Upload::after_restart().open_part(), Ok(GrantKind::None));
 }
+
+#[test]
+fn only_root_can_charge_an_upload() {
+    let mut cluster = Cluster::new(1, 1);
+    let (conn, dir) = (cluster.client().conn, Ino::ROOT);
+    let charge = |uid| {
+        let (creds, keeper) = (Creds::default(), Creds { uid, ..Creds::default() });
+        cluster.call(conn, &ChargeUpload { dir, parent: dir, name: None, more: 0, creds, keeper }).map(drop)
+    };
+    assert_eq!([5, 0].map(charge), [Err(Status::NotPermitted), Ok(())]);
+}

@@ -1,11 +1,10 @@
-//! Directory grants across a failover, an upgrade and the loss of the group.
+//! Directory grants across a failover and the loss of the group.
 
 use dfs_master::core::offline;
-use dfs_master::core::state::command::DIRECTORY_VERSION;
 use dfs_proto::conn::Role;
 use dfs_proto::group::FindLeader;
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::{Change, CloseSession, GrantDir, OpenSession};
+use dfs_proto::meta::{Change, GrantDir, OpenSession};
 
 use super::harness::{Group, Link};
 use crate::cluster::resume_of;
@@ -48,23 +47,4 @@ fn detached_member_keeps_grants_with_their_sessions() {
     let state = offline::detach(group.recovered(2), 0).unwrap().unwrap().1.into_state();
     assert_eq!(state.dir_grants.holder(dir), Some(session));
     state.check().unwrap();
-}
-
-#[test]
-fn nothing_is_granted_until_every_member_is_upgraded() {
-    let old = DIRECTORY_VERSION - 1;
-    let mut group = Group::single_with(|config| config.record_version = old);
-    (0..2).for_each(|_| assert_eq!(group.join(old), None));
-    group.run(3_000);
-    for id in [1, 2, 3] {
-        let (link, _, dir) = client_with_dir(&mut group, &id.to_string());
-        assert_eq!(group.call(link, &GrantDir { dir }), Ok(None), "before master {id}");
-        assert_eq!(group.call(link, &batch([Change::Return { dir }])).unwrap().refused, None);
-        group.call(link, &CloseSession { settled: true }).unwrap();
-        group.restart(id, |config| config.record_version = DIRECTORY_VERSION);
-        group.run(5_000);
-    }
-    let (link, _, dir) = client_with_dir(&mut group, "d");
-    assert!(group.call(link, &GrantDir { dir }).unwrap().is_some());
-    assert!(group.join(old).unwrap().contains("upgrade the new master"));
 }

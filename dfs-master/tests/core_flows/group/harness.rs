@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use dfs_master::core::state::State;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::core::{
     ConnId, Core, CoreConfig, Effect, Input, Peer, Recovered, RecoveredCheckpoint, ReqId,
@@ -16,7 +17,7 @@ use dfs_proto::meta::{OpenSession, SessionOpened};
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 
-use crate::cluster::{TICK_MS, now_at};
+use crate::cluster::{MIGRATED_SECTIONS, TICK_MS, now_at};
 use crate::fake::encode;
 
 struct Member {
@@ -66,12 +67,6 @@ fn address(id: u64) -> String {
 
 impl Group {
     pub(super) fn single() -> Group {
-        Group::single_with(|_| {})
-    }
-
-    pub(super) fn single_with(change: impl FnOnce(&mut CoreConfig)) -> Group {
-        let mut config = CoreConfig::new(ClusterId(77));
-        change(&mut config);
         let mut group = Group {
             members: BTreeMap::new(),
             now_ms: 1_000,
@@ -84,7 +79,7 @@ impl Group {
             replies: BTreeMap::new(),
             next: 0,
         };
-        group.add(config);
+        group.add(CoreConfig::new(ClusterId(77)));
         group.run(200);
         group
     }
@@ -141,6 +136,23 @@ impl Group {
         let member = self.members.get_mut(&id).unwrap();
         change(&mut member.config);
         member.core = Core::new(member.config.clone(), recovered, now_at(self.now_ms)).unwrap();
+    }
+
+    /// Restarts the member from its checkpoint as an earlier release wrote it, in a group of this record version.
+    pub(super) fn restart_unmigrated(&mut self, id: u64, version: u8, change: impl FnOnce(&mut State)) {
+        let (_, image) = self.members.get_mut(&id).unwrap().checkpoint.as_mut().unwrap();
+        let is_old = |section| !MIGRATED_SECTIONS.contains(&section);
+        let sections = Vec::from_iter(image.sections().into_iter().filter(|section| is_old(section.id)));
+        let mut reader = CheckpointDecoder::new(&sections).unwrap();
+        image
+            .write(&mut |section, block| if is_old(section) { reader.block(section, block) } else { Ok(()) })
+            .unwrap();
+        let mut state = reader.finish().unwrap().into_state();
+        state.group.record_version = version;
+        change(&mut state);
+        *image = StateCheckpoint::new(state, image.conf());
+        self.restart(id, |_| {});
+        assert!(!self.core(id).state().is_migrated());
     }
 
     pub(super) fn core(&self, id: u64) -> &Core {
@@ -258,6 +270,22 @@ impl Group {
         let number = self.stalled.remove(&id).flatten().unwrap();
         self.synced(id, number);
         self.deliver();
+    }
+
+    /// Like [`Group::finish_sync`], but later syncs do not finish either.
+    pub(super) fn finish_one_sync(&mut self, id: u64) {
+        let number = self.stalled.insert(id, None).flatten().unwrap();
+        self.synced(id, number);
+        self.deliver();
+    }
+
+    /// Restarts a sole voter without the records that it has not applied, and with a disk that works.
+    pub(super) fn lose_unsynced(&mut self, id: u64) {
+        let member = self.members.get_mut(&id).unwrap();
+        let applied = member.core.state().applied;
+        member.entries.retain(|entry| entry.index <= applied);
+        self.stalled.remove(&id);
+        self.restart(id, |_| {});
     }
 
     fn synced(&mut self, id: u64, number: u64) {

@@ -48,6 +48,11 @@ fn record_version_is_used_once_all_members_support_it() {
 }
 
 #[test]
+fn older_master_cannot_join_a_single_master() {
+    assert!(Group::single().join(VERSION - 1).unwrap().contains("upgrade the new master"));
+}
+
+#[test]
 fn restarted_member_applies_no_uncommitted_record() {
     let mut group = Group::of(3);
     let link = group.connect(1, Role::Client);

@@ -1,15 +1,14 @@
 //! Publishes that are in flight together, or whose file lacks data that its client wrote.
 
-use dfs_master::core::state::command::{GATEWAY_VERSION, VERSION};
 use dfs_proto::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use dfs_proto::meta::{
-    CloseSession, CreateStaged, Creds, Lookup, Precondition, Publish, SetTime, Setattr, StagedData, UnlinkIf,
+    CreateStaged, Creds, Lookup, Precondition, Publish, SetTime, Setattr, StagedData, UnlinkIf,
 };
 use dfs_proto::status::Status;
 
 use super::harness::{Group, Link};
 
-pub(super) fn stage(handle: u64) -> CreateStaged {
+fn stage(handle: u64) -> CreateStaged {
     let (name, handle) = (Some("f".into()), Handle(handle));
     CreateStaged {
         parent: Ino::ROOT,
@@ -70,44 +69,32 @@ fn incomplete_or_foreign_file_gets_no_name() {
 }
 
 #[test]
-fn data_versions_are_used_only_once_every_member_is_upgraded() {
-    // Returns whether setting the mtime keeps the data version, and the result of a conditional unlink.
-    let attempt = |group: &mut Group| {
-        let (link, _) = group.session();
-        let publish = Publish { condition: Precondition::Any, ..staged(group, link) };
-        let old = group.call(link, &publish).unwrap().attr;
-        let (ino, mtime, creds) = (old.ino, Some(SetTime::At(Default::default())), Creds::default());
-        let set = Setattr {
-            ino,
-            handle: None,
-            mode: None,
-            uid: None,
-            gid: None,
-            size: None,
-            atime: None,
-            mtime,
-            creds,
-        };
-        let new = group.call(link, &set).unwrap();
-        let unlink = UnlinkIf {
-            parent: Ino::ROOT,
-            name: "f".into(),
-            link: None,
-            ino,
-            version: new.version(),
-            creds: set.creds,
-        };
-        let unlinked = group.call(link, &unlink).map(drop);
-        group.call(link, &CloseSession { settled: true }).unwrap();
-        (new.data_version() == old.data_version(), unlinked)
+fn setting_the_mtime_keeps_the_data_version() {
+    let mut group = Group::of(3);
+    let (link, _) = group.session();
+    let publish = Publish { condition: Precondition::Any, ..staged(&mut group, link) };
+    let old = group.call(link, &publish).unwrap().attr;
+    let (ino, mtime, creds) = (old.ino, Some(SetTime::At(Default::default())), Creds::default());
+    let set = Setattr {
+        ino,
+        handle: None,
+        mode: None,
+        uid: None,
+        gid: None,
+        size: None,
+        atime: None,
+        mtime,
+        creds,
     };
-    let mut group = Group::single_with(|config| config.record_version = GATEWAY_VERSION - 1);
-    (0..2).for_each(|_| assert_eq!(group.join(GATEWAY_VERSION - 1), None));
-    group.run(3_000);
-    for id in [1, 2, 3] {
-        assert_eq!(attempt(&mut group), (false, Err(Status::NotSupported)), "before master {id}");
-        group.restart(id, |config| config.record_version = VERSION);
-        group.run(5_000);
-    }
-    assert_eq!(attempt(&mut group), (true, Ok(())));
+    let new = group.call(link, &set).unwrap();
+    let unlink = UnlinkIf {
+        parent: Ino::ROOT,
+        name: "f".into(),
+        link: None,
+        ino,
+        version: new.version(),
+        creds: set.creds,
+    };
+    assert_eq!(new.data_version(), old.data_version());
+    group.call(link, &unlink).unwrap();
 }

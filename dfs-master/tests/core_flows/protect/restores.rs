@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use dfs_master::core::state::command::{PROTECTION_VERSION, SAFETY_VERSION};
 use dfs_master::core::state::namespace::Namespace;
 use dfs_master::core::{ConnId, Input, Peer};
 use dfs_proto::conn::Role;
@@ -35,8 +34,8 @@ fn picture(ns: &Namespace, root: Ino) -> Picture {
     all.iter().map(|(path, it)| (path.clone(), (it.kind, it.uid, it.size, it.nlink, first(it.ino)))).collect()
 }
 
-fn site_of_version(version: u8) -> Site {
-    let mut cluster = Cluster::with(3, 3, |config| config.record_version = version);
+fn site_without_trash() -> Site {
+    let mut cluster = Cluster::new(3, 3);
     let (client, tool) = (cluster.client(), cluster.connect(Role::Tool));
     Site { cluster, client, tool }
 }
@@ -152,8 +151,8 @@ fn shuffle(site: &mut Site, dirs: &mut Vec<Ino>, seed: &mut u64, has_links: bool
 }
 
 /// Returns a random tree that has changed since its snapshot, its restore, and the subjects that could have quotas.
-fn changed_tree(mut seed: u64, version: u8) -> (Site, CopyTree, Vec<Subject>) {
-    let (mut site, has_links) = (site_of_version(version), seed.is_multiple_of(2));
+fn changed_tree(mut seed: u64) -> (Site, CopyTree, Vec<Subject>) {
+    let (mut site, has_links) = (site_without_trash(), seed.is_multiple_of(2));
     let top = mkdir(&mut site, Ino::ROOT, "top").unwrap();
     let [inner, other] = ["inner", "other"].map(|text| mkdir(&mut site, top, text).unwrap());
     let mut dirs = vec![top, inner, other];
@@ -170,13 +169,11 @@ fn changed_tree(mut seed: u64, version: u8) -> (Site, CopyTree, Vec<Subject>) {
 #[test]
 fn restore_succeeds_at_exactly_its_quotas_and_changes_nothing_below_them() {
     let mut refusals = 0;
-    for (seed, version) in
-        (0..60).zip([SAFETY_VERSION, SAFETY_VERSION, PROTECTION_VERSION].into_iter().cycle())
-    {
+    for seed in 0..60 {
         // A twin without quotas shows the usage of the result.
-        let (mut twin, request, subjects) = changed_tree(seed, version);
+        let (mut twin, request, subjects) = changed_tree(seed);
         restore(&mut twin, &request).unwrap();
-        let (mut site, ..) = changed_tree(seed, version);
+        let (mut site, ..) = changed_tree(seed);
         for &subject in &subjects {
             let (before, after) = (ns(&site).used_by(subject), ns(&twin).used_by(subject));
             let exact = Limit { bytes: Some(after.bytes), inodes: Some(after.inodes) };

@@ -1,6 +1,5 @@
 //! The comparison of replicas by content: its passes, the vote, and the operator's choice. All replicas have the same digest.
 
-use dfs_master::core::state::command::{COMPARISON_VERSION, VERSION};
 use dfs_proto::admin::{
     ClusterStatus, Cold, ComparisonReport, ConflictId, ConflictReport, ConflictState, Damaged, DrainServer,
     Events, ListConflicts, ReadConflict, RemoveServer, Resolution, ResolveConflict, ScrubNow, ServerList,
@@ -25,13 +24,8 @@ struct Site {
 
 impl Site {
     fn new(versions: &[Blocks]) -> Site {
-        Site::of_format(VERSION, versions)
-    }
-
-    fn of_format(format: u8, versions: &[Blocks]) -> Site {
         let goal = u8::try_from(versions.len()).unwrap();
-        let mut cluster =
-            Cluster::with(4, goal, |config| (config.record_version, config.cold_min_bytes) = (format, 1));
+        let mut cluster = Cluster::with(4, goal, |config| config.cold_min_bytes = 1);
         let chunk = cluster.finalized_files("f", 3)[1];
         let servers: Vec<_> = cluster.members(chunk).iter().collect();
         for (server, blocks) in servers.iter().zip(versions) {
@@ -193,9 +187,10 @@ fn server_that_cannot_save_its_version_keeps_its_replica_until_the_release() {
 
 #[test]
 fn upgrade_compares_each_chunk_once_and_a_drain_waits_for_it() {
-    let mut site = Site::of_format(COMPARISON_VERSION - 1, &[[1, 7, 3], [1, 2, 3]]);
-    site.cluster.config.record_version = VERSION;
-    site.restart();
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
+    site.cluster.restart_unmigrated();
+    assert_eq!(site.report(), ComparisonReport { uncompared: 3, ..ComparisonReport::default() });
+    site.cluster.rejoin_all();
     site.order(&DrainServer { server: site.servers[1], drain: true, force: false, disk: None }).unwrap();
     site.run(120);
     assert_eq!(site.report(), ComparisonReport { unresolved: 1, ..ComparisonReport::default() });
@@ -339,9 +334,11 @@ fn winner_that_cannot_save_its_version_stays_a_member() {
 
 #[test]
 fn drain_does_not_copy_an_uncompared_replica_while_the_other_is_away() {
-    let mut site = Site::of_format(COMPARISON_VERSION - 1, &[[1, 7, 3], [1, 2, 3]]);
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3]]);
     let [stale, current] = site.servers.clone().try_into().unwrap();
     site.cluster.kill(current);
+    site.cluster.restart_unmigrated();
+    site.cluster.rejoin_all();
     site.order(&DrainServer { server: stale, drain: true, force: true, disk: None }).unwrap();
     site.run(120);
     assert_eq!(site.cluster.members(site.chunk).as_slice(), site.servers);

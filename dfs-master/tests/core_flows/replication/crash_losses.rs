@@ -20,7 +20,6 @@ fn damage(cluster: &mut Cluster) -> DamagedPart {
 
 fn cluster_with_file() -> (Cluster, Client, Attr, ChunkPlace) {
     let mut cluster = Cluster::new(2, 2);
-    cluster.until(1_000, |cluster| cluster.core.state().durability.has_begun());
     let client = cluster.client();
     let (attr, location) = cluster.written_file(client, "f");
     (cluster, client, attr, location)

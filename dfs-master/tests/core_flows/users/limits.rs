@@ -123,9 +123,6 @@ fn invalid_limits_and_reports_are_refused() {
     };
     cluster.call(conn, &report(REPORT_ROWS_MAX)).unwrap();
     assert_eq!(cluster.call(conn, &report(REPORT_ROWS_MAX + 1)), Err(Status::TooLarge));
-
-    let mut old = Cluster::with(1, 1, |config| config.record_version = 16);
-    assert_eq!(set(&mut old, Limited::User(1), Some(1), None), Err(Status::NotSupported));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
 use crate::core::policy::{Held, Limits, RequestSize, UnderWay, Wording};
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
-use crate::core::state::command::{Command, STORAGE_VERSION};
+use crate::core::state::command::Command;
 use crate::core::state::storage::StorageCommand;
 
 /// Most chunks in one reply.
@@ -27,13 +27,7 @@ impl Core {
     pub(crate) fn policy(&mut self, caller: Caller, change: &Policy) -> Result<(), Status> {
         let class = change.hot_class.clone().map(|class| Some(class).filter(|class| !class.is_empty()));
         let class = class.filter(|class| *class != self.state.storage.hot_class);
-        let refused = match &class {
-            Some(_) if !self.supports_version(STORAGE_VERSION) => Some(
-                "a master of the group is too old for --hot-class; upgrade and start all masters".to_owned(),
-            ),
-            Some(Some(class)) => self.refuse_class(class),
-            Some(None) | None => None,
-        };
+        let refused = class.iter().flatten().find_map(|class| self.refuse_class(class));
         let changed = refused.map_or_else(|| self.state.policy.changed_by(change), Err);
         if let (Ok(thresholds), Some(class)) = (&changed, class) {
             let is_last = *thresholds == self.state.policy;

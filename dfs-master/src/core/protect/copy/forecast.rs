@@ -144,13 +144,8 @@ impl Forecast {
     }
 
     /// Admits a restore if each usage that it adds to ends within its limit or does not grow. `others` are the running
-    /// restores. `has_headroom`: the masters support steps that exceed a limit.
-    pub(super) fn judge(
-        &self,
-        ns: &Namespace,
-        others: &[&Forecast],
-        has_headroom: bool,
-    ) -> Result<Strategy, Shortage> {
+    /// restores.
+    pub(super) fn judge(&self, ns: &Namespace, others: &[&Forecast]) -> Result<Strategy, Shortage> {
         if self.exceeds_clones {
             return Err(Shortage::Clones);
         }
@@ -161,19 +156,18 @@ impl Forecast {
                 let Some(limit) = limit.filter(|_| change.created > 0) else { continue };
                 let shared = others.iter().filter_map(|other| other.changes.get(&subject));
                 let pending = shared.fold(0, |sum: u64, other| sum.saturating_add(other[at].created));
-                let ceiling = if has_headroom { limit.saturating_mul(RESTORE_HEADROOM) } else { limit };
+                let ceiling = limit.saturating_mul(RESTORE_HEADROOM);
                 let needed = change.result(used);
                 if needed.saturating_add(pending) > used.clamp(limit, ceiling) {
                     let quota = Shortage::Quota { subject, unit: UNITS[at], needed, limit };
                     return Err(if pending > 0 { Shortage::Contended } else { quota });
                 }
-                // With headroom, the restore must also survive writers that fill the quota meanwhile.
-                let start = if has_headroom { used.max(limit) } else { used };
-                let peak = start.saturating_add(change.created).saturating_add(pending);
+                // The restore must also survive writers that fill the quota meanwhile.
+                let peak = used.max(limit).saturating_add(change.created).saturating_add(pending);
                 removes_first |= peak > ceiling || change.gained > 0;
             }
         }
-        Ok(Strategy { removes_first, has_headroom: has_headroom && !self.changes.is_empty() })
+        Ok(Strategy { removes_first, has_headroom: !self.changes.is_empty() })
     }
 
     /// Returns the number of entries in its tables.

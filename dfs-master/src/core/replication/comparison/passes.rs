@@ -17,7 +17,7 @@ use crate::core::Core;
 use crate::core::engine::labels::chunks;
 use crate::core::replication::{Context, ReplicaView, Replication, context};
 use crate::core::state::State;
-use crate::core::state::command::{COMPARISON_VERSION, Command};
+use crate::core::state::command::Command;
 use crate::core::state::comparison::{ComparisonCommand, Cursors, wall_ms};
 
 /// The most chunks in a slice, and in a record.
@@ -152,7 +152,6 @@ impl Passes {
     fn next_record(&self, state: &State) -> Option<ComparisonCommand> {
         match self.cursors(state) {
             _ if self.is_logging => None,
-            _ if !state.comparison.has_begun() => Some(ComparisonCommand::Begin),
             cursors if cursors != state.comparison.cursors => Some(ComparisonCommand::Advance(cursors)),
             _ if self.compared.is_empty() => None,
             _ => Some(ComparisonCommand::Compared(self.compared.iter().take(SLICE).cloned().collect())),
@@ -222,7 +221,7 @@ impl Replication {
 impl Core {
     /// Starts a forced pass over the chunks of one server, or over all.
     pub(crate) fn force_comparison(&mut self, server: Option<ServerNum>) {
-        if self.state.comparison.has_begun() && !self.engine.hold().is_active() {
+        if !self.engine.hold().is_active() {
             self.replication.passes.force(&self.state, server);
             self.replication.comparisons.failures = 0;
             self.log_comparison();
@@ -231,8 +230,7 @@ impl Core {
 
     pub(super) fn advance_passes(&mut self) {
         self.log_comparison();
-        let failures =
-            if self.state.comparison.has_begun() { self.replication.begin_slices(context!(self)) } else { 0 };
+        let failures = self.replication.begin_slices(context!(self));
         if failures > 0 {
             let message = format!(
                 "the scrub could not compare the replicas of {}; run `dfs scrub start` when all servers are up and no repair is running",
@@ -242,14 +240,9 @@ impl Core {
         }
     }
 
-    /// Proposes the beginning of the comparison, or its progress.
-    pub(crate) fn log_comparison(&mut self) {
-        let command = self
-            .replication
-            .passes
-            .next_record(&self.state)
-            .filter(|_| self.supports_version(COMPARISON_VERSION));
-        let Some(command) = command else { return };
+    /// Proposes the progress of the passes.
+    fn log_comparison(&mut self) {
+        let Some(command) = self.replication.passes.next_record(&self.state) else { return };
         let ranges = if let ComparisonCommand::Compared(ranges) = &command { ranges.len() } else { 0 };
         if self.propose_own(Command::Comparison(command)) {
             self.replication.passes.is_logging = true;
@@ -261,7 +254,7 @@ impl Core {
     pub(in crate::core::replication) fn compared_logged(&mut self) {
         self.replication.passes.logged();
         let comparison = &self.state.comparison;
-        if comparison.uncompared_from(ChunkId(0)).next().is_none() {
+        if comparison.is_complete() {
             self.replication.passes.compared.clear();
             let message = format!(
                 "the replicas of all chunks have been compared by content; conflicts: {}; erasure-coded before, and so unverifiable: {}",

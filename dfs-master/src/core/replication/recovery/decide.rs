@@ -147,7 +147,7 @@ impl Core {
         let fencing = fencing.clone();
         let (version, mut index) = (fencing.version, fencing.index);
         let is_reported = self.state.durability.loss(chunk).is_some_and(|loss| loss.is_torn);
-        if settle == Settle::AsTheyAre && self.state.durability.has_begun() && !is_reported {
+        if settle == Settle::AsTheyAre && !is_reported {
             // The blocks may be corrupt instead. The report comes first, because they get valid checksums.
             let Some(reported) = self.propose_durability(DurabilityCommand::ReportTorn(chunk)) else {
                 return;
