@@ -40,7 +40,7 @@ impl Core {
         }
     }
 
-    /// Describes a chunk's disputed blocks for `dfs damaged`, in a form that older tools understand. Only the first server has the
+    /// Describes a chunk's disputed blocks for `dfs damaged`. Only the first server has the
     /// list of blocks, which can be long.
     pub(super) fn disputed_replicas(&self, chunk: ChunkId) -> Option<Vec<DamagedReplica>> {
         let (_, conflict) =

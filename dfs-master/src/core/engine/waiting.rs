@@ -259,7 +259,7 @@ impl Core {
         }
     }
 
-    /// Refuses the overdue requests with `Recovering`, the only status after which tools of earlier releases retry.
+    /// Refuses the overdue requests with `Recovering`, after which clients and tools retry.
     pub(crate) fn refuse_overdue(&mut self, reason: Reason) {
         let now = self.now.mono;
         for waiter in self.engine.waiting.take(reason, |waiter| waiter.is_overdue(now)) {

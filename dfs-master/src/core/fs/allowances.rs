@@ -1,8 +1,8 @@
 //! Enforces byte quotas on writers. Data bypasses the master, so a client asks for an allowance before it accepts a write.
 //!
 //! A session has one allowance for each pool, however many files it writes. The leader counts it against the pool's quotas
-//! until the client returns it or the session ends, and recalls it when a request needs the room. Older clients have one
-//! allowance per file, which cannot be recalled and expires instead.
+//! until the client returns it or the session ends, and recalls it when a request needs the room. A file without a pool has
+//! its own allowance, which cannot be recalled and expires instead.
 //!
 //! Allowances are not logged. A new leader recalls those of its predecessors before it gives any.
 
@@ -48,7 +48,7 @@ pub(super) enum Holder {
 #[derive(Clone, Copy, Debug, Default)]
 struct PoolReservation {
     bytes: u64,
-    /// Set while the amount is unknown. Older clients never report it.
+    /// Set while the amount is unknown.
     until: Option<Micros>,
     recalled: Option<Micros>,
 }
