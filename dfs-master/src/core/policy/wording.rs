@@ -1,6 +1,7 @@
 //! Turns the policy's reasons into sentences. Loads and thresholds are per replica and share one unit.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use dfs_proto::ids::ServerNum;
@@ -163,13 +164,9 @@ fn shortage(lack: Lack) -> String {
     }
 }
 
-fn duration(ms: u64) -> String {
-    let seconds = (ms.saturating_add(500) / 1000).max(ms.min(1));
-    match (seconds / 60, seconds % 60) {
-        (0, _) => format!("{seconds} s"),
-        (minutes, 0) => format!("{minutes} min"),
-        (minutes, seconds) => format!("{minutes} min {seconds} s"),
-    }
+/// Rounds to whole seconds, but not to zero.
+fn duration(ms: u64) -> humantime::FormattedDuration {
+    humantime::format_duration(Duration::from_secs((ms.saturating_add(500) / 1000).max(ms.min(1))))
 }
 
 fn percent(permille: u64) -> String {
