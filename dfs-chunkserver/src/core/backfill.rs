@@ -9,5 +9,5 @@ mod pull;
 
 use dfs_proto::ids::OpId;
 
-/// The `done` of a backfill's first FORWARD if the primary refuses further writes of its write epoch. Older learners ignore it.
+/// The `done` of a backfill's first FORWARD if the primary refuses further writes of its write epoch.
 const FINALIZED: OpId = OpId(1);

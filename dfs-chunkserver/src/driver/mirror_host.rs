@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::conn::{CallError, Conn, Endpoint, GROUPS, Hello, Masters, Reply, port};
+use dfs_proto::conn::{CallError, Conn, Endpoint, Hello, Masters, Reply, port};
 use dfs_proto::group::MasterAddr;
 use dfs_proto::request::Request;
 use dfs_proto::units::Micros;
@@ -31,9 +31,8 @@ impl RealHost {
         config: &Config,
         ids: Ids,
         masters: &Masters,
-        mut hello: Hello,
+        hello: Hello,
     ) -> RealHost {
-        hello.features |= GROUPS;
         let (spread, scrub_period_ms) = (usize::from(ids.server.0.to_le_bytes()[0]), config.scrub_period_ms);
         RealHost { server: Arc::clone(server), masters: masters.learned(), hello, spread, scrub_period_ms }
     }

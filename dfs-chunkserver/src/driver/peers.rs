@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::chunk::{
     AskMend, Committed, ForwardKind, ForwardMeta, ForwardSync, ForwardSyncChunk, Member, Synced,
-    durable_if_offered, entries_from_bytes, flag_durable, is_durable,
+    entries_from_bytes, flag_durable, is_durable,
 };
 use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Resolver, Timeouts};
 use dfs_proto::frame::{Frame, Outgoing};
@@ -267,7 +267,6 @@ impl Peers {
         timeouts: Timeouts,
     ) -> Result<Frame, PeerReply> {
         let conn = self.conn(to).await?;
-        let out = durable_if_offered(out, conn.peer());
         let reply = self.pool.transfer(&conn, (out, bytes), timeouts).await;
         reply.inspect_err(|_| self.refresh(to)).map_err(|error| match error {
             CallError::Status(status, _) => {

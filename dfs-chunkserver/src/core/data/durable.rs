@@ -4,7 +4,7 @@
 //! and sends a SYNC, which retries, reports losses and includes a learner. These cases are:
 //! - a write that waited for a block lock or a space check;
 //! - a retry that the table of operation IDs answers, or a FORWARD that was resent;
-//! - a member whose sync failed, or whose release lacks durable writes;
+//! - a member whose sync failed;
 //! - a learner that must sync, or has become a member during the write;
 //! - a recovery that may have lost the client's earlier writes (F2).
 

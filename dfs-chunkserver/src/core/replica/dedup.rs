@@ -66,8 +66,7 @@ impl OpTable {
     /// higher without a truncation of the chunk.
     pub(crate) fn for_clone(&self, size_epoch: SizeEpoch, start: Done) -> OpTable {
         let mut table = self.clone();
-        // Older clients number their operations per chunk, and would reuse these ids.
-        table.sessions.retain(|_, ops| ops.applied.first().is_some_and(|(op, _)| *op >= OpId::PER_SLOT));
+        table.sessions.retain(|_, ops| !ops.applied.is_empty());
         for (_, done) in table.sessions.values_mut().flat_map(|ops| &mut ops.applied) {
             let was_truncated = done.size_epoch < size_epoch;
             *done = if was_truncated { Done { seq: start.seq, ..*done } } else { start };

@@ -3,7 +3,7 @@
 use dfs_disk::sim::Call;
 use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{ActiveConfig, CloneChunk, Close, CloseAnswer, CloseChunk};
-use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, OpId, OpenNum, Seq, SessionId, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, OpenNum, Seq, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
@@ -84,9 +84,9 @@ fn clone_of_finalized_replica_is_independent_of_its_source() {
 
 #[test]
 fn retry_on_a_clone_takes_effect_once() {
-    let per_slot = OpId::PER_SLOT.0 + 100;
-    // An older client reuses its ids on the clone, and so does any client in another file.
-    for (op, ino, is_known) in [(per_slot, Ino(2), true), (2, Ino(2), false), (per_slot, Ino(3), false)] {
+    let op = 2;
+    // A client reuses its ids in another file.
+    for (ino, is_known) in [(Ino(2), true), (Ino(3), false)] {
         let mut bench = Bench::new(2);
         bench.create(&[1, 2]);
         let (mut cap, block) = (bench.cap(1, 1), Range { offset: 0, len: 4096 });
