@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn every_flipped_bit_of_a_record_is_detected() {
         let bytes = encode(&sample());
-        for bit in (0..RECORD * 8).step_by(7) {
+        for bit in 0..RECORD * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(decode(&flipped), None, "bit {bit}");

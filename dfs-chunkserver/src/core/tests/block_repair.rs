@@ -6,7 +6,7 @@ use dfs_proto::ids::Seq;
 use dfs_proto::status::Status;
 
 use super::bench::{Bench, CHUNK, CHUNK_SIZE, Packet, num};
-use crate::core::io::{Input, Reply};
+use crate::core::io::{CallToken, Input, Reply};
 use crate::store::BadPart;
 
 const DATA_AT: u64 = 128 << 10;
@@ -41,6 +41,27 @@ fn is_repair(packet: &Packet) -> bool {
     matches!(packet, Packet::Peer { input: Input::Forward { meta, .. }, .. } if meta.kind == ForwardKind::Mend)
 }
 
+/// Sends a request that meets corrupt block 3 on `server`, and checks that it waits while the repair is held back.
+fn request_before_repair(bench: &mut Bench, server: u16, send: fn(&mut Bench) -> CallToken) -> CallToken {
+    flip_block(bench, server, 3);
+    bench.hold(|packet| {
+        let Packet::Peer { input: Input::Forward { meta, .. }, .. } = packet else { return false };
+        matches!(meta.kind, ForwardKind::Fetch | ForwardKind::Mend)
+    });
+    let call = send(bench);
+    bench.pass(20, &[]);
+    assert!(!bench.held.is_empty(), "the repair of server {server} has begun");
+    assert_eq!(bench.replies.get(&call), None, "server {server}");
+    assert_eq!(
+        bench.nodes[&num(server)].store.verify(CHUNK).unwrap().bad,
+        [3],
+        "no checksum hides the corruption"
+    );
+    bench.release();
+    bench.pass(20, &[]);
+    call
+}
+
 #[test]
 fn corrupt_block_is_repaired_on_any_member_and_saved_as_evidence() {
     for server in [1, 2, 3] {
@@ -64,9 +85,8 @@ fn corrupt_block_is_repaired_on_any_member_and_saved_as_evidence() {
 fn partial_write_to_a_corrupt_block_waits_for_repair() {
     for server in [1, 2, 3] {
         let mut bench = three();
-        flip_block(&bench, server, 3);
-        let call = bench.write(1, bench.cap(1, 1), 2, PART, 2);
-        bench.pass(20, &[]);
+        let call =
+            request_before_repair(&mut bench, server, |bench| bench.write(1, bench.cap(1, 1), 2, PART, 2));
         assert_eq!(
             bench.replies.get(&call),
             Some(&Reply::Written { chunk: CHUNK, seq: Seq(2), truncated: None }),
@@ -85,9 +105,7 @@ fn partial_write_to_a_corrupt_block_waits_for_repair() {
 fn truncation_inside_a_corrupt_block_waits_for_repair() {
     for server in [1, 2] {
         let mut bench = three();
-        flip_block(&bench, server, 3);
-        let call = bench.zero(1, PART.offset, 1);
-        bench.pass(20, &[]);
+        let call = request_before_repair(&mut bench, server, |bench| bench.zero(1, PART.offset, 1));
         assert_eq!(bench.replies.get(&call), Some(&Reply::Done), "{server}");
         bench.assert_equal(&[1, 2, 3]);
     }
