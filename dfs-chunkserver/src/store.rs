@@ -32,6 +32,7 @@ mod index;
 mod layout;
 mod repair;
 mod metrics;
+mod migrate;
 mod open_files;
 mod pack;
 mod packed;

@@ -8,7 +8,7 @@ use dfs_proto::ids::{ChunkId, Seq};
 use super::chunk::Lifecycle;
 use super::error::StoreError;
 use super::header::HeaderChange;
-use super::{Durability, Store, ToFinalize, record};
+use super::{Durability, Store, ToFinalize};
 
 impl<D: Disk> Store<D> {
     /// Raises the disk's format, so that releases which would misread a fragment's header refuse the disk.
@@ -16,7 +16,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the label cannot be written.
     pub fn allow_fragments(&self) -> Result<(), StoreError> {
-        self.packs.upgrade_to(record::FORMAT).map_err(StoreError::full_or_io("cannot write disk.json"))
+        self.packs.format.raise().map_err(StoreError::full_or_io("cannot write disk.json"))
     }
 
     /// Makes a built replica durable and finalized, and returns its digest. One without data gets a file too, because an

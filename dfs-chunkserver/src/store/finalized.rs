@@ -13,6 +13,7 @@ use super::chunk::{Body, State, read_table};
 use super::error::StoreError;
 use super::header::Header;
 use super::layout::{BLOCK, SECTOR_ENTRIES, SECTORS_MAX, small};
+use super::migrate;
 use super::read::{ReadMode, read_unverified};
 use super::table::{HOLE, Table, UNKNOWN, entry_of};
 use super::write::write_sectors;
@@ -20,23 +21,18 @@ use super::write::write_sectors;
 /// The header's digest while the data may differ from the finalized contents.
 const NO_DIGEST: Digest = Digest(0);
 
-fn has_lost_entries(table: &Table) -> bool {
-    table.used().contains(&UNKNOWN)
-}
-
 /// Returns whether a crash can have left a block and its checksum from different writes.
 pub(super) fn may_be_torn<F>(state: &State<F>) -> bool {
     // A start drops a torn record as a whole.
     let (Some(body), None) = (&state.body, state.packed) else { return false };
     let digest = state.header.digest;
-    // Earlier releases kept the digest when they wrote, so the table must not contradict it.
-    digest == NO_DIGEST || (body.table.digest() != digest && !has_lost_entries(&body.table))
+    digest == NO_DIGEST || migrate::digest_is_outdated(digest, &body.table)
 }
 
 /// Prepares a packed replica's header for a file of its own. In a pack, the digest outlives changes to the data. A file with that
 /// digest and a punched end would seem truncated.
 pub(super) fn erase_outdated_digest(header: &mut Header, table: &Table) {
-    if header.digest != NO_DIGEST && header.digest != table.digest() && !has_lost_entries(table) {
+    if header.digest != NO_DIGEST && header.digest != table.digest() && !table.has_lost_entries() {
         (header.digest, header.open) = (NO_DIGEST, true);
     }
 }
@@ -106,7 +102,7 @@ impl<D: Disk> Store<D> {
         state.usable()?;
         self.open_body(&chunk, &mut state)?;
         let digest = state.header.digest;
-        let damaged = |body: &&mut Body<_>| digest != NO_DIGEST && has_lost_entries(&body.table);
+        let damaged = |body: &&mut Body<_>| digest != NO_DIGEST && body.table.has_lost_entries();
         let Some(body) = state.body.as_mut().filter(damaged) else { return Ok(false) };
         let Some(table) = recomputed(body, digest) else { return Ok(false) };
         let sectors: Vec<usize> = (0..table.sectors()).collect();

@@ -14,8 +14,8 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::error::{OpenError, is_resource_exhaustion};
 use super::layout::INDEX;
+use super::migrate;
 use super::pack::Packs;
-use super::record;
 use super::summary::Summary;
 
 /// Divides a sector, so a power cut leaves an entry whole or zeros.
@@ -105,7 +105,7 @@ fn delete<D: Disk>(disk: &D) -> io::Result<()> {
 impl<D: Disk> Index<D> {
     /// Reads the index, or deletes it if it is damaged.
     pub(super) fn load(disk: &D, id: DiskId) -> Result<(Index<D>, Summaries), OpenError> {
-        let (summaries, entries) = match (read(disk, id), record::is_upgraded(disk)?) {
+        let (summaries, entries) = match (read(disk, id), migrate::allows_packs(disk)?) {
             (Ok(found), true) => found,
             (Err(error), _) if error.kind() == io::ErrorKind::NotFound => Default::default(),
             (Err(error), _) if is_resource_exhaustion(&error) => {
@@ -170,7 +170,7 @@ impl<D: Disk> Index<D> {
     }
 
     fn append(&self, packs: &Packs<D>, log: &mut Log, entries: &[([u8; 8], Summary)]) -> io::Result<()> {
-        packs.upgrade()?;
+        packs.format.allow_packs()?;
         let file = self.disk.open(INDEX, Open::OrNew)?;
         let numbered = entries.iter().zip(log.entries..);
         let bytes: Vec<u8> =

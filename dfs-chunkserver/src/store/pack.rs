@@ -26,8 +26,9 @@ pub(super) use self::reserve::{Reserve, is_full};
 
 use self::format::{ALIGN, ENTRY, Entry};
 use super::error::is_resource_exhaustion;
-use super::layout::{PACKS, index, pack_path, small};
-use super::record::{self, Label};
+use super::layout::{index, pack_path, small};
+use super::migrate::Format;
+use super::record::Label;
 
 /// The bounds of the size at which a pack is full.
 const SIZE_MIN: u32 = 32 << 10;
@@ -44,8 +45,7 @@ pub(super) struct Packs<D: Disk> {
     /// One sync at a time: the kernel reports an error to only one caller per descriptor.
     syncing: Mutex<()>,
     log: Mutex<Log<D::File>>,
-    /// The label's format. Older servers refuse a higher one than they know.
-    format: Mutex<u32>,
+    pub(super) format: Format<D>,
     /// The dead bytes in packs that will be compacted, as of the last round.
     pub(super) garbage: AtomicU64,
 }
@@ -194,24 +194,6 @@ impl<D: Disk> Packs<D> {
         Salt { disk: self.label.disk, pack }
     }
 
-    /// Raises the label's format, before a pack or an index is written. A disk that has packs can continue without that,
-    /// because a full one needs them to free space.
-    pub(super) fn upgrade(&self) -> io::Result<()> {
-        let has_packs = *self.format.lock() >= record::FORMAT_PACKS;
-        self.upgrade_to(record::FORMAT).or_else(|error| if has_packs { Ok(()) } else { Err(error) })
-    }
-
-    pub(super) fn upgrade_to(&self, wanted: u32) -> io::Result<()> {
-        let mut format = self.format.lock();
-        if *format < wanted {
-            self.disk.create_dir_all(PACKS)?;
-            self.disk.sync_dir("")?;
-            record::upgrade_label(&self.disk, &self.label, wanted)?;
-            *format = wanted;
-        }
-        Ok(())
-    }
-
     /// Appends a replica's new state, which replaces the one at `old`. Without `bytes` it keeps the record's data.
     pub(super) fn put(
         &self,
@@ -221,11 +203,12 @@ impl<D: Disk> Packs<D> {
         reserve: Reserve,
     ) -> io::Result<(Location, Data)> {
         if matches!(reserve, Reserve::Keep) {
-            self.upgrade()?;
+            self.format.allow_packs()?;
         }
-        // An earlier release would take a record with a hash for torn, so the label must keep it out first.
-        let describe = if *self.format.lock() == record::FORMAT { Data::of } else { Data::with_crc };
-        let fresh = bytes.map(describe);
+        let fresh = bytes.map(|bytes| {
+            let data = Data::of(bytes);
+            Data { hash: self.format.required_crc(bytes).unwrap_or(data.hash), ..data }
+        });
         let mut record = Record::Chunk(ChunkRecord { data: fresh.unwrap_or(chunk.data), ..chunk });
         let mut log = self.log.lock();
         let location = self.append(&mut log, &mut record, bytes, reserve)?;
@@ -333,7 +316,7 @@ impl<D: Disk> Packs<D> {
         if let Some(number) = log.active.filter(|number| log.packs.get(number).is_some_and(takes_more)) {
             return Ok(number);
         }
-        self.upgrade()?;
+        self.format.allow_packs()?;
         let number = log.next_number()?;
         log.activate(number, self.disk.open(&pack_path(number), Open::New)?);
         Ok(number)

@@ -8,13 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::error::OpenError;
 use super::layout::{BOOT, CLEAN, LABEL, MHWM, SUSPECT};
+use super::migrate;
 
-/// The disk's format, incremented when a release uses a layout that an older one would misread.
-pub(super) const FORMAT: u32 = 4;
-/// The first format with packs and an index.
-pub(super) const FORMAT_PACKS: u32 = 2;
-/// A disk keeps this format until it gets its first pack or index.
-const FORMAT_FILES_ONLY: u32 = 1;
 /// A label is under 300 bytes, so a longer file is invalid.
 const LABEL_MAX: usize = 4096;
 /// The length of a record: 8 bytes of magic, three 8-byte words and a 4-byte checksum.
@@ -85,12 +80,7 @@ fn render(label: &Label, format: u32) -> Vec<u8> {
     text
 }
 
-pub(super) fn write_label<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenError> {
-    replace_file(disk, LABEL, &render(label, FORMAT_FILES_ONLY))
-        .map_err(OpenError::io("cannot write disk.json"))
-}
-
-pub(super) fn upgrade_label<D: Disk>(disk: &D, label: &Label, format: u32) -> std::io::Result<()> {
+pub(super) fn write_label<D: Disk>(disk: &D, label: &Label, format: u32) -> std::io::Result<()> {
     replace_file(disk, LABEL, &render(label, format))
 }
 
@@ -98,16 +88,7 @@ pub(super) fn read_label<D: Disk>(disk: &D) -> Result<Label, OpenError> {
     Ok(read_label_and_format(disk)?.0)
 }
 
-/// Returns whether the disk may have packs and an index.
-pub(super) fn is_upgraded<D: Disk>(disk: &D) -> Result<bool, OpenError> {
-    Ok(read_format(disk)? >= FORMAT_PACKS)
-}
-
-pub(super) fn read_format<D: Disk>(disk: &D) -> Result<u32, OpenError> {
-    Ok(read_label_and_format(disk)?.1)
-}
-
-fn read_label_and_format<D: Disk>(disk: &D) -> Result<(Label, u32), OpenError> {
+pub(super) fn read_label_and_format<D: Disk>(disk: &D) -> Result<(Label, u32), OpenError> {
     let damaged = || OpenError::Damaged { file: LABEL };
     if !disk.exists(LABEL).map_err(OpenError::io("cannot stat disk.json"))? {
         return Err(OpenError::NoLabel);
@@ -125,9 +106,7 @@ fn read_label_and_format<D: Disk>(disk: &D) -> Result<(Label, u32), OpenError> {
     if render(&label, file.format) != bytes {
         return Err(damaged());
     }
-    if !(FORMAT_FILES_ONLY..=FORMAT).contains(&file.format) {
-        return Err(OpenError::Format { found: file.format, known: FORMAT });
-    }
+    migrate::check_known(file.format)?;
     Ok((label, file.format))
 }
 
@@ -230,7 +209,7 @@ mod tests {
             disk: DiskId(u128::MAX),
             server: ServerId(7),
         };
-        write_label(&disk, &label).unwrap();
+        write_label(&disk, &label, migrate::FIRST).unwrap();
         write_mhwm(&disk, Mhwm { generation: Generation(3), max_term: Term(4), max_meta_index: LogIndex(5) })
             .unwrap();
         write_hb_ctr(&disk, 9).unwrap();
@@ -275,7 +254,7 @@ mod tests {
             (3, include_str!("../../tests/fixtures/disk-v3.json")),
             (4, include_str!("../../tests/fixtures/disk-v4.json")),
         ] {
-            upgrade_label(&disk, &read_label(&disk).unwrap(), format).unwrap();
+            write_label(&disk, &read_label(&disk).unwrap(), format).unwrap();
             assert_eq!(String::from_utf8(read_file(&disk, LABEL, 4096).unwrap()).unwrap(), golden);
         }
     }

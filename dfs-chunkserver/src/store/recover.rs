@@ -20,6 +20,7 @@ use super::header::Header;
 use super::index::Index;
 use super::layout::{CHUNKS, FENCES, PACKS, STRAYS, TRASH, trash_number};
 use super::metrics::Counters;
+use super::migrate;
 use super::open_files::OpenFiles;
 use super::pack::{Listed, Packs};
 use super::record::{self, Label, Mhwm};
@@ -85,7 +86,7 @@ pub(super) fn init<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenError> {
     record::write_hb_ctr(disk, 0).map_err(OpenError::io("cannot write the start counter"))?;
     record::mark_clean(disk, 0).map_err(OpenError::io("cannot update the clean-shutdown marker"))?;
     replace_file(disk, FENCES, &[]).map_err(OpenError::io("cannot write the fence log"))?;
-    record::write_label(disk, label)
+    record::write_label(disk, label, migrate::FIRST).map_err(OpenError::io("cannot write disk.json"))
 }
 
 pub(super) fn take_lock<D: Disk>(disk: &D) -> Result<(), OpenError> {

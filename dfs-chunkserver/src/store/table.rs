@@ -121,6 +121,11 @@ impl Table {
         &self.entries[..index(self.extent)]
     }
 
+    /// Returns whether a corrupt sector has left checksums unknown.
+    pub(super) fn has_lost_entries(&self) -> bool {
+        self.used().contains(&UNKNOWN)
+    }
+
     /// Returns a digest that is equal on members with equal data. Trailing holes do not affect it.
     pub(super) fn digest(&self) -> Digest {
         digest_of(self.used())

@@ -12,6 +12,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::store::header::{self, Header};
 use crate::store::layout::{BLOCK, index, small};
+use crate::store::migrate;
 use crate::store::summary::{self, Summary};
 
 const RECORD_MAGIC: [u8; 4] = *b"DFSR";
@@ -82,17 +83,13 @@ impl Data {
         Data { len: small(bytes.len()), hash, ..Data::default() }
     }
 
-    /// Describes them as disk formats 2 and 3 do.
-    pub(super) fn with_crc(bytes: &[u8]) -> Data {
-        Data { len: small(bytes.len()), hash: crc32c(bytes).0, ..Data::default() }
-    }
-
     /// Returns whether the bytes of its pack hold this data.
     pub(in crate::store) fn is_in(self, pack: &[u8]) -> bool {
         let bytes = pack.get(index(self.at)..).and_then(|rest| rest.get(..index(self.len)));
-        // Releases up to 0.4.0 stored a CRC32C. Data never ends in zero, which exposes a lost end even then.
+        // Data never ends in zero, which exposes a lost end even under a CRC.
         bytes.is_some_and(|bytes| {
-            bytes.last() != Some(&0) && (Data::of(bytes).hash == self.hash || crc32c(bytes).0 == self.hash)
+            bytes.last() != Some(&0)
+                && (Data::of(bytes).hash == self.hash || migrate::is_crc_of(self.hash, bytes))
         })
     }
 }
@@ -314,7 +311,7 @@ mod tests {
     #[test]
     fn data_matches_its_hash_or_the_crc_of_earlier_releases() {
         assert_eq!(Data::of(b"abc").hash, 0x78af_5f94);
-        let with_crc = Data::with_crc;
+        let with_crc = |bytes: &[u8]| Data { hash: crc32c(bytes).0, ..Data::of(bytes) };
         for data in [Data::of(b"abc"), with_crc(b"abc")] {
             assert!(data.is_in(b"abc") && !data.is_in(b"abd") && !data.is_in(b"ab"));
         }

@@ -17,7 +17,8 @@ use super::format::{ALIGN, Data, Entry, Location, Record, Salt, TRAILER, decode_
 use super::{DISK_PARTS, Log, Pack, Packs, SIZE_MAX, SIZE_MIN, Unsealed, head_bytes};
 use crate::store::error::{OpenError, is_resource_exhaustion};
 use crate::store::layout::{BLOCK, PACKS, index, pack_number, pack_path, small};
-use crate::store::record::{self, Label};
+use crate::store::migrate::Format;
+use crate::store::record::Label;
 use crate::store::summary::Summary;
 
 /// No server writes a longer pack: a footer is at most twice as long as its records.
@@ -105,9 +106,9 @@ impl<D: Disk> Packs<D> {
         suspect: bool,
         step: &dyn Fn(),
     ) -> Result<(Packs<D>, Vec<Listed>), OpenError> {
-        let format = record::read_format(disk)?;
+        let format = Format::load(disk)?;
         let cannot_list = || OpenError::io("cannot list the packs");
-        let exists = format >= record::FORMAT_PACKS || disk.exists(PACKS).map_err(cannot_list())?;
+        let exists = format.expects_packs().map_err(cannot_list())?;
         let names = if exists { disk.names(PACKS).map_err(cannot_list())? } else { Vec::new() };
         let numbers: BTreeSet<u32> = names.iter().filter_map(|entry| pack_number(&entry.name)).collect();
         let log = Log {
@@ -127,7 +128,7 @@ impl<D: Disk> Packs<D> {
         };
         let share = disk.space().ok().and_then(|space| u32::try_from(space.total / DISK_PARTS).ok());
         let size = share.filter(|share| *share > 0).map_or(size, |share| share.min(size));
-        let (size, format) = (size.clamp(SIZE_MIN, SIZE_MAX), Mutex::new(format));
+        let size = size.clamp(SIZE_MIN, SIZE_MAX);
         let packs = Packs {
             disk: disk.clone(),
             label,

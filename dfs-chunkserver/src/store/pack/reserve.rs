@@ -57,7 +57,7 @@ impl<D: Disk> Packs<D> {
     }
 
     fn allocate_reserve(&self, log: &mut Log<D::File>, bytes: u32) -> io::Result<()> {
-        self.upgrade()?;
+        self.format.allow_packs()?;
         let file = self.disk.open(PACK_RESERVE, Open::OrNew)?;
         if file.len()? > 0 {
             file.set_len(0).and_then(|()| file.sync_data())?;
