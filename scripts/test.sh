@@ -4,7 +4,7 @@
 #        scripts/test.sh rest     checks and lints; the other Rust tests; 180 more seeds; the POSIX suites, databases, the gateway, the
 #                                 CSI driver and compatibility
 #        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the longest
-#                                 fault tests, applications under faults, and load
+#                                 fault tests, scenarios in the production configuration, applications under faults, and load
 #        scripts/test.sh quick    for each commit: formatting, linters, layers, the product crates' tests and 50 simulator seeds
 #        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
 # .ci/run runs the first three. scripts/test-long.sh has the runs that do not fit into CI.
@@ -200,7 +200,7 @@ system_tests() {
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
   stage long-tests rust_tests system
   beside applications scripts/test-applications.sh
-  beside disks scripts/test-disks.sh
+  beside production rust_tests production
   beside streams scripts/test-streams.sh
   beside disk-cache scripts/test-cache.sh
   beside users scripts/test-users.sh

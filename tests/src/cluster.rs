@@ -25,7 +25,7 @@ use crate::real::volume::{FsKind, Volume};
 
 pub use self::group::{MountProcess, is_healthy, names};
 
-/// The maximum lifetime of a test's cluster. A client waits for its servers indefinitely, so a server bug shows as a
+/// The usual maximum lifetime of a test's cluster. A client waits for its servers indefinitely, so a server bug shows as a
 /// system call that never returns.
 const LIMIT: Duration = Duration::from_secs(300);
 
@@ -37,7 +37,7 @@ pub struct Cluster {
     share: Option<Share>,
     dir: TempDir,
     bin: PathBuf,
-    /// Dropping this ends the thread that enforces [`LIMIT`].
+    /// Dropping this ends the thread that enforces the maximum lifetime.
     _alive: Sender<()>,
 }
 
@@ -69,18 +69,18 @@ impl Cluster {
     /// Starts a cluster with a mount; `args` go to `dfs dev up`.
     #[must_use]
     pub fn up(args: &[&str]) -> Cluster {
-        Cluster::start(args, None)
+        Cluster::start(args, None, LIMIT)
     }
 
     /// Like [`Cluster::up`], for tests that depend on the share of free space.
     #[must_use]
     pub fn up_on_empty_disk(args: &[&str]) -> Cluster {
-        Cluster::start(args, Some(16 << 30))
+        Cluster::start(args, Some(16 << 30), LIMIT)
     }
 
     /// Starts a cluster. With `volume_bytes`, its servers share a new filesystem of that size.
-    fn start(args: &[&str], volume_bytes: Option<u64>) -> Cluster {
-        let mut cluster = Cluster::empty();
+    fn start(args: &[&str], volume_bytes: Option<u64>, limit: Duration) -> Cluster {
+        let mut cluster = Cluster::empty(limit);
         cluster.volume = volume_bytes.map(|bytes| {
             let (image, at) = (cluster.local("cluster.img"), cluster.local("cluster"));
             let volume =
@@ -93,17 +93,17 @@ impl Cluster {
         cluster
     }
 
-    /// Creates the directory, and the thread that enforces [`LIMIT`].
-    fn empty() -> Cluster {
+    /// Creates the directory, and the thread that enforces the maximum lifetime `limit`.
+    fn empty(limit: Duration) -> Cluster {
         let dir = TempDir::with_prefix_in("dfs-test.", scratch_dir()).expect("temporary directory");
         let (alive, watched) = channel();
         let cluster = Cluster { volume: None, share: None, dir, bin: binaries(), _alive: alive };
         let (dir, bin) = (cluster.dir.path().to_path_buf(), cluster.bin.clone());
         thread::spawn(move || {
-            if watched.recv_timeout(LIMIT) == Err(RecvTimeoutError::Timeout) {
+            if watched.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
                 // Bypass the test harness's output capture, which prints only when a test ends. This one may never end.
                 let message =
-                    format!("a test has not ended within {LIMIT:?}; its cluster goes down\n{}", logs(&dir));
+                    format!("a test has not ended within {limit:?}; its cluster goes down\n{}", logs(&dir));
                 drop(std::io::stderr().write_all(message.as_bytes()));
                 // Kill the client first: a new process closes its copies of this one's descriptors on the mount, and
                 // could block there too.

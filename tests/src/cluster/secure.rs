@@ -4,8 +4,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use std::time::Duration;
 
-use super::{Cluster, text};
+use super::{Cluster, LIMIT, text};
 
 pub(super) const PRODUCTION: &[&str] = &["--secure", "--masters", "3", "--tcp"];
 
@@ -19,7 +20,13 @@ impl Cluster {
     /// Starts a cluster in the production configuration: three masters, and TLS on every connection.
     #[must_use]
     pub fn production(args: &[&str]) -> Cluster {
-        Cluster::start(&[PRODUCTION, args].concat(), None)
+        Cluster::production_for(LIMIT, args)
+    }
+
+    /// Starts such a cluster for a test that may take as long as `limit`.
+    #[must_use]
+    pub fn production_for(limit: Duration, args: &[&str]) -> Cluster {
+        Cluster::start(&[PRODUCTION, args].concat(), None, limit)
     }
 
     /// Starts such a cluster on an empty filesystem, for tests of features that depend on the share of free space.

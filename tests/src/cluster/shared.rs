@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::secure::PRODUCTION;
-use super::{Cluster, MountProcess, binaries, down, scratch_dir, text};
+use super::{Cluster, LIMIT, MountProcess, binaries, down, scratch_dir, text};
 
 /// One test's part of a shared cluster.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Cluster {
         let run = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
         // Sockets lie below it, and their paths are limited to 107 bytes.
         let dir = scratch_dir().join(format!("dfs-test.{kind}.{run:.8}"));
-        let mut cluster = Cluster::empty();
+        let mut cluster = Cluster::empty(LIMIT);
         let name = cluster.dir.path().file_name().expect("a name").display().to_string();
         let user = join(&dir, args);
         cluster.share = Some(Share { dir: dir.clone(), user, subdir: format!("/{name}"), client: None });

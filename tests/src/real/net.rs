@@ -5,7 +5,8 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use tempfile::NamedTempFile;
 
 use super::daemon::{Daemon, Host};
 use super::volume::run;
@@ -16,7 +17,7 @@ static NETWORKS: AtomicU32 = AtomicU32::new(0);
 const BURST: &str = "16kb";
 const QUEUE_LATENCY: &str = "400ms";
 /// The round-trip time between two hosts.
-const ROUND_TRIP_MS: &str = "1";
+const ROUND_TRIP_MS: u32 = 1;
 const DELAY_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/delay.sh");
 
 /// A host of a network.
@@ -80,13 +81,9 @@ impl Network {
     }
 
     fn delay(&mut self, host: Port, dir: &Path) -> anyhow::Result<()> {
-        let name = format!("delay{}", host.0);
-        let log = dir.join(format!("{name}.log"));
-        let mut relay = Daemon::new(&name, log.clone());
+        let log = dir.join(format!("delay{}.log", host.0));
         let at = Host { netns: Some(self.namespace(host)), boot_id: None };
-        relay.spawn(&at, Path::new(DELAY_SCRIPT), &[ROUND_TRIP_MS, "--device", "eth0"].map(str::to_owned))?;
-        relay.wait_ready(|| std::fs::read_to_string(&log).ok()?.ends_with("ready\n").then_some(()))?;
-        self.delays.push(relay);
+        self.delays.push(delay(&at, "eth0", ROUND_TRIP_MS, &log)?);
         Ok(())
     }
 
@@ -153,6 +150,44 @@ impl Drop for Network {
             }
         }
     }
+}
+
+/// The network of a single host, whose loopback device has a delay. It stops working on drop.
+#[derive(Debug)]
+pub struct DelayedLoopback {
+    _relay: Daemon,
+}
+
+impl DelayedLoopback {
+    /// Moves the calling thread into a new network namespace. Threads and processes that it starts later are there too.
+    ///
+    /// # Errors
+    /// Without root, when a tool is missing, or when packets are not delayed.
+    pub fn enter(round_trip_ms: u32) -> anyhow::Result<DelayedLoopback> {
+        // It may install packages, which the namespace cannot reach.
+        run(DELAY_SCRIPT, &["--prepare"])?;
+        // SAFETY: this flag affects neither memory nor the descriptor table.
+        if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
+            return Err(std::io::Error::last_os_error())
+                .context("cannot create a network namespace; run as root");
+        }
+        ip(&["link", "set", "lo", "up"])?;
+        let relay = delay(&Host::default(), "lo", round_trip_ms, NamedTempFile::new()?.path())?;
+        let pings = run("ping", &["-n", "-q", "-c", "3", "-i", "0.01", "-w", "5", "127.0.0.1"])?;
+        let fastest_ms =
+            pings.rsplit_once(" = ").and_then(|(_, times)| times.split('/').next()?.parse().ok());
+        ensure!(fastest_ms >= Some(f64::from(round_trip_ms)), "no round trip of {round_trip_ms} ms: {pings}");
+        Ok(DelayedLoopback { _relay: relay })
+    }
+}
+
+/// Starts the process that delays the packets that arrive on a host's device, by half of the round trip.
+fn delay(host: &Host, device: &str, round_trip_ms: u32, log: &Path) -> anyhow::Result<Daemon> {
+    let mut relay = Daemon::new("delay", log.to_owned());
+    let args = [&round_trip_ms.to_string(), "--device", device].map(str::to_owned);
+    relay.spawn(host, Path::new(DELAY_SCRIPT), &args)?;
+    relay.wait_ready(|| std::fs::read_to_string(log).ok()?.ends_with("ready\n").then_some(()))?;
+    Ok(relay)
 }
 
 fn ip(args: &[&str]) -> anyhow::Result<()> {
