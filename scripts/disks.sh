@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Shared by test-disks.sh and bench-disks.sh: a cluster in the production configuration whose chunk servers have loop devices as disks.
+# For bench-disks.sh: a cluster in the production configuration whose chunk servers have loop devices as disks.
 # test-streams.sh and test-cache.sh use some functions. Source it after lib.sh.
 # lib.sh sets $root, $bin, $work, $mnt and $master.
 # shellcheck disable=SC2154
@@ -114,12 +114,4 @@ delay_disk() {
 # Drops the servers' chunk files from the page cache.
 forget_chunks() { find "$work"/cs*/[0-9]/chunks -ignore_readdir_race -type f -exec "$root/scripts/disk-reads.py" --forget {} +; }
 
-# Prints the widest gap between the used shares of one server's disks, in points, as their filesystems report them.
-spread() {
-  local server
-  for server in "$work"/cs*; do
-    df --output=pcent "$server"/[0-9] | tr -dc '0-9\n' | sort -n | awk 'NF { if (!n++) low = $1; high = $1 } END { print high - low }'
-  done | sort -n | tail -n 1
-}
-spread_is_within() { [ "$(spread)" -le "$1" ]; }
 is_coded() { dfs --json file show "$1" | jq -e '.chunks | all(.stripe and (.members | length == 0))'; }
