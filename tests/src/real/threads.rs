@@ -18,9 +18,17 @@ pub const USER: u32 = 65534;
 /// # Errors
 /// When the process is not root.
 pub fn become_user() -> io::Result<()> {
-    let id = libc::c_long::from(USER);
+    become_user_in(USER)
+}
+
+/// Works like [`become_user`], with `group` as the user's only group.
+///
+/// # Errors
+/// When the process is not root.
+pub fn become_user_in(group: u32) -> io::Result<()> {
+    let [user, group] = [USER, group].map(libc::c_long::from);
     // The C library's wrappers would change every thread.
-    for (call, id) in [(libc::SYS_setgroups, 0), (libc::SYS_setresgid, id), (libc::SYS_setresuid, id)] {
+    for (call, id) in [(libc::SYS_setgroups, 0), (libc::SYS_setresgid, group), (libc::SYS_setresuid, user)] {
         // SAFETY: the calls take integers, except for the list of `setgroups`, which is not read at length 0.
         if unsafe { libc::syscall(call, id, id, id) } != 0 {
             return Err(io::Error::last_os_error());

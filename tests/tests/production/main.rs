@@ -5,4 +5,6 @@
 
 mod devices;
 mod disks;
+mod large_io;
 mod rig;
+mod users;

@@ -3,18 +3,21 @@
 //! Commands run in the cluster's local directory, where the mount is `mnt`. Paths in these tests are relative to it.
 
 use std::fs::{self, Permissions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use dfs_tests::admin;
 use dfs_tests::cluster::{Cluster, binaries};
 use dfs_tests::real::daemon::{Daemon, Host};
 use dfs_tests::real::net::DelayedLoopback;
 use dfs_tests::real::{clock, mounts};
 use serde_json::Value;
 
+pub(crate) const MIB: usize = 1 << 20;
+pub(crate) const MASTERS: [&str; 3] = ["master1", "master2", "master3"];
 /// The users' directory, on the cluster's own mount.
 pub(crate) const TEAM: &str = "mnt/team";
 pub(crate) const TEAM_GID: u32 = 5000;
@@ -28,6 +31,8 @@ pub(crate) enum User {
     Root,
     /// Has the team as its only group.
     Nobody,
+    /// Has a group with the same ID, and the team as a supplementary group.
+    Member(u32),
 }
 
 impl User {
@@ -36,6 +41,7 @@ impl User {
         let ids = match self {
             User::Root => return "env".to_owned(),
             User::Nobody => format!("--reuid nobody --regid {TEAM_GID} --clear-groups"),
+            User::Member(id) => format!("--reuid {id} --regid {id} --groups {TEAM_GID}"),
         };
         format!("env -u DFS_CREDENTIAL -u DFS_MASTER setpriv {ids}")
     }
@@ -51,6 +57,10 @@ impl Rig {
     /// Starts a cluster with a round trip of 1 ms; `args` go to `dfs dev up`.
     pub(crate) fn up(args: &str) -> Rig {
         Rig::up_with(1, LIMIT, args)
+    }
+
+    pub(crate) fn up_far(round_trip_ms: u32, args: &str) -> Rig {
+        Rig::up_with(round_trip_ms, LIMIT, args)
     }
 
     pub(crate) fn up_with(round_trip_ms: u32, limit: Duration, args: &str) -> Rig {
@@ -70,6 +80,10 @@ impl Rig {
     /// Returns the absolute form of a path, for a program's configuration or output.
     pub(crate) fn absolute(&self, path: &str) -> String {
         self.cluster.local(path).display().to_string()
+    }
+
+    pub(crate) fn read(&self, path: &str) -> Vec<u8> {
+        fs::read(self.cluster.local(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     /// Returns the arguments with which `env` runs a bash script.
@@ -141,7 +155,7 @@ impl Rig {
     /// Starts a script in the background.
     pub(crate) fn start(&self, user: User, script: &str) -> Job {
         let child = self.command(user, script).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        Job { child }
+        Job { child, script: script.to_owned() }
     }
 
     /// Starts a daemon as root. It appends to the log that [`Cluster::log_of`] finds under `name`.
@@ -150,6 +164,16 @@ impl Rig {
         let args = self.env_args(User::Root, &format!("exec env {command}"));
         daemon.spawn(&Host::default(), Path::new("env"), &args).unwrap();
         daemon
+    }
+
+    /// Mounts the cluster on the directory `name`, with a new log. `state` is the client's state directory.
+    pub(crate) fn mount(&self, name: &str, state: &str, options: &str) -> Daemon {
+        self.sh(&format!("rm -f cluster/log/{name}.log"));
+        let (state, at) = (self.absolute(state), self.absolute(name));
+        let command = format!("-u DFS_CREDENTIAL DFS_STATE_DIR={state} dfs-fuse --foreground {options}");
+        let mut client = self.daemon(name, &format!("{command} --master $DFS_MASTER {at}"));
+        client.wait_ready(|| self.cluster.log_of(name).contains("mounted").then_some(())).unwrap();
+        client
     }
 
     /// Runs `dfs --json ARGS`.
@@ -204,6 +228,28 @@ impl Rig {
         self.cluster.dev("kill", &[&leader]);
         leader
     }
+
+    /// Revokes the credential of the cluster's own mount.
+    pub(crate) fn revoke_client(&self) {
+        let id = find(&self.json("credential list")["credentials"], "role", "client")["id"].to_string();
+        self.sh(&format!("dfs credential revoke {id}"));
+    }
+
+    /// Returns the TCP port of a chunk server.
+    pub(crate) fn port_of(&self, server: &str) -> String {
+        let report = self.json("server list");
+        let address = find(&report["servers"], "name", server)["addr"]["tcp"].as_str().unwrap();
+        address.rsplit_once(':').unwrap().1.to_owned()
+    }
+
+    /// Returns the values of these members' samples that start with one of the prefixes. There must be some.
+    #[track_caller]
+    pub(crate) fn samples(&self, members: &[&str], prefixes: &[&str]) -> Vec<f64> {
+        let of_member = |member: &&str| samples_at(self.cluster.dev("admin", &[member]).trim(), prefixes);
+        let values: Vec<f64> = members.iter().flat_map(of_member).collect();
+        assert!(!values.is_empty(), "{members:?} have no sample {prefixes:?}");
+        values
+    }
 }
 
 impl Drop for Rig {
@@ -216,6 +262,32 @@ impl Drop for Rig {
 /// A script in the background. Dropping it kills its first process.
 pub(crate) struct Job {
     child: Child,
+    script: String,
+}
+
+impl Job {
+    pub(crate) fn input(&mut self) -> &mut ChildStdin {
+        self.child.stdin.as_mut().unwrap()
+    }
+
+    pub(crate) fn output(&mut self) -> &mut ChildStdout {
+        self.child.stdout.as_mut().unwrap()
+    }
+
+    pub(crate) fn is_running(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_none()
+    }
+
+    /// Ends the input, waits for success, and returns the rest of the output.
+    #[track_caller]
+    pub(crate) fn finish(mut self) -> Vec<u8> {
+        drop(self.child.stdin.take());
+        let mut output = Vec::new();
+        self.output().read_to_end(&mut output).unwrap();
+        let status = self.child.wait().unwrap();
+        assert!(status.success(), "{}: {status}", self.script);
+        output
+    }
 }
 
 impl Drop for Job {
@@ -228,6 +300,14 @@ impl Drop for Job {
 /// Lets users other than root reach a cluster's mounts.
 pub(crate) fn open_to_users(cluster: &Cluster) {
     fs::set_permissions(cluster.local(""), Permissions::from_mode(0o755)).unwrap();
+}
+
+/// Returns the values of an admin port's samples that start with one of the prefixes.
+pub(crate) fn samples_at(address: &str, prefixes: &[&str]) -> Vec<f64> {
+    let page = admin::get(address, "/metrics").unwrap();
+    assert_eq!(page.status, 200, "{}", page.body);
+    let lines = page.body.lines().filter(|line| prefixes.iter().any(|prefix| line.starts_with(prefix)));
+    lines.map(|line| line.rsplit_once(' ').unwrap().1.parse().unwrap()).collect()
 }
 
 #[track_caller]
