@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # For bench-disks.sh: a cluster in the production configuration whose chunk servers have loop devices as disks.
-# test-streams.sh and test-cache.sh use some functions. Source it after lib.sh.
+# Other scripts use some functions. Source it after lib.sh.
 # lib.sh sets $root, $bin, $work, $mnt and $master.
 # shellcheck disable=SC2154
 

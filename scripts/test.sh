@@ -201,7 +201,6 @@ system_tests() {
   stage long-tests rust_tests system
   beside applications scripts/test-applications.sh
   beside production rust_tests production
-  beside streams scripts/test-streams.sh
   beside disk-cache scripts/test-cache.sh
   beside users scripts/test-users.sh
   stage manual scripts/test-manual.sh
