@@ -202,7 +202,6 @@ system_tests() {
   beside applications scripts/test-applications.sh
   beside production rust_tests production
   beside disk-cache scripts/test-cache.sh
-  beside users scripts/test-users.sh
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: it asserts how soon a killed client is back.

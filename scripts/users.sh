@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Shared by test-users.sh and bench-users.sh: two users on two mounts, in the production configuration. Source it after disks.sh.
+# For bench-users.sh: two users on two mounts, in the production configuration. Source it after disks.sh.
 # shellcheck disable=SC2034,SC2154
 
 ann=4001 bob=4002
@@ -17,13 +17,12 @@ start_shared() {
   mount_as second
 }
 stop_shared() {
-  local code=$? at
+  local code=$?
   set +e
   [ $code = 0 ] || tail -n 15 "$work"/*.log >&2
   { jobs -p | xargs -r kill -KILL; wait; } 2>/dev/null
-  for at in second laptop small; do umount --lazy --quiet "$work/$at" 2>/dev/null; done
+  umount --lazy --quiet "$work/second" 2>/dev/null
   [ -z "${fusectl:-}" ] || umount --lazy "$fusectl"
-  [ ! -d "${unit:-}" ] || within 20 "the job's cgroup is empty" rmdir "$unit"
   (exit $code)
   stop_cluster
 }

@@ -1,4 +1,4 @@
-"""Workloads and oracles for scripts/test-users.sh and scripts/bench-users.sh."""
+"""Workloads and oracles for tests/tests/production/users.rs and scripts/bench-users.sh."""
 
 import glob
 import json
