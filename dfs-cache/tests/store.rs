@@ -1,10 +1,10 @@
 //! Tests the store on a simulated disk.
 
 use dfs_cache::{Limits, Priority, Reader, Writer};
-use dfs_disk::sim::{Call, Rng, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::ContentId;
+use dfs_sim_disk::{Call, Rng, SimDisk};
 use proptest::prelude::*;
 
 const MIB: u32 = 1 << 20;

@@ -448,11 +448,11 @@ fn slice_blocks(data: &Bytes, from: usize, count: usize) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use dfs_disk::sim::SimDisk;
     use dfs_proto::ids::{
         ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, Ino, OpenNum, ServerId, SizeEpoch,
     };
     use dfs_proto::units::{ChunkIndex, ChunkSize};
+    use dfs_sim_disk::SimDisk;
 
     use super::*;
     use crate::store::{Expect, Label, StoreConfig};

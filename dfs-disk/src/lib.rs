@@ -1,5 +1,6 @@
 //! The filesystem calls that durability depends on, as a contract with two implementations. [`real`] runs on Linux.
-//! [`sim`] loses unsynced data, tears writes and fails on demand. [`read_only`] wraps either and changes nothing.
+//! The tests' `dfs-sim-disk` loses unsynced data, tears writes and fails on demand. [`read_only`] wraps either and changes
+//! nothing.
 //!
 //! The master's log and the chunk store use only [`Disk`], so simulated power cuts exercise the code that runs in
 //! production. This crate knows nothing about chunks or logs.
@@ -9,7 +10,6 @@
 pub mod descriptors;
 pub mod read_only;
 pub mod real;
-pub mod sim;
 
 use std::io::{self, IoSlice};
 

@@ -120,8 +120,8 @@ pub(crate) async fn keep_current(
 
 #[cfg(test)]
 mod tests {
-    use dfs_disk::sim::SimDisk;
     use dfs_proto::ids::NodeId;
+    use dfs_sim_disk::SimDisk;
 
     use super::*;
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open, read_file};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::{
@@ -11,6 +10,7 @@ use dfs_proto::control::{
 };
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, NodeId, Term};
 use dfs_proto::units::{ChunkSize, Micros};
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::mirror_set::{MirrorError, MirrorSet, Next};
 use super::verify::Pass;

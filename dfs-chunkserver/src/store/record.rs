@@ -199,7 +199,7 @@ fn suspect_name(os_boot: OsBootId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dfs_disk::sim::SimDisk;
+    use dfs_sim_disk::SimDisk;
 
     fn disk() -> SimDisk {
         let disk = SimDisk::new(1, 1 << 20);

@@ -103,7 +103,7 @@ impl Resting {
 
 #[cfg(test)]
 mod tests {
-    use dfs_disk::sim::Rng;
+    use dfs_sim_disk::Rng;
 
     use super::*;
 

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use dfs_chunkserver::store::{BadPart, Evidence, RepairData, RepairOutcome, Store, StoreError};
 use dfs_disk::Disk;
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::ids::Seq;
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::support::*;
 

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use dfs_chunkserver::store::{
     Damage, Durability, Header, HeaderChange, Mhwm, Store, StoreConfig, StoreError, ToFinalize,
 };
-use dfs_disk::sim::{Rng, SimDisk};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Generation, LogIndex, OpenNum, Seq, SizeEpoch, Term};
+use dfs_sim_disk::{Rng, SimDisk};
 
 use super::support::*;
 

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use dfs_chunkserver::store::{
     Expect, Label, LoadedDisks, Mhwm, OpenError, ScanOptions, Store, StoreError, Unfit, load_all, survey,
 };
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::{ChunkVersion, ClusterId, Generation, LogIndex, Seq, ServerId, SizeEpoch, Term};
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::support::*;
 
@@ -322,7 +322,7 @@ fn opening_reads_no_data_and_no_table() {
     write(&store, id(1), 0, &[1; 10]).unwrap();
     drop(store);
     disk.crash_process();
-    disk.fail_range(dfs_disk::sim::Call::Read, "chunks/", 4608..u64::MAX);
+    disk.fail_range(dfs_sim_disk::Call::Read, "chunks/", 4608..u64::MAX);
     assert_eq!(open(&disk, small()).1.replicas.len(), 1);
 }
 

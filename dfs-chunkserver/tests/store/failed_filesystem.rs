@@ -2,8 +2,8 @@
 
 use dfs_chunkserver::store::Store;
 use dfs_disk::Disk;
-use dfs_disk::sim::{FsFailure, SimDisk};
 use dfs_proto::ids::{ChunkId, Seq};
+use dfs_sim_disk::{FsFailure, SimDisk};
 
 use crate::support::{BLOCK, EXPECT, config, header, id, open, sim, small, write};
 

@@ -4,10 +4,10 @@ use dfs_chunkserver::store::{
     Damage, Durability, Expect, HeaderChange, ReadMode, RepairData, Store, StoreConfig, StoreError,
     ToFinalize, Unfit,
 };
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::{ChunkVersion, ConfigNum, OpenNum, OsBootId, Seq, SizeEpoch};
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::support::*;
 

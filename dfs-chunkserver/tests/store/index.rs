@@ -1,9 +1,9 @@
 //! A start reads the index and the packs' footers instead of the replicas, and survives their loss.
 
 use dfs_chunkserver::store::{Durability, HeaderChange, ReadMode, Store, StoreConfig, StoreError};
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, read_file, replace_file};
 use dfs_proto::ids::{ChunkVersion, ConfigNum};
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::support::*;
 

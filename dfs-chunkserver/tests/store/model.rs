@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use dfs_chunkserver::store::{Durability, Header, HeaderChange, ReadMode, Store, StoreConfig};
-use dfs_disk::sim::SimDisk;
 use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Seq, SizeEpoch};
+use dfs_sim_disk::SimDisk;
 use proptest::prelude::*;
 
 use super::support::*;

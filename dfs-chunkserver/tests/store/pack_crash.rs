@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use dfs_chunkserver::store::{Store, StoreConfig, StoreError};
-use dfs_disk::sim::{Rng, SimDisk};
 use dfs_proto::ids::Seq;
+use dfs_sim_disk::{Rng, SimDisk};
 
 use super::support::*;
 

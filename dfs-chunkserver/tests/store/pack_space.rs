@@ -2,8 +2,8 @@
 
 use dfs_chunkserver::store::{Durability, HeaderChange, Store, StoreConfig, StoreError};
 use dfs_disk::Disk;
-use dfs_disk::sim::SimDisk;
 use dfs_proto::ids::{ConfigNum, Seq, SizeEpoch};
+use dfs_sim_disk::SimDisk;
 
 use super::packs::{contents, filled, packed_bytes, packing, restart};
 use super::support::*;

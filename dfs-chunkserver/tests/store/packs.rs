@@ -3,10 +3,10 @@
 use std::io::IoSlice;
 
 use dfs_chunkserver::store::{Damage, Header, Store, StoreConfig, StoreError, survey};
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::{ChunkId, Seq, SizeEpoch};
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::support::*;
 

@@ -6,13 +6,13 @@ use dfs_chunkserver::store::{
     Expect, Header, Label, Opened, ReadBlocks, ReadMode, Store, StoreConfig, StoreError, ToFinalize, Write,
 };
 use dfs_disk::Disk;
-use dfs_disk::sim::{Rng, SimDisk};
 use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::{
     ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, OpenNum, OsBootId, Seq, ServerId,
 };
 use dfs_proto::units::ChunkSize;
+use dfs_sim_disk::{Rng, SimDisk};
 
 pub(crate) const BLOCK: usize = 4096;
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);

@@ -1,9 +1,9 @@
 //! Lost files and packs, and the difference between corrupt and torn blocks.
 
 use dfs_chunkserver::store::{Durability, HeaderChange, StoreError};
-use dfs_disk::sim::Call;
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::{OpenNum, Seq};
+use dfs_sim_disk::Call;
 
 use super::packs::{contents, filled, packing, restart};
 use super::support::*;

@@ -214,7 +214,7 @@ fn bytes_at<F: DiskFile>(file: &F, offset: u64, len: u64) -> io::Result<Bytes> {
 #[cfg(test)]
 mod tests {
     use dfs_disk::Open;
-    use dfs_disk::sim::SimDisk;
+    use dfs_sim_disk::SimDisk;
 
     use super::*;
 

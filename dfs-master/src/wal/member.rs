@@ -93,7 +93,7 @@ impl Member {
 
 #[cfg(test)]
 mod tests {
-    use dfs_disk::sim::SimDisk;
+    use dfs_sim_disk::SimDisk;
 
     use super::*;
 

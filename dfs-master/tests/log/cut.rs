@@ -1,12 +1,12 @@
 //! Cuts the power at each operation of a workload of appends, syncs, new segments, checkpoints and prunes, and again at
 //! each operation of the recovery. Synced data must always survive.
 
-use dfs_disk::sim::{Call, Rng, SimDisk};
 use dfs_master::wal::{
     CheckpointStore, ConfState, EntryId, IdentityError, LogWriter, NodeId, Options, RecoverError, Section,
     init, recover,
 };
 use dfs_proto::ids::{LogIndex, Term};
+use dfs_sim_disk::{Call, Rng, SimDisk};
 
 use crate::support::{
     CONFIG, entries, entry, fresh, hard_state, identity, load, open_writer, payload, replayed,

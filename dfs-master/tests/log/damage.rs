@@ -2,7 +2,6 @@
 //! recovery either refuses and names the position, or falls back to an intact copy.
 
 use dfs_disk::Disk;
-use dfs_disk::sim::SimDisk;
 use dfs_master::wal::record::{self, Fault};
 use dfs_master::wal::recover::Damage;
 use dfs_master::wal::segment::{Header, seed};
@@ -11,6 +10,7 @@ use dfs_master::wal::{
     RecoverError, Recovered, Section, init, recover,
 };
 use dfs_proto::ids::{ClusterId, LogIndex, Term};
+use dfs_sim_disk::SimDisk;
 
 use crate::support::{
     CONFIG, bytes_of, entries, entry, fresh, hard_state, identity, load, open_writer, put, replayed, segments,

@@ -2,7 +2,6 @@
 //! the offset, and a restored mirror works as the log.
 
 use dfs_disk::Disk;
-use dfs_disk::sim::SimDisk;
 use dfs_master::wal::files::{self, Part, ReadError};
 use dfs_master::wal::{
     CheckpointStore, EntryId, LogConfig, Options, RecordNum, SegmentOffset, init, prepare, recover,
@@ -11,6 +10,7 @@ use dfs_master::wal::{
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::LogFile;
 use dfs_proto::ids::{LogIndex, Term};
+use dfs_sim_disk::SimDisk;
 
 use crate::support::{CONFIG, entries, fresh, hard_state, identity, open_writer, replayed};
 

@@ -3,7 +3,6 @@
 use std::io::IoSlice;
 
 use bytes::Bytes;
-use dfs_disk::sim::SimDisk;
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_master::wal::{
     CheckpointError, EntryKind, HardState, Identity, LogConfig, LogEntry, LogWriter, NodeId, Options, Record,
@@ -11,6 +10,7 @@ use dfs_master::wal::{
 };
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
+use dfs_sim_disk::SimDisk;
 
 pub(crate) const CONFIG: LogConfig = LogConfig { segment_bytes: 4096 };
 

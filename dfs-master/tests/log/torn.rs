@@ -1,8 +1,8 @@
 //! Torn tails, in which an arbitrary part of the last batch reached the disk. Synced records stay, torn ones never
 //! reappear, and the log accepts further appends.
 
-use dfs_disk::sim::SimDisk;
 use dfs_master::wal::{Options, recover};
+use dfs_sim_disk::SimDisk;
 
 use crate::support::{CONFIG, bytes_of, entries, entry, fresh, open_writer, put, replayed, segments};
 

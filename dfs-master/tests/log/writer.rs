@@ -1,12 +1,12 @@
 //! The writer's guarantees: when records become durable, and that a failure is permanent.
 
 use dfs_disk::Disk;
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_master::wal::{
     CheckpointStore, ConfState, EntryId, LogConfig, LogWriter, Marker, NodeId, Options, Record, RecordNum,
     RecoverError, Section, init, recover,
 };
 use dfs_proto::ids::{LogIndex, Term};
+use dfs_sim_disk::{Call, SimDisk};
 
 use crate::support::{
     CONFIG, command, entries, entry, fresh, hard_state, identity, open_writer, put, replayed, segments,

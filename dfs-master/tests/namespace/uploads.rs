@@ -1,7 +1,6 @@
 //! Uploads in parts count against the quotas of their targets. After every record, the totals equal a recount, and a
 //! checkpoint reproduces them.
 
-use dfs_disk::sim::Rng;
 use dfs_master::core::state::State;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::core::state::command::{Command, CommandResult, NewChunk, Record};
@@ -20,6 +19,7 @@ use dfs_proto::meta::RenameMode;
 use dfs_proto::protect::{Limit, SnapshotKind, Subject};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
+use dfs_sim_disk::Rng;
 
 use crate::support::{at, mkdir, root, user};
 

@@ -4,7 +4,7 @@
 //! absent, independently of the others, and may be torn at any sector. Two guarantees that filesystems rely on remain:
 //! writes of a sector are atomic, and so are writes of the superblock's block, which is updated in place.
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 
 use super::device::Event;
 

@@ -6,13 +6,13 @@
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use dfs_disk::real::RealDisk;
-use dfs_disk::sim::Rng;
 use dfs_master::wal::{
     CheckpointStore, ConfState, EntryId, EntryKind, HardState, Identity, LogConfig, LogEntry, LogWriter,
     NodeId, Options, Record, Recovered, Section, init, recover,
 };
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
+use dfs_sim_disk::Rng;
 
 use super::Step;
 use super::device::Device;

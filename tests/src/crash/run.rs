@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use dfs_disk::real::RealDisk;
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use tempfile::TempDir;
 
 use super::device::{Device, Event};

@@ -11,7 +11,6 @@ use dfs_chunkserver::store::{
     Durability, Expect, Header, HeaderChange, Label, Mhwm, Store, StoreConfig, StoreError, Write,
 };
 use dfs_disk::real::RealDisk;
-use dfs_disk::sim::Rng;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::{
@@ -19,6 +18,7 @@ use dfs_proto::ids::{
     ServerId, SizeEpoch, Term,
 };
 use dfs_proto::units::ChunkSize;
+use dfs_sim_disk::Rng;
 
 use super::Step;
 use super::device::Device;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 
 use super::stamp::{Content, Found, Stamp};
 use super::{Actor, FileNum, Tick};

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use rustix::process::Signal;
 use tempfile::TempDir;
 

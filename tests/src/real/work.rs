@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 
 use super::{clock, threads};
 use crate::model::history::History;

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use anyhow::Context;
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use rustix::fs::Advice;
 
 use super::{

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 
 use super::{block, chunks_of, flip, scrub, sum};
 use crate::cluster::{Cluster, sh};

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use dfs_cache::{Limits, Priority, Reader, Writer};
 use dfs_client::Client;
 use dfs_client::data_cache::{DataCache, Pending};
-use dfs_disk::sim::SimDisk;
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::ContentId;
+use dfs_sim_disk::SimDisk;
 
 use super::client::SimNet;
 use super::fabric::Node;

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dfs_client::net::NetError;
-use dfs_disk::sim::Rng;
 use dfs_proto::admin::{CLASS_LABEL, Cold, SetStorage, Setting};
 use dfs_proto::coding::Code;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
+use dfs_sim_disk::Rng;
 
 use super::client::SimNet;
 use super::fabric::Node;

@@ -20,12 +20,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::task::Waker;
 
-use dfs_disk::sim::Rng;
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::request::Op;
 use dfs_proto::security::Authn;
 use dfs_proto::units::Micros;
+use dfs_sim_disk::Rng;
 
 use super::mirrors::Mirrors;
 use super::trace::Trace;

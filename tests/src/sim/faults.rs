@@ -3,7 +3,7 @@
 
 mod group;
 
-use dfs_disk::sim::SimDisk;
+use dfs_sim_disk::SimDisk;
 
 use self::group::GroupFault;
 use super::fabric::{Event, Fabric, Node};

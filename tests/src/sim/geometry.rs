@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use dfs_chunkserver::core::RECENT_MAX;
-use dfs_disk::sim::Rng;
 use dfs_proto::control::PACED_INVENTORY_PART;
 use dfs_proto::units::{BLOCK_SIZE, CHUNK_SIZE_MAX, CHUNK_SIZE_MIN, ChunkSize, IO_MAX};
+use dfs_sim_disk::Rng;
 
 use crate::model::stamp::SECTOR;
 

@@ -7,7 +7,6 @@ mod transfers;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use dfs_disk::sim::SimDisk;
 use dfs_master::core::raft::Envelope;
 use dfs_master::core::state::checkpoint::{ReadError, StateCheckpoint};
 use dfs_master::core::{
@@ -27,6 +26,7 @@ use dfs_proto::request::Op;
 use dfs_proto::security::{Authn, Bootstrap};
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
+use dfs_sim_disk::SimDisk;
 
 use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::ledger::Ledger;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dfs_disk::sim::{Rng, SimDisk};
 use dfs_master::core::state::command::VERSION;
 use dfs_proto::conn::Role;
 use dfs_proto::group::{GroupReport, HandOver, JoinMaster, ListMasters, MasterRole, RemoveMaster};
+use dfs_sim_disk::{Rng, SimDisk};
 
 use super::client::SimNet;
 use super::fabric::Node;

@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use dfs_chunkserver::log_mirror::{files, survey};
-use dfs_disk::sim::SimDisk;
 use dfs_disk::{Disk, DiskFile, Open, read_file};
 use dfs_master::core::offline;
 use dfs_master::core::state::State;
@@ -20,6 +19,7 @@ use dfs_master::wal::{self, ConfState, Identity, RecordNum};
 use dfs_proto::control::{CopyReport, LogFile, MirrorGap, ReadLog};
 use dfs_proto::ids::{LogIndex, NodeId, ServerNum};
 use dfs_proto::listing::CopyAbout;
+use dfs_sim_disk::SimDisk;
 
 use super::master::{checkpoint, read_log};
 use super::server::Server;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::net::{LinkId, Net, NetError};
-use dfs_disk::sim::Rng;
 use dfs_proto::admin::{
     DeleteUnknown, DrainServer, EvictSession, Goal, ListUnknown, MaintainServer, Policy, RemoveServer,
     ServerList, SessionList, SessionReports, SetGoal,
@@ -14,6 +13,7 @@ use dfs_proto::admin::{
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::request::Request;
+use dfs_sim_disk::Rng;
 
 use super::Shared;
 use super::client::{SimNet, TOOL_DEADLINE};

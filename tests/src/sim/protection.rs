@@ -12,9 +12,9 @@ pub mod degraded;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use dfs_disk::sim::Rng;
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::protect::{SnapshotCreated, TRASH_KEEP_DEFAULT_S, TrashEntry};
+use dfs_sim_disk::Rng;
 
 use self::tree::Tree;
 use super::geometry::Geometry;

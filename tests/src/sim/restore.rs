@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use dfs_client::Client;
-use dfs_disk::sim::{Rng, SimDisk};
 use dfs_manage::adoption::Copies;
 use dfs_proto::admin::{
     AdoptedCopy, ClusterStatus, Cold, Damaged, DamagedChunk, DeleteUnknown, DrainServer, ExamineChunk, Fsck,
@@ -18,6 +17,7 @@ use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::protect::{CreateSnapshot, DeleteSnapshot};
 use dfs_proto::request::Request;
 use dfs_proto::units::{CHUNK_SIZE_MIN, ChunkSize};
+use dfs_sim_disk::{Rng, SimDisk};
 
 use super::client::SimNet;
 use super::fabric::Node;

@@ -1,8 +1,8 @@
 //! The settings that make a few servers run the code for many: the threshold of a large cluster, and the number of log
 //! mirrors.
 
-use dfs_disk::sim::Rng;
 use dfs_master::core::CoreConfig;
+use dfs_sim_disk::Rng;
 
 use super::Options;
 

@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 
 use super::fabric::Node;
 use super::{Options, Shared};

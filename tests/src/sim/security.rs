@@ -7,13 +7,13 @@ mod oracle;
 use std::sync::Arc;
 
 use dfs_client::net::NetError;
-use dfs_disk::sim::Rng;
 use dfs_master::core::Redeem;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ClusterId, PrincipalId};
 use dfs_proto::security::{
     Authn, Bootstrap, CreateToken, Fingerprint, Identity, Mode, PrincipalRole, Revoke, Squash,
 };
+use dfs_sim_disk::Rng;
 
 pub(super) use self::oracle::Revocations;
 use super::client::SimNet;

@@ -18,7 +18,6 @@ use dfs_chunkserver::core::{Core, ReadTicket};
 use dfs_chunkserver::exec::{self, Context};
 use dfs_chunkserver::store::{Expect, Label, Mhwm, ReadBlocks, Store, StoreConfig, StoreError, Stored};
 use dfs_disk::Disk;
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::chunk::{
     Committed, CopyRange, ForwardKind, ForwardSync, Member, ReadRequest, Synced, entries_from_bytes,
     flag_durable, is_durable,
@@ -34,6 +33,7 @@ use dfs_proto::request::{Op, Request};
 use dfs_proto::security::Trust;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::geometry::Geometry;

@@ -20,7 +20,7 @@ use super::Shared;
 use super::client::SimNet;
 use super::operator::Operator;
 use super::world::NewClient;
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 
 const USERS: u32 = 3;
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dfs_client::Client;
 use dfs_client::net::{LinkId, Net, NetError};
-use dfs_disk::sim::Rng;
 use dfs_master::core::state::chunks::ChunkMeta;
 use dfs_proto::admin::{
     ChunkReport, ClusterReport, ClusterStatus, FileInfo, FileReport, Finding, FindingKind, Fsck, FsckServer,
@@ -16,6 +15,7 @@ use dfs_proto::admin::{
 use dfs_proto::checksum::digest_of;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, DiskId, Ino, ServerNum};
+use dfs_sim_disk::Rng;
 
 use super::Shared;
 use super::client::SimNet;

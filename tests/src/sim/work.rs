@@ -27,11 +27,11 @@ use dfs_client::net::NetError;
 use dfs_client::{
     Caller, Client, Config, Error, FileHandle, Hedging, NoUpcalls, Patience, Queueing, Upcalls,
 };
-use dfs_disk::sim::Rng;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{Ino, ServerNum, SessionId};
 use dfs_proto::meta::Access;
 use dfs_proto::security::PrincipalRole;
+use dfs_sim_disk::Rng;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 

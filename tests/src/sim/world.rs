@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use dfs_disk::sim::SimDisk;
 use dfs_master::core::{CoreConfig, MetadataSync};
 use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ClusterId, DiskId, Ino, LogIndex, NodeId, OsBootId, ServerNum};
 use dfs_proto::request::Op;
 use dfs_proto::security::PrincipalRole;
+use dfs_sim_disk::SimDisk;
 use tokio::sync::oneshot;
 
 use super::chunk_map::ChunkMap;

@@ -16,8 +16,8 @@ pub(crate) mod messages;
 
 use std::io::IoSlice;
 
-use dfs_disk::sim::SimDisk;
 use dfs_disk::{Disk, DiskFile, Open};
+use dfs_sim_disk::SimDisk;
 
 pub(crate) struct Target {
     pub(crate) name: &'static str,

@@ -9,7 +9,7 @@ use std::sync::Barrier;
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use dfs_tests::real::clock;
 use rustix::process::Signal;
 

@@ -1,7 +1,7 @@
 //! Tests the checker itself. The workloads run on a local directory, where they must pass. With a fault planted between them
 //! and the kernel, they must fail.
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use dfs_tests::cluster::scratch_dir;
 use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use dfs_tests::real::clock;
 
 fn number(name: &str) -> Option<u64> {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use dfs_tests::real::{clock, threads};
 use dfs_tests::stop::SetOnDrop;
 

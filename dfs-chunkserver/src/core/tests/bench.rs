@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use dfs_disk::sim::SimDisk;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::chunk::{Capability, ForwardKind, Member, Range, ReadRequest, Rights, SyncChunk, WriteMeta};
 use dfs_proto::control::{
@@ -17,6 +16,7 @@ use dfs_proto::ids::{
 use dfs_proto::key::IssuedKey;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
+use dfs_sim_disk::SimDisk;
 
 use crate::core::data::primary::COMMIT_DELAY_US;
 use crate::core::io::{

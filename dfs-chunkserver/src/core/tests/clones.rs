@@ -1,11 +1,11 @@
 //! Chunk clones: their contents, refusals, and state after a restart.
 
-use dfs_disk::sim::Call;
 use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{ActiveConfig, CloneChunk, Close, CloseAnswer, CloseChunk};
 use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, OpenNum, Seq, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
+use dfs_sim_disk::Call;
 
 use super::bench::{Bench, CHUNK, CHUNK_SIZE, TERM, active, num};
 use crate::core::io::{Input, Reply};
@@ -123,7 +123,7 @@ fn clone_of_unreadable_source_fails_and_serves_nothing() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     let digest = finalize_all(&mut bench);
-    bench.nodes[&num(1)].disk.fail(dfs_disk::sim::Call::Read, "chunks/07");
+    bench.nodes[&num(1)].disk.fail(dfs_sim_disk::Call::Read, "chunks/07");
     let body = clone_of(&bench, digest);
     assert!(matches!(clone_at(&mut bench, 1, body), Reply::Failed(_)));
     bench.nodes[&num(1)].disk.heal();

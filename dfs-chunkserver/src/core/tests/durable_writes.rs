@@ -1,10 +1,10 @@
 //! A write is acknowledged as durable only if every member has synced it. Otherwise the client's SYNC decides.
 
-use dfs_disk::sim::Call;
 use dfs_proto::chunk::{Capability, Member, Range, SyncChunk};
 use dfs_proto::control::{ActiveConfig, ServerEvent};
 use dfs_proto::ids::{ChunkVersion, Seq};
 use dfs_proto::status::Status;
+use dfs_sim_disk::Call;
 
 use super::bench::{Bench, CHUNK, Packet, active, is_disk_of, is_forward_to, num, sealed, write_of};
 use super::syncs::result;

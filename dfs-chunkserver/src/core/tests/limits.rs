@@ -1,9 +1,9 @@
 //! Requests at the core's size and queue limits, misdirected requests, and disk errors during writes and backfills.
 
-use dfs_disk::sim::Call;
 use dfs_proto::chunk::{RANGES_MAX, Range};
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, CHUNK_SIZE_MAX};
+use dfs_sim_disk::Call;
 
 use super::bench::{Bench, CHUNK_SIZE, is_forward_to, num};
 use crate::core::io::Reply;

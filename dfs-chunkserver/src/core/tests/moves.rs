@@ -1,12 +1,12 @@
 //! Moves between a server's two disks, crossed with writes, fences, disk errors and power cuts.
 
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{DiskState, FenceAnswer};
 use dfs_proto::ids::{ChunkId, OpenNum};
 use dfs_proto::meta::Suspicion;
 use dfs_proto::status::Status;
 use dfs_proto::units::CHUNK_SIZE_MAX;
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::bench::{Bench, CHUNK, CHUNK_SIZE, Packet, num, read_of};
 use super::clones::{OWN, clone_at, clone_of, finalize_all};

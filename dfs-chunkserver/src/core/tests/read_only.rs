@@ -1,11 +1,11 @@
 //! A disk whose syncs fail: its intact replicas can be read, fenced and copied, and nothing is written to it.
 
-use dfs_disk::sim::Call;
 use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{Close, CloseAnswer, CloseChunk, FenceAnswer};
 use dfs_proto::ids::{ChunkId, ChunkVersion, OpenNum};
 use dfs_proto::meta::Suspicion;
 use dfs_proto::status::Status;
+use dfs_sim_disk::Call;
 
 use super::bench::{Bench, CHUNK, TERM, num, sealed};
 use crate::core::io::{Input, Reply};

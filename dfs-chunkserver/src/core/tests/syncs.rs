@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use dfs_disk::sim::Call;
 use dfs_proto::chunk::{Capability, Range, SyncChunk};
 use dfs_proto::ids::{ChunkId, ChunkVersion};
 use dfs_proto::status::Status;
+use dfs_sim_disk::Call;
 
 use super::bench::{Bench, CHUNK, is_disk_of, num, sealed};
 use crate::core::io::{CallToken, Input, Reply};

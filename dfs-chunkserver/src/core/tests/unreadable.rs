@@ -1,12 +1,12 @@
 //! Unreadable replicas fail or are repaired whichever operation finds them, and a recovery hides no corruption.
 
-use dfs_disk::sim::Call;
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::chunk::Range;
 use dfs_proto::control::{ActiveConfig, CloneChunk, CloseAnswer, FenceAnswer, Reconcile, Settle};
 use dfs_proto::ids::{ChunkId, ChunkVersion, Seq};
 use dfs_proto::meta::Suspicion;
 use dfs_proto::status::Status;
+use dfs_sim_disk::Call;
 
 use super::bench::{Bench, CHUNK, TERM, active, num};
 use super::closes::finalize;

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_disk::sim::Rng;
 use dfs_master::core::state::State;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::core::state::command::{Command, CommandResult, Record};
@@ -14,6 +13,7 @@ use dfs_proto::ids::{BootId, ChunkId, ClusterId, Generation, Ino, LogIndex, OsBo
 use dfs_proto::protect::{Cause, Limit, Subject};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
+use dfs_sim_disk::Rng;
 
 use super::tree::{self, Tree};
 use super::usage::{self, Parents, Totals};

@@ -6,9 +6,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 
-use dfs_disk::sim::Rng;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::units::BLOCK_SIZE;
+use dfs_sim_disk::Rng;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};

@@ -1,10 +1,10 @@
 //! The geometry of a differential run: cluster and mount settings, and the offsets and lengths of calls.
 
-use dfs_disk::sim::Rng;
 use dfs_proto::chunk::RANGES_MAX;
 use dfs_proto::header::PAYLOAD_MAX;
 use dfs_proto::meta::{DROP_MAX, MAP_MAX};
 use dfs_proto::units::{BLOCK_SIZE, ChunkSize, IO_MAX};
+use dfs_sim_disk::Rng;
 
 const KIB: u64 = 1 << 10;
 pub(super) const MIB: u64 = 1 << 20;

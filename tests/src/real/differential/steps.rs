@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, XattrFlags};
 
 use super::bytes::{self, pattern};

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 
 use super::Bounds;
 use super::rig::{Rig, SERVERS};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use dfs_disk::sim::Rng;
 use dfs_proto::units::ChunkSize;
+use dfs_sim_disk::Rng;
 use rustix::process::Signal;
 use tempfile::TempDir;
 

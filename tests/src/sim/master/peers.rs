@@ -1,7 +1,6 @@
 //! A simulated master's traffic with the other members: messages and checkpoint transfers.
 
 use dfs_disk::read_file;
-use dfs_disk::sim::SimDisk;
 use dfs_master::core::Input;
 use dfs_master::core::raft::Envelope;
 use dfs_master::core::state::checkpoint::StateCheckpoint;
@@ -9,6 +8,7 @@ use dfs_master::wal::{CheckpointStore, EntryId, checkpoint};
 use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::request::Op;
+use dfs_sim_disk::SimDisk;
 
 use super::{Master, Running, TIMER_FETCH};
 use crate::sim::fabric::{Fabric, Node, NodeEvent, Origin};

@@ -1,6 +1,5 @@
 //! A simulated master's service of its log to the mirrors.
 
-use dfs_disk::sim::SimDisk;
 use dfs_master::core::ConnId;
 use dfs_master::log_transfer::LogView;
 use dfs_proto::control::ReadLog;
@@ -8,6 +7,7 @@ use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::NodeId;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
+use dfs_sim_disk::SimDisk;
 
 use super::{Running, TIMER_TRANSFER};
 use crate::sim::fabric::{ConnRef, Fabric};

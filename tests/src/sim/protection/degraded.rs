@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use dfs_client::Client;
-use dfs_disk::sim::Rng;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
@@ -18,6 +17,7 @@ use dfs_proto::protect::{
     SetTrash, Subject, TrashEntry, Undelete,
 };
 use dfs_proto::status::Status;
+use dfs_sim_disk::Rng;
 use tokio::task::JoinSet;
 
 use self::fault::BadServer;

@@ -1,10 +1,10 @@
 //! Reads snapshots and clones. A snapshot never changes, and a clone equals its source.
 
 use dfs_client::{Client, Result};
-use dfs_disk::sim::Rng;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::protect::SNAPSHOTS_DIR;
+use dfs_sim_disk::Rng;
 
 use super::tree::Tree;
 use super::{JOURNALS, Snapshot};

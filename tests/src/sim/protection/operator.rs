@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::net::NetError;
-use dfs_disk::sim::Rng;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
@@ -14,6 +13,7 @@ use dfs_proto::protect::{
 };
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
+use dfs_sim_disk::Rng;
 
 use super::{Cloned, Quotas, Snapshot};
 use crate::sim::Shared;

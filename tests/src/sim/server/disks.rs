@@ -6,10 +6,10 @@ use std::io;
 
 use dfs_chunkserver::core::io::{DiskIx, DiskSetup, Input, ScrubMark};
 use dfs_chunkserver::store::Store;
-use dfs_disk::sim::{SimDisk, SimFile};
 use dfs_disk::{Disk, Entry, Open, Space};
 use dfs_proto::control::{DiskReport, DiskState};
 use dfs_proto::ids::ChunkId;
+use dfs_sim_disk::{SimDisk, SimFile};
 
 use super::super::fabric::{Fabric, Node};
 use super::{Running, Setup, Todo};

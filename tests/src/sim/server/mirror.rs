@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use dfs_chunkserver::log_mirror::{MirrorHost, MirrorStatus, mirroring, raise_mark, survey};
 use dfs_chunkserver::store::Mhwm;
-use dfs_disk::sim::SimDisk;
 use dfs_proto::conn::{CallError, Reply};
 use dfs_proto::control::{CopyReport, HeartbeatReply, MirrorGap};
 use dfs_proto::frame::Outgoing;
@@ -18,6 +17,7 @@ use dfs_proto::ids::{Generation, LogIndex};
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
+use dfs_sim_disk::SimDisk;
 use tokio::sync::watch;
 
 use super::{Running, Setup, Todo, disk_delay_us};

@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dfs_client::{Error, FileHandle, Result, SetAttrs};
-use dfs_disk::sim::Rng;
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{RenameMode, SetTime};
 use dfs_proto::request::Op;
+use dfs_sim_disk::Rng;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dfs_client::net::Net;
 use dfs_client::{Client, Config, FileHandle, Handover, NoUpcalls, QueueAtRisk, Successor};
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::super::client::SimNet;

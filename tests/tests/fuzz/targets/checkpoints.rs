@@ -2,10 +2,10 @@
 
 use std::convert::Infallible;
 
-use dfs_disk::sim::SimDisk;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::wal::{Block, CheckpointMeta, CheckpointStore, Section, checkpoint};
 use dfs_proto::ids::LogIndex;
+use dfs_sim_disk::SimDisk;
 
 use super::log::{IDENTITY, empty_directory};
 use super::memory::{KIB, MIB, bounded};

@@ -7,8 +7,8 @@ use std::sync::LazyLock;
 use dfs_chunkserver::store::{
     Durability, Expect, Header, HeaderChange, Label, ReadMode, Store, StoreConfig, chunk_file, survey,
 };
-use dfs_disk::sim::SimDisk;
 use dfs_proto::ids::{ChunkId, ClusterId, DiskId, Generation, OsBootId, ServerId};
+use dfs_sim_disk::SimDisk;
 
 use super::memory::{KIB, MIB, bounded};
 use super::{RAW, hex, put_crc, write_file};

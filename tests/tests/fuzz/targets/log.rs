@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use dfs_disk::Disk;
-use dfs_disk::sim::SimDisk;
 use dfs_master::core::state::command;
 use dfs_master::wal::record::{self, Decoded};
 use dfs_master::wal::{self, Identity, LogEntry, Options, Record, RecordNum, checkpoint, segment};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex};
 use dfs_proto::units::ChunkSize;
+use dfs_sim_disk::SimDisk;
 
 use super::memory::{KIB, MIB, bounded};
 use super::sample::samples;

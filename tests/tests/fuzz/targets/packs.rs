@@ -6,9 +6,9 @@ use std::sync::LazyLock;
 
 use dfs_chunkserver::store::{Expect, Label, ReadMode, Store, StoreConfig, survey};
 use dfs_disk::Disk;
-use dfs_disk::sim::SimDisk;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::{ClusterId, DiskId, Generation, OsBootId, ServerId};
+use dfs_sim_disk::SimDisk;
 
 use super::memory::{MIB, bounded};
 use super::{RAW, hex, length_at, put_crc, write_file};

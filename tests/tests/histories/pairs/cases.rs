@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use rustix::fs::OFlags;
 
 use crate::check::{Verdict, check};

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dfs_disk::sim::Rng;
+use dfs_sim_disk::Rng;
 use rustix::fs::OFlags;
 
 use crate::check::{Verdict, check, check_counter, check_log};

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use dfs_disk::sim::Rng;
 use dfs_proto::ids::LogIndex;
+use dfs_sim_disk::Rng;
 
 use crate::core::raft::{MemberChange, RaftMessage, RaftNode, RaftStart, ReadyOut, Refused};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};

@@ -1,8 +1,8 @@
 //! Tests that no message from a peer can crash the node.
 
 use bytes::Bytes;
-use dfs_disk::sim::Rng;
 use dfs_proto::ids::{LogIndex, Term};
+use dfs_sim_disk::Rng;
 
 use crate::core::raft::message::blank;
 use crate::core::raft::{

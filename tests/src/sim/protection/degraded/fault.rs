@@ -5,10 +5,10 @@ use std::fmt;
 
 use anyhow::Context;
 use dfs_chunkserver::store::Stored;
-use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::admin::{ChunkReport, FileInfo};
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::units::ChunkIndex;
+use dfs_sim_disk::{Call, SimDisk};
 
 use super::{Phase, RETRY_US, Tool};
 use crate::sim::Shared;

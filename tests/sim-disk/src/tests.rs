@@ -2,8 +2,9 @@
 
 use std::io::{ErrorKind, IoSlice};
 
+use dfs_disk::{Disk, DiskFile, Open, read_file, replace_file};
+
 use super::{Call, SimDisk};
-use crate::{Disk, DiskFile, Open, read_file, replace_file};
 
 const CAPACITY: u64 = 1 << 20;
 

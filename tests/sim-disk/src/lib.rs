@@ -22,12 +22,12 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
 
+use dfs_disk::{Disk, DiskFile, Entry, Open, Space};
 use parking_lot::{Mutex, MutexGuard};
 
 use self::faults::{EVERYTHING, Faults, disconnected};
 use self::image::Image;
 use self::names::{Names, Node, Path, Target};
-use crate::{Disk, DiskFile, Entry, Open, Space};
 
 /// A disk in memory. Clones refer to the same disk and belong to the same simulated process.
 #[derive(Clone, Debug)]
