@@ -27,7 +27,6 @@ within() {
 }
 servers_are() { dfs --json server list | jq -e ".servers | $1"; }
 status_is() { dfs --json status | jq -e "$1"; }
-kill_leader() { dev kill "$(dfs --json master list | jq -r '.masters[] | select(.role == "leader") | .name')"; }
 
 # start_disk_cluster SERVERS MIB [dfs dev up arguments...]: each server has the disk $work/csN/1, and the user has the directory $team.
 start_disk_cluster() {

@@ -201,7 +201,6 @@ system_tests() {
   stage long-tests rust_tests system
   beside applications scripts/test-applications.sh
   beside production rust_tests production
-  beside disk-cache scripts/test-cache.sh
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: it asserts how soon a killed client is back.

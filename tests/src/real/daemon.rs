@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -135,6 +135,16 @@ impl Daemon {
     pub fn wait_gone(&mut self) -> anyhow::Result<()> {
         let gone = clock::poll(READY, || Ok((!self.is_running()).then_some(())))?;
         gone.ok_or_else(|| anyhow!("{} does not end:\n{}", self.name, self.log_tail(8)))
+    }
+
+    /// Works like [`Daemon::wait_gone`], and returns how the process ended.
+    ///
+    /// # Errors
+    /// Also when its end was noticed earlier.
+    pub fn wait_status(&mut self) -> anyhow::Result<ExitStatus> {
+        let child = self.child.as_mut().with_context(|| format!("{} does not run", self.name))?;
+        let status = clock::poll(READY, || Ok(child.try_wait()?))?;
+        status.ok_or_else(|| anyhow!("{} does not end:\n{}", self.name, self.log_tail(8)))
     }
 
     /// Returns the last `count` lines of the log.
