@@ -91,7 +91,6 @@ tests:
     input_series:
       - {series: 'dfs_master_leader_state{instance="a"}', values: 1x90}
       - {series: 'dfs_master_voting_members{instance="a"}', values: 4x90}
-      - {series: 'dfs_master_promotion_waiting_state{instance="a"}', values: 1x90}
       - {series: 'dfs_master_member_up_state{instance="a", master="b"}', values: 1x90}
       - {series: 'dfs_master_member_catching_up_state{instance="a", master="b"}', values: 1x90}
       - {series: 'dfs_master_member_trouble_state{instance="a", master="c"}', values: 1x90}
@@ -106,7 +105,6 @@ tests:
         eval_time: 80m
         exp_samples:
           - {labels: '{alertname="DfsVotersEven"}', value: 1}
-          - {labels: '{alertname="DfsPromotionWaiting"}', value: 1}
           - {labels: '{alertname="DfsMasterBehind", master="b"}', value: 1}
           - {labels: '{alertname="DfsMasterFault", master="c"}', value: 1}
           - {labels: '{alertname="DfsFrequentElections"}', value: 1}

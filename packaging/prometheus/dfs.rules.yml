@@ -52,12 +52,6 @@ groups:
         labels: {severity: info}
         annotations:
           summary: An even number of dfs masters vote
-      - alert: DfsPromotionWaiting
-        expr: max without (instance) (last_over_time(dfs_master_promotion_waiting_state[3m])) == 1
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: New dfs masters cannot vote until older clients and chunk servers are upgraded
       - alert: DfsFrequentElections
         expr: max without (instance) (increase(dfs_master_leader_changes_total[30m])) >= 8
         labels: {severity: warning}
