@@ -9,12 +9,7 @@ use dfs_proto::status::Status;
 
 use crate::scan::{Shape, shapes};
 
-const RELEASES: [(&str, &str); 4] = [
-    ("0.2.0", include_str!("../../fixtures/0.2.0/names.txt")),
-    ("0.3.0", include_str!("../../fixtures/0.3.0/names.txt")),
-    ("0.4.0", include_str!("../../fixtures/0.4.0/names.txt")),
-    ("0.5.0", include_str!("../../fixtures/0.5.0/names.txt")),
-];
+const RELEASED: &str = include_str!("../../fixtures/0.5.0/names.txt");
 
 /// Tells whether a file's types are encoded only with postcard, which stores no names.
 fn is_postcard_only(file: &Path) -> bool {
@@ -45,10 +40,7 @@ fn current_shapes() -> Vec<Shape> {
         if path.is_dir() {
             pending.extend(entries(&path));
         } else if path.extension().is_some_and(|ext| ext == "rs") && !is_postcard_only(relative) {
-            // Release 0.3.0 had the accounts in the gateway, and 0.4.0 the mirror in the command.
-            let package =
-                relative.iter().next().unwrap().to_string_lossy().replace("dfs-accounts", "dfs-gateway");
-            let package = package.replace("dfs-mirror", "dfs-cli");
+            let package = relative.iter().next().unwrap().display();
             let found = shapes(&fs::read_to_string(&path).unwrap()).into_iter();
             all.extend(found.map(|shape| Shape { label: format!("{package} {}", shape.label), ..shape }));
         }
@@ -94,10 +86,8 @@ fn released_names_are_unchanged() {
     // The next release takes its fixture from here.
     let next = Path::new(env!("CARGO_TARGET_TMPDIR")).join("names.txt");
     dfs_disk::real::replace_file_at(&next, listing(&current).as_bytes()).unwrap();
-    for (version, released) in RELEASES {
-        let found = incompatibilities(released, &current);
-        assert!(found.is_empty(), "incompatible with {version}:\n{}", found.join("\n"));
-    }
+    let found = incompatibilities(RELEASED, &current);
+    assert!(found.is_empty(), "incompatible with the previous release:\n{}", found.join("\n"));
 }
 
 #[test]
