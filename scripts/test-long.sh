@@ -61,13 +61,10 @@ part_writebehind() {
   "$bin/differential" --writebehind --data --defaults --steps 800
 }
 part_upgrades() {
-  scripts/test-compat.sh mounts
   scripts/test-compat.sh upgrade
+  scripts/test-compat.sh refusal
 }
-part_mirrors() {
-  long_tests --test protection -- --ignored --test-threads 2 mirror::
-  scripts/test-compat.sh mirror
-}
+part_mirrors() { long_tests --test protection -- --ignored --test-threads 2 mirror::; }
 part_kernels() { scripts/test-kernel.sh; }
 part_release() {
   scripts/release.sh

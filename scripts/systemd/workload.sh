@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The workload of test-systemd-group.sh. Exits at the first error, or cleanly once STATE/stop exists.
+# The workload of test-systemd-group.sh and compat/upgrade.sh. Exits at the first error, or cleanly once STATE/stop exists.
 # Usage: workload.sh DIR STATE    DIR is created on the mount. STATE is a local directory: `rounds` counts the completed
 #                                 rounds, and `expected` is what DIR must contain.
 set -euo pipefail
