@@ -17,7 +17,7 @@ nodeSelector:
 # On nodes that enforce SELinux, set system_u:object_r:container_file_t:s0. All volumes get this label. It is not tested.
 seLinuxContext: ""
 
-# Liveness and readiness probes. An image of dfs 0.4.0 needs false.
+# Liveness and readiness probes.
 probes: true
 
 # The mounter joins each node to the dfs cluster, and mounts the export there.
