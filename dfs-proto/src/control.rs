@@ -24,7 +24,7 @@ pub use scrub::*;
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::chunk::{Lane, Member};
 use crate::contents::BlockSet;
@@ -236,7 +236,7 @@ pub struct ServerLoad {
 /// A chunk's cost per second, decayed with a half-life of 10 s. A request costs one unit, plus one per 64 KiB.
 ///
 /// It is encoded without field names, because 200 servers report 100,000 chunks per second.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkHeat {
     pub chunk: ChunkId,
     pub read_milli: u64,
@@ -249,8 +249,15 @@ impl Serialize for ChunkHeat {
     }
 }
 
+impl<'de> Deserialize<'de> for ChunkHeat {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ChunkHeat, D::Error> {
+        let (chunk, read_milli, write_milli) = Deserialize::deserialize(deserializer)?;
+        Ok(ChunkHeat { chunk, read_milli, write_milli })
+    }
+}
+
 /// Extends a [`ChunkHeat`], whose encoding cannot grow. It is also encoded without field names.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HeatDetail {
     /// Read requests per second, in thousandths, decayed like the cost.
     pub requests_milli: u64,
@@ -267,6 +274,13 @@ impl HeatDetail {
     pub const READERS_MAX: u16 = 64;
     /// A crowd has at least this many readers. They can delay each other's replies by seconds.
     pub const CROWD_READERS_MIN: u16 = 6;
+}
+
+impl<'de> Deserialize<'de> for HeatDetail {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<HeatDetail, D::Error> {
+        let (requests_milli, written, readers, recent_milli) = Deserialize::deserialize(deserializer)?;
+        Ok(HeatDetail { requests_milli, written, readers, recent_milli })
+    }
 }
 
 impl Serialize for HeatDetail {

@@ -4,6 +4,7 @@
 //! assigns its call ID. [`Decoder`] splits a byte stream into frames. This module does no I/O.
 
 pub mod decoder;
+mod message;
 pub mod wire;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use decoder::Decoder;
+pub use message::decode_message;
 
 use crate::header::{Flags, Header, Load, META_MAX, PAYLOAD_MAX, Words};
 use crate::request::{Op, Request};
@@ -30,14 +32,6 @@ pub struct Frame {
     pub meta: Bytes,
     /// `header.payload_len` bytes.
     pub payload: Bytes,
-}
-
-/// Decodes a MessagePack message from a peer. Its nesting is limited, so that it cannot overflow the stack.
-pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Error> {
-    const DEPTH_MAX: usize = 32;
-    let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
-    from.set_max_depth(DEPTH_MAX);
-    T::deserialize(&mut from)
 }
 
 impl Frame {

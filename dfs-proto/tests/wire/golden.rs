@@ -5,10 +5,11 @@ use dfs_proto::checksum::Crc;
 use dfs_proto::chunk::{BadMeta, Capability, Range, Rights, WriteMeta};
 use dfs_proto::conn::{Hello, Role, Welcome};
 use dfs_proto::control::{
-    ClusterFacts, ListLog, ListedSegment, ListedSnapshot, LogBytes, LogFile, LogListing, ReadLog,
+    ChunkHeat, ClusterFacts, HeatDetail, ListLog, ListedSegment, ListedSnapshot, LogBytes, LogFile,
+    LogListing, ReadLog,
 };
 use dfs_proto::frame::wire::WireFrame;
-use dfs_proto::frame::{Decoder, Frame, Outgoing};
+use dfs_proto::frame::{Decoder, Frame, Outgoing, decode_message};
 use dfs_proto::header::{CallId, Flags, Limits, Load, Words};
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, Generation, Ino, KeyId, LogIndex, OpId, OpenNum, ServerNum,
@@ -194,4 +195,13 @@ fn zeroing_write_matches_fixture() {
     );
     let bytes = WriteMeta { zeros: false, ..meta };
     assert_eq!(WriteMeta::from_bytes(&bytes.to_bytes(), 0), Err(BadMeta::Checksums));
+}
+
+#[test]
+fn heat_is_encoded_without_field_names() {
+    let heat = ChunkHeat { chunk: ChunkId(1), read_milli: 2, write_milli: 3 };
+    let detail = HeatDetail { requests_milli: 4, written: true, readers: 5, recent_milli: 6 };
+    let bytes = unhex("92 93010203 9404c30506");
+    assert_eq!(rmp_serde::to_vec_named(&(heat, detail)).unwrap(), bytes);
+    assert_eq!(decode_message::<(ChunkHeat, HeatDetail)>(&bytes).unwrap(), (heat, detail));
 }
