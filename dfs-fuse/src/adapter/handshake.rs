@@ -57,10 +57,12 @@ fn features(request: &[u8]) -> Features {
 }
 
 /// Reads the kernel's INIT. For tests of the fallbacks, `DFS_TEST_FUSE_OFFER=MINOR:FLAGS` reduces it to what an older kernel
-/// offers, with the flags in hexadecimal.
+/// offers, with the flags in hexadecimal. A release build ignores it.
 fn receive_offer(kernel: &mut File) -> io::Result<Vec<u8>> {
     let mut request = receive(kernel)?;
-    if let Ok(offer) = std::env::var("DFS_TEST_FUSE_OFFER") {
+    if cfg!(debug_assertions)
+        && let Ok(offer) = std::env::var("DFS_TEST_FUSE_OFFER")
+    {
         let parsed = offer.split_once(':').and_then(|(minor, flags)| {
             Some([
                 (MINOR.0, minor.parse().ok()?),
