@@ -100,7 +100,7 @@ impl<N: Net> Dirs<N> {
 
     /// Returns whether lookups and listings should ask for a lease.
     pub(crate) fn may_lease(&self) -> bool {
-        self.mode.get().is_some() && self.session.facts().features.directory_leases
+        self.mode.get().is_some()
     }
 
     /// Locks the state, unless the client uses no directory leases.

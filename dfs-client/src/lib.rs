@@ -5,7 +5,7 @@
 //! # The inode-based API
 //!
 //! [`Client`] is everything in a mount except the kernel interface. [`fs`], the FUSE daemon and the simulator are built
-//! on it.
+//! on it. Of this API, only what the manual's library reference names is public. The rest changes freely.
 //! [`config`] has its settings and callbacks, [`error`] its errors, and [`net`] its
 //! interface to the network and the clock. [`handover`] passes a session to another process. [`data_cache`] is its interface to a
 //! cache on a local disk.
@@ -17,7 +17,7 @@
 //! | `ops` | The public methods, which sequence steps across folders |
 //! | `dispatch` | The master connection, and the routing of the master's messages and of timers |
 //! | `shared` | The construction of the folders below, each with only those that it uses |
-//! | `namespace` | Directory listings, name changes, the sending of queued changes, and feature probes |
+//! | `namespace` | Directory listings, name changes, and the sending of queued changes |
 //! | `prefetch` | Speculative opens and listings |
 //! | `file` | Opens, releases, grant recalls and reopens |
 //! | `io` | Reads, writes, writeback and fsync within one session |

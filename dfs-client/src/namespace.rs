@@ -1,10 +1,9 @@
-//! Directory listings, name changes, the sending of queued changes, and the probes for the master's features.
+//! Directory listings, name changes, and the sending of queued changes.
 //!
 //! Owns the list of directories with unsynced changes, and the recent activity of processes. May use `prefetch` and the
 //! folders below it.
 
 mod changes;
-mod features;
 mod queued;
 mod readdir;
 mod removers;
@@ -27,7 +26,7 @@ use crate::file::Files;
 use crate::inode::InodeTable;
 use crate::io::Io;
 use crate::lease::Leases;
-use crate::net::{LinkId, Net};
+use crate::net::Net;
 use crate::prefetch::Prefetch;
 use crate::rpc::Rpc;
 use crate::session::Session;
@@ -52,8 +51,6 @@ pub(crate) struct Namespace<N: Net> {
     /// The files that were synced lately, in two generations.
     fsynced: Mutex<[std::collections::BTreeSet<Ino>; 2]>,
     removers: Mutex<Removers>,
-    /// Whether the master on this link knows quotas.
-    has_quotas: Mutex<Option<(LinkId, bool)>>,
 }
 
 impl<N: Net> Namespace<N> {
@@ -84,7 +81,6 @@ impl<N: Net> Namespace<N> {
             dir_changes: Mutex::default(),
             fsynced: Mutex::default(),
             removers: Mutex::default(),
-            has_quotas: Mutex::default(),
         })
     }
 

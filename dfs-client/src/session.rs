@@ -3,7 +3,6 @@
 //! Each session that the client opens is a new *incarnation*. Sends no requests and uses no other folder;
 //! `dispatch::connection` drives it.
 
-mod features;
 mod handover;
 mod link_state;
 mod master_clock;
@@ -25,7 +24,6 @@ use tokio::sync::Notify;
 pub(crate) use self::link_state::View;
 pub(crate) use self::master_clock::Stamp;
 
-use self::features::Features;
 use self::link_state::Watched;
 use self::master_clock::{MasterClock, lease_until};
 use self::request_ids::RequestIds;
@@ -82,7 +80,6 @@ pub(crate) struct Facts {
     pub(crate) cache_ms: u64,
     /// The metadata lease, before the cache lease limits it.
     promise_ms: u64,
-    pub(crate) features: Features,
 }
 
 impl Facts {
@@ -113,7 +110,6 @@ impl Session {
             server_lease_ms: 0,
             cache_ms: 0,
             promise_ms: 0,
-            features: Features::default(),
         };
         let state = State {
             id: NO_SESSION,
@@ -329,7 +325,6 @@ impl Session {
             server_lease_ms: opened.server_lease_ms,
             cache_ms: opened.cache_ms,
             promise_ms: opened.promise_ms,
-            features: opened.into(),
         };
         self.local_clock.cover(opened.lease_ms.max(opened.promise_ms));
         state.follow(opened.term);
@@ -346,7 +341,6 @@ impl Session {
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
         self.local_clock.cover(resumed.lease_ms.max(state.facts.promise_ms));
-        state.facts.features = resumed.into();
         // Another leader may grant a shorter lease than the previous one.
         state.lease_until = lease_until(sent, resumed.lease_ms);
         if resumed.server_lease_ms > 0 {

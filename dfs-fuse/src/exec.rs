@@ -1,7 +1,7 @@
 //! Passes a mount to the installed binary.
 //!
 //! A process replaces itself with execve(2), so its pid stays valid for its supervisor, its pid file and systemd. The new binary
-//! gets the original arguments, for `ps`, after [`FLAG`]. Releases before 0.4.0 refuse that flag, instead of mounting again.
+//! gets the original arguments, for `ps`, after [`FLAG`].
 //! Everything else is in an environment variable, as JSON to which later releases may only add fields.
 
 use std::ffi::{CStr, OsStr, OsString};

@@ -64,14 +64,14 @@ fn restart(path: &Path) -> anyhow::Result<Status> {
         match read(path, RESTART_XATTR) {
             // That restart may have checked an earlier binary.
             Err(Errno::BUSY) => std::thread::sleep(POLL),
-            started => break started.map_err(|error| explain(path, error))?.attempt,
+            started => break started.map_err(explain)?.attempt,
         }
     };
     loop {
         std::thread::sleep(POLL);
         let explain = |error| match error {
             Errno::NODATA | Errno::OPNOTSUPP => anyhow!("it was unmounted during the restart"),
-            error => explain(path, error),
+            error => explain(error),
         };
         match read(path, STATUS_XATTR).map_err(explain)? {
             status if status.attempt < attempt => {
@@ -84,11 +84,8 @@ fn restart(path: &Path) -> anyhow::Result<Status> {
     }
 }
 
-fn explain(path: &Path, error: Errno) -> anyhow::Error {
+fn explain(error: Errno) -> anyhow::Error {
     match error {
-        Errno::NODATA | Errno::OPNOTSUPP if is_on_dfs(path) => {
-            anyhow!("it was mounted by dfs 0.3.0 or older; unmount and mount again")
-        }
         Errno::NODATA | Errno::OPNOTSUPP => anyhow!("not a dfs mount; `findmnt -t fuse.dfs` lists them"),
         Errno::PERM | Errno::ACCESS => {
             anyhow!("permission denied; run the command as root, or as the user who mounted it")
@@ -96,14 +93,6 @@ fn explain(path: &Path, error: Errno) -> anyhow::Error {
         Errno::NOTCONN | Errno::CONNABORTED => anyhow!("its client has exited; unmount and mount again"),
         error => io::Error::from(error).into(),
     }
-}
-
-fn is_on_dfs(path: &Path) -> bool {
-    let (Ok(table), Ok(path)) = (std::fs::read(mountinfo::PATH), path.canonicalize()) else { return false };
-    let above = mountinfo::parse(&table).filter(|entry| path.starts_with(&entry.at));
-    above
-        .max_by_key(|entry| Path::new(&entry.at).as_os_str().len())
-        .is_some_and(|entry| entry.fs_type == FS_TYPE)
 }
 
 /// Keeps the descriptors that this process has inherited from its children. close_range could do that only since Linux 5.11.

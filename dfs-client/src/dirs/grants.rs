@@ -118,7 +118,7 @@ impl<N: Net> Dirs<N> {
         self.report_to_change(&mut state)?;
         let (now, (count, last)) = (self.env.now(), state.grants.burst);
         state.grants.burst = (if now.ms_since(last) < IDLE_MS { count.saturating_add(1) } else { 1 }, now);
-        Ok(self.session.facts().features.directory_leases)
+        Ok(true)
     }
 
     /// Returns whether a change in the directory can be queued. Starts a request only if the change `gains` from a grant.

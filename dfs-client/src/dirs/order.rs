@@ -114,11 +114,8 @@ impl<N: Net> Dirs<N> {
         Ok(fence)
     }
 
-    /// Checks that the master of the current link may get this operation.
+    /// Refuses to send a batch of changes that has become void.
     pub(crate) fn check_sendable(&self, op: Op) -> Result<()> {
-        if !self.session.facts().features.allow(op) {
-            return Err(Error::NotSupported);
-        }
         if op == Op::ApplyChanges && self.is_batch_void() { Err(Error::Io) } else { Ok(()) }
     }
 

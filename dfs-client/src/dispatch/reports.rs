@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::users::{ClientLimits, Pacing, ReportActivity};
+use dfs_proto::users::{Pacing, ReportActivity};
 use tokio::time::MissedTickBehavior;
 
 use crate::deadline::Until;
@@ -33,9 +33,6 @@ impl<N: Net> Shared<N> {
     /// Makes one attempt, and none without a link: limited users must not wait for the master to return.
     async fn send_report(&self, report: &ReportActivity) -> Option<Pacing> {
         self.session.view().link?;
-        if !self.session.facts().features.takes_reports {
-            return Some(Pacing { limits: Some(ClientLimits::default()), ..Pacing::default() });
-        }
         let until = Until::within(self.env.config.master_deadline);
         self.rpc.apply_once(report, Scope::Any, until, |reply| reply.body).await.ok()?
     }

@@ -163,7 +163,7 @@ impl<N: Net> Files<N> {
             self.dirs.return_outdated(parent, purpose.quotas);
             return Err(Error::Quota);
         }
-        // The directory may have changed since the request was decided. An older master binds no inode that has an ACL.
+        // The directory may have changed since the request was decided. The master binds an inode with an ACL only by a queued change.
         if (attr.uid, attr.gid) != purpose.owners || (attr.xattrs && queued.is_none()) {
             self.drop_staged(staged);
             return Err(Error::Stale);

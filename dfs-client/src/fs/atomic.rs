@@ -94,7 +94,7 @@ impl Filesystem {
         };
         // No other call can see the file, so it needs no order among changes.
         let created = self.view.run(Kind::Query, path, create).await;
-        created.map_err(|cause| cause.needing_new_master().at("create", path))
+        created.map_err(|cause| cause.at("create", path))
     }
 
     /// Removes a name like [`Filesystem::remove_file`], but only if it still leads to `file` and that meets
@@ -105,14 +105,13 @@ impl Filesystem {
     /// # Errors
     /// Those of `remove_file`, and the following.
     /// - `ESTALE`: the file was changed, replaced or removed.
-    /// - `EOPNOTSUPP`: a master is of release 0.3.0 or older.
     pub async fn remove_file_if_unchanged(&self, path: impl AsRef<Path>, file: &Metadata) -> Result<()> {
         let (path, file) = (path.as_ref(), file.0);
         let remove =
             move |view: View, path: PathBuf| async move { view.remove_unchanged(&path, &file).await };
         self.view.run(Kind::Change, path, remove).await.map_err(|cause| {
             let cause = if matches!(cause, Cause::Client(Error::Busy)) { CHANGED } else { cause };
-            cause.needing_new_master().at("remove", path)
+            cause.at("remove", path)
         })
     }
 }

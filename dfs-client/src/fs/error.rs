@@ -99,16 +99,6 @@ impl Cause {
         }
     }
 
-    /// Explains `NotSupported` for an operation that only older masters refuse.
-    pub(super) fn needing_new_master(self) -> Cause {
-        match self {
-            Cause::Client(crate::Error::NotSupported) => {
-                Cause::Other(libc::EOPNOTSUPP, "a master is too old for this operation; upgrade all masters")
-            }
-            _ => self,
-        }
-    }
-
     /// Names the operation, as a verb, and its path.
     pub(super) fn at(self, operation: &str, path: &Path) -> Error {
         let message = format!("cannot {operation} {}: {self}", quoted(path));

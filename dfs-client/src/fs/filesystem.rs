@@ -184,10 +184,7 @@ impl Filesystem {
         let (path, name) = (path.as_ref(), Name::from(name));
         check_xattr_name(&name).map_err(|error| Cause::from(error).at("list", path))?;
         let list = move |view, path| ReadDir::open(view, path, Some(name.clone()));
-        self.view
-            .run(Kind::Query, path, list)
-            .await
-            .map_err(|cause| cause.needing_new_master().at("list", path))
+        self.view.run(Kind::Query, path, list).await.map_err(|cause| cause.at("list", path))
     }
 
     /// Creates a directory. [`DirBuilder`] can set its mode.

@@ -49,7 +49,6 @@ impl Filesystem {
         let view = self.view.clone();
         let found = self.view.run_task(async move { view.path_of(Ino(ino)).await }).await;
         found.map_err(|cause| {
-            let cause = cause.needing_new_master();
             Error::without_path(cause.errno(), format!("cannot find the path of inode {ino}: {cause}"))
         })
     }

@@ -38,14 +38,13 @@ impl Filesystem {
     /// # Errors
     /// - `EDQUOT`: the upload does not fit with `more` further bytes. They are not reserved.
     /// - `ENOENT`: the upload's directory was removed.
-    /// - `EOPNOTSUPP`: a master is too old. The parts then count where they are.
     /// - `EINVAL`: the handle has no upload.
     pub async fn charge_upload(&self, path: impl AsRef<Path>, may_replace: bool, more: u64) -> Result<()> {
         let charge = move |view: View, path: PathBuf| async move {
             view.charge(view.upload.ok_or(Error::Invalid)?, &path, may_replace, more).await
         };
         let charged = self.view.run(Kind::Query, path.as_ref(), charge).await;
-        charged.map_err(|cause| cause.needing_new_master().at("store parts for", path.as_ref()))
+        charged.map_err(|cause| cause.at("store parts for", path.as_ref()))
     }
 }
 

@@ -154,16 +154,13 @@ impl<N: Net> Io<N> {
         let (mut pause, mut progressed) = (POLL.0, Instant::now());
         while !(batch.is_empty() && waiting.is_empty()) && progressed.elapsed() < PENDING_MAX {
             self.rpc.link(until).await?;
-            if !self.session.facts().features.finalizes_written {
-                break;
-            }
             batch.extend(waiting.drain(waiting.len().saturating_sub(FINALIZE_WRITTEN_MAX - batch.len())..));
             let written =
                 |(ino, it): &(Ino, Unsynced)| WrittenChunk { ino: *ino, chunk: it.chunk, since: it.since };
             let request = FinalizeWritten { chunks: batch.iter().map(written).collect() };
             let states = match self.rpc.call_in(&request, Scope::Any, until).await {
                 Ok(reply) if reply.states.len() == batch.len() => reply.states,
-                // An older master may have taken over.
+                // The chunks are synced instead.
                 _ => break,
             };
             let asked = batch.len();

@@ -57,7 +57,6 @@ impl<N: Net> Locks<N> {
             && range.is_lockable()
             // Without a link, a resume may already have collected its claims.
             && self.session.view().link.is_some()
-            && self.session.facts().features.local_locks
             && self.session.lease_is_valid(self.env.now())
     }
 

@@ -163,8 +163,6 @@ impl<N: Net> Namespace<N> {
             Ok(_) => return Ok(()),
             // Opening the new session made every earlier record durable, or marked it as lost.
             Err(Refused::Final(Error::Io)) if self.session.incarnation() != incarnation => return Ok(()),
-            // An older master commits only files. Its log becomes durable soon without a request.
-            Err(Refused::OldEpoch | Refused::Final(Error::IsDir | Error::Invalid | Error::NotSupported)) => {}
             // The directory was removed, and the removal must become durable too.
             Err(Refused::Final(Error::Stale)) => {}
             Err(refused) => return Err(refused.into()),

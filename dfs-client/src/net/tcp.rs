@@ -11,7 +11,6 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use dfs_proto::chunk::durable_if_offered;
 use dfs_proto::conn::{
     BadEndpoint, CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, Keyring,
     LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, Step, Timeouts, port,
@@ -276,10 +275,10 @@ impl Net for TcpNet {
             Peer::Master(link) => self.inner.link(*link)?,
             Peer::Server(addr) => self.inner.server(addr).await?,
         };
-        let (out, bytes) = match (out.op, out.words.word3, out.payload.len()) {
-            (Op::Read, len, _) => (out, len as usize),
-            (Op::Write, _, len) => (durable_if_offered(out, conn.peer()), len),
-            _ => (out, 0),
+        let bytes = match out.op {
+            Op::Read => out.words.word3 as usize,
+            Op::Write => out.payload.len(),
+            _ => 0,
         };
         self.inner.servers.transfer(&conn, (out, bytes), timeouts).await.map_err(|error| {
             if let Peer::Server(addr) = to {
@@ -305,8 +304,7 @@ impl Inner {
 
     fn hello(&self) -> Hello {
         let cluster = self.config.cluster.or_else(|| self.found.get().copied());
-        let hello = Hello::new(Role::Client, self.config.name.clone(), cluster).with_keyring(&self.keyring);
-        Hello { version: Some(env!("CARGO_PKG_VERSION").to_owned()), ..hello }
+        Hello::new(Role::Client, self.config.name.clone(), cluster).with_keyring(&self.keyring)
     }
 
     /// Closes the master link if its credential was replaced. New connections to chunk servers already use the new one,

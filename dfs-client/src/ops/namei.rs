@@ -214,7 +214,6 @@ impl<N: Net> Client<N> {
 
     /// Gives a name to an open file from [`Client::create_unnamed`].
     pub async fn link_unnamed(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
-        self.shared.namespace.require_unnamed_files().await?;
         self.send_link(ino, (parent, name), caller, LinkUnnamed).await
     }
 
@@ -298,7 +297,6 @@ impl<N: Net> Client<N> {
         mode: RenameMode,
         caller: Caller,
     ) -> Result<Renamed> {
-        self.shared.namespace.require_unnamed_files().await?;
         self.send_rename(from, to, mode, caller, RenameWhiteout).await
     }
 

@@ -26,7 +26,6 @@ impl<N: Net> Client<N> {
         access: Access,
         caller: Caller,
     ) -> Result<(ToldAttr, FileHandle)> {
-        self.shared.namespace.require_unnamed_files().await?;
         let mode = mode.into();
         let make = |handle, creds| CreateUnnamed { parent, mode, handle, access, creds };
         self.open_unnamed(parent, access, caller, make).await

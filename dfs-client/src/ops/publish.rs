@@ -34,7 +34,7 @@ impl<N: Net> Client<N> {
     /// `name` in `parent`, or without a `name` to create a file there.
     ///
     /// # Errors
-    /// [`Error::Loop`] if `name` is a symlink. [`Error::NotSupported`] if a master is too old.
+    /// [`Error::Loop`] if `name` is a symlink.
     pub async fn create_staged(
         &self,
         parent: Ino,
@@ -42,7 +42,6 @@ impl<N: Net> Client<N> {
         mode: NewMode,
         caller: Caller,
     ) -> Result<FileHandle> {
-        self.shared.namespace.require_staged_files().await?;
         let make = |handle, creds| CreateStaged {
             parent,
             name: name.map(Name::from),
@@ -94,7 +93,6 @@ impl<N: Net> Client<N> {
     ) -> Result<Attr> {
         let (shared, until, open) = (&self.shared, self.shared.env.default_deadline(), handle.open());
         let (inode, Publication { condition, mtime, xattr }) = (&open.inode, publication);
-        shared.namespace.require_staged_files().await?;
         self.sync_staged(handle).await?;
         shared.files.register_named((parent, name), true, until).await?;
         if let Precondition::Unchanged { ino, .. } = condition {
@@ -158,7 +156,7 @@ impl<N: Net> Client<N> {
     /// Removes a name if it still refers to `file`, or to the symlink `link` that led to it, and `file` is unchanged.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the condition is not met. [`Error::NotSupported`] if a master is too old.
+    /// [`Error::Busy`] if the condition is not met.
     pub async fn unlink_if_unchanged(
         &self,
         (parent, name): (Ino, &[u8]),

@@ -5,7 +5,7 @@ use dfs_proto::meta::{Access, ChargeUpload, Creds, JoinUpload, Name, NewMode};
 
 use crate::client::Client;
 use crate::config::Caller;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::inode::FileHandle;
 use crate::net::Net;
 use crate::rpc::Scope;
@@ -16,9 +16,6 @@ fn creds_of(caller: Caller) -> Creds {
 
 impl<N: Net> Client<N> {
     /// Counts an upload's parts against the quotas of the file that `caller` will create: see [`ChargeUpload`].
-    ///
-    /// # Errors
-    /// [`Error::NotSupported`] if a master is too old.
     pub async fn charge_upload(
         &self,
         (dir, keeper): (Ino, Caller),
@@ -55,9 +52,6 @@ impl<N: Net> Client<N> {
             creds,
             keeper: creds_of(keeper),
         };
-        match self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await {
-            Err(Error::NotSupported) => self.create_staged(parent, name, mode, caller).await,
-            opened => Ok(opened?.1),
-        }
+        Ok(self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await?.1)
     }
 }

@@ -17,7 +17,7 @@ use crate::error::{Error, Result, check_live};
 use crate::lease::ToldAttr;
 use crate::net::Net;
 use crate::permission::{Summary, no_xattrs};
-use crate::rpc::{Refused, Reply, Scope};
+use crate::rpc::{Reply, Scope};
 
 /// The attribute for file capabilities. Every write removes it, so the kernel queries it before each one.
 pub const CAPABILITY: &[u8] = dfs_proto::meta::CAPABILITY;
@@ -63,11 +63,7 @@ impl<N: Net> Client<N> {
 
     async fn request_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         let request = Getxattr { ino, name: Name::from(name) };
-        match self.shared.rpc.call(&request).await {
-            // A master without ACLs or inode flags has none.
-            Err(Refused::Final(Error::NotSupported)) if XattrSummary::keeps(name) => Err(Error::NoData),
-            reply => Ok(reply?.value.into_vec()),
-        }
+        Ok(self.shared.rpc.call(&request).await?.value.into_vec())
     }
 
     /// Returns the result of [`Client::getxattr`] if that needs no request.
@@ -87,29 +83,9 @@ impl<N: Net> Client<N> {
         if let Some(known) = shared.cache.known_xattrs(ino) {
             return Ok(known.summary);
         }
-        let listed = shared.rpc.call(&Listxattr { ino }).await?;
-        let summary = Summary::new(match listed.summary {
-            Some(summary) => summary,
-            None => Box::pin(self.collect_summary(ino, listed.names)).await?,
-        });
+        let summary = Summary::new(shared.rpc.call(&Listxattr { ino }).await?.summary);
         shared.cache.note_summary(attr, Summary::clone(&summary));
         Ok(summary)
-    }
-
-    /// Builds a summary from single values, for an older master.
-    async fn collect_summary(&self, ino: Ino, names: Vec<Name>) -> Result<XattrSummary> {
-        let mut all = Vec::new();
-        for name in names.into_iter().chain([Name::from(InodeFlags::XATTR)]) {
-            match if XattrSummary::keeps(&name) {
-                self.request_xattr(ino, &name).await
-            } else {
-                Ok(Vec::new())
-            } {
-                Err(Error::NoData) => {}
-                value => all.push((name, value?)),
-            }
-        }
-        Ok(XattrSummary::of(all.iter().map(|(name, value)| (&name[..], &value[..]))))
     }
 
     /// Returns whether the inode is known to have no flag that forbids a write, and no privilege that a write or a change of owner

@@ -20,7 +20,6 @@ const MOMENT: Duration = Duration::from_millis(50);
 /// Returns a file under a write grant, with a local write lock on the bytes 0 to 9.
 async fn locked_file() -> (FakeNet, Client<FakeNet>, FileHandle) {
     let net = FakeNet::new();
-    net.world().master.local_locks = true;
     net.world().master.cache_ms = 1500;
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -91,10 +90,9 @@ async fn refused_report_is_replaced_by_a_resume() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn resume_claims_local_locks_and_the_master_decides_whether_more_follow() {
-    for (keeps_grant, allows) in [(true, true), (false, true), (true, false)] {
+async fn resume_claims_local_locks_and_more_follow_only_under_the_grant() {
+    for keeps_grant in [true, false] {
         let (net, client, file) = locked_file().await;
-        net.world().master.local_locks = allows;
         net.world().master.files.get_mut(&file.ino()).unwrap().grant.take_if(|_| !keeps_grant);
         reconnect(&net).await;
         assert_eq!(claims(&net), [(0, 9, Write)]);
@@ -102,7 +100,7 @@ async fn resume_claims_local_locks_and_the_master_decides_whether_more_follow() 
         client.unlock(&file, OWNER, Range::ALL).await.unwrap();
         assert_eq!(net.take_log(), [Op::SetLock]);
         lock(&client, &file, ask(0, 9, Write)).await.unwrap();
-        assert_eq!(net.take_log().is_empty(), keeps_grant && allows);
+        assert_eq!(net.take_log().is_empty(), keeps_grant);
     }
 }
 

@@ -13,6 +13,13 @@ use crate::make;
 
 pub(crate) const OWNER: u64 = 5;
 
+/// Returns a cluster in which every lock needs a request.
+fn without_grants() -> FakeNet {
+    let net = FakeNet::new();
+    net.world().master.shared = true;
+    net
+}
+
 pub(crate) fn ask(start: u64, end: u64, kind: LockKind) -> LockAsk {
     LockAsk { owner: OWNER, pid: 50, range: Range::new(start, end).unwrap(), kind }
 }
@@ -46,7 +53,7 @@ pub(crate) fn ranges_at_master(net: &FakeNet) -> Vec<(u64, u64)> {
 
 #[tokio::test(start_paused = true)]
 async fn close_without_locks_sends_no_request() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     net.take_log();
@@ -63,7 +70,7 @@ async fn close_without_locks_sends_no_request() {
 
 #[tokio::test(start_paused = true)]
 async fn resumed_session_claims_its_locks() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     lock(&client, &file, ask(0, 99, LockKind::Write)).await.unwrap();
@@ -77,7 +84,7 @@ async fn resumed_session_claims_its_locks() {
 
 #[tokio::test(start_paused = true)]
 async fn unlocked_range_is_not_claimed_and_a_lost_reply_is_retried() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     lock(&client, &file, ask(0, 99, LockKind::Write)).await.unwrap();
@@ -97,7 +104,7 @@ async fn unlocked_range_is_not_claimed_and_a_lost_reply_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn waiter_is_notified_of_its_lock() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     net.world().master.locked = true;
@@ -121,7 +128,7 @@ async fn waiter_is_notified_of_its_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_lock_notification_is_recovered_by_polling() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     net.world().master.locked = true;
@@ -139,7 +146,7 @@ async fn lost_lock_notification_is_recovered_by_polling() {
 
 #[tokio::test(start_paused = true)]
 async fn signal_ends_a_lock_wait() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     net.world().master.locked = true;
@@ -156,7 +163,7 @@ async fn signal_ends_a_lock_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn signal_ends_a_lock_wait_while_the_master_is_unresponsive() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     lock(&client, &file, ask(0, 3, LockKind::Read)).await.unwrap();
@@ -179,7 +186,7 @@ async fn signal_ends_a_lock_wait_while_the_master_is_unresponsive() {
 
 #[tokio::test(start_paused = true)]
 async fn close_releases_the_locks_of_its_handle() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let (file, other) = (make(&client, "a").await, make(&client, "a").await);
     let of = |owner| LockAsk { owner, ..ask(0, 9, LockKind::Read) };
@@ -200,7 +207,7 @@ async fn close_releases_the_locks_of_its_handle() {
 #[tokio::test(start_paused = true)]
 async fn close_keeps_later_locks_of_the_same_owner() {
     for unlocks in [true, false] {
-        let net = FakeNet::new();
+        let net = without_grants();
         let client = net.client().await;
         let (closed, file) = (make(&client, "a").await, make(&client, "a").await);
         lock(&client, &closed, ask(0, 9, LockKind::Write)).await.unwrap();
@@ -220,7 +227,7 @@ async fn close_keeps_later_locks_of_the_same_owner() {
 #[tokio::test(start_paused = true)]
 async fn unlock_on_close_outlasts_the_soft_timeout() {
     for by_process in [true, false] {
-        let net = FakeNet::new();
+        let net = without_grants();
         let soft = |config: &mut dfs_client::Config| config.patience = Patience::Soft(Duration::from_secs(2));
         let client = net.client_with(soft).await.0;
         let file = make(&client, "a").await;
@@ -242,7 +249,7 @@ async fn unlock_on_close_outlasts_the_soft_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn unlocked_handle_does_not_keep_locks_of_a_reused_owner_number() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let (late, file) = (make(&client, "a").await, make(&client, "a").await);
     client.release(late.clone());
@@ -258,7 +265,7 @@ async fn unlocked_handle_does_not_keep_locks_of_a_reused_owner_number() {
 
 #[tokio::test(start_paused = true)]
 async fn handle_with_a_lock_fails_with_its_session() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     lock(&client, &file, ask(0, 9, LockKind::Write)).await.unwrap();
@@ -271,7 +278,7 @@ async fn handle_with_a_lock_fails_with_its_session() {
 
 #[tokio::test(start_paused = true)]
 async fn signal_interrupts_a_blocking_request_during_an_outage() {
-    let net = FakeNet::new();
+    let net = without_grants();
     let client = net.client().await;
     let file = make(&client, "a").await;
     net.world().master_down = true;
@@ -284,7 +291,7 @@ async fn signal_interrupts_a_blocking_request_during_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn dropped_request_is_withdrawn_and_spares_other_locks_of_its_owner() {
     for (restarted, end) in [(false, 3), (true, 9)] {
-        let net = FakeNet::new();
+        let net = without_grants();
         let client = net.client().await;
         let file = make(&client, "a").await;
         lock(&client, &file, ask(0, 3, LockKind::Write)).await.unwrap();

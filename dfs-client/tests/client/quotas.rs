@@ -151,32 +151,11 @@ async fn copies_and_fallocate_stop_at_the_quota() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn statfs_falls_back_on_an_older_master() {
+async fn statfs_reports_the_quota() {
     let (net, client, _file) = limited(false).await;
-    for (is_old, total, op) in [(false, LIMIT, Op::StatfsAt), (true, 1 << 40, Op::Statfs)] {
-        net.world().master.protection.is_old = is_old;
-        net.cut_links();
-        sleep(Duration::from_millis(100)).await;
-        net.take_log();
-        for _ in 0..2 {
-            assert_eq!(client.statfs_at(Ino::ROOT).await.unwrap().total_bytes, total);
-        }
-        assert_eq!(net.take_log(), [Op::Getxattr, op, op]);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn older_master_is_sent_no_unknown_operation() {
-    let (net, client, _file) = limited(false).await;
-    net.world().master.protection.is_old = true;
-    net.cut_links();
-    sleep(Duration::from_millis(100)).await;
     net.take_log();
-    let staged = client.create_staged(Ino::ROOT, None, 0o644.into(), CALLER).await.map(drop);
-    let path = client.path_of(Ino::ROOT, Ino::ROOT).await.map(drop);
-    let listing = client.readdir_with_xattr(Ino::ROOT, 0, b"user.a").await.map(drop);
-    assert_eq!([staged, path, listing], [Err(Error::NotSupported); 3]);
-    assert_eq!(net.take_log(), [Op::Getxattr]);
+    assert_eq!(client.space_at(Ino::ROOT).await.unwrap().total_bytes, LIMIT);
+    assert_eq!(net.take_log(), [Op::StatfsAt]);
 }
 
 const POOL: PoolId = PoolId { dir: Some(Ino::ROOT), uid: Some(7), gid: None };
@@ -233,7 +212,7 @@ async fn expired_allowance_is_returned_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pool_falls_back_to_files_on_an_older_master() {
+async fn file_that_loses_its_pool_gets_its_own_allowance() {
     let (net, client, files) = pooled(1).await;
     write(&client, &files[0], 0, BLOCK).await.unwrap();
     net.world().master.protection.pool = None;

@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::Caller;
-use dfs_proto::conn::{
-    CallError, Conn, DialError, Hello, LeaderDial, MasterList, Masters, RELAY, Role, host_name,
-};
+use dfs_proto::conn::{CallError, Conn, DialError, Hello, LeaderDial, MasterList, Masters, Role, host_name};
 use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Creds;
@@ -206,19 +204,16 @@ async fn connect(shared: &Shared, handle: u64, user: Creds, scope: Relayed) -> R
     let mut hello =
         Hello::new(Role::Tool, name, shared.client.cluster_id()).with_keyring(&shared.client.keyring());
     (hello.user, hello.relayed) = (Some(user), Some(scope));
-    hello.features |= RELAY;
     let dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, CONNECT_LIMIT) };
     let (conn, welcome) = match masters.connect(&dial).await {
         Ok(connected) => connected,
         Err(DialError::NoLeader(why)) => return RelayReply::NoLeader(why),
         Err(error) => return RelayReply::NotConnected(error.to_string()),
     };
-    // An older master would ignore the scope.
     let mut relays = shared.relays.0.lock();
-    let Some(relay) = relays.get_mut(&handle).filter(|_| welcome.features & RELAY != 0) else {
+    let Some(relay) = relays.get_mut(&handle) else {
         conn.close();
-        let why = "it is too old for commands of users without a credential; upgrade dfs-master";
-        return RelayReply::NotConnected(why.to_owned());
+        return RelayReply::NotConnected("the relay was closed".to_owned());
     };
     relay.conn = Some(conn);
     RelayReply::Connected { welcome: Box::new(welcome), is_group: masters.learned().borrow().len() > 1 }

@@ -99,7 +99,6 @@ async fn check_successor(live: &Live) -> anyhow::Result<(u32, Metadata)> {
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let why = match said.lines().next().map(|line| line.split_once(": ").map_or(line, |(_, why)| why)) {
-        Some(why) if why.contains("--inherit") => "it is older than 0.4.0".to_owned(),
         Some(why) => why.to_owned(),
         None => format!("its check ended with {} and no result", output.status),
     };

@@ -61,11 +61,11 @@ impl File {
             };
             view.session.run_change(view.caller().uid, name).await
         };
-        published.await.map(Metadata).map_err(|cause| self.error("publish")(explain(cause, options)))
+        published.await.map(Metadata).map_err(|cause| self.error("publish")(explain(cause)))
     }
 }
 
-fn explain(cause: Cause, options: &PublishOptions) -> Cause {
+fn explain(cause: Cause) -> Cause {
     match cause {
         Cause::Client(Error::Busy) => CHANGED,
         // ESTALE is reserved for the condition.
@@ -73,7 +73,6 @@ fn explain(cause: Cause, options: &PublishOptions) -> Cause {
         Cause::Client(Error::CROSS_EXPORT) => {
             Cause::Other(libc::EXDEV, "the path has moved into another export; write the file again")
         }
-        _ if options.xattr.is_some() => cause,
-        _ => cause.needing_new_master(),
+        _ => cause,
     }
 }

@@ -62,8 +62,6 @@ pub(crate) struct Master {
     pub(crate) lock_claims: Vec<LockClaim>,
     /// Other clients hold every lock, so that blocking requests are queued.
     pub(crate) locked: bool,
-    /// The master allows locks without a request under a write grant.
-    pub(crate) local_locks: bool,
     pub(crate) cancels: Vec<CancelLock>,
     /// A cancelled request is reported as already granted.
     pub(crate) granted_meanwhile: bool,
@@ -123,7 +121,6 @@ impl Master {
             lock_requests: Vec::new(),
             lock_claims: Vec::new(),
             locked: false,
-            local_locks: false,
             cancels: Vec::new(),
             granted_meanwhile: false,
             called_back: Vec::new(),
@@ -321,10 +318,7 @@ impl Master {
         let session = SessionId(self.number());
         self.sessions.insert(session, Some(link));
         SessionOpened {
-            directory_leases: false,
-            object_requests: false,
-            finalizes_written: false,
-            takes_reports: false,
+            previous: Default::default(),
             session,
             cluster: ClusterId(1),
             generation: Generation(1),
@@ -334,7 +328,6 @@ impl Master {
             lease_ms: 30_000,
             server_lease_ms: 6_000,
             promise_ms: 8_000,
-            local_locks: self.local_locks,
             cache_ms: self.cache_ms,
             tail_kept: !std::mem::take(&mut self.tail_lost),
             servers: self.servers(),
@@ -348,15 +341,11 @@ impl Master {
         let grants = self.files.iter().filter(|(ino, _)| claimed(ino));
         let grants = grants.filter_map(|(ino, file)| file.grant.map(|(_, grant)| (*ino, grant)));
         Ok(SessionResumed {
-            directory_leases: false,
-            object_requests: false,
-            finalizes_written: false,
-            takes_reports: false,
+            previous: Default::default(),
             term: Term(self.term.into()),
             lease_ms: 30_000,
             tail_lost: std::mem::take(&mut self.tail_lost),
             grants: grants.collect(),
-            local_locks: self.local_locks,
             cache_ms: self.cache_ms,
             server_lease_ms: 6_000,
             servers: self.servers(),

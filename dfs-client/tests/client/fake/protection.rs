@@ -16,10 +16,8 @@ pub(crate) const ALLOWANCE: Allowance = Allowance { bytes: 32 << 10, valid_ms: 2
 
 #[derive(Default)]
 pub(crate) struct Protection {
-    /// The master predates quotas.
-    pub(crate) is_old: bool,
     pub(crate) quota: Option<u64>,
-    /// The pool of all files. Without one, the master predates pools.
+    /// The pool of all files. Without one, each file has its own allowance.
     pub(crate) pool: Option<PoolId>,
     pub(crate) reserves: Vec<Reserve>,
     pub(crate) returns: Vec<ReturnAllowances>,
@@ -67,7 +65,6 @@ impl World {
         let protection = &mut self.master.protection;
         let stats = |total_bytes, free_bytes| FsStats { total_bytes, free_bytes, inodes: 0, free_inodes: 0 };
         Ok(Some(match head.op {
-            Op::Getxattr if protection.is_old => return Err(Status::NotSupported),
             Op::Getxattr => Outgoing::reply(head, &XattrValue { value: Vec::new().into() }),
             Op::Statfs => Outgoing::reply(head, &stats(1 << 40, 1 << 40)),
             Op::StatfsAt => Outgoing::reply(head, &stats(protection.quota.unwrap(), free.unwrap())),

@@ -39,7 +39,7 @@ pub(crate) struct Servers {
     pub(crate) requests: BTreeMap<ServerNum, usize>,
     /// The extra read latency of each server.
     pub(crate) slow: BTreeMap<ServerNum, Duration>,
-    /// Durable writes are served as plain ones, as in earlier releases.
+    /// Durable writes are served as plain ones.
     pub(crate) ignores_durable: bool,
     /// The `since` of each durable write that arrived.
     pub(crate) durable: Vec<ChunkVersion>,
