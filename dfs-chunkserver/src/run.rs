@@ -7,9 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use dfs_daemon::notify::{self, Startup, Watchdog};
 use dfs_disk::real::replace_file_at;
-use dfs_proto::conn::{
-    Acceptor, DURABLE_WRITES, FEATURES, Hello, Listener, PeerAddr, Role, RoleSet, Welcome,
-};
+use dfs_proto::conn::{Acceptor, Hello, Listener, PeerAddr, Role, RoleSet, Welcome};
 use dfs_proto::control::DiskReport;
 use dfs_proto::ids::DiskId;
 use tokio::signal::unix::{SignalKind, signal};
@@ -94,7 +92,7 @@ pub async fn run(config: Config, paths: watch::Receiver<Vec<PathBuf>>) -> anyhow
     // Accepting before the first registration is safe: without a lease everything is refused.
     let welcome = Welcome::new(config.name.clone(), cluster, ids.boot);
     let acceptor = Acceptor {
-        welcome: Welcome { keyring, features: FEATURES | DURABLE_WRITES, ..welcome },
+        welcome: Welcome { keyring, ..welcome },
         roles: RoleSet::of(&[Role::Client, Role::ChunkServer, Role::Tool]),
         handler: public,
     };

@@ -21,9 +21,7 @@ use dfs_daemon::settings::Settings;
 use dfs_daemon::{logging, pages, reload};
 use dfs_disk::real::replace_file_at;
 use dfs_master::core::Input;
-use dfs_proto::conn::{
-    Acceptor, BindError, Endpoint, GROUPS, Listener, PeerAddr, RELAY, RoleSet, Welcome, port,
-};
+use dfs_proto::conn::{Acceptor, BindError, Endpoint, Listener, PeerAddr, RoleSet, Welcome, port};
 use dfs_proto::ids::BootId;
 use dfs_proto::security::Mode;
 use dfs_proto::words::in_words;
@@ -160,7 +158,6 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     let mut welcome = Welcome::new("master", identity.cluster, BootId(start::random()?));
     welcome.unix = unix;
     welcome.keyring = driver.keyring().clone();
-    welcome.features |= GROUPS | RELAY;
     for listener in listeners {
         let handler = Arc::new(Service { driver: Arc::clone(&driver) });
         let acceptor = Acceptor { welcome: welcome.clone(), roles: RoleSet::ALL, handler };

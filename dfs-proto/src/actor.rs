@@ -68,7 +68,7 @@ impl Actor {
         Entered(CURRENT.replace(self))
     }
 
-    /// Returns the flags that name this user in a READ. Older servers ignore them. User IDs that differ by a multiple of 127
+    /// Returns the flags that name this user in a READ. User IDs that differ by a multiple of 127
     /// share a disk's queue.
     #[must_use]
     pub fn reader_flags(self) -> Flags {
@@ -104,7 +104,7 @@ impl RecentUsers {
     }
 }
 
-/// What the header of a request to the master says about its origin. The default is that of an older client or a tool.
+/// What the header of a request to the master says about its origin. The default is that of a tool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sender {
     pub actor: Actor,

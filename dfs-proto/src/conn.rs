@@ -11,7 +11,7 @@
 mod addr;
 mod bulk;
 mod calls;
-mod channel;
+pub(crate) mod channel;
 mod endpoint;
 mod error;
 mod flight;
@@ -51,9 +51,8 @@ pub use error::{BindError, CallError, ConnError};
 pub use flight::Book;
 pub use flight::{in_flight, tell_more};
 pub use handshake::{Acceptor, HANDSHAKE_MAX};
-pub use hello::{
-    CODING, DURABLE_WRITES, FEATURES, GROUPS, Hello, RELAY, Role, RoleSet, Target, Welcome, host_name,
-};
+pub(crate) use hello::too_old;
+pub use hello::{Hello, LEVEL, OLDEST_LEVEL, Role, RoleSet, Target, Welcome, host_name};
 pub use keyring::{Configured, CredentialStore, Keyring};
 pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
 pub use listen::{Listener, evict_idle_connection, favour_connections};
@@ -160,15 +159,6 @@ impl PeerInfo {
         match &self.said {
             PeerSaid::Hello(hello) => hello.boot,
             PeerSaid::Welcome(welcome) => Some(welcome.boot),
-        }
-    }
-
-    /// Returns the feature bits that the peer gave in the handshake.
-    #[must_use]
-    pub fn features(&self) -> u64 {
-        match &self.said {
-            PeerSaid::Hello(hello) => hello.features,
-            PeerSaid::Welcome(welcome) => welcome.features,
         }
     }
 }
@@ -295,6 +285,7 @@ impl Conn {
             decoder: established.decoder,
             handler,
             joiner_frames: 0,
+            has_refused: false,
         };
         tokio::spawn(Part::new(format_args!("task reader {id}")).run(reader.run()));
         conn

@@ -61,34 +61,13 @@ pub struct Register {
     pub max_term: Term,
     pub max_meta_index: LogIndex,
     pub max_chunk: Option<ChunkId>,
-    #[serde(default)]
-    pub features: ServerFeatures,
+    #[serde(flatten, skip_deserializing)]
+    pub previous: crate::previous::Registration,
     /// The previous process completed its writes and synced every disk before it exited.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped_cleanly: bool,
 }
 request!(Register => Registered);
-
-/// The optional parts of this protocol that a server supports, one bit each. Releases up to 0.3.0 support none.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct ServerFeatures(u32);
-
-impl ServerFeatures {
-    /// [`ServerEvent::SessionsEnded`].
-    pub const SESSION_BATCHES: ServerFeatures = ServerFeatures(1);
-    /// [`AddLearner::lane`], as a primary and as a learner.
-    pub const LANES: ServerFeatures = ServerFeatures(2);
-    /// [`HashReplicas`] and [`ReplicaBlocks`], and backfills that compare blocks by content.
-    pub const CONTENTS: ServerFeatures = ServerFeatures(4);
-    /// Those of this build.
-    pub const ALL: ServerFeatures = ServerFeatures(7);
-
-    #[must_use]
-    pub fn has(self, feature: ServerFeatures) -> bool {
-        self.0 & feature.0 == feature.0
-    }
-}
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Registered {
@@ -186,7 +165,7 @@ pub struct Heartbeat {
     pub disks: Vec<DiskReport>,
     /// The busiest chunks, with their decayed cost rates.
     pub hot: Vec<ChunkHeat>,
-    /// One entry per entry of `hot`, in the same order. Release 0.2.0 sends none.
+    /// One entry per entry of `hot`, in the same order.
     #[serde(default)]
     pub hot_detail: Vec<HeatDetail>,
     /// Replicas lost since the last heartbeat, through a failed disk or a missing file.

@@ -1,7 +1,6 @@
 //! Groups of masters: finding the leader, listing the members, and changing them.
 //!
-//! Only a master whose handshake has [`GROUPS`](crate::conn::GROUPS) knows these operations. The reports are also the
-//! schema of `dfs master list --json` and `/api/v1/masters`.
+//! The reports are also the schema of `dfs master list --json` and `/api/v1/masters`.
 
 mod resources;
 
@@ -75,10 +74,8 @@ pub struct GroupReport {
     /// Why learners that have caught up are not promoted.
     pub promotion_waits: Option<String>,
     pub masters: Vec<MasterReport>,
-    /// The replying master's election timeout, and how much of it is backoff after failed terms. 0 from an older master.
-    #[serde(default)]
+    /// The replying master's election timeout, and how much of it is backoff after failed terms.
     pub election_timeout_ms: u64,
-    #[serde(default)]
     pub election_backoff_ms: u64,
 }
 

@@ -24,7 +24,7 @@ use crate::trace::Trace;
 
 /// "DFS1" as bytes on the wire.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"DFS1");
-/// The protocol version of this build.
+/// The version of the frame format. Builds are told apart by [`LEVEL`](crate::conn::LEVEL).
 pub const PROTOCOL_VERSION: u8 = 1;
 /// The header length in bytes.
 pub const HEADER_LEN: usize = 64;
@@ -185,9 +185,6 @@ pub enum FrameError {
     /// The header is not [`HEADER_LEN`] long.
     #[error("header of {0} bytes, expected {HEADER_LEN}")]
     BadHeaderLen(u8),
-    /// This build does not know the operation.
-    #[error("operation {0} is not known to this build")]
-    UnknownOp(u16),
     /// This build does not know the status.
     #[error("status {0} is not known to this build")]
     UnknownStatus(u16),
@@ -227,7 +224,6 @@ impl FrameError {
             | FrameError::UnknownStatus(_)
             | FrameError::BadCrc { .. } => Status::Malformed,
             FrameError::WrongVersion(_) => Status::WrongVersion,
-            FrameError::UnknownOp(_) => Status::UnknownOp,
             FrameError::MetaTooLarge { .. } | FrameError::PayloadTooLarge { .. } => Status::TooLarge,
         }
     }
@@ -258,12 +254,15 @@ impl RawHeader {
         if payload_len > limits.payload_max {
             return Err(FrameError::PayloadTooLarge { len: payload_len, max: limits.payload_max });
         }
-        let op = self.op.get();
         let status = self.status.get();
+        let status = Status::from_code(status).ok_or(FrameError::UnknownStatus(status))?;
+        // An unknown operation leaves the stream intact. It is passed on as a Ping that has failed, which any peer may send.
+        let (op, status) =
+            Op::from_code(self.op.get()).map_or((Op::Ping, Status::UnknownOp), |op| (op, status));
         Ok(Header {
-            op: Op::from_code(op).ok_or(FrameError::UnknownOp(op))?,
+            op,
             flags: Flags(self.flags.get()),
-            status: Status::from_code(status).ok_or(FrameError::UnknownStatus(status))?,
+            status,
             call: CallId(self.call.get()),
             words: Words {
                 word0: self.word0.get(),

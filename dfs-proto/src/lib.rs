@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`ids`], [`units`], [`status`], [`checksum`] | Basic types |
 //! | [`header`], [`frame`], [`request`], [`conn`], [`trace`] | Framing, the table of operations, and connections |
+//! | [`previous`] | What peers of the previous release need |
 //! | [`meta`] | Messages between a client and the master |
 //! | [`admin`] | Messages from an operator to the master |
 //! | [`chunk`], [`key`], [`note`] | The data path, its capabilities and a chunk's back-reference |
@@ -46,6 +47,7 @@ pub mod security;
 pub mod protect;
 pub mod relay;
 pub mod conn;
+pub mod previous;
 pub mod values;
 pub mod wal_index;
 pub mod words;

@@ -48,10 +48,6 @@ pub use upload::*;
 pub use version::*;
 pub use xattr_summary::{CAPABILITY, XattrSummary};
 
-// Release 0.2.0 had the operator's messages here.
-#[doc(hidden)]
-pub use crate::admin::*;
-
 use serde::{Deserialize, Serialize};
 
 /// Binds a message to its operation and its reply.

@@ -11,7 +11,7 @@ use dfs_daemon::notify;
 use dfs_proto::conn::{CallError, Conn, DialError, Hello, Keyring, LeaderDial, Masters, PeerAddr, Role};
 use dfs_proto::control::{
     COMMAND_BATCH, DiskReport, GracefulStop, Heartbeat, Inventory, LearnerReady, PACED_INVENTORY_PART,
-    Register, Registered, ServerFeatures, ServerLoad,
+    Register, Registered, ServerLoad,
 };
 use dfs_proto::ids::{ChunkId, ClusterId, DiskId, Generation};
 use dfs_proto::status::Status;
@@ -160,7 +160,7 @@ impl Link {
             max_term: term,
             max_meta_index: index,
             max_chunk: self.server.with_core(|core| core.newest_chunk()),
-            features: ServerFeatures::ALL,
+            previous: Default::default(),
             stopped_cleanly: self.server.disks().iter().all(|disk| disk.store.was_clean()),
         };
         let registered = conn.call(&register, CALL_LIMIT).await?.body;

@@ -309,7 +309,7 @@ async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result
         max_term: Term(0),
         max_meta_index: LogIndex(0),
         max_chunk: None,
-        features: dfs_proto::control::ServerFeatures::ALL,
+        previous: Default::default(),
     };
     Ok(conn.call(&register, REGISTER_LIMIT).await?.body)
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use dfs_proto::conn::{Configured, Conn, Endpoint, GROUPS, PeerAddr, endpoint_of};
+use dfs_proto::conn::{Configured, Conn, Endpoint, PeerAddr, endpoint_of};
 use dfs_proto::group::{GroupReport, ListMasters, MasterReport, MasterRole};
 use dfs_proto::ids::{BootId, ClusterId};
 use tokio::task::JoinSet;
@@ -182,8 +182,7 @@ async fn query(
     credential: &Credential,
     cluster: Option<ClusterId>,
 ) -> Result<Reply, Failure> {
-    let mut hello = credential.hello(cluster);
-    hello.features |= GROUPS;
+    let hello = credential.hello(cluster);
     let dialled = Conn::dial(endpoint, &hello, LIMIT).await;
     let (conn, welcome) =
         dialled.map_err(|error| Failure { is_refusal: is_refusal(&error), text: error.to_string() })?;

@@ -169,7 +169,7 @@ impl<N: Net> Shared<N> {
             os_boot: *os_boot,
             recover: *recover,
             promises: true,
-            cache_lease: true,
+            previous: Default::default(),
             seen_term,
             seen_index,
         };
@@ -224,7 +224,7 @@ impl<N: Net> Shared<N> {
             known_servers: self.rpc.servers_digest(),
             recover: *recover,
             promises: true,
-            cache_lease: true,
+            previous: Default::default(),
             name: name.clone(),
             os_boot: *os_boot,
         };

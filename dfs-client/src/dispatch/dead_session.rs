@@ -35,7 +35,7 @@ impl<N: Net> Shared<N> {
             locks: Vec::new(),
             recover: false,
             promises: false,
-            cache_lease: false,
+            previous: Default::default(),
             name: self.env.config.name.clone(),
             os_boot: self.env.config.os_boot,
             known_servers: None,

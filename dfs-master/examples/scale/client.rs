@@ -82,7 +82,7 @@ impl Client {
             let open = OpenSession {
                 name: name.to_owned(),
                 promises: true,
-                cache_lease: true,
+                previous: Default::default(),
                 ..OpenSession::default()
             };
             let opened = conn.call(&open, LIMIT).await?.body;
@@ -112,7 +112,7 @@ impl Client {
             promises: true,
             name: String::new(),
             os_boot: OsBootId(0),
-            cache_lease: true,
+            previous: Default::default(),
             known_servers: session.servers.1,
         })
     }

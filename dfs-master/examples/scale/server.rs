@@ -10,8 +10,8 @@ use dfs_proto::conn::{CallError, Conn, Handler, Hello, Masters, Responder};
 use dfs_proto::control::{
     AddLearner, Applied, Apply, COMMAND_BATCH, Close, CopyReport, Delete, Deleted, DiskReport, Fence,
     Heartbeat, Inventory, LearnerReady, MirrorOrder, PACED_INVENTORY_PART, Reconcile, Reconciled, Register,
-    Registered, ReportReplicas, ReportedReplicas, ScrubReport, ServerFeatures, ServerLoad, Withdraw,
-    Withdrawn, mirror_list_digest,
+    Registered, ReportReplicas, ReportedReplicas, ScrubReport, ServerLoad, Withdraw, Withdrawn,
+    mirror_list_digest,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ChunkId, DiskId, Generation, LogIndex, ServerNum, Term};
@@ -94,7 +94,7 @@ impl Server {
             max_meta_index: LogIndex(0),
             max_chunk: None,
             stopped_cleanly: false,
-            features: ServerFeatures::ALL,
+            previous: Default::default(),
         };
         self.fleet.at(self.num).applied = 0;
         let registered = conn.call(&register, LIMIT).await?.body;

@@ -131,7 +131,7 @@ pub(crate) fn resume_of(session: SessionId) -> ResumeSession {
         locks: Vec::new(),
         recover: false,
         promises: true,
-        cache_lease: true,
+        previous: Default::default(),
         name: String::new(),
         os_boot: OsBootId(0),
         known_servers: None,

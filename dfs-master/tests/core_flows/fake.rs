@@ -13,8 +13,8 @@ use dfs_proto::control::{
     AddLearner, Applied, Apply, BuildChunk, Built, ChunkHeat, CloneChunk, Close, CloseAnswer, CloseChunk,
     Closed, CopyReport, Delete, Deleted, DiskReport, Examine, Examined, Fence, FenceAnswer, Fenced,
     HeldReplica, HeldState, Holdings, Look, Reconcile, Reconciled, Register, ReplicaClass, ReplicaInfo,
-    ReplicaState, ReportReplicas, ReportedReplicas, ScrubReport, ServerEvent, ServerFeatures, ServerLoad,
-    Settle, StartScrub, Withdraw, WithdrawChunk, Withdrawn, Zero,
+    ReplicaState, ReportReplicas, ReportedReplicas, ScrubReport, ServerEvent, ServerLoad, Settle, StartScrub,
+    Withdraw, WithdrawChunk, Withdrawn, Zero,
 };
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, OsBootId, Seq,
@@ -241,7 +241,7 @@ impl FakeServer {
             max_term: self.max_term,
             max_meta_index: self.max_meta_index,
             max_chunk: self.replicas.keys().max().copied(),
-            features: ServerFeatures::ALL,
+            previous: Default::default(),
             stopped_cleanly: self.stopped_cleanly,
         }
     }

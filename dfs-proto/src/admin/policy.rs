@@ -43,7 +43,7 @@ pub struct PolicyReport {
     /// Replicas that are yet to be added. `lowering` counts those to be removed.
     pub raising: u64,
     pub lowering: u64,
-    /// The effective max and min thresholds, formatted in one unit. Release 0.2.0 sends none.
+    /// The effective max and min thresholds, formatted in one unit.
     #[serde(default)]
     pub effective: Option<(String, String)>,
 }
@@ -187,7 +187,7 @@ pub struct ChunkExplained {
     /// The most replicas that load can raise the chunk to.
     #[serde(default)]
     pub max_replicas: u8,
-    /// The load and thresholds in the policy's unit. Release 0.2.0 sends none.
+    /// The load and thresholds in the policy's unit.
     #[serde(default)]
     pub rates: Option<ExplainedRates>,
     /// For each replica, whether its entry of `utilisation` is only a lower bound.

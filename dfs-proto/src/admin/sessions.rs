@@ -35,7 +35,7 @@ pub struct SessionReport {
     /// An operator has evicted it: its requests are no longer served, and its lease is not renewed.
     #[serde(default)]
     pub evicted: bool,
-    /// The client's build. `None` if it is disconnected, or of release 0.3.0 or older.
+    /// The client's build. `None` if it is disconnected.
     #[serde(default)]
     pub version: Option<String>,
 }

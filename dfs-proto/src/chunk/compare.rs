@@ -1,7 +1,4 @@
 //! A learner's reply to a FORWARD of kind `Compare`.
-//!
-//! Releases up to 0.4.0 send only a bitmap, in which they clear the bit of each block with an equal CRC. They ignore anything after
-//! the bitmap. A backfill is therefore safe if either side is newer.
 
 use bytes::Bytes;
 
@@ -25,7 +22,7 @@ impl CompareReply {
         bits_of(&self.missing).into_iter().chain([BY_CONTENT]).chain(hashes).collect()
     }
 
-    /// Decodes the reply for a range of `blocks` blocks. Returns `None` if it is malformed or from an older release.
+    /// Decodes the reply for a range of `blocks` blocks. Returns `None` if it is malformed.
     #[must_use]
     pub fn from_bytes(bytes: &[u8], blocks: usize) -> Option<CompareReply> {
         let (bits, [BY_CONTENT, rest @ ..]) = bytes.split_at_checked(blocks.div_ceil(8))? else {
@@ -51,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reply_extends_the_bitmap_of_older_releases_and_a_bare_bitmap_is_refused() {
+    fn reply_round_trips_and_a_truncated_one_is_refused() {
         for blocks in [1, 7, 8, 9] {
             let missing: Vec<bool> = (0..blocks).map(|at| at % 3 == 0).collect();
             let bitmap = bits_of(&missing);

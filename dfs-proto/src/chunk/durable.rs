@@ -1,9 +1,8 @@
 //! Durable writes: a WRITE or FORWARD that also requests a sync of its chunk.
 //!
 //! The request and its confirmation are the header flag [`DURABLE`]. A server may always decline, and then acknowledges
-//! a plain write. Releases without the feature ignore the flag and never set it, so only the reply proves a sync.
+//! a plain write, so only the reply proves a sync.
 
-use crate::conn::{DURABLE_WRITES, PeerInfo};
 use crate::frame::Outgoing;
 use crate::header::{Flags, Header};
 use crate::ids::ChunkVersion;
@@ -38,10 +37,4 @@ pub fn flag_durable(mut out: Outgoing, is_set: bool) -> Outgoing {
 #[must_use]
 pub fn is_durable(header: &Header) -> bool {
     header.flags.contains(DURABLE)
-}
-
-/// Turns a durable request into a plain one if the chunk server did not offer [`DURABLE_WRITES`].
-#[must_use]
-pub fn durable_if_offered(request: Outgoing, server: &PeerInfo) -> Outgoing {
-    if server.features() & DURABLE_WRITES == 0 { flag_durable(request, false) } else { request }
 }

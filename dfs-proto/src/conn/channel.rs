@@ -25,7 +25,7 @@ const RECORD_MAX: usize = (16 << 10) + 256;
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
 /// Why a handshake failed.
-pub(super) enum Failure {
+pub(crate) enum Failure {
     Closed,
     Io(io::Error),
     Frame(FrameError),
@@ -40,7 +40,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-pub(super) struct Channel {
+pub(crate) struct Channel {
     pub(super) read: ReadHalf,
     pub(super) write: WriteHalf,
     decoder: Decoder,
@@ -134,7 +134,7 @@ impl Channel {
         }
     }
 
-    pub(super) async fn frame(&mut self) -> Result<Frame, Failure> {
+    pub(crate) async fn frame(&mut self) -> Result<Frame, Failure> {
         loop {
             if let Some(frame) = self.decoder.next_frame().map_err(Failure::Frame)? {
                 return Ok(frame);
@@ -160,7 +160,7 @@ impl Channel {
         }
     }
 
-    pub(super) async fn send(&mut self, out: Outgoing, call: CallId) -> io::Result<()> {
+    pub(crate) async fn send(&mut self, out: Outgoing, call: CallId) -> io::Result<()> {
         let frame = WireFrame::new(out, call, 0).map_err(io::Error::other)?.to_vec();
         if let Some(mut tls) = self.tls.take() {
             tls.writer().write_all(&frame)?;

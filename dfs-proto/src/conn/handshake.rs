@@ -13,7 +13,6 @@ pub(crate) use self::accept::receive;
 pub(crate) use self::dial::dial_within;
 use crate::conn::channel::Failure;
 use crate::conn::{ConnError, Handler, PeerAddr, RoleSet, Welcome};
-use crate::header::FrameError;
 use crate::status::Status;
 
 /// The time that a peer has for its part of the handshake.
@@ -64,8 +63,4 @@ fn conn_error(addr: &PeerAddr, failure: Failure) -> ConnError {
         },
         Failure::Tls(error) => untrusted(addr, &format!("TLS failed: {error}; check the address and port")),
     }
-}
-
-fn wrong_version(theirs: u16) -> String {
-    FrameError::WrongVersion(u8::try_from(theirs).unwrap_or(u8::MAX)).to_string()
 }

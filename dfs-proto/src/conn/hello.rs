@@ -3,23 +3,27 @@
 use serde::{Deserialize, Serialize};
 
 use crate::conn::Keyring;
-use crate::header::PROTOCOL_VERSION;
 use crate::ids::{BootId, ClusterId, ServerNum};
 use crate::meta::Creds;
+use crate::previous;
 use crate::relay::Relayed;
 use crate::request::{Op, Request};
 
-/// The optional parts of the protocol, one bit each, that every connection of this build offers.
-pub const FEATURES: u64 = CODING;
-/// The feature bit of the operations in [`crate::group`]. Masters offer it, and so do callers that look for the leader.
-pub const GROUPS: u64 = 1;
-/// The feature bit of [durable writes](crate::chunk::DURABLE). Chunk servers offer it, and so do callers on the data path.
-pub const DURABLE_WRITES: u64 = 2;
-/// The feature bit of [`Hello::relayed`]. Masters offer it, and so do mounts that relay.
-pub const RELAY: u64 = 4;
+/// The protocol level of this build. A release that changes the protocol raises it.
+pub const LEVEL: u16 = 6;
+/// The lowest level of a peer, which is that of the previous release. Of two different builds, the newer one checks it.
+pub const OLDEST_LEVEL: u16 = 5;
+const OLDEST_RELEASE: &str = "0.5.0";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The feature bit of [erasure coding](crate::coding). A cluster with coded chunks refuses clients and servers without it.
-pub const CODING: u64 = 8;
+/// Explains the refusal of a peer below [`OLDEST_LEVEL`].
+pub(crate) fn too_old(peer: &str, version: Option<&str>) -> String {
+    let version = version.unwrap_or(previous::UNNAMED).escape_debug();
+    format!(
+        "{peer} runs dfs {version}, which is too old for dfs {VERSION}; upgrade the whole cluster to {OLDEST_RELEASE} first, or \
+         stop it and upgrade all machines at once"
+    )
+}
 
 /// A process's role in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
@@ -96,10 +100,10 @@ pub enum Target {
 /// The dialler's description of itself, and its authentication settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// Its protocol version.
-    pub protocol: u16,
-    /// The optional features that it supports.
-    pub features: u64,
+    /// Its [`LEVEL`]. Release 0.5.0 sends none.
+    pub level: Option<u16>,
+    #[serde(flatten, skip_deserializing)]
+    pub previous: previous::Handshake,
     /// Its cluster; `None` if it is joining one and does not know the ID yet.
     #[serde(default)]
     pub cluster: Option<ClusterId>,
@@ -112,8 +116,7 @@ pub struct Hello {
     /// The incarnation of its process.
     #[serde(default)]
     pub boot: Option<BootId>,
-    /// A client's build.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Its release, for display.
     pub version: Option<String>,
     /// The user who runs a tool. Commands on a path are checked against it, unless the tool is an admin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -133,18 +136,18 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Returns a HELLO with this build's protocol version and features.
+    /// Returns a HELLO with this build's level and version.
     #[must_use]
     pub fn new(role: Role, name: impl Into<String>, cluster: Option<ClusterId>) -> Hello {
         Hello {
-            protocol: u16::from(PROTOCOL_VERSION),
-            features: FEATURES,
+            level: Some(LEVEL),
+            previous: previous::Handshake::default(),
+            version: Some(VERSION.to_owned()),
             cluster,
             role,
             name: name.into(),
             server: None,
             boot: None,
-            version: None,
             user: None,
             relayed: None,
             plain: false,
@@ -168,10 +171,12 @@ impl Hello {
 /// The listener's description of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Its protocol version.
-    pub protocol: u16,
-    /// The optional features that both ends support.
-    pub features: u64,
+    /// As in [`Hello`].
+    pub level: Option<u16>,
+    #[serde(flatten, skip_deserializing)]
+    pub previous: previous::Handshake,
+    /// Its release, for display.
+    pub version: Option<String>,
     pub cluster: ClusterId,
     /// Its name for display.
     pub name: String,
@@ -192,12 +197,13 @@ pub struct Welcome {
 }
 
 impl Welcome {
-    /// Returns a WELCOME with this build's protocol version and features.
+    /// Returns a WELCOME with this build's level and version.
     #[must_use]
     pub fn new(name: impl Into<String>, cluster: ClusterId, boot: BootId) -> Welcome {
         Welcome {
-            protocol: u16::from(PROTOCOL_VERSION),
-            features: FEATURES,
+            level: Some(LEVEL),
+            previous: previous::Handshake::default(),
+            version: Some(VERSION.to_owned()),
             cluster,
             name: name.into(),
             server: None,

@@ -120,9 +120,7 @@ impl Pool {
     }
 
     fn introduction(&self) -> (Hello, Arc<dyn Handler>) {
-        let mut hello = self.hello.lock().clone().with_target(Target::DataPath);
-        hello.features |= super::DURABLE_WRITES;
-        (hello, Arc::clone(&self.handler))
+        (self.hello.lock().clone().with_target(Target::DataPath), Arc::clone(&self.handler))
     }
 
     /// Returns the live connection to `addr`, without dialling.

@@ -19,7 +19,7 @@ use crate::header::{CallId, Flags, FrameError};
 use crate::request::Op;
 use crate::security::{self, Authn};
 use crate::status::Status;
-use crate::trace;
+use crate::{previous, trace};
 
 /// A peer that reads nothing for this long is dead, or deadlocked with this process.
 const STALL_MAX: Duration = Duration::from_secs(30);
@@ -40,6 +40,8 @@ pub(crate) struct Reader {
     pub(crate) handler: Arc<dyn Handler>,
     /// Frames received from a joiner.
     pub(crate) joiner_frames: u32,
+    /// The peer was refused as too old, which is logged once.
+    pub(crate) has_refused: bool,
 }
 
 /// Why the reader stopped dispatching buffered frames.
@@ -132,7 +134,7 @@ impl Reader {
         }
     }
 
-    fn serve(&self, frame: Frame) {
+    fn serve(&mut self, frame: Frame) {
         let header = &frame.header;
         let bytes = frame.meta.len() + frame.payload.len();
         let admitted = self.conn.inner.start_serving(bytes);
@@ -141,6 +143,16 @@ impl Reader {
             reply.fail(Status::Overloaded, "too many requests in flight on this connection");
         } else if !security::allows(self.conn.peer().authn, header.op) {
             reply.fail(Status::WrongRole, &denial(self.conn.peer().authn, header.op));
+        } else if header.status == Status::UnknownOp {
+            reply.fail(
+                Status::UnknownOp,
+                "the server runs an older release than the caller; upgrade the server",
+            );
+        } else if let Some(why) = previous::refusal(self.conn.peer(), &frame) {
+            if !std::mem::replace(&mut self.has_refused, true) {
+                log::warn!("refused {}: {why}", self.conn.peer().addr);
+            }
+            reply.fail(Status::WrongVersion, &why);
         } else if header.op == Op::Hello {
             reply.fail(Status::Malformed, "duplicate HELLO");
         } else if header.op == Op::Ping {

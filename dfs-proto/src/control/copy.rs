@@ -38,7 +38,7 @@ pub struct LogSource {
     pub id: NodeId,
     /// The member's current term. No listed record has a higher one.
     pub term: Term,
-    /// Up to here, the log may have a gap that only a checkpoint covers. Masters up to release 0.4.0 omit it.
+    /// Up to here, the log may have a gap that only a checkpoint covers.
     #[serde(default)]
     pub gapless_after: LogIndex,
 }
@@ -115,7 +115,7 @@ pub struct CopyReport {
     pub whole_ms: Option<u64>,
     /// Why the mirror makes no progress.
     pub trouble: Option<String>,
-    /// What the mirror lacks, besides the newest records. `None` also from servers up to release 0.3.0.
+    /// What the mirror lacks, besides the newest records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gap: Option<MirrorGap>,
     /// The [`mirror_list_digest`] of the addresses that the server knows.
@@ -134,7 +134,7 @@ pub enum MirrorGap {
 /// What a server must do with its log mirror.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum MirrorOrder {
-    /// Keep it up to date. This is the only order of masters up to release 0.3.0.
+    /// Keep it up to date.
     #[default]
     Update,
     /// Leave it as it is, because not all chosen mirrors are complete.

@@ -72,7 +72,7 @@ pub struct Examined {
     /// The identity and the digest of a complete and intact fragment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fragment: Option<(crate::coding::FragmentOf, u128)>,
-    /// The replica's write epoch, and its digest if it was finalized in that epoch. Releases up to 0.4.0 send none.
+    /// The replica's write epoch, and its digest if it was finalized in that epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<(crate::ids::OpenNum, Option<u128>)>,
     /// The header names it as a fragment, intact or not.

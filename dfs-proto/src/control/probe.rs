@@ -10,7 +10,7 @@ pub const PROBES_MAX: usize = 256;
 
 /// Asks a chunk server to ping its peers over the connections that replication uses.
 ///
-/// It shares the operation number of the master's `ServerList`. A chunk server that predates it replies `WrongRole`.
+/// It shares the operation number of the master's `ServerList`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProbePeers {
     /// The addresses come from the master, never from the caller.

@@ -235,8 +235,9 @@ mod tests {
             Just(Shape::Unit),
             Just(Shape::Newtype(None)),
             any::<(i8, u64)>().prop_map(|(small, large)| Shape::Tuple(small, large)),
-            (any::<(String, u128, Vec<Result<bool, i64>>)>(), -1e9..1e9)
-                .prop_map(|((text, wide, results), real)| Shape::Struct { text, wide, real, nothing: (), results }),
+            (any::<(String, u128, Vec<Result<bool, i64>>)>(), -1e9..1e9).prop_map(
+                |((text, wide, results), real)| Shape::Struct { text, wide, real, nothing: (), results }
+            ),
             any::<(u16, Vec<u8>, [u8; 2])>()
                 .prop_map(|(key, bytes, pair)| Shape::Map([(key, (ByteBuf::from(bytes), pair))].into())),
         ];

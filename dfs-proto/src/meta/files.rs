@@ -149,7 +149,7 @@ pub struct ReadMap {
     pub size_epoch: SizeEpoch,
     /// The locations of the chunks that exist. An index that is not listed is a hole.
     pub places: Vec<ChunkPlace>,
-    /// If `places` is empty, the index of the file's next chunk, or `u64::MAX` if it has none. Masters up to release 0.4.0 omit it.
+    /// If `places` is empty, the index of the file's next chunk, or `u64::MAX` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<ChunkIndex>,
 }
@@ -419,7 +419,7 @@ pub struct TellSize {
     pub ino: Ino,
     pub number: u64,
     pub size: u64,
-    /// The range of [`AskSize::flush`] is flushed up to `size`. Clients up to release 0.4.0 never set it.
+    /// The range of [`AskSize::flush`] is flushed up to `size`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_flushed: bool,
 }

@@ -324,9 +324,7 @@ request!(Listxattr => XattrNames);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct XattrNames {
     pub names: Vec<Name>,
-    /// Masters up to release 0.4.0 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub summary: Option<super::XattrSummary>,
+    pub summary: super::XattrSummary,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -59,7 +59,7 @@ pub struct Publish {
     pub parent: Ino,
     pub name: Name,
     pub condition: Precondition,
-    /// The [`Attr::data_version`] that [`Precondition::Unchanged`] also requires. Older masters ignore it.
+    /// The [`Attr::data_version`] that [`Precondition::Unchanged`] also requires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_version: Option<u32>,
     pub written: StagedData,

@@ -25,9 +25,8 @@ pub struct OpenSession {
     pub seen_term: Term,
     #[serde(default)]
     pub seen_index: LogIndex,
-    /// The client obeys [`SessionOpened::cache_ms`].
-    #[serde(default)]
-    pub cache_lease: bool,
+    #[serde(flatten, skip_deserializing)]
+    pub previous: crate::previous::Client,
 }
 request!(OpenSession => SessionOpened);
 
@@ -52,27 +51,13 @@ pub struct SessionOpened {
     /// be lost.
     #[serde(default)]
     pub tail_kept: bool,
-    /// No other session holds, takes or tests a lock on a file while this one has its Write grant. The client may therefore
-    /// grant locks itself. Older leaders serve the lock requests of a reader that resumed late without a recall.
-    #[serde(default)]
-    pub local_locks: bool,
     /// The cache lease: metadata leases and grants are valid only for this long after the last request that got a reply
     /// was sent. 0 means no such limit. A new leader waits this long for a client that does not resume.
     #[serde(default)]
     pub cache_ms: u64,
     pub servers: Servers,
-    /// The master knows directory leases and directory grants.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub directory_leases: bool,
-    /// The master knows the requests that object storage needs: listings in key order, conditional unlinks and uploads in parts.
-    #[serde(rename = "format_11", default, skip_serializing_if = "std::ops::Not::not")]
-    pub object_requests: bool,
-    /// The master knows [`FinalizeWritten`](super::FinalizeWritten).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub finalizes_written: bool,
-    /// The master knows [`ReportActivity`](crate::users::ReportActivity).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub takes_reports: bool,
+    #[serde(flatten, skip_deserializing)]
+    pub previous: crate::previous::Session,
 }
 
 /// Resumes a session on a new connection. It reclaims the session's opens and grants, which are not in the master's
@@ -93,14 +78,13 @@ pub struct ResumeSession {
     #[serde(default)]
     pub promises: bool,
     /// With `os_boot`, identifies the session's owner as in [`OpenSession`]. After a loss of log records, the session
-    /// ID may have been reissued to another client. Empty from older clients.
+    /// ID may have been reissued to another client.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     #[serde(default)]
     pub os_boot: OsBootId,
-    /// See [`OpenSession::cache_lease`].
-    #[serde(default)]
-    pub cache_lease: bool,
+    #[serde(flatten, skip_deserializing)]
+    pub previous: crate::previous::Client,
     /// See [`GetServers::known`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known_servers: Option<u64>,
@@ -113,8 +97,7 @@ pub struct OpenClaim {
     pub ino: Ino,
     pub handle: Handle,
     pub write: bool,
-    /// The handle has no read access. Older clients never set this.
-    #[serde(default)]
+    /// The handle has no read access.
     pub write_only: bool,
     /// The handle has been a [follower](super::Follow), so another client may hold a write grant beside it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -133,27 +116,13 @@ pub struct SessionResumed {
     /// The reissued grants. Any grant that is not listed is lost.
     pub grants: Vec<(Ino, Grant)>,
     pub servers: Servers,
-    /// See [`SessionOpened::local_locks`]. It replaces the earlier value.
-    #[serde(default)]
-    pub local_locks: bool,
     /// See [`SessionOpened::cache_ms`].
     #[serde(default)]
     pub cache_ms: u64,
-    /// See [`SessionOpened::server_lease_ms`]. 0 from older masters.
-    #[serde(default)]
+    /// See [`SessionOpened::server_lease_ms`].
     pub server_lease_ms: u64,
-    /// See [`SessionOpened::directory_leases`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub directory_leases: bool,
-    /// See [`SessionOpened::object_requests`].
-    #[serde(rename = "format_11", default, skip_serializing_if = "std::ops::Not::not")]
-    pub object_requests: bool,
-    /// See [`SessionOpened::finalizes_written`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub finalizes_written: bool,
-    /// See [`SessionOpened::takes_reports`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub takes_reports: bool,
+    #[serde(flatten, skip_deserializing)]
+    pub previous: crate::previous::Session,
 }
 
 /// Ends a session and releases its opens, locks and grants.
@@ -195,7 +164,7 @@ pub struct Servers {
     /// Increases with every change.
     pub epoch: u64,
     pub list: Vec<ServerAddr>,
-    /// Identifies the contents of the whole list, also across restores of the log. `None` from older masters.
+    /// Identifies the contents of the whole list, also across restores of the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<u64>,
     /// If set, `list` has only the servers that differ from the list with this digest.

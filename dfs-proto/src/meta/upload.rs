@@ -1,5 +1,5 @@
 //! Uploads in parts. A server keeps the parts in a directory of its own, and the master counts them against the quotas of
-//! the file that they will become. Both requests fail with `NotSupported` while a master of the group is too old.
+//! the file that they will become.
 
 use serde::{Deserialize, Serialize};
 

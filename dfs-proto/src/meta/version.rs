@@ -1,7 +1,7 @@
 //! Data versions, which identify a file's contents even if a user sets its mtime, and the unlink that depends on one.
 //!
 //! A file's data version is a hash of its mtime until a user sets that time. From then on the master stores the version, changes
-//! it with each change of the contents, and sends it in [`Attr::rdev`]. Older clients ignore that field for a regular file.
+//! it with each change of the contents, and sends it in [`Attr::rdev`].
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;

@@ -39,7 +39,7 @@ pub struct ShowUsage {
     pub ino: Ino,
     /// Also list the subdirectories after this cookie, which is 0 at first.
     pub below: Option<u64>,
-    /// Leaves directory grants alone, so the totals lack the changes that clients have queued. Older masters recall them.
+    /// Leaves directory grants alone, so the totals lack the changes that clients have queued.
     #[serde(default)]
     pub may_lag: bool,
     /// Requests a page of [`Unchanged`] instead of subdirectories. `below` is then `None` at first.
@@ -62,7 +62,7 @@ pub struct UsageReport {
     pub subdirectories: Vec<(Name, Ino, Usage)>,
     /// The cookie for the remaining subdirectories.
     pub next: Option<u64>,
-    /// The reply to `changed_before`. Older masters omit it.
+    /// The reply to `changed_before`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unchanged: Option<Unchanged>,
 }
@@ -110,7 +110,7 @@ pub enum ListQuotas {
     Of(Subject),
     /// The quotas that the caller may see, in pages.
     All { after: Option<Subject> },
-    /// The users, or the groups, from this one on that own an inode or have a quota, in pages. Older masters reply `Malformed`.
+    /// The users, or the groups, from this one on that own an inode or have a quota, in pages.
     Owners { from: Subject },
 }
 request!(ListQuotas => QuotaList);
@@ -139,7 +139,7 @@ pub struct StatfsAt {
 }
 request!(StatfsAt => SpaceReport);
 
-/// The fields of [`FsStats`], which older clients read, and the quota's limit.
+/// The fields of [`FsStats`] and the quota's limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SpaceReport {
     /// The used bytes plus the free bytes.
@@ -181,7 +181,7 @@ pub struct PoolId {
     pub gid: Option<u32>,
 }
 
-/// Quota information in the reply to an open for writing. Older masters send the default.
+/// Quota information in the reply to an open for writing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaHints {
     /// `None` if no byte quota applies, or if the file has no name and so counts against no quota.
@@ -237,7 +237,7 @@ pub struct Reserved {
 /// Tells a client about changed or short quotas, and about available grants. The client responds to `recall` and `flush` with [`ReturnAllowances`].
 ///
 /// It extends [`LocationsChanged`](crate::meta::LocationsChanged) and travels as that operation, so that every client can
-/// decode it. Older clients read only `chunks`, and learn of a new quota from the next location.
+/// decode it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaNotice {
     pub chunks: Vec<ChunkId>,

@@ -159,7 +159,7 @@ pub struct CopyTree {
     /// `None`: the directory `parent` itself is the target.
     ///
     /// A relative path with slashes restores only that path, and the directories on it. `from` is then the snapshot's
-    /// counterpart of `parent`. An older master refuses such a path with `Invalid`.
+    /// counterpart of `parent`.
     pub name: Option<Name>,
     /// Fail with `Exists` if the name exists. Set it only in the first request of a clone.
     pub exclusive: bool,

@@ -50,7 +50,7 @@ pub enum Intent {
     Unsure,
 }
 
-/// [`Unlink`](crate::meta::Unlink) or [`Rmdir`](crate::meta::Rmdir) with further fields, which older masters ignore.
+/// [`Unlink`](crate::meta::Unlink) or [`Rmdir`](crate::meta::Rmdir) with further fields.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RemoveName<const IS_DIR: bool> {
     pub parent: Ino,

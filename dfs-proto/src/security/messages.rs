@@ -102,7 +102,7 @@ pub struct TokenCreated {
     pub port: Option<u16>,
     /// By the master's clock, in seconds since 1970.
     pub expires_unix_s: i64,
-    /// The request's groups. An older master ignores them.
+    /// The request's groups.
     #[serde(default, skip_serializing_if = "SquashGroups::is_empty")]
     pub squash_groups: SquashGroups,
 }

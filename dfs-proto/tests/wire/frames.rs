@@ -141,7 +141,6 @@ fn each_invalid_header_field_has_its_error() {
     assert_eq!(check(0, b"HTTP"), FrameError::BadMagic(u32::from_le_bytes(*b"HTTP")));
     assert_eq!(check(4, &[9]), FrameError::WrongVersion(9));
     assert_eq!(check(5, &[65]), FrameError::BadHeaderLen(65));
-    assert_eq!(check(6, &[0xff, 0xff]), FrameError::UnknownOp(0xffff));
     assert_eq!(check(54, &[0xff, 0xff]), FrameError::UnknownStatus(0xffff));
     let (meta, payload) = (META_MAX + 1, PAYLOAD_MAX + 1);
     assert_eq!(check(40, &meta.to_le_bytes()), FrameError::MetaTooLarge { len: meta, max: META_MAX });

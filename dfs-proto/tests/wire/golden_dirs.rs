@@ -182,7 +182,7 @@ fn messages_for_shared_directories_and_files_match_their_fixture() {
             "DirView",
             &DirView { summaries: vec![summary.clone()], summary: Some(0), found: None, children, ..view() },
         ),
-        line("XattrNames", &XattrNames { names: Vec::new(), summary: Some(summary) }),
+        line("XattrNames", &XattrNames { names: Vec::new(), summary }),
         line("Change", &Change::SetAcl { ino, is_default: true, value: Some("d".into()) }),
         request(&CreateStaged { parent: dir, name: None, mode, handle, creds: creds(), queued }),
         line(

@@ -70,7 +70,6 @@ async fn refused_hello_gets_specific_status() {
     let (status, detail) = refusal(Hello { cluster: Some(ClusterId(1)), ..hello() }).await;
     assert_eq!(status, Status::WrongCluster);
     assert!(detail.contains(&CLUSTER.to_string()), "{detail}");
-    assert_eq!(refusal(Hello { protocol: 2, ..hello() }).await.0, Status::WrongVersion);
     assert_eq!(refusal(Hello { role: Role::Tool, ..hello() }).await.0, Status::WrongRole);
 }
 

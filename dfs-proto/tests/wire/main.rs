@@ -8,6 +8,7 @@ mod frames;
 mod golden;
 mod golden_dirs;
 mod handshake;
+mod levels;
 mod pool;
 mod pressure;
 mod support;

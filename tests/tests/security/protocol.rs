@@ -97,7 +97,7 @@ impl Peer {
             promises: false,
             seen_term: Term(0),
             seen_index: LogIndex(0),
-            cache_lease: false,
+            previous: Default::default(),
         };
         peer.session = Some(peer.call(&open).unwrap().session);
         peer
@@ -161,7 +161,7 @@ pub(crate) fn resume(session: SessionId) -> ResumeSession {
         promises: false,
         name: String::new(),
         os_boot: OsBootId(1),
-        cache_lease: false,
+        previous: Default::default(),
         known_servers: None,
     }
 }

@@ -247,7 +247,7 @@ fn server_id_belongs_to_its_principal(cluster: &Cluster) {
             max_term: Term(0),
             max_meta_index: LogIndex(0),
             max_chunk: None,
-            features: dfs_proto::control::ServerFeatures::ALL,
+            previous: Default::default(),
             stopped_cleanly: false,
         };
         Peer::master(cluster, Role::ChunkServer, &credential).status(&message(&request))

@@ -78,13 +78,9 @@ impl Core {
             server_lease_ms: self.config.server_lease_ms,
             promise_ms: self.config.metadata_lease_ms,
             tail_kept: false,
-            local_locks: true,
             cache_ms: 0,
             servers: self.state.servers.directory(None),
-            directory_leases: true,
-            object_requests: true,
-            finalizes_written: true,
-            takes_reports: true,
+            previous: Default::default(),
         }
     }
 
@@ -121,14 +117,10 @@ impl Core {
             lease_ms: self.config.session_lease_ms,
             tail_lost: self.lost_tail(request.seen_term, request.seen_index),
             grants: self.held_grants(session, &request),
-            local_locks: true,
             cache_ms: self.cache_lease_ms(),
             server_lease_ms: self.config.server_lease_ms,
             servers: self.state.servers.directory(request.known_servers),
-            directory_leases: true,
-            object_requests: true,
-            finalizes_written: true,
-            takes_reports: true,
+            previous: Default::default(),
         };
         self.reply(caller, &resumed);
         self.reader_resumed(session);

@@ -14,7 +14,7 @@ use crate::dir_site::{batch, chmod, lookup, mkdir};
 fn client_with_dir(group: &mut Group, name: &str) -> (Link, SessionId, Ino) {
     let link = group.connect(group.leader(), Role::Client);
     group.call(link, &FindLeader {}).unwrap();
-    let open = OpenSession { cache_lease: true, promises: true, ..OpenSession::default() };
+    let open = OpenSession { promises: true, ..OpenSession::default() };
     let session = group.call(link, &open).unwrap().session;
     (link, session, group.call(link, &mkdir(Ino::ROOT, name)).unwrap().attr.ino)
 }

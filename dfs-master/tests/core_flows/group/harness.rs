@@ -216,7 +216,7 @@ impl Group {
     pub(super) fn session(&mut self) -> (Link, SessionId) {
         let link = self.connect(self.leader(), Role::Client);
         self.call(link, &FindLeader {}).unwrap();
-        let open = OpenSession { cache_lease: true, ..OpenSession::default() };
+        let open = OpenSession::default();
         let SessionOpened { session, .. } = self.call(link, &open).unwrap();
         (link, session)
     }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use rustls::ServerConnection;
 use tokio::time::timeout;
 
-use super::{Acceptor, HANDSHAKE_MAX, conn_error, wrong_version};
+use super::{Acceptor, HANDSHAKE_MAX, conn_error};
 use crate::conn::channel::{Channel, Established, Failure};
 use crate::conn::reader::linger;
 use crate::conn::tls::limit;
-use crate::conn::{ConnError, Hello, PeerAddr, PeerInfo, PeerSaid, Role, Stream};
+use crate::conn::{ConnError, Hello, OLDEST_LEVEL, PeerAddr, PeerInfo, PeerSaid, Role, Stream, too_old};
 use crate::frame::{Frame, Outgoing};
-use crate::header::{CallId, Flags, Limits, PROTOCOL_VERSION};
+use crate::header::{CallId, Flags, Limits};
 use crate::planted;
 use crate::request::Op;
 use crate::security::{Authn, DataPath, PrincipalRole};
@@ -131,7 +131,6 @@ fn admit(
     trust.check_new(authn).map_err(|detail| Refusal::Told(Status::Access, detail))?;
     let is_data_path = own_role == Some(PrincipalRole::ChunkServer) && hello.role != Role::Tool;
     let mut welcome = acceptor.welcome.clone();
-    welcome.features &= hello.features;
     welcome.plain = has_tls
         && hello.plain
         && (matches!(addr, PeerAddr::Unix(_))
@@ -148,8 +147,9 @@ fn check_hello(frame: &Frame, acceptor: &Acceptor) -> Result<Hello, Refusal> {
     }
     let hello: Hello =
         frame.decode().map_err(|error| Refusal::Told(Status::Malformed, error.source.to_string()))?;
-    if hello.protocol != u16::from(PROTOCOL_VERSION) {
-        return Err(Refusal::Told(Status::WrongVersion, wrong_version(hello.protocol)));
+    if hello.level.is_some_and(|level| level < OLDEST_LEVEL) {
+        let peer = format!("the {} {:?}", hello.role.word(), hello.name);
+        return Err(Refusal::Told(Status::WrongVersion, too_old(&peer, hello.version.as_deref())));
     }
     let ours = acceptor.welcome.cluster;
     if let Some(theirs) = hello.cluster

@@ -9,16 +9,18 @@ use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
 use tokio::time::timeout;
 
-use super::{conn_error, wrong_version};
+use super::conn_error;
 use crate::conn::channel::{Channel, Established, Failure};
 use crate::conn::tls::config::Configs;
-use crate::conn::{ConnError, Hello, PeerAddr, PeerInfo, PeerSaid, Role, Stream, Target, Welcome};
+use crate::conn::{
+    ConnError, Hello, OLDEST_LEVEL, PeerAddr, PeerInfo, PeerSaid, Role, Stream, Target, Welcome, too_old,
+};
 use crate::frame::{Frame, Outgoing};
-use crate::header::{CallId, Limits, PROTOCOL_VERSION};
-use crate::planted;
+use crate::header::{CallId, Limits};
 use crate::request::Op;
 use crate::security::{Authn, DataPath, Mode, PrincipalRole};
 use crate::status::Status;
+use crate::{planted, previous};
 
 /// Dials and completes the handshake within `limit`.
 pub(crate) async fn dial_within(
@@ -69,10 +71,25 @@ async fn dial(addr: &PeerAddr, hello: &Hello) -> Result<(Established, PeerInfo, 
     };
     let frame = exchange.await.map_err(|failure| conn_error(addr, failure))?;
     let welcome = check_welcome(addr, hello, &frame)?;
+    check_level(addr, &welcome).await?;
     let plain = plain && welcome.plain;
     let encrypted = authn != Authn::Plaintext && !plain;
     let peer = PeerInfo { addr: addr.clone(), said: PeerSaid::Welcome(welcome.clone()), authn, encrypted };
     Ok((channel.finish(Limits::NORMAL, plain), peer, welcome))
+}
+
+async fn check_level(addr: &PeerAddr, welcome: &Welcome) -> Result<(), ConnError> {
+    let is_too_old = match welcome.level {
+        Some(level) => level < OLDEST_LEVEL,
+        None => {
+            previous::is_too_old(connect(addr).await?).await.map_err(|failure| conn_error(addr, failure))?
+        }
+    };
+    if is_too_old {
+        let detail = too_old(&format!("{:?}", welcome.name), welcome.version.as_deref());
+        return Err(ConnError::Handshake { addr: addr.clone(), status: Status::WrongVersion, detail });
+    }
+    Ok(())
 }
 
 async fn connect(addr: &PeerAddr) -> Result<Channel, ConnError> {
@@ -125,9 +142,6 @@ fn check_welcome(addr: &PeerAddr, hello: &Hello, frame: &Frame) -> Result<Welcom
     }
     let welcome: Welcome =
         frame.decode().map_err(|error| refused(Status::Malformed, error.source.to_string()))?;
-    if welcome.protocol != u16::from(PROTOCOL_VERSION) {
-        return Err(refused(Status::WrongVersion, wrong_version(welcome.protocol)));
-    }
     match hello.cluster {
         Some(ours) if ours != welcome.cluster => {
             Err(ConnError::WrongCluster { addr: addr.clone(), ours, theirs: welcome.cluster })

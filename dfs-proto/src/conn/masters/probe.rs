@@ -7,9 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::LeaderDial;
-use crate::conn::{
-    CallError, Conn, ConnError, GROUPS, Handler, Hello, Keyring, PeerAddr, Responder, Welcome,
-};
+use crate::conn::{CallError, Conn, ConnError, Handler, Hello, Keyring, PeerAddr, Responder, Welcome};
 use crate::frame::Frame;
 use crate::group::{FindLeader, GroupChanged, GroupView};
 use crate::ids::NodeId;
@@ -60,8 +58,7 @@ struct Filter {
 impl Probe {
     pub(super) async fn connect(addr: PeerAddr, dial: LeaderDial) -> Result<Probe, ConnError> {
         let caller = Caller::of(&dial);
-        let LeaderDial { mut hello, handler, limit, near, .. } = dial;
-        hello.features |= GROUPS;
+        let LeaderDial { hello, handler, limit, near, .. } = dial;
         let (sender, views) = watch::channel(None);
         let filter = Arc::new(Filter {
             handler: Mutex::new(handler),
@@ -75,14 +72,11 @@ impl Probe {
             Conn::connect(&addr, hello, filter.clone(), limit).await?
         };
         let probe = Probe { link: Arc::new(Link { conn, welcome, filter, addr, caller }), views };
-        if probe.link.welcome.features & GROUPS != 0 {
-            let view =
-                probe.link.conn.call(&FindLeader {}, limit).await.map_err(|error| probe.failed(error))?;
-            // A notification that arrived meanwhile is newer than the reply.
-            probe.link.filter.views.send_modify(|known| {
-                known.get_or_insert(view.body);
-            });
-        }
+        let view = probe.link.conn.call(&FindLeader {}, limit).await.map_err(|error| probe.failed(error))?;
+        // A notification that arrived meanwhile is newer than the reply.
+        probe.link.filter.views.send_modify(|known| {
+            known.get_or_insert(view.body);
+        });
         Ok(probe)
     }
 
@@ -105,7 +99,7 @@ impl Probe {
         &self.link.addr
     }
 
-    /// Returns the master's id, if its build knows groups.
+    /// Returns the master's id.
     pub(super) fn master(&self) -> Option<NodeId> {
         self.views.borrow().as_ref().map(|view| view.me)
     }
@@ -129,7 +123,7 @@ impl Probe {
         &self.link.welcome
     }
 
-    /// Returns the newest view, or `None` if the master's build predates groups.
+    /// Returns the newest view. There is one from the end of [`Probe::connect`] on.
     pub(super) fn view(&mut self) -> Option<GroupView> {
         self.views.borrow_and_update().clone()
     }

@@ -158,7 +158,7 @@ impl Running {
             max_term,
             max_meta_index,
             max_chunk: self.core.newest_chunk(),
-            features: dfs_proto::control::ServerFeatures::ALL,
+            previous: Default::default(),
         };
         self.call_master(fabric, encoded(&register), MasterCall::Register);
     }

@@ -182,7 +182,7 @@ impl Namespace {
         self.inode(ino)?;
         let names = self.xattrs_of(ino).into_iter().flat_map(|all| all.keys()).map(|name| &name[..]);
         let names = names.filter(|name| *name != InodeFlags::XATTR).map(Name::from).collect();
-        Ok(XattrNames { names, summary: Some(self.xattr_summary(ino)) })
+        Ok(XattrNames { names, summary: self.xattr_summary(ino) })
     }
 
     /// Returns the path from the root, beginning with `/`; `None` for an inode without a name. It searches each
