@@ -92,11 +92,11 @@ need_fuse() { [ -c /dev/fuse ] || die "/dev/fuse is missing: load the fuse modul
 daemons=(--bin dfs --bin dfs-master --bin dfs-chunkserver --bin dfs-fuse)
 
 # build_daemons [CARGO ARGUMENT...]: builds the daemons and the `dfs` command, showing progress. Sets $bin.
-# The tests reuse this build, except for two crates that take minutes to optimise and are not on a mount's data path.
+# The tests reuse this build.
 build_daemons() {
   [ -z "${DFS_BIN:-}" ] || return 0
   say "building dfs; the first build takes a few minutes"
-  build_programs --config profile.dev.package.dfs-master.opt-level=0 --config profile.dev.package.dfs-mirror.opt-level=0 "${daemons[@]}" "$@"
+  build_programs "${daemons[@]}" "$@"
 }
 
 # Not when DFS_BIN says which binaries to use.
