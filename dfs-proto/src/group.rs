@@ -71,7 +71,7 @@ pub struct GroupReport {
     pub applied: LogIndex,
     /// The newest log record version in use. It rises once every member supports a newer one.
     pub record_version: u8,
-    /// Why learners that have caught up are not promoted.
+    /// Always `None`. It is a documented JSON key.
     pub promotion_waits: Option<String>,
     pub masters: Vec<MasterReport>,
     /// The replying master's election timeout, and how much of it is backoff after failed terms.
@@ -176,8 +176,3 @@ pub struct HandOver {
     pub to: Option<NodeId>,
 }
 request!(HandOver => OrderReport);
-
-/// Promotes learners that have caught up, even if connected clients or chunk servers cannot follow a failover.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PromoteMasters {}
-request!(PromoteMasters => OrderReport);

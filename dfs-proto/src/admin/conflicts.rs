@@ -12,7 +12,7 @@ use crate::request::{Op, Request};
 pub struct ComparisonReport {
     /// Chunks from release 0.4.0 or earlier whose replicas have never been compared.
     pub uncompared: u64,
-    /// A master or a chunk server is too old to compare replicas.
+    /// Always false. It is a documented JSON key.
     pub awaits_upgrade: bool,
     /// Chunks from those releases that were erasure-coded, and so had no replicas to compare.
     pub unverifiable: u64,

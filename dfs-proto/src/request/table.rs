@@ -189,7 +189,6 @@ ops! {
     JoinMaster = 222:       Tool   Once     Command Serve    No     No      No      MASTER | ADMIN | OPEN;
     RemoveMaster = 223:     Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
     HandOver = 224:         Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
-    PromoteMasters = 225:   Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
     // Credentials are never managed in plaintext. A master holds the CA's key, and so may have an admin credential too.
     CreateToken = 226:      Tool   Safe     Handler Serve    No     No      No      MASTER | ADMIN;
     ListCredentials = 227:  Tool   Reads    No      Serve    No     No      No      ADMIN;

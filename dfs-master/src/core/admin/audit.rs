@@ -108,7 +108,6 @@ impl Core {
                 Some(to) => format!("master hand-over {}", self.master_label(to)),
                 None => "master hand-over".to_owned(),
             },
-            CommandOp::PromoteMasters => return None,
             CommandOp::ResolveConflict => self.describe_resolution(decode(body).ok()?)?,
             CommandOp::RepairChunk => self.describe_discard(decode(body).ok()?),
             CommandOp::SetGoal => self.describe_goal(caller, decode::<SetGoal>(body).ok()?.into())?,

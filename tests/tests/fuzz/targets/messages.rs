@@ -52,7 +52,7 @@ pub(crate) const CODECS: &[Codec] = codecs! {
     control: AddLearner Apply BuildChunk CloneChunk Close Delete Examine Fence GracefulStop Heartbeat Inventory LearnerReady
         ListCopies ListHeaders ListLog Look ProbePeers ReadCopy ReadLog Reconcile Register ReportReplicas
         ReportTrouble StartScrub Withdraw Zero HashReplicas ReplicaBlocks;
-    group: FindLeader GroupChanged HandOver JoinMaster ListMasters PromoteMasters RemoveMaster;
+    group: FindLeader GroupChanged HandOver JoinMaster ListMasters RemoveMaster;
     meta: AskSize Callback CalledBack CancelLock CloseSession Commit Create CreateUnnamed DropHoles GetServers
         Getattr Getxattr GrantBack KeepAlive Link LinkUnnamed Listxattr LocationsChanged LockGiven Lookup
         MapRead MapWrite Mkdir Mknod Open OpenChunks OpenSession Readdir Readlink Recall Release Removexattr

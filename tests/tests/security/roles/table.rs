@@ -94,7 +94,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         Damaged | ScrubStatus | Ops | ListUnknown | Recover | ListConflicts | ListRateLimits => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
         Fsck | FsckServer | RepairChunk | ScrubNow | ExamineChunk | DrainServer | MaintainServer | EvictSession
         | ReadConflict | ResolveConflict | AdoptChunk | SetRateLimit
-        | RemoveServer | AdoptStripe | DeleteUnknown | RemoveMaster | HandOver | PromoteMasters => (AT_MASTER, &[ADMIN, PLAIN]),
+        | RemoveServer | AdoptStripe | DeleteUnknown | RemoveMaster | HandOver => (AT_MASTER, &[ADMIN, PLAIN]),
 
         // A master sends these on connections that it has accepted. No port serves them, not even to a master.
         TrustChanged => (&[], &[MASTER]),
