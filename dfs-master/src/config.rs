@@ -1,7 +1,5 @@
 //! Parses and validates the master's command line.
 
-// The path is explicit because examples/memory also includes this file.
-#[path = "config/parse.rs"]
 mod parse;
 
 use std::path::{Path, PathBuf};
