@@ -1,12 +1,14 @@
 //! Executes the plan of a trash restore in batches. The caller does the I/O.
 
+pub mod plan;
+
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use crate::restore::plan::Step;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
-use dfs_proto::protect::restore::Step;
 use dfs_proto::protect::{TRASH_BATCH, Undelete};
 use dfs_proto::status::Status;
 
@@ -97,7 +99,7 @@ impl<'a> Restore<'a> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::protect::restore::Item;
+    use crate::restore::plan::Item;
     use dfs_proto::protect::{Cause, TrashEntry};
     use dfs_proto::units::Timespec;
 

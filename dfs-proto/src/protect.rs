@@ -6,7 +6,6 @@
 mod diff;
 mod mirror;
 mod quota;
-pub mod restore;
 mod snapshot;
 mod trash;
 

@@ -14,9 +14,9 @@ use std::time::{Duration, SystemTime};
 
 use dfs_client::fs::common::to_system_time;
 use dfs_client::fs::{self, Filesystem, Metadata};
+use dfs_manage::restore::plan::is_version;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
-use dfs_proto::protect::restore::is_version;
 use dfs_proto::protect::{Cause, ListTrash, TrashEntry};
 use serde::{Deserialize, Serialize};
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use dfs_manage::progress::Progress;
+use dfs_manage::restore::plan::{Item, elapsed};
 use dfs_proto::meta::Name;
 use dfs_proto::protect::ListTrash;
-use dfs_proto::protect::restore::{Item, elapsed};
 use dfs_proto::status::Status;
 use dfs_proto::words::shell_word;
 

@@ -4,10 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dfs_manage::restore::plan::Item;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
 use dfs_proto::protect::Cause;
-use dfs_proto::protect::restore::Item;
 
 use super::entries::{Listing, Retention};
 use crate::accounts::user_name;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use dfs_manage::progress::Progress;
+use dfs_manage::restore::plan::{Found, Item, LeftOut, Obstacle, Request, Scope, journals_of, plan};
 use dfs_manage::restore::{Action, Restore, name_of};
 use dfs_manage::retry;
 use dfs_proto::meta::FileKind;
 use dfs_proto::protect::RestoreTrash;
-use dfs_proto::protect::restore::{Found, Item, LeftOut, Obstacle, Request, Scope, journals_of, plan};
 use dfs_proto::security::CROSS_EXPORT;
 use dfs_proto::status::Status;
 use dfs_proto::units::NAME_MAX;

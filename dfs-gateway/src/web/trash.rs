@@ -12,11 +12,11 @@ use axum::Json;
 use axum::extract::Query;
 use axum::response::Response;
 use dfs_client::fs::common::errno;
+use dfs_manage::restore::plan::{self as planning, Found, Item, Request, is_version, journals_of, plan};
 use dfs_manage::restore::{Action, Restore};
 use dfs_manage::retry;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
-use dfs_proto::protect::restore::{self, Found, Item, Request, is_version, journals_of, plan};
 use dfs_proto::protect::{ListTrash, PurgeTrash, RestoreTrash, TRASH_BATCH, Undelete};
 use dfs_proto::status::Status;
 use dfs_proto::units::NAME_MAX;
@@ -193,8 +193,13 @@ async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progre
         to = names::free_variant(fs, &path, Some("restored")).await?;
     }
     // Nothing exists below a free name, and the master never overwrites.
-    let request =
-        Request { path: &path, id: Some(id), to: Some(&to), existing, scope: restore::Scope::LatestDeletion };
+    let request = Request {
+        path: &path,
+        id: Some(id),
+        to: Some(&to),
+        existing,
+        scope: planning::Scope::LatestDeletion,
+    };
     let plan = plan(&items, &request, |_| Found::Nothing);
     let mut dirs = HashMap::from([(existing.to_owned(), Ino(fs.metadata(existing).await?.ino()))]);
     let (mut restore, mut entries) = (Restore::new(&plan.steps), plan.steps.len() + plan.skipped.len());

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use axum::Json;
 use axum::extract::Query;
+use dfs_manage::restore::plan::Item;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
 use dfs_proto::protect::Undelete;
-use dfs_proto::protect::restore::Item;
 use dfs_proto::status::Status;
 use serde::Deserialize;
 use serde_json::{Value, json};

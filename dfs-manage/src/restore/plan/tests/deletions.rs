@@ -2,8 +2,8 @@
 
 use super::super::deletion::{COMMAND_GAP, PROCESS_GAP, UNKNOWN_GAP};
 use super::*;
-use crate::protect::Intent::{Deliberate, Routine, Unsure};
-use crate::protect::{Intent, Remover};
+use dfs_proto::protect::Intent::{Deliberate, Routine, Unsure};
+use dfs_proto::protect::{Intent, Remover};
 
 const SHELL: u32 = 100;
 

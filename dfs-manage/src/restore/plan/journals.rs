@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use super::Item;
 use super::deletion::{PROCESS_GAP, UNKNOWN_GAP, elapsed, run_of};
-use crate::meta::FileKind;
-use crate::protect::{Cause, Intent};
+use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{Cause, Intent};
 
 const SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 

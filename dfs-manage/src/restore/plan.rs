@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf};
 use self::deletion::{Selection, select};
 pub use self::deletion::{elapsed, is_version};
 pub use self::journals::journals_of;
-use super::TrashEntry;
-use crate::ids::Ino;
-use crate::meta::FileKind;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::protect::TrashEntry;
 
 /// A trash entry with its absolute path, as the caller sees it.
 #[derive(Debug)]

@@ -3,8 +3,8 @@
 mod deletions;
 
 use super::*;
-use crate::protect::Cause;
-use crate::units::Timespec;
+use dfs_proto::protect::Cause;
+use dfs_proto::units::Timespec;
 
 /// Builds a trash from (path, inode, parent) in the order of deletion. Ids count from 1. A final slash marks a directory.
 fn trash(entries: &[(&str, u64, u64)]) -> Vec<Item> {

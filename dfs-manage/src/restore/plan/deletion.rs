@@ -14,10 +14,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{Item, Scope};
-use crate::ids::Ino;
-use crate::meta::FileKind;
-use crate::protect::{Cause, Intent, Remover, TrashEntry};
-use crate::units::Timespec;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{Cause, Intent, Remover, TrashEntry};
+use dfs_proto::units::Timespec;
 
 /// The longest pause of a process within one deletion. It covers a failover and a search through a large tree.
 pub(super) const PROCESS_GAP: Duration = Duration::from_mins(1);
