@@ -24,7 +24,7 @@ use self::invalidate::CallbackAcks;
 use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::inode::InodeTable;
-use crate::lease::{Leases, Told};
+use crate::lease::{LeaseStamp, Leases};
 use crate::net::Net;
 use crate::session::Session;
 
@@ -63,7 +63,7 @@ impl<N: Net> Caches<N> {
     }
 
     /// Returns how much longer this inode's cached attributes are valid.
-    pub(crate) fn trust(&self, ino: Ino, told: Told) -> Duration {
+    pub(crate) fn trust(&self, ino: Ino, told: LeaseStamp) -> Duration {
         if told.has_no_lease() {
             return Duration::ZERO;
         }
@@ -72,7 +72,7 @@ impl<N: Net> Caches<N> {
     }
 
     /// See [`Client::trust_unwritten`](crate::Client::trust_unwritten).
-    pub(crate) fn trust_unwritten(&self, ino: Ino, told: Told) -> Duration {
+    pub(crate) fn trust_unwritten(&self, ino: Ino, told: LeaseStamp) -> Duration {
         // First, because a writer is noted in the leases before it leaves the inode.
         if self.inodes.get(ino).is_some_and(|inode| inode.lock().is_written()) {
             return Duration::ZERO;

@@ -181,7 +181,7 @@ mod tests {
 
     use super::*;
 
-    use crate::lease::{Told, ToldAttr};
+    use crate::lease::{CachedAttr, LeaseStamp};
 
     #[tokio::test]
     async fn repeated_truncation_keeps_op_counters_bounded_and_ids_unique() {
@@ -193,7 +193,7 @@ mod tests {
             let op = inode.take_op(ChunkIndex(n), 10).await.unwrap();
             inode.op_is_over(ChunkIndex(n), op, true);
             let attr = Attr { size_epoch: epoch, ..Attr::new(Ino(7), FileKind::File) };
-            inode.lock().take_attr(&ToldAttr { attr, told: Told::default() }, LogIndex(n));
+            inode.lock().take_attr(&CachedAttr { attr, told: LeaseStamp::default() }, LogIndex(n));
             assert_eq!(inode.lock().ops.slots(), [&in_flight]);
             // Ids also grow for a chunk that survived the truncation.
             let again = inode.take_op(ChunkIndex(n), 10).await.unwrap();

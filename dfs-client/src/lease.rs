@@ -27,13 +27,13 @@ struct Own {
 
 /// The lease stamp of a reply: it may be cached until the stamp expires or a callback revokes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Told {
+pub struct LeaseStamp {
     /// The invalidation count when the request was sent.
     count: u64,
     until: Micros,
 }
 
-impl Told {
+impl LeaseStamp {
     /// Returns whether the reply came without a lease.
     pub(crate) fn has_no_lease(self) -> bool {
         self.until == Micros(0)
@@ -46,12 +46,12 @@ impl Told {
 
 /// An inode's attributes with their lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ToldAttr {
+pub struct CachedAttr {
     pub attr: Attr,
-    pub told: Told,
+    pub told: LeaseStamp,
 }
 
-impl Deref for ToldAttr {
+impl Deref for CachedAttr {
     type Target = Attr;
 
     fn deref(&self) -> &Attr {
@@ -62,9 +62,9 @@ impl Deref for ToldAttr {
 /// The result of a lookup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
-    Inode(ToldAttr),
+    Inode(CachedAttr),
     /// The name does not exist. Contains the directory's lease.
-    Nothing(Told),
+    Nothing(LeaseStamp),
 }
 
 /// A value per inode, in two generations. Eviction drops the older generation.
@@ -122,7 +122,7 @@ pub(crate) struct Leases {
     /// inode has newer attributes than any lease.
     written: Marks<u64>,
     /// The latest lease of each directory.
-    dirs: Marks<Told>,
+    dirs: Marks<LeaseStamp>,
     turned: Micros,
     /// A lease was handed out since the kernel's caches were last invalidated completely.
     has_leased: bool,
@@ -144,12 +144,12 @@ impl Leases {
     }
 
     /// Returns the stamp of a reply.
-    pub(crate) fn stamp(&mut self, count: u64, sent: Micros, is_leased: bool) -> Told {
+    pub(crate) fn stamp(&mut self, count: u64, sent: Micros, is_leased: bool) -> LeaseStamp {
         if !is_leased {
-            return Told::default();
+            return LeaseStamp::default();
         }
         self.has_leased = true;
-        Told { count, until: self.end_of(sent) }
+        LeaseStamp { count, until: self.end_of(sent) }
     }
 
     /// Returns the end of a lease whose request was sent at `sent`.
@@ -158,36 +158,36 @@ impl Leases {
     }
 
     /// Returns the stamp of something that is known to be valid now, under a lease that lasts until `until`.
-    pub(crate) fn stamp_until(&mut self, until: Micros) -> Told {
+    pub(crate) fn stamp_until(&mut self, until: Micros) -> LeaseStamp {
         self.has_leased = true;
-        Told { count: self.count, until }
+        LeaseStamp { count: self.count, until }
     }
 
-    pub(crate) fn is_called_back(&self, ino: Ino, told: Told) -> bool {
+    pub(crate) fn is_called_back(&self, ino: Ino, told: LeaseStamp) -> bool {
         self.is_overtaken(&self.called, ino, told)
     }
 
     /// Returns whether a callback in `by`, or the revocation of all leases, came after the request.
-    fn is_overtaken(&self, by: &Marks<u64>, ino: Ino, told: Told) -> bool {
+    fn is_overtaken(&self, by: &Marks<u64>, ino: Ino, told: LeaseStamp) -> bool {
         told.count < self.floor || by.last(ino).is_some_and(|last| last > told.count)
     }
 
-    pub(crate) fn trust(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+    pub(crate) fn trust(&self, ino: Ino, told: LeaseStamp, now: Micros) -> Duration {
         if self.is_called_back(ino, told) { Duration::ZERO } else { self.left(ino, told, now) }
     }
 
     /// See [`crate::Client::trust_name`].
-    pub(crate) fn trust_name(&self, dir: Ino, told: Told, now: Micros) -> Duration {
+    pub(crate) fn trust_name(&self, dir: Ino, told: LeaseStamp, now: Micros) -> Duration {
         if self.trust(dir, told, now).is_zero() { Duration::ZERO } else { told.left(now) }
     }
 
     /// See [`crate::Client::trust_listed`].
-    pub(crate) fn trust_listed(&self, dir: Ino, told: Told, now: Micros) -> Duration {
+    pub(crate) fn trust_listed(&self, dir: Ino, told: LeaseStamp, now: Micros) -> Duration {
         if self.is_overtaken(&self.ended, dir, told) { Duration::ZERO } else { self.left(dir, told, now) }
     }
 
     /// Returns the remaining time of a lease, limited by local changes but not by callbacks.
-    fn left(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+    fn left(&self, ino: Ino, told: LeaseStamp, now: Micros) -> Duration {
         let own = self.changed.last(ino);
         if own.is_some_and(|own| own.count > told.count) {
             return Duration::ZERO;
@@ -201,7 +201,7 @@ impl Leases {
 
     /// Works like [`Leases::trust`], but returns zero if this client has written the file since. The file must not be
     /// open for writing.
-    pub(crate) fn unwritten(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+    pub(crate) fn unwritten(&self, ino: Ino, told: LeaseStamp, now: Micros) -> Duration {
         let written = self.written.last(ino).is_some_and(|last| last > told.count);
         if written { Duration::ZERO } else { self.trust(ino, told, now) }
     }
@@ -226,17 +226,17 @@ impl Leases {
     }
 
     /// Returns the stamp of a failed lookup that was sent at `count`. It is valid as long as the directory's lease.
-    pub(crate) fn nothing_found(&self, dir: Ino, count: u64) -> Told {
+    pub(crate) fn nothing_found(&self, dir: Ino, count: u64) -> LeaseStamp {
         // A revoked lease stays revoked, even for a later request.
-        let lives = |told: &Told| !self.is_called_back(dir, *told);
-        self.dirs.last(dir).filter(lives).map_or(Told::default(), |told| Told { count, ..told })
+        let lives = |told: &LeaseStamp| !self.is_called_back(dir, *told);
+        self.dirs.last(dir).filter(lives).map_or(LeaseStamp::default(), |told| LeaseStamp { count, ..told })
     }
 
     /// Records that a reply also leased the directory.
-    pub(crate) fn note_dir_lease(&mut self, dir: Ino, told: Told, now: Micros) {
+    pub(crate) fn note_dir_lease(&mut self, dir: Ino, told: LeaseStamp, now: Micros) {
         // A read-only workload changes nothing and may get no callback for days, so the marks must also age here.
         self.age(now);
-        if told != Told::default() && self.dirs.last(dir).is_none_or(|last| last.until < told.until) {
+        if told != LeaseStamp::default() && self.dirs.last(dir).is_none_or(|last| last.until < told.until) {
             self.dirs.young.insert(dir, told);
         }
     }
@@ -250,10 +250,10 @@ impl Leases {
 
     /// Records a local change of the inode, and returns the stamp of the attributes in its reply. Replies to local
     /// changes are ordered by their log index.
-    pub(crate) fn change(&mut self, ino: Ino, told: Told, now: Micros) -> Told {
+    pub(crate) fn change(&mut self, ino: Ino, told: LeaseStamp, now: Micros) -> LeaseStamp {
         let count = self.next(now);
         self.changed.young.insert(ino, Own { count, at: now });
-        if self.is_called_back(ino, told) { Told::default() } else { Told { count, ..told } }
+        if self.is_called_back(ino, told) { LeaseStamp::default() } else { LeaseStamp { count, ..told } }
     }
 
     /// Records a write or truncation by this client, which earlier listings do not show.
@@ -291,7 +291,7 @@ mod tests {
         leases.hold_for(8_000);
         let at = |s: u64| Micros(s * 1_000_000);
         let before = leases.count();
-        assert_eq!(leases.stamp(before, at(1), false), Told::default());
+        assert_eq!(leases.stamp(before, at(1), false), LeaseStamp::default());
         let told = leases.stamp(before, at(1), true);
         assert_eq!(leases.trust(INO, told, at(3)), Duration::from_secs(6));
         assert_eq!(leases.trust(INO, told, at(9)), Duration::ZERO);
@@ -343,6 +343,10 @@ mod tests {
         );
         assert_eq!(requested(Micros(2_000_000)), Duration::from_secs(8));
         leases.call([INO].into_iter(), &[], now);
-        assert_eq!(leases.change(INO, with, now), Told::default(), "another client has changed it since");
+        assert_eq!(
+            leases.change(INO, with, now),
+            LeaseStamp::default(),
+            "another client has changed it since"
+        );
     }
 }

@@ -81,7 +81,7 @@ pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Pro
 pub use error::{Error, Result};
 pub use handover::{AtRisk, CrashedFile, Handover, QueueAtRisk, SyncRisk};
 pub use io::Seek;
-pub use lease::{Found, Told, ToldAttr};
+pub use lease::{CachedAttr, Found, LeaseStamp};
 pub use lock::LockAsk;
 pub use metrics::Counts;
 pub use ops::{CAPABILITY, ChunkLocation, Place, Publication, Successor};

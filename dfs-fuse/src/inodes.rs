@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hasher};
 use std::time::{Duration, Instant};
 
-use dfs_client::{Told, ToldAttr};
+use dfs_client::{CachedAttr, LeaseStamp};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, FileKind};
 use dfs_proto::profile::ProfiledMutex;
@@ -325,9 +325,9 @@ impl Inodes {
     }
 
     /// Returns the attributes of an inode that has lost its last name but is still open or a working directory.
-    pub(crate) fn unlinked_attr(&self, ino: Ino) -> Option<ToldAttr> {
+    pub(crate) fn unlinked_attr(&self, ino: Ino) -> Option<CachedAttr> {
         let last_attr = *self.state.lock().known.get(&ino)?.last_attr.as_deref()?;
-        Some(ToldAttr { attr: Attr { nlink: 0, ..last_attr }, told: Told::default() })
+        Some(CachedAttr { attr: Attr { nlink: 0, ..last_attr }, told: LeaseStamp::default() })
     }
 
     /// Records a change by this client, before its reply is sent.

@@ -10,7 +10,7 @@ use dfs_proto::meta::{Attr, FileKind, Getattr};
 use crate::cache::Caches;
 use crate::deadline::Until;
 use crate::inode::State;
-use crate::lease::{Marks, Told, ToldAttr};
+use crate::lease::{CachedAttr, LeaseStamp, Marks};
 use crate::net::Net;
 use crate::permission::{Summary, is_setid, no_xattrs};
 use crate::rpc::{Refused, Reply, Rpc, Scope};
@@ -43,8 +43,8 @@ pub(crate) struct KnownXattrs {
 /// every write.
 #[derive(Debug, Default)]
 pub(super) struct AttrCache {
-    bare: Marks<Told>,
-    summaries: Marks<(KnownXattrs, Told)>,
+    bare: Marks<LeaseStamp>,
+    summaries: Marks<(KnownXattrs, LeaseStamp)>,
     /// The attributes of directories after a change by this client.
     dirs: BTreeMap<Ino, Dir>,
     /// Replies up to this index may predate an invalidation, and are not cached.
@@ -54,19 +54,19 @@ pub(super) struct AttrCache {
 /// A directory's attributes, and the change that they come from.
 #[derive(Clone, Copy, Debug)]
 struct Dir {
-    seen: ToldAttr,
+    seen: CachedAttr,
     index: LogIndex,
 }
 
 /// The lease of a bare inode, saved during a local change of another attribute.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bare {
-    told: Told,
+    told: LeaseStamp,
     last_change: Option<u64>,
 }
 
 impl AttrCache {
-    pub(super) fn note(&mut self, attr: &Attr, told: Told) {
+    pub(super) fn note(&mut self, attr: &Attr, told: LeaseStamp) {
         if !has_nothing_to_lose(attr) {
             self.bare.remove(attr.ino);
             return;
@@ -82,7 +82,7 @@ impl AttrCache {
         self.floor = self.floor.max(seen);
     }
 
-    fn note_dir(&mut self, attr: Attr, told: Told, index: LogIndex) {
+    fn note_dir(&mut self, attr: Attr, told: LeaseStamp, index: LogIndex) {
         let old = self.dirs.get(&attr.ino).map_or(self.floor, |dir| dir.index);
         if index <= old {
             return;
@@ -90,7 +90,7 @@ impl AttrCache {
         if self.dirs.len() >= DIRS_MAX {
             self.dirs.clear();
         }
-        self.dirs.insert(attr.ino, Dir { seen: ToldAttr { attr, told }, index });
+        self.dirs.insert(attr.ino, Dir { seen: CachedAttr { attr, told }, index });
     }
 }
 
@@ -102,12 +102,12 @@ impl<N: Net> Caches<N> {
         (ino, scope): (Ino, Scope),
         until: Until,
         adopt: fn(&mut State, &Reply<Attr>),
-    ) -> Result<ToldAttr, Refused> {
+    ) -> Result<CachedAttr, Refused> {
         let cache = Arc::clone(self);
         let step = move |mut reply: Reply<Attr>| {
             if cache.dirs.last_change(ino).is_some() {
                 // The reply lacks a queued change.
-                reply.told = Told::default();
+                reply.told = LeaseStamp::default();
             }
             let Reply { body: attr, told, .. } = reply;
             cache.note_attr(&attr, told);
@@ -119,24 +119,24 @@ impl<N: Net> Caches<N> {
                 adopt(&mut state, &reply);
                 state.show(attr)
             });
-            ToldAttr { attr: shown.unwrap_or(attr), told }
+            CachedAttr { attr: shown.unwrap_or(attr), told }
         };
         rpc.apply(&Getattr { ino }, scope, until, step).await
     }
 
     /// Records whether an inode is bare, for as long as `told` holds.
-    pub(crate) fn note_attr(&self, attr: &Attr, told: Told) {
+    pub(crate) fn note_attr(&self, attr: &Attr, told: LeaseStamp) {
         self.attrs.lock().note(attr, told);
     }
 
     /// Returns a directory's attributes as of this client's last change, while their lease holds.
-    pub(crate) fn dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
+    pub(crate) fn dir_attr(&self, ino: Ino) -> Option<CachedAttr> {
         let seen = self.attrs.lock().dirs.get(&ino)?.seen;
         (!self.trust(ino, seen.told).is_zero()).then_some(seen)
     }
 
     /// Returns the lease under which the inode is known to be bare, while it is valid.
-    pub(crate) fn bare_lease(&self, ino: Ino) -> Option<Told> {
+    pub(crate) fn bare_lease(&self, ino: Ino) -> Option<LeaseStamp> {
         let told = {
             let attrs = self.attrs.lock();
             let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
@@ -164,13 +164,13 @@ impl<N: Net> Caches<N> {
     }
 
     /// Caches a summary that was requested after these attributes were read, for as long as their lease holds.
-    pub(crate) fn note_summary(&self, attr: &ToldAttr, summary: Summary) {
+    pub(crate) fn note_summary(&self, attr: &CachedAttr, summary: Summary) {
         let known = KnownXattrs { summary, is_setid: is_setid(attr) };
         self.attrs.lock().summaries.insert_within(SUMMARIES_MAX, attr.ino, (known, attr.told));
     }
 
     /// Saves the lease from [`Caches::bare_lease`] before a local change that leaves the inode bare.
-    pub(crate) fn stays_bare(&self, ino: Ino, told: Option<Told>) -> Option<Bare> {
+    pub(crate) fn stays_bare(&self, ino: Ino, told: Option<LeaseStamp>) -> Option<Bare> {
         told.map(|told| Bare { told, last_change: self.leases.lock().last_change(ino) })
     }
 
@@ -188,7 +188,7 @@ impl<N: Net> Caches<N> {
 
     /// Caches the directory attributes in the reply to a name change. Returns their lease, if there are any. The change ends the
     /// leases from before it.
-    pub(crate) fn note_dirs<T>(&self, reply: &Reply<T>) -> Option<Told> {
+    pub(crate) fn note_dirs<T>(&self, reply: &Reply<T>) -> Option<LeaseStamp> {
         let dirs = reply.dirs.as_ref()?;
         let now = self.env.now();
         let mut lease = reply.told;
@@ -201,7 +201,7 @@ impl<N: Net> Caches<N> {
 
     /// Records a local change of the inode. Invalidates its cached attributes and the replies to earlier requests.
     pub(crate) fn changed_attrs(&self, ino: Ino) {
-        self.leases.lock().change(ino, Told::default(), self.env.now());
+        self.leases.lock().change(ino, LeaseStamp::default(), self.env.now());
         self.invalidate_attrs(ino);
     }
 
@@ -221,8 +221,13 @@ impl<N: Net> Caches<N> {
 
     /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Caches::note_dirs`]. The reply may have
     /// waited for one client while another found the inode and changed it.
-    pub(crate) fn lease_of_new(&self, attr: Attr, told: Told, dirs_lease: Option<Told>) -> ToldAttr {
+    pub(crate) fn lease_of_new(
+        &self,
+        attr: Attr,
+        told: LeaseStamp,
+        dirs_lease: Option<LeaseStamp>,
+    ) -> CachedAttr {
         let is_changed = self.leases.lock().is_called_back(attr.ino, told);
-        ToldAttr { attr, told: if is_changed { Told::default() } else { dirs_lease.unwrap_or(told) } }
+        CachedAttr { attr, told: if is_changed { LeaseStamp::default() } else { dirs_lease.unwrap_or(told) } }
     }
 }

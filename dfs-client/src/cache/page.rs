@@ -11,7 +11,7 @@ use crate::cache::Caches;
 use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::Result;
-use crate::lease::Told;
+use crate::lease::LeaseStamp;
 use crate::net::Net;
 use crate::rpc::{Reply, Rpc, Scope};
 
@@ -29,7 +29,7 @@ pub(crate) struct Page {
     pub(crate) after: u64,
     /// The time of the request.
     pub(crate) requested: Micros,
-    pub(crate) told: Told,
+    pub(crate) told: LeaseStamp,
     /// The log index at which the master read it.
     pub(crate) index: LogIndex,
     pub(crate) parent: Ino,
@@ -101,7 +101,7 @@ impl<N: Net> Caches<N> {
         dir: Ino,
         cookie: u64,
         until: Until,
-    ) -> Result<(Listing, Told, LogIndex)> {
+    ) -> Result<(Listing, LeaseStamp, LogIndex)> {
         if self.dirs.may_lease()
             && let Some(Reply { body, told, index, .. }) =
                 self.fetch_view(rpc, dir, (None, Caller::default()), cookie, until).await?

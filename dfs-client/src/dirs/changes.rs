@@ -20,7 +20,7 @@ use super::queue::{Entry, Ticket, Verdict};
 use super::tables::{Node, Slot, Table};
 use super::{Dirs, State};
 use crate::config::Caller;
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 use crate::net::Net;
 use crate::permission::{SEARCH, Summary, WRITE, surely_permits, user_of};
 
@@ -227,7 +227,7 @@ impl<N: Net> Dirs<N> {
         &self,
         new: &NewEntry<'_>,
         (ino, staged_for, incarnation): (Ino, Purpose, u64),
-    ) -> Option<(ToldAttr, Option<FileNote>)> {
+    ) -> Option<(CachedAttr, Option<FileNote>)> {
         let state = &mut *self.state.lock();
         let (purpose, dir, of_dir) = self.check_create(state, new)?;
         let is_usable = purpose == staged_for && self.session.incarnation() == incarnation;
@@ -292,7 +292,7 @@ impl<N: Net> Dirs<N> {
         }
         let told = self.lease(state, parent).unwrap_or_default();
         state.tables.trim();
-        Some((ToldAttr { attr, told }, note))
+        Some((CachedAttr { attr, told }, note))
     }
 
     /// Removes the name of `victim`. `is_open` says whether this client has it open.

@@ -11,7 +11,7 @@ use dfs_proto::units::Micros;
 use super::tables::{Node, Slot, Table, Tables};
 use super::{Dirs, State, is_plain_name};
 use crate::config::Caller;
-use crate::lease::{Found, Told, ToldAttr};
+use crate::lease::{CachedAttr, Found, LeaseStamp};
 use crate::net::Net;
 use crate::permission::{READ, SEARCH, Summary, surely_permits};
 
@@ -35,7 +35,7 @@ pub(crate) struct Fetch<N: Net> {
 /// A file that may be opened without a request.
 #[derive(Debug)]
 pub(crate) struct LeasedFile {
-    pub(crate) attr: ToldAttr,
+    pub(crate) attr: CachedAttr,
     pub(crate) dir: Ino,
     pub(crate) first: Option<Box<ChunkPlace>>,
     /// The content ID of the first chunk.
@@ -92,7 +92,7 @@ impl<N: Net> Dirs<N> {
     }
 
     /// Returns the lease of an answer from the table of `dir`, unless little is left of the last renewal.
-    pub(super) fn lease(&self, state: &mut State, dir: Ino) -> Option<Told> {
+    pub(super) fn lease(&self, state: &mut State, dir: Ino) -> Option<LeaseStamp> {
         let (now, mut leases) = (self.env.now(), self.leases.lock());
         if state.is_expiring(now, leases.life().as_micros() / 4) {
             return None;
@@ -136,30 +136,30 @@ impl<N: Net> Dirs<N> {
             Slot::Present { ino, .. } => {
                 let (attr, covered_by) = state.tables.attr(ino)?;
                 self.lease(&mut state, covered_by)?;
-                Some(Found::Inode(ToldAttr { attr, told: self.lease(&mut state, dir)? }))
+                Some(Found::Inode(CachedAttr { attr, told: self.lease(&mut state, dir)? }))
             }
         }
     }
 
-    pub(crate) fn attr(&self, ino: Ino) -> Option<ToldAttr> {
+    pub(crate) fn attr(&self, ino: Ino) -> Option<CachedAttr> {
         let mut state = self.lock()?;
         let (attr, covered_by) = state.tables.attr(ino)?;
-        Some(ToldAttr { attr, told: self.lease(&mut state, covered_by)? })
+        Some(CachedAttr { attr, told: self.lease(&mut state, covered_by)? })
     }
 
     /// Works like [`Dirs::attr`], but the size and times may lack this client's writes. Also returns the extended
     /// attributes, if they are known.
-    pub(crate) fn permissions(&self, ino: Ino) -> Option<(ToldAttr, Option<Summary>)> {
+    pub(crate) fn permissions(&self, ino: Ino) -> Option<(CachedAttr, Option<Summary>)> {
         let mut state = self.lock()?;
         let of_node = || state.tables.nodes.get(&ino).map(|node| (node.attr, node.dir));
         let (attr, covered_by) = state.tables.attr(ino).or_else(of_node)?;
-        let attr = ToldAttr { attr, told: self.lease(&mut state, covered_by)? };
+        let attr = CachedAttr { attr, told: self.lease(&mut state, covered_by)? };
         // A directory's own table and its parent's have separate leases, but one renewal.
         Some((attr, state.tables.summary(ino)))
     }
 
     /// Lists the entries after `cookie`, if all of them and their attributes are known.
-    pub(crate) fn list(&self, dir: Ino, cookie: u64) -> Option<(Listing, Told)> {
+    pub(crate) fn list(&self, dir: Ino, cookie: u64) -> Option<(Listing, LeaseStamp)> {
         let mut state = self.lock()?;
         // Each page costs a pass over the table.
         let table = state.tables.dirs.get(&dir).filter(|table| table.is_complete && !table.is_large())?;
@@ -199,7 +199,7 @@ impl<N: Net> Dirs<N> {
         let content = node.content.filter(|_| self.env.data_cache.get().is_some());
         // The data cache serves later opens, and the location would double the node's memory.
         let first = if content.is_some() { node.first.take() } else { node.first.clone() };
-        Some(LeasedFile { attr: ToldAttr { attr: node.attr, told }, dir, first, content, in_kernel })
+        Some(LeasedFile { attr: CachedAttr { attr: node.attr, told }, dir, first, content, in_kernel })
     }
 
     /// Keeps the content ID that an open has learned, if the file is unchanged since [`Dirs::open`] returned `in_kernel`.

@@ -16,7 +16,7 @@ use crate::dirs::LeasedFile;
 use crate::error::Result;
 use crate::file::Files;
 use crate::inode::{FileHandle, Inode, Mapped, Phase};
-use crate::lease::{Told, ToldAttr};
+use crate::lease::{CachedAttr, LeaseStamp};
 use crate::net::Net;
 
 const READ: Access = Access { read: true, write: false };
@@ -53,7 +53,7 @@ pub(super) fn has_same_data(a: &Attr, b: &Attr) -> bool {
 
 impl<N: Net> Files<N> {
     /// Opens a file for reading if its directory's lease allows that. `caller` is mapped.
-    pub(crate) fn open_leased(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, ToldAttr)> {
+    pub(crate) fn open_leased(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, CachedAttr)> {
         let (may_change, own_place) = self.inodes.get(ino).map_or((false, None), |inode| {
             let state = inode.lock();
             let place = state.locations().get(ChunkIndex(0)).filter(|_| state.may_cache()).cloned();
@@ -64,7 +64,7 @@ impl<N: Net> Files<N> {
         let LeasedFile { mut attr, dir, first, mut content, mut in_kernel } = self.dirs.open(ino, caller)?;
         if may_change {
             // The first read registers the handle. Many programs open a new file only to set its attributes.
-            (attr.told, content, in_kernel) = (Told::default(), None, Arc::default());
+            (attr.told, content, in_kernel) = (LeaseStamp::default(), None, Arc::default());
         }
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
         let (mut state, id) = (inode.lock(), self.session.handle());

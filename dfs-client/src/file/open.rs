@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::file::Files;
 use crate::inode::{FileHandle, Inode, Pages, State};
 use crate::io::Barrier;
-use crate::lease::{Told, ToldAttr};
+use crate::lease::{CachedAttr, LeaseStamp};
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
@@ -50,7 +50,7 @@ pub(crate) enum OpenMode {
 /// A handle from [`Files::install`]. If no caller is left to take it, it is released.
 pub(crate) struct Installed<N: Net> {
     files: Arc<Files<N>>,
-    attr: ToldAttr,
+    attr: CachedAttr,
     pub(crate) file: FileHandle,
     /// This client wrote to the file during an ungated truncation, in unknown order.
     truncate_again: bool,
@@ -67,13 +67,13 @@ impl<N: Net> Drop for Installed<N> {
 
 impl<N: Net> Installed<N> {
     /// Takes the handle. A repeated truncation closes the gate, which orders all of this client's writes before it.
-    pub(crate) async fn finish(mut self, caller: Caller, until: Until) -> Result<(ToldAttr, FileHandle)> {
+    pub(crate) async fn finish(mut self, caller: Caller, until: Until) -> Result<(CachedAttr, FileHandle)> {
         if self.truncate_again {
             let (open, set) = (self.file.open(), SetAttrs { size: Some(0), ..SetAttrs::default() });
             let attr =
                 Box::pin(self.files.setattr_open(&open.inode, Some(open.id), set, caller, until)).await?;
             // The reply to a change is returned without a lease.
-            self.attr = ToldAttr { attr: attr.ok_or(Error::Io)?, told: Told::default() };
+            self.attr = CachedAttr { attr: attr.ok_or(Error::Io)?, told: LeaseStamp::default() };
         }
         Ok((self.attr, self.take()))
     }
@@ -105,7 +105,7 @@ impl<N: Net> Files<N> {
         mode: OpenMode,
         caller: Caller,
         until: Until,
-    ) -> Result<(ToldAttr, FileHandle)> {
+    ) -> Result<(CachedAttr, FileHandle)> {
         let truncate = match mode {
             OpenMode::Truncate => Some(Box::pin(self.order_truncation(ino, access, until)).await?),
             OpenMode::Plain | OpenMode::Execute | OpenMode::Reopen { .. } => None,
@@ -138,7 +138,7 @@ impl<N: Net> Files<N> {
         self.session.assert_in_step();
         let Opening { handle, access, ref truncate } = *new;
         let Opened { attr, grant, first, allowance, quotas } = reply.body;
-        let (attr, chunk) = (ToldAttr { attr, told: reply.told }, self.session.facts().chunk_size);
+        let (attr, chunk) = (CachedAttr { attr, told: reply.told }, self.session.facts().chunk_size);
         self.cache.note_attr(&attr, attr.told);
         if truncate.is_some() {
             self.cache.note_written(attr.ino);
@@ -193,7 +193,7 @@ impl<N: Net> Files<N> {
             (true, true) => Pages::Kept,
         };
         let file = FileHandle::new(&inode, &mut state, &attr, handle, access, pages);
-        let attr = ToldAttr { attr: state.show(*attr), ..attr };
+        let attr = CachedAttr { attr: state.show(*attr), ..attr };
         Installed { files: Arc::clone(self), attr, file, truncate_again, is_taken: false }
     }
 

@@ -23,7 +23,7 @@ use crate::file::Files;
 use crate::file::leased::has_same_data;
 use crate::file::open::OpenMode;
 use crate::inode::{FileHandle, Inode, Leased, OpenFile, Phase, State};
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 use crate::net::Net;
 use crate::rpc::Scope;
 
@@ -231,7 +231,7 @@ impl<N: Net> Files<N> {
         Ok(self.env.privileged(&self.rpc.call_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?))
     }
 
-    async fn open_again(self: &Arc<Self>, file: &FileHandle) -> Result<(ToldAttr, FileHandle)> {
+    async fn open_again(self: &Arc<Self>, file: &FileHandle) -> Result<(CachedAttr, FileHandle)> {
         let ino = file.ino();
         let caller = self.reopener(ino).await?;
         self.open_file(

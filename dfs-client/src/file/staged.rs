@@ -17,7 +17,7 @@ use crate::dirs::Purpose;
 use crate::error::{Error, Result};
 use crate::file::{Files, Installed, Opening};
 use crate::inode::{FileHandle, Pages, Phase};
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
@@ -200,7 +200,7 @@ impl<N: Net> Files<N> {
     pub(crate) fn open_staged(
         &self,
         staged: &Staged,
-        attr: &ToldAttr,
+        attr: &CachedAttr,
         note: Option<FileNote>,
         access: Access,
     ) -> Option<FileHandle> {

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::common::current_attr;
 use super::view::View;
-use crate::{Error, Result, Told, ToldAttr};
+use crate::{CachedAttr, Error, LeaseStamp, Result};
 
 /// The entries in each of a table's two generations. The three tables take about 30 MiB when they are full of typical entries.
 const GENERATION_MAX: usize = 14 << 10;
@@ -48,10 +48,10 @@ impl<K: Eq + Hash, V: Clone> Table<K, V> {
 /// The caches of one session.
 #[derive(Debug, Default)]
 pub(super) struct MetadataCache {
-    names: Table<(Ino, Name), (Ino, FileKind, Told)>,
-    attrs: Table<Ino, ToldAttr>,
+    names: Table<(Ino, Name), (Ino, FileKind, LeaseStamp)>,
+    attrs: Table<Ino, CachedAttr>,
     /// `None` is an attribute that the inode does not have.
-    xattrs: Table<(Ino, Name), (Option<Name>, Told)>,
+    xattrs: Table<(Ino, Name), (Option<Name>, LeaseStamp)>,
 }
 
 impl View {
@@ -62,19 +62,19 @@ impl View {
     }
 
     /// Caches the result of a lookup.
-    pub(super) fn cache_name(&self, dir: Ino, name: &[u8], found: &ToldAttr) {
-        if !found.ino.is_in_snapshot() && found.told != Told::default() {
+    pub(super) fn cache_name(&self, dir: Ino, name: &[u8], found: &CachedAttr) {
+        if !found.ino.is_in_snapshot() && found.told != LeaseStamp::default() {
             self.session.cache.names.insert((dir, Name::from(name)), (found.ino, found.kind, found.told));
             self.session.cache.attrs.insert(found.ino, *found);
         }
     }
 
-    pub(super) fn cached_attr(&self, ino: Ino) -> Option<ToldAttr> {
+    pub(super) fn cached_attr(&self, ino: Ino) -> Option<CachedAttr> {
         self.session.cache.attrs.get(&ino).filter(|attr| self.is_valid(ino, attr.told))
     }
 
     /// Returns an inode's current attributes.
-    pub(super) async fn attr(&self, ino: Ino) -> Result<ToldAttr> {
+    pub(super) async fn attr(&self, ino: Ino) -> Result<CachedAttr> {
         if let Some(attr) = self.cached_attr(ino) {
             return Ok(attr);
         }
@@ -117,7 +117,7 @@ impl View {
         Ok(value)
     }
 
-    fn is_valid(&self, ino: Ino, lease: Told) -> bool {
+    fn is_valid(&self, ino: Ino, lease: LeaseStamp) -> bool {
         !ino.is_in_snapshot() && !self.client().trust_unwritten(ino, lease).is_zero()
     }
 }

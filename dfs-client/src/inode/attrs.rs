@@ -7,7 +7,7 @@ use dfs_proto::meta::{Attr, CommitSet, Creds, SetTime};
 use dfs_proto::units::Timespec;
 
 use crate::config::{Caller, SetAttrs};
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 
 /// A deferred change, with the uid and gid of its caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,7 +40,7 @@ impl Pending {
 
 #[derive(Debug, Default)]
 pub(crate) struct AttrState {
-    cached: Option<ToldAttr>,
+    cached: Option<CachedAttr>,
     /// The log index of the newest size that the master has reported or confirmed.
     as_of: LogIndex,
     /// The file was written since the master last set its mtime.
@@ -52,7 +52,7 @@ pub(crate) struct AttrState {
 }
 
 impl AttrState {
-    pub(crate) fn cached(&self) -> Option<ToldAttr> {
+    pub(crate) fn cached(&self) -> Option<CachedAttr> {
         self.cached
     }
 
@@ -77,7 +77,7 @@ impl AttrState {
         self.as_of
     }
 
-    pub(super) fn store(&mut self, attr: ToldAttr, as_of: LogIndex) {
+    pub(super) fn store(&mut self, attr: CachedAttr, as_of: LogIndex) {
         (self.cached, self.as_of) = (Some(attr), as_of);
     }
 

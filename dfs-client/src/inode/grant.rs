@@ -9,7 +9,7 @@ use dfs_proto::units::ChunkIndex;
 use crate::inode::locations::Locations;
 use crate::inode::readahead::ReadAhead;
 use crate::inode::{Slot, State};
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 
 #[derive(Debug)]
 pub(super) struct Granted {
@@ -99,7 +99,7 @@ impl State {
     }
 
     /// Adopts a grant, together with the attributes that the master read at `index` when it issued that grant.
-    pub(crate) fn take_grant(&mut self, grant: Grant, attr: &ToldAttr, index: LogIndex) {
+    pub(crate) fn take_grant(&mut self, grant: Grant, attr: &CachedAttr, index: LogIndex) {
         assert!(!self.is_dead(), "inode {} took a grant after its end", attr.ino);
         self.take_attr(attr, index);
         if self.may_cache() {

@@ -17,7 +17,7 @@ use crate::inode::follower::Follower;
 use crate::inode::lock_quota::{LockCharge, LockQuota};
 use crate::inode::read_pattern::Stream;
 use crate::inode::state::State;
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 
 /// An open file. Clones are the same open file.
 ///
@@ -46,7 +46,7 @@ pub(crate) struct Descriptor {
 /// The state of a file when it was opened under its directory's lease.
 #[derive(Debug)]
 pub(crate) struct Leased {
-    pub(crate) attr: ToldAttr,
+    pub(crate) attr: CachedAttr,
     /// Whether the kernel's pages are from under that lease. All such opens of the file share it.
     pub(crate) in_kernel: Arc<AtomicBool>,
 }
@@ -141,7 +141,7 @@ impl FileHandle {
     pub(crate) fn leased(
         inode: &Arc<Inode>,
         state: &mut State,
-        attr: ToldAttr,
+        attr: CachedAttr,
         (id, access): (Handle, Access),
         in_kernel: Arc<AtomicBool>,
     ) -> FileHandle {
@@ -229,7 +229,7 @@ impl FileHandle {
     }
 
     /// Returns the attributes and the lease on which the handle depends, unless it is registered.
-    pub(crate) fn lease(&self) -> Option<ToldAttr> {
+    pub(crate) fn lease(&self) -> Option<CachedAttr> {
         self.0.leased.as_ref().filter(|_| self.binding().phase == Phase::Leased).map(|leased| leased.attr)
     }
 

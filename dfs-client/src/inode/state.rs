@@ -29,7 +29,7 @@ use crate::inode::sync::{SyncState, SyncedChunk, Unsynced};
 use crate::inode::write_buffer::{Batch, BatchId, WriteBuffer};
 use crate::inode::write_ops::WriteOps;
 use crate::inode::writeback::WriteBack;
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 use crate::rpc::Reply;
 
 /// The mutable state of an inode. One mutex protects all parts.
@@ -133,7 +133,7 @@ impl State {
 
     /// Adopts the attributes in a reply. See [`State::take_attr`].
     pub(crate) fn take_reply(&mut self, reply: &Reply<Attr>) {
-        self.take_attr(&ToldAttr { attr: reply.body, told: reply.told }, reply.index);
+        self.take_attr(&CachedAttr { attr: reply.body, told: reply.told }, reply.index);
     }
 
     /// Adopts the attributes in the reply to a change, on which a later fsync depends.
@@ -143,7 +143,7 @@ impl State {
     }
 
     /// Adopts the attributes that the master read at `index`, unless their reply was held and newer ones are known.
-    pub(crate) fn take_attr(&mut self, attr: &ToldAttr, index: LogIndex) {
+    pub(crate) fn take_attr(&mut self, attr: &CachedAttr, index: LogIndex) {
         // A truncation can first appear in a chunk map, which carries no attributes.
         if index >= self.attrs.as_of() && (attr.size_epoch >= self.size.epoch() || self.size.is_rewound()) {
             self.attrs.store(*attr, index);

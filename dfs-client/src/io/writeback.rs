@@ -13,7 +13,7 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Batch, Inode, State, SyncedChunk, Unsynced};
 use crate::io::Io;
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 use crate::net::Net;
 use crate::rpc::{Refused, Reply, Scope};
 
@@ -265,7 +265,7 @@ impl<N: Net> Io<N> {
         inode: &Arc<Inode>,
         extra: Extra,
         until: Until,
-    ) -> Result<Option<ToldAttr>> {
+    ) -> Result<Option<CachedAttr>> {
         if inode.lock().writeback.has_queued() {
             // A queued commit probably leaves nothing to do.
             Box::pin(until.bound(inode.until(|state| (!state.writeback.has_queued()).then_some(())))).await?;
@@ -283,7 +283,7 @@ impl<N: Net> Io<N> {
             let step = inode.step(move |state, reply: Reply<Attr>| {
                 cache.note_written(reply.body.ino);
                 state.end_commit(scope, synced, &reply);
-                ToldAttr { attr: reply.body, told: reply.told }
+                CachedAttr { attr: reply.body, told: reply.told }
             });
             match self.rpc.apply(&request, inode.scope(), until, step).await {
                 Ok(attr) => break attr,
@@ -343,7 +343,7 @@ impl<N: Net> Io<N> {
 
     /// Commits a pending mtime or deferred change, so that two stats of an unchanged file agree. Returns the master's
     /// attributes if it sent a commit.
-    pub(crate) async fn commit_times(&self, inode: &Arc<Inode>) -> Result<Option<ToldAttr>> {
+    pub(crate) async fn commit_times(&self, inode: &Arc<Inode>) -> Result<Option<CachedAttr>> {
         self.queue_times(inode);
         let waits = {
             let state = inode.lock();

@@ -9,7 +9,7 @@ use dfs_proto::request::Request;
 use crate::cache::Caches;
 use crate::config::Caller;
 use crate::error::Result;
-use crate::lease::Told;
+use crate::lease::LeaseStamp;
 use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
@@ -22,7 +22,7 @@ impl<N: Net> Namespace<N> {
         caller: Caller,
         dirs: [Ino; DIRS],
         make: impl Fn(Creds) -> R + Send,
-        step: impl FnOnce(&Caches<N>, Reply<R::Reply>, Option<Told>) -> T + Clone + Send + 'static,
+        step: impl FnOnce(&Caches<N>, Reply<R::Reply>, Option<LeaseStamp>) -> T + Clone + Send + 'static,
     ) -> Result<T> {
         let namespace = Arc::clone(self);
         let step = move |reply: Reply<R::Reply>| {

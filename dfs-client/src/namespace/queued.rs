@@ -12,14 +12,14 @@ use crate::deadline::Until;
 use crate::dirs::{NewEntry, Readiness, Target};
 use crate::error::{Error, Result};
 use crate::file::Staged;
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
 /// An entry whose creation is queued.
 pub(crate) struct Created {
-    pub(crate) attr: ToldAttr,
+    pub(crate) attr: CachedAttr,
     pub(crate) note: Option<FileNote>,
     pub(crate) staged: Staged,
 }

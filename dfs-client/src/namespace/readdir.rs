@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::cache::{FRESH, Page};
 use crate::error::{Error, Result};
-use crate::lease::Told;
+use crate::lease::LeaseStamp;
 use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
@@ -62,7 +62,7 @@ pub struct DirPage {
     /// Whether these are the last entries.
     pub end: bool,
     /// The lease on the directory and on the entries that have attributes.
-    pub told: Told,
+    pub told: LeaseStamp,
     /// The time from the request to the master until this call.
     pub age: Duration,
 }

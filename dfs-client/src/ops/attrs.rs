@@ -9,24 +9,24 @@ use crate::client::Client;
 use crate::config::{Caller, SetAttrs};
 use crate::error::{Error, Result, check_live};
 use crate::inode::{FileHandle, Gate, Inode, State};
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
 impl<N: Net> Client<N> {
     /// Fetches an inode's attributes from the master, unless a directory lease covers them. They reflect this client's buffered
     /// writes.
-    pub async fn getattr(&self, ino: Ino) -> Result<ToldAttr> {
+    pub async fn getattr(&self, ino: Ino) -> Result<CachedAttr> {
         let shared = &self.shared;
         let inode = shared.inodes.get(ino);
         if let Some(inode) = &inode {
             inode.lock().sync.note_stat();
-            if let Some(ToldAttr { attr, told }) = shared.io.commit_times(inode).await? {
+            if let Some(CachedAttr { attr, told }) = shared.io.commit_times(inode).await? {
                 shared.cache.note_attr(&attr, told);
                 let state = inode.lock();
                 // Without the grant, only a `Getattr` includes the size that another writer has buffered.
                 if state.may_buffer() {
-                    return Ok(ToldAttr { attr: state.show(attr), told });
+                    return Ok(CachedAttr { attr: state.show(attr), told });
                 }
             }
         }
@@ -44,7 +44,7 @@ impl<N: Net> Client<N> {
 
     /// Returns the cached attributes if a grant and a lease, or a directory lease, cover them and no buffered change awaits its timestamp.
     #[must_use]
-    pub fn try_getattr(&self, ino: Ino) -> Option<ToldAttr> {
+    pub fn try_getattr(&self, ino: Ino) -> Option<CachedAttr> {
         let shared = &self.shared;
         if !shared.session.lease_is_valid(shared.env.now()) {
             return None;
@@ -54,27 +54,27 @@ impl<N: Net> Client<N> {
         let cached = {
             let mut state = inode.lock();
             state.sync.note_stat();
-            let is_valid = |attr: &ToldAttr| !shared.cache.trust(ino, attr.told).is_zero();
+            let is_valid = |attr: &CachedAttr| !shared.cache.trust(ino, attr.told).is_zero();
             let cached = state
                 .attrs
                 .cached()
                 .filter(|attr| is_valid(attr) && state.may_cache() && !state.attrs.need_commit());
-            cached.map(|ToldAttr { attr, told }| ToldAttr { attr: state.show(attr), told })
+            cached.map(|CachedAttr { attr, told }| CachedAttr { attr: state.show(attr), told })
         };
         cached.or_else(|| self.leased_attr(ino, Some(&inode)))
     }
 
     /// Returns the attributes under a directory lease. `inode` is the file's entry in the inode table, if it has one.
-    fn leased_attr(&self, ino: Ino, inode: Option<&Inode>) -> Option<ToldAttr> {
+    fn leased_attr(&self, ino: Ino, inode: Option<&Inode>) -> Option<CachedAttr> {
         let Some(state) = inode.map(Inode::lock) else { return self.shared.dirs.attr(ino) };
         let is_settled = !state.attrs.need_commit() && (state.may_cache() || state.handles.is_empty());
-        let ToldAttr { attr, told } = is_settled.then(|| self.shared.dirs.attr(ino))??;
-        Some(ToldAttr { attr: state.show(attr), told })
+        let CachedAttr { attr, told } = is_settled.then(|| self.shared.dirs.attr(ino))??;
+        Some(CachedAttr { attr: state.show(attr), told })
     }
 
     /// Returns a directory's attributes as of this client's last change, if they are still valid.
     #[must_use]
-    pub fn try_dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
+    pub fn try_dir_attr(&self, ino: Ino) -> Option<CachedAttr> {
         self.shared.cache.dir_attr(ino)
     }
 

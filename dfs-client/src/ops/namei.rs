@@ -15,25 +15,29 @@ use crate::config::Caller;
 use crate::deadline::Until;
 use crate::dirs::{NewEntry, is_plain_name};
 use crate::error::{Error, Result};
-use crate::lease::{Found, Told, ToldAttr};
+use crate::lease::{CachedAttr, Found, LeaseStamp};
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
 /// Applies the reply to the creation of an inode, and returns its attributes with their lease.
-fn note_new<N: Net>(cache: &Caches<N>, made: Reply<Attr>, dirs_lease: Option<Told>) -> ToldAttr {
+fn note_new<N: Net>(cache: &Caches<N>, made: Reply<Attr>, dirs_lease: Option<LeaseStamp>) -> CachedAttr {
     let new = cache.lease_of_new(made.body, made.told, dirs_lease);
     cache.note_attr(&new.attr, new.told);
     new
 }
 
-pub(super) fn note_removed<N: Net>(cache: &Caches<N>, reply: Reply<Removed>, _: Option<Told>) -> Removed {
+pub(super) fn note_removed<N: Net>(
+    cache: &Caches<N>,
+    reply: Reply<Removed>,
+    _: Option<LeaseStamp>,
+) -> Removed {
     cache.changed_name_of(reply.body.ino);
     reply.body
 }
 
 impl<N: Net> Client<N> {
     /// Returns the attributes of the entry `name` in `parent`, or [`Error::NotFound`].
-    pub async fn lookup(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
+    pub async fn lookup(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<CachedAttr> {
         match self.find(parent, name, caller).await? {
             Found::Inode(attr) => Ok(attr),
             Found::Nothing(_) => Err(Error::NotFound),
@@ -78,9 +82,9 @@ impl<N: Net> Client<N> {
         let attr = match entry {
             None => return Ok(Found::Nothing(told)),
             Some(DirEntry { attr: Some(attr), .. }) => {
-                self.with_own_writes(ToldAttr { attr, told }, index).await?
+                self.with_own_writes(CachedAttr { attr, told }, index).await?
             }
-            Some(DirEntry { ino, .. }) => ToldAttr { attr: self.getattr(ino).await?.attr, told },
+            Some(DirEntry { ino, .. }) => CachedAttr { attr: self.getattr(ino).await?.attr, told },
         };
         shared.cache.note_attr(&attr, told);
         Ok(Found::Inode(attr))
@@ -93,7 +97,7 @@ impl<N: Net> Client<N> {
         name: &[u8],
         caller: Caller,
         until: Until,
-    ) -> Result<(Option<DirEntry>, Told, LogIndex)> {
+    ) -> Result<(Option<DirEntry>, LeaseStamp, LogIndex)> {
         let shared = &self.shared;
         if shared.dirs.may_lease()
             && is_plain_name(name)
@@ -114,21 +118,25 @@ impl<N: Net> Client<N> {
     }
 
     /// Adds this client's buffered writes to attributes that the master read at `index`.
-    async fn with_own_writes(&self, ToldAttr { attr, told }: ToldAttr, index: LogIndex) -> Result<ToldAttr> {
-        let Some(inode) = self.shared.inodes.get(attr.ino) else { return Ok(ToldAttr { attr, told }) };
+    async fn with_own_writes(
+        &self,
+        CachedAttr { attr, told }: CachedAttr,
+        index: LogIndex,
+    ) -> Result<CachedAttr> {
+        let Some(inode) = self.shared.inodes.get(attr.ino) else { return Ok(CachedAttr { attr, told }) };
         let shown = {
             let state = inode.lock();
             (!state.outdates(index)).then(|| state.show(attr))
         };
         // Only the lookup's lease covers the name.
         match shown {
-            Some(attr) => Ok(ToldAttr { attr, told }),
-            None => Ok(ToldAttr { attr: Box::pin(self.getattr(attr.ino)).await?.attr, told }),
+            Some(attr) => Ok(CachedAttr { attr, told }),
+            None => Ok(CachedAttr { attr: Box::pin(self.getattr(attr.ino)).await?.attr, told }),
         }
     }
 
     /// Queues the creation of a directory or symlink, if possible.
-    async fn queue_entry(&self, new: NewEntry<'_>) -> Result<Option<ToldAttr>> {
+    async fn queue_entry(&self, new: NewEntry<'_>) -> Result<Option<CachedAttr>> {
         let created =
             Box::pin(self.shared.namespace.queue_create(new, self.shared.env.default_deadline())).await?;
         Ok(created.map(|created| created.attr))
@@ -141,7 +149,7 @@ impl<N: Net> Client<N> {
         name: &[u8],
         mode: impl Into<NewMode>,
         caller: Caller,
-    ) -> Result<ToldAttr> {
+    ) -> Result<CachedAttr> {
         let shared = &self.shared;
         shared.namespace.note_writer(caller, Some(parent), None);
         let mode = mode.into();
@@ -168,7 +176,7 @@ impl<N: Net> Client<N> {
         mode: impl Into<NewMode>,
         rdev: u32,
         caller: Caller,
-    ) -> Result<ToldAttr> {
+    ) -> Result<CachedAttr> {
         let shared = &self.shared;
         shared.namespace.note_writer(caller, Some(parent), None);
         let mode = mode.into();
@@ -178,7 +186,13 @@ impl<N: Net> Client<N> {
     }
 
     /// Creates a symbolic link to `target`.
-    pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
+    pub async fn symlink(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        target: &[u8],
+        caller: Caller,
+    ) -> Result<CachedAttr> {
         let shared = &self.shared;
         shared.namespace.note_writer(caller, Some(parent), None);
         let new = NewEntry {
@@ -208,12 +222,18 @@ impl<N: Net> Client<N> {
     }
 
     /// Creates a hard link to `ino`.
-    pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
+    pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<CachedAttr> {
         self.send_link(ino, (parent, name), caller, |link| link).await
     }
 
     /// Gives a name to an open file from [`Client::create_unnamed`].
-    pub async fn link_unnamed(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
+    pub async fn link_unnamed(
+        &self,
+        ino: Ino,
+        parent: Ino,
+        name: &[u8],
+        caller: Caller,
+    ) -> Result<CachedAttr> {
         self.send_link(ino, (parent, name), caller, LinkUnnamed).await
     }
 
@@ -223,7 +243,7 @@ impl<N: Net> Client<N> {
         (parent, name): (Ino, &[u8]),
         caller: Caller,
         request: fn(Link) -> R,
-    ) -> Result<ToldAttr> {
+    ) -> Result<CachedAttr> {
         let shared = &self.shared;
         shared.namespace.note_writer(caller, Some(parent), None);
         let name = Name::from(name);
@@ -234,7 +254,7 @@ impl<N: Net> Client<N> {
         };
         let (attr, told) = shared.namespace.change_names(caller, [parent], make, step).await?;
         let shown = shared.inodes.get(ino).map(|inode| inode.lock().show(attr));
-        Ok(ToldAttr { attr: shown.unwrap_or(attr), told })
+        Ok(CachedAttr { attr: shown.unwrap_or(attr), told })
     }
 
     /// Removes a name that is not a directory's. Returns the inode and its remaining link count.

@@ -12,7 +12,7 @@ use crate::dirs::NewEntry;
 use crate::error::{Error, Result, check_live};
 use crate::file::{OpenMode, Opening, Truncate};
 use crate::inode::FileHandle;
-use crate::lease::{Told, ToldAttr};
+use crate::lease::{CachedAttr, LeaseStamp};
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
@@ -25,7 +25,7 @@ impl<N: Net> Client<N> {
         mode: impl Into<NewMode>,
         access: Access,
         caller: Caller,
-    ) -> Result<(ToldAttr, FileHandle)> {
+    ) -> Result<(CachedAttr, FileHandle)> {
         let mode = mode.into();
         let make = |handle, creds| CreateUnnamed { parent, mode, handle, access, creds };
         self.open_unnamed(parent, access, caller, make).await
@@ -38,7 +38,7 @@ impl<N: Net> Client<N> {
         access: Access,
         caller: Caller,
         request: impl Fn(Handle, Creds) -> R + Send + Sync,
-    ) -> Result<(ToldAttr, FileHandle)> {
+    ) -> Result<(CachedAttr, FileHandle)> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         // A file whose handle was lost with the connection is invisible and gets freed, so starting over is safe.
         loop {
@@ -68,7 +68,7 @@ impl<N: Net> Client<N> {
         exclusive: bool,
         truncate: bool,
         caller: Caller,
-    ) -> Result<(ToldAttr, FileHandle)> {
+    ) -> Result<(CachedAttr, FileHandle)> {
         let shared = &self.shared;
         let until = shared.env.default_deadline();
         let mode = mode.into();
@@ -94,7 +94,7 @@ impl<N: Net> Client<N> {
         access: Access,
         (exclusive, truncate): (bool, bool),
         caller: Caller,
-    ) -> Result<(ToldAttr, FileHandle)> {
+    ) -> Result<(CachedAttr, FileHandle)> {
         let shared = Arc::clone(&self.shared);
         let (until, handle) = (shared.env.default_deadline(), shared.session.handle());
         let make = |creds| {
@@ -108,7 +108,7 @@ impl<N: Net> Client<N> {
             opened.told = if made {
                 shared.cache.lease_of_new(body.attr, opened.told, dirs_lease).told
             } else {
-                Told::default()
+                LeaseStamp::default()
             };
             if made {
                 shared.namespace.dir_was_changed(parent, opened.index);

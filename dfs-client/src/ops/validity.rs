@@ -5,21 +5,21 @@ use std::time::Duration;
 use dfs_proto::ids::Ino;
 
 use crate::client::{CacheState, Client};
-use crate::lease::{Found, Told};
+use crate::lease::{Found, LeaseStamp};
 use crate::net::Net;
 
 impl<N: Net> Client<N> {
     /// Returns how much longer this inode's cached attributes are valid. For a directory, the same limit applies to its
     /// cached entries.
     #[must_use]
-    pub fn trust(&self, ino: Ino, told: Told) -> Duration {
+    pub fn trust(&self, ino: Ino, told: LeaseStamp) -> Duration {
         self.shared.cache.trust(ino, told)
     }
 
     /// Like [`Client::trust`], but zero if this client has had the file open for writing since. For a cache that, unlike a
     /// kernel, does not apply this client's writes to the attributes.
     #[must_use]
-    pub fn trust_unwritten(&self, ino: Ino, told: Told) -> Duration {
+    pub fn trust_unwritten(&self, ino: Ino, told: LeaseStamp) -> Duration {
         self.shared.cache.trust_unwritten(ino, told)
     }
 
@@ -27,7 +27,7 @@ impl<N: Net> Client<N> {
     /// not shorten that time: the kernel applies such changes to its own cache, and an earlier reply does not undo
     /// them.
     #[must_use]
-    pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
+    pub fn trust_name(&self, dir: Ino, told: LeaseStamp) -> Duration {
         let now = self.shared.env.now();
         self.shared.leases.lock().trust_name(dir, told, now)
     }
@@ -35,14 +35,14 @@ impl<N: Net> Client<N> {
     /// Returns how much longer the names of a listing are valid, provided that their inodes' attributes are. Changes to
     /// other names in `dir` do not end this, because removing a name also changes its inode.
     #[must_use]
-    pub fn trust_listed(&self, dir: Ino, told: Told) -> Duration {
+    pub fn trust_listed(&self, dir: Ino, told: LeaseStamp) -> Duration {
         let now = self.shared.env.now();
         self.shared.leases.lock().trust_listed(dir, told, now)
     }
 
     /// Returns the directory's lease if it shows that `name` does not exist. The caller has checked the permission to search.
     #[must_use]
-    pub fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
+    pub fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<LeaseStamp> {
         let Found::Nothing(told) = self.shared.dirs.find(parent, name, None)? else { return None };
         Some(told)
     }

@@ -14,7 +14,7 @@ use crate::cache::Bare;
 use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result, check_live};
-use crate::lease::ToldAttr;
+use crate::lease::CachedAttr;
 use crate::net::Net;
 use crate::permission::{Summary, no_xattrs};
 use crate::rpc::{Reply, Scope};
@@ -75,7 +75,7 @@ impl<N: Net> Client<N> {
     }
 
     /// Returns the summary of an inode whose attributes were just read, and caches it under their lease.
-    pub(crate) async fn xattr_summary(&self, attr: &ToldAttr) -> Result<Summary> {
+    pub(crate) async fn xattr_summary(&self, attr: &CachedAttr) -> Result<Summary> {
         let (shared, ino) = (&self.shared, attr.ino);
         if !attr.xattrs {
             return Ok(no_xattrs());

@@ -22,7 +22,7 @@ use crate::config::Caller;
 use crate::deadline::Until;
 use crate::file::OpenMode;
 use crate::inode::{FileHandle, Plan};
-use crate::lease::Told;
+use crate::lease::LeaseStamp;
 use crate::net::Net;
 use crate::prefetch::Prefetch;
 use crate::prefetch::open::predict::Reader;
@@ -54,7 +54,7 @@ struct Opening {
     since: Micros,
     /// The file was predicted a second time, which restarted its lifetime.
     is_renewed: bool,
-    file: oneshot::Receiver<(FileHandle, Told)>,
+    file: oneshot::Receiver<(FileHandle, LeaseStamp)>,
 }
 
 /// Returns whether two callers have the same permissions. Supplementary groups belong to the process.
@@ -131,7 +131,7 @@ impl<N: Net> Prefetch<N> {
 
     /// Returns whether the grant and the leases guarantee that the file and its permissions are unchanged since the
     /// open.
-    fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
+    fn is_as_opened(&self, file: &FileHandle, told: LeaseStamp) -> bool {
         if file.lease().is_some() && self.cache.trust_unwritten(file.ino(), told).is_zero() {
             return false;
         }
@@ -186,7 +186,7 @@ impl<N: Net> Prefetch<N> {
         }
     }
 
-    async fn open_and_fetch(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, Told)> {
+    async fn open_and_fetch(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, LeaseStamp)> {
         let (file, attr) = match self.files.open_leased(ino, caller) {
             Some((file, attr)) if file.keeps_pages() => return Some((file, attr.told)),
             Some(leased) => leased,

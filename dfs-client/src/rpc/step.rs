@@ -15,7 +15,7 @@ use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::lease::Told;
+use crate::lease::LeaseStamp;
 use crate::net::{LinkId, Net, NetError};
 use crate::rpc::Rpc;
 
@@ -31,7 +31,7 @@ pub(crate) struct Reply<T> {
     /// The attributes of the directories that the request changed.
     pub(crate) dirs: Option<Vec<Attr>>,
     /// The lease on the reply's metadata.
-    pub(crate) told: Told,
+    pub(crate) told: LeaseStamp,
 }
 
 impl<T> Reply<T> {

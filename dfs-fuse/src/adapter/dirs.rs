@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dfs_client::fs::common::READ;
-use dfs_client::{Caller, Error, Told, ToldAttr};
+use dfs_client::{CachedAttr, Caller, Error, LeaseStamp};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
@@ -132,13 +132,13 @@ impl Sink for Filling<'_> {
         !full
     }
 
-    fn attr(&self, ino: Ino, listed: Option<ToldAttr>, requested: Instant) -> Option<ToldAttr> {
+    fn attr(&self, ino: Ino, listed: Option<CachedAttr>, requested: Instant) -> Option<CachedAttr> {
         let mut listed = listed.filter(|_| self.shared.inodes.is_listing_valid(ino, requested));
         if let Some(listed) = &mut listed
             && clock::now().duration_since(requested) >= CHANGE_RETENTION
         {
             // The record of a local change may have expired, so the attributes are shown but not cached.
-            listed.told = Told::default();
+            listed.told = LeaseStamp::default();
         }
         listed.or_else(|| {
             self.shared.client.try_getattr(ino).filter(|attr| self.shared.pages.is_ready_for(attr, false))

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::fs::common::to_timespec;
-use dfs_client::{CacheState, Caller, Error, Found, SetAttrs, Told, ToldAttr};
+use dfs_client::{CacheState, CachedAttr, Caller, Error, Found, LeaseStamp, SetAttrs};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, NewMode, RenameMode, SetTime};
 use dfs_proto::protect::SpaceReport;
@@ -57,7 +57,7 @@ impl Shared {
     ///
     /// Call it after the reply is recorded in the inode table: a later callback then waits until the kernel has applied
     /// the reply.
-    pub(super) fn attr_ttl(&self, ino: Ino, stamp: Told) -> Duration {
+    pub(super) fn attr_ttl(&self, ino: Ino, stamp: LeaseStamp) -> Duration {
         if !self.default_permissions {
             // The owner depends on the caller; see `Shared::kernel_attr_for`.
             return Duration::ZERO;
@@ -74,12 +74,12 @@ impl Shared {
     }
 
     /// Returns how long the kernel may cache the names in a directory.
-    pub(super) fn name_ttl(&self, dir: Ino, stamp: Told) -> Duration {
+    pub(super) fn name_ttl(&self, dir: Ino, stamp: LeaseStamp) -> Duration {
         self.callbacks.name_ttl(self.client.trust(dir, stamp))
     }
 
     /// Returns how long the kernel may cache one name that was looked up or created.
-    pub(super) fn entry_ttl(&self, dir: Ino, stamp: Told) -> Duration {
+    pub(super) fn entry_ttl(&self, dir: Ino, stamp: LeaseStamp) -> Duration {
         self.callbacks.name_ttl(self.client.trust_name(dir, stamp))
     }
 
@@ -94,7 +94,7 @@ impl Shared {
         &self,
         parent: Ino,
         name: NameHash,
-        attr: &ToldAttr,
+        attr: &CachedAttr,
         viewer: u32,
         reply: ReplyEntry,
     ) {
@@ -105,7 +105,7 @@ impl Shared {
     }
 
     /// Replies that the name does not exist.
-    fn reply_negative(&self, parent: Ino, stamp: Told, pid: u32, reply: ReplyEntry) {
+    fn reply_negative(&self, parent: Ino, stamp: LeaseStamp, pid: u32, reply: ReplyEntry) {
         self.tasks.retries.end(pid, Cause::Moved);
         let ttl = self.name_ttl(parent, stamp);
         if ttl.is_zero() {
@@ -116,7 +116,7 @@ impl Shared {
         reply.entry_with_ttls(&Duration::ZERO, &ttl, &negative, GENERATION);
     }
 
-    fn reply_attr(&self, attr: &ToldAttr, viewer: u32, reply: AttrReply) {
+    fn reply_attr(&self, attr: &CachedAttr, viewer: u32, reply: AttrReply) {
         self.inodes.attributes_requested(attr);
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.kernel_attr_for(attr, viewer));
     }
@@ -143,7 +143,7 @@ fn entry(
     shared: &Arc<Shared>,
     caller: Caller,
     (parent, name): (Ino, &OsStr),
-    operation: impl Future<Output = Result<ToldAttr, Error>> + Send + 'static,
+    operation: impl Future<Output = Result<CachedAttr, Error>> + Send + 'static,
     reply: ReplyEntry,
 ) {
     let (fs, hash) = (Arc::clone(shared), NameHash::of(parent, name.as_bytes()));
@@ -374,11 +374,11 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
         Ok(linked) => {
             fs.pages.force(&linked, false, caller.pid, |size| {
                 // The lease does not cover a size that the master did not report.
-                let stamp = if size == linked.size { linked.told } else { Told::default() };
+                let stamp = if size == linked.size { linked.told } else { LeaseStamp::default() };
                 fs.reply_entry(
                     parent,
                     hash,
-                    &ToldAttr { attr: Attr { size, ..linked.attr }, told: stamp },
+                    &CachedAttr { attr: Attr { size, ..linked.attr }, told: stamp },
                     caller.uid,
                     reply,
                 );

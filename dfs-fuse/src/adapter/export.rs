@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use dfs_client::{Caller, Error, ToldAttr};
+use dfs_client::{CachedAttr, Caller, Error};
 use dfs_proto::ids::Ino;
 use fuser::ReplyEntry;
 
@@ -23,7 +23,7 @@ pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, parent: boo
         // The kernel reports ENOENT as a stale handle.
         if attr.nlink == 0 || outside_mount { Err(Error::NotFound) } else { Ok(attr) }
     };
-    shared.tasks.run(caller.pid, operation, move |result: Result<ToldAttr, _>| match result {
+    shared.tasks.run(caller.pid, operation, move |result: Result<CachedAttr, _>| match result {
         Ok(attr) => {
             fs.reply_entry(ino, fs.inodes.name(attr.ino).unwrap_or_default(), &attr, caller.uid, reply)
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::fs::common::{check_write, flags_of};
-use dfs_client::{CacheState, Caller, Error, FileHandle as OpenFile, ToldAttr};
+use dfs_client::{CacheState, CachedAttr, Caller, Error, FileHandle as OpenFile};
 use dfs_daemon::mount_cache::OPEN_FLAGS;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, InodeFlags, NewMode};
@@ -233,7 +233,7 @@ pub(crate) fn create(
         opener.sync_entries(&[(parent, &name)]).await.inspect_err(|_| opener.client.release(file.clone()))?;
         Ok((attr, file, append_only))
     };
-    let respond = move |result: Result<(ToldAttr, OpenFile, bool), Errno>| match result {
+    let respond = move |result: Result<(CachedAttr, OpenFile, bool), Errno>| match result {
         Ok((attr, file, append_only)) => {
             fs.inodes.changed(attr.ino);
             let (handle, flags) = match fs.note_open(file, (request, flags | libc::O_CREAT), append_only) {
@@ -270,7 +270,7 @@ pub(crate) fn create_unnamed(
     let (fs, undo, client) = (Arc::clone(shared), shared.client.clone(), shared.client.clone());
     let request = Interrupts::current();
     let operation = async move { client.create_unnamed(parent, mode, access(flags), caller).await };
-    let respond = move |result: Result<(ToldAttr, OpenFile), Errno>| match result {
+    let respond = move |result: Result<(CachedAttr, OpenFile), Errno>| match result {
         Ok((attr, file)) => {
             let (handle, flags) = match fs.note_open(file, (request, flags | libc::O_CREAT), false) {
                 Ok(opened) => opened,

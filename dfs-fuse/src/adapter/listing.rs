@@ -9,7 +9,7 @@
 
 use std::time::Instant;
 
-use dfs_client::{DirHandle, DirPage, FRESH, Told, ToldAttr};
+use dfs_client::{CachedAttr, DirHandle, DirPage, FRESH, LeaseStamp};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::DirEntry;
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ impl OpenDir {
 pub(crate) struct Listing {
     page: Option<Page>,
     /// Attributes that were fetched individually. They apply to the next entry only.
-    verified: Option<ToldAttr>,
+    verified: Option<CachedAttr>,
 }
 
 #[derive(Debug)]
@@ -65,7 +65,7 @@ pub(crate) enum Line<'a> {
     /// `..`
     Parent(Ino),
     /// `stamp` is the lease stamp of the name. The stamp in `attr` may predate the directory's last change.
-    Entry { entry: &'a DirEntry, stamp: Told, attr: &'a ToldAttr },
+    Entry { entry: &'a DirEntry, stamp: LeaseStamp, attr: &'a CachedAttr },
 }
 
 /// A reply being filled.
@@ -74,7 +74,7 @@ pub(crate) trait Sink {
     fn add(&mut self, line: Line<'_>, next: u64) -> bool;
     /// Returns an inode's attributes without I/O: `listed`, which were requested at `requested`, if they may be shown,
     /// or else cached ones.
-    fn attr(&self, ino: Ino, listed: Option<ToldAttr>, requested: Instant) -> Option<ToldAttr>;
+    fn attr(&self, ino: Ino, listed: Option<CachedAttr>, requested: Instant) -> Option<CachedAttr>;
 }
 
 /// The result of [`Listing::fill`].
@@ -104,7 +104,7 @@ impl Listing {
     }
 
     /// Stores individually fetched attributes. `None` means that the inode is gone, and removes its entry.
-    pub(crate) fn verified(&mut self, ino: Ino, attr: Option<ToldAttr>) {
+    pub(crate) fn verified(&mut self, ino: Ino, attr: Option<CachedAttr>) {
         self.verified = attr;
         if attr.is_none()
             && let Some(page) = &mut self.page
@@ -142,7 +142,7 @@ impl Listing {
         let (stamp, requested) = (page.content.told, page.requested);
         for entry in &page.content.entries[start..] {
             let listed =
-                || sink.attr(entry.ino, entry.attr.map(|attr| ToldAttr { attr, told: stamp }), requested);
+                || sink.attr(entry.ino, entry.attr.map(|attr| CachedAttr { attr, told: stamp }), requested);
             let Some(attr) = verified.filter(|attr| attr.ino == entry.ino).or_else(listed) else {
                 return if added { Fill::Done } else { Fill::Verify { ino: entry.ino } };
             };
@@ -197,7 +197,7 @@ mod tests {
             cookie,
             attr: Some(attr(Ino(100 + cookie))),
         };
-        let (stamp, age) = (Told::default(), std::time::Duration::ZERO);
+        let (stamp, age) = (LeaseStamp::default(), std::time::Duration::ZERO);
         DirPage { parent: Ino(4), entries: cookies.map(entry).collect(), end, told: stamp, age }
     }
 
@@ -222,7 +222,7 @@ mod tests {
             capacity
         }
 
-        fn attr(&self, ino: Ino, listed: Option<ToldAttr>, _asked: Instant) -> Option<ToldAttr> {
+        fn attr(&self, ino: Ino, listed: Option<CachedAttr>, _asked: Instant) -> Option<CachedAttr> {
             listed.filter(|_| !self.stale.contains(&ino))
         }
     }
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(listing.fill(2, false, now, &mut first), Fill::Done);
         assert_eq!(names(&first), ["1"]);
         assert_eq!(listing.fill(3, false, now, &mut reply()), Fill::Verify { ino: Ino(102) });
-        let verified = ToldAttr { attr: attr(Ino(102)), told: Told::default() };
+        let verified = CachedAttr { attr: attr(Ino(102)), told: LeaseStamp::default() };
         listing.verified(Ino(102), Some(verified));
         let mut second = reply();
         assert_eq!(listing.fill(3, false, now, &mut second), Fill::Done);

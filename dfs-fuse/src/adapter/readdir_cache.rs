@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dfs_client::{LISTING_LEFT as LEFT, Told};
+use dfs_client::{LISTING_LEFT as LEFT, LeaseStamp};
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 
@@ -26,7 +26,7 @@ const OPENS_MAX: u64 = 32;
 /// The state at the time when the kernel began to cache a listing.
 #[derive(Clone, Copy, Debug)]
 struct CachedListing {
-    stamp: Told,
+    stamp: LeaseStamp,
     /// The count of file opens at that time.
     opens: u64,
 }
@@ -59,7 +59,7 @@ struct State {
 impl ReaddirCache {
     /// Claims the cache for a new descriptor. `left` returns the remaining lease of a listing. Unless the result is
     /// `Bypass`, [`ReaddirCache::release`] must follow.
-    pub(super) fn take(&self, dir: Ino, left: impl Fn(Ino, Told) -> Duration) -> CacheUse {
+    pub(super) fn take(&self, dir: Ino, left: impl Fn(Ino, LeaseStamp) -> Duration) -> CacheUse {
         let State { cached, claimed } = &mut *self.state.lock();
         if claimed.contains_key(&dir) {
             return CacheUse::Bypass;
@@ -87,7 +87,12 @@ impl ReaddirCache {
     }
 
     /// Records that the claiming descriptor reads from the start.
-    pub(super) fn fill_begins(&self, dir: Ino, stamp: Told, left: impl Fn(Ino, Told) -> Duration) {
+    pub(super) fn fill_begins(
+        &self,
+        dir: Ino,
+        stamp: LeaseStamp,
+        left: impl Fn(Ino, LeaseStamp) -> Duration,
+    ) {
         let State { cached, claimed } = &mut *self.state.lock();
         // The kernel keeps the start of an incomplete listing across a rewind, so a rewind must not renew the stamp.
         if !claimed.get_mut(&dir).is_some_and(std::mem::take) {
@@ -114,13 +119,13 @@ mod tests {
 
     const DIR: Ino = Ino(2);
 
-    fn long(_: Ino, _: Told) -> Duration {
+    fn long(_: Ino, _: LeaseStamp) -> Duration {
         LEFT
     }
 
-    fn list(dirs: &ReaddirCache, dir: Ino, left: impl Fn(Ino, Told) -> Duration) -> CacheUse {
+    fn list(dirs: &ReaddirCache, dir: Ino, left: impl Fn(Ino, LeaseStamp) -> Duration) -> CacheUse {
         let cache = dirs.take(dir, &left);
-        dirs.fill_begins(dir, Told::default(), left);
+        dirs.fill_begins(dir, LeaseStamp::default(), left);
         dirs.release(dir);
         cache
     }
@@ -148,10 +153,10 @@ mod tests {
     fn one_descriptor_claims_the_cache_and_rewind_does_not_renew_it() {
         let dirs = ReaddirCache::default();
         assert_eq!([dirs.take(DIR, long), dirs.take(DIR, long)], [CacheUse::Refill, CacheUse::Bypass]);
-        dirs.fill_begins(DIR, Told::default(), long);
+        dirs.fill_begins(DIR, LeaseStamp::default(), long);
         assert_eq!(dirs.take(DIR, long), CacheUse::Bypass);
         (0..=OPENS_MAX).for_each(|_| dirs.opened());
-        dirs.fill_begins(DIR, Told::default(), long);
+        dirs.fill_begins(DIR, LeaseStamp::default(), long);
         dirs.release(DIR);
         assert_eq!(dirs.take(DIR, long), CacheUse::Refill);
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dfs_client::{Ack, Changed, Client, Error, Found, ToldAttr, Upcalls};
+use dfs_client::{Ack, CachedAttr, Changed, Client, Error, Found, Upcalls};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::units::Micros;
@@ -86,7 +86,7 @@ impl Kernel {
         Ok(*attr)
     }
 
-    fn cache_attr(&self, client: &Client<SimNet>, attr: &ToldAttr) {
+    fn cache_attr(&self, client: &Client<SimNet>, attr: &CachedAttr) {
         let until = self.until(client.trust(attr.ino, attr.told));
         self.caches().attrs.insert(attr.ino, (attr.attr, until));
     }

@@ -4,7 +4,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::InodeFlags;
 
 use crate::net::Net;
-use crate::{Client, Error, Result, ToldAttr};
+use crate::{CachedAttr, Client, Error, Result};
 
 /// Returns the flags of an inode.
 pub async fn flags_of<N: Net>(client: &Client<N>, ino: Ino) -> Result<InodeFlags> {
@@ -29,7 +29,7 @@ pub fn check_write(flags: InodeFlags, appends: bool) -> Result<()> {
 }
 
 /// Returns an inode's attributes, from the cache if they are leased.
-pub async fn current_attr<N: Net>(client: &Client<N>, ino: Ino) -> Result<ToldAttr> {
+pub async fn current_attr<N: Net>(client: &Client<N>, ino: Ino) -> Result<CachedAttr> {
     match client.try_getattr(ino).or_else(|| client.try_dir_attr(ino)) {
         Some(attr) => Ok(attr),
         None => client.getattr(ino).await,

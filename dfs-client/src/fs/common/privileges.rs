@@ -5,7 +5,7 @@ use dfs_proto::meta::Attr;
 
 use super::flags::{check_write, parse_flags};
 use crate::net::Net;
-use crate::{CAPABILITY, Client, Error, Result, ToldAttr};
+use crate::{CAPABILITY, CachedAttr, Client, Error, Result};
 
 pub const SETUID: u16 = 0o4000;
 pub const SETGID: u16 = 0o2000;
@@ -16,7 +16,11 @@ pub const GROUP_EXECUTE: u16 = 0o010;
 ///
 /// Returns the attributes, so that the caller can apply [`without_privileges`], or `None` if the file is known to have
 /// no privileges.
-pub async fn prepare_write<N: Net>(client: &Client<N>, ino: Ino, appends: bool) -> Result<Option<ToldAttr>> {
+pub async fn prepare_write<N: Net>(
+    client: &Client<N>,
+    ino: Ino,
+    appends: bool,
+) -> Result<Option<CachedAttr>> {
     if client.is_unprivileged(ino) {
         return Ok(None);
     }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use dfs_client::{Client, FileHandle, Queueing, SetAttrs, ToldAttr};
+use dfs_client::{CachedAttr, Client, FileHandle, Queueing, SetAttrs};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::Ino;
 use dfs_proto::locks::LockKind;
@@ -37,7 +37,7 @@ struct Sleeper {
     client: Client<SimNet>,
     kernel: Arc<Kernel>,
     /// A file that is not open.
-    seen: ToldAttr,
+    seen: CachedAttr,
     read: FileHandle,
     locked: FileHandle,
     /// It has buffered data.
