@@ -60,7 +60,7 @@ pub struct Args {
     pub port_file: Option<PathBuf>,
     /// Whether the disks are scheduled for long sequential runs or for many parallel requests. `auto` asks the kernel about
     /// each disk; virtual disks often claim to rotate
-    #[arg(long, value_name = "TYPE", default_value = "auto")]
+    #[arg(long, value_name = "TYPE", default_value = "auto", ignore_case = true)]
     pub disk_type: DiskType,
     /// Reads that run at once on each disk, and likewise writes and syncs (1 to 64). Flash gets at least 16
     #[arg(long, value_name = "N", default_value_t = 3)]
