@@ -126,7 +126,7 @@ test_cargo() {
 build_programs() {
   # With the workspace and any test selected, dependencies get the features of the tests' build. One differing feature would rebuild most crates.
   test_cargo build --locked --workspace --test tls "$@"
-  bin=$root/target/quick
+  bin=$root/target/programs
   mkdir -p "$bin"
   find "$root/target/debug" -maxdepth 1 -type f -executable -exec ln -f -t "$bin" {} +
 }

@@ -9,7 +9,7 @@ need_packages git curl
 unset DFS_BIN DFS_TEST_SMALL_SEGMENTS
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-install.XXXXXX")
 state=$work/quickstart
-PATH=$work/installed/bin:$work/clone/target/quick:$PATH
+PATH=$work/installed/bin:$work/clone/target/programs:$PATH
 
 clean_up() {
   [ ! -e "$state/cluster/dev.json" ] || dfs dev down --dir "$state/cluster" || true
@@ -36,8 +36,8 @@ grep -q 'Compiling dfs-master' output || die "the quickstart showed no progress"
 curl -fsS --noproxy '*' -o page.html "$(sed -n 's/^Status page: //p' output)"
 grep -qi '<html' page.html || die "the status page URL does not open the page"
 dfs dev down --dir "$state/cluster"
-[ ! -e clone/target/quick/dfs-gateway ] || die "the quickstart built the gateway"
-if PATH=$work/clone/target/quick dfs dev up --dir "$state/cluster" --gateway 2>output; then die "a gateway started without its program"; fi
+[ ! -e clone/target/programs/dfs-gateway ] || die "the quickstart built the gateway"
+if PATH=$work/clone/target/programs dfs dev up --dir "$state/cluster" --gateway 2>output; then die "a gateway started without its program"; fi
 grep -q 'scripts/quickstart.sh --gateway' output || die "no advice on building the gateway: $(cat output)"
 [ "${1:-}" != quickstart ] || exit 0
 
