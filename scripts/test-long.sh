@@ -48,7 +48,7 @@ part_histories() { check_histories 720; }
 # A busy guest's clock runs several times slower than the real one.
 part_histories_6_1() { check_histories 180 env VM_KERNEL=6.1 VM_LIMIT=21600 scripts/kernel/vm.sh; }
 part_caches() {
-  scripts/test-cache.sh names 1000000
+  DFS_CACHE_FILES=1000000 long_tests --test production -- --ignored --nocapture many_files::
   "$bin/differential" --disk-caches --files --seed 3 --steps 6000
   "$bin/differential" --disk-caches --data --seed 6 --steps 800
 }

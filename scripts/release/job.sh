@@ -84,8 +84,6 @@ write_samples() {
 # they are there, and stores the cluster again.
 step_exchange() {
   local mnt=$TMPDIR/exchange/mnt samples=$TMPDIR/exchange/samples shape=()
-  # Log segments of 64 MiB would take minutes to copy under emulation.
-  export DFS_TEST_SMALL_SEGMENTS=1
   mkdir -m 755 "$TMPDIR/exchange"
   cp -r "$1/samples" "$samples"
   if [ -e "$1/cluster.tar" ]; then tar -xf "$1/cluster.tar" -C "$TMPDIR/exchange"; else

@@ -103,7 +103,7 @@ def server(number, is_up):
 
 
 def session(number):
-    version = None if number % 10 == 0 else "0.4.0"
+    version = "0.5.0" if number % 10 == 0 else "0.4.0"
     state = {"connected": True, "evicted": False, "silent_ms": 200, "open_files": number % 50, "locks": 0}
     return {"name": f"node{number}:/mnt/dfs", "version": version, **state}
 

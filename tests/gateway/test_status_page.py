@@ -374,8 +374,8 @@ def test_sort_filter_and_limit_survive_updates_of_1000_servers(browser):
         rows.last.scroll_into_view_if_needed()
         expect(rows.last).to_contain_text("123,456,789", timeout=SOON_MS)
 
-        page.get_by_label("Filter clients").fill("older")
-        shows(tab, ["0.3.0 or older", "10 of 100 matching clients"], ["0.4.0"], "#mounts", SOON_MS)
+        page.get_by_label("Filter clients").fill("0.5.0")
+        shows(tab, ["0.5.0", "10 of 100 matching clients"], ["0.4.0"], "#mounts", SOON_MS)
 
 
 def test_day_view_shows_gaps_and_refreshes_every_minute(browser):

@@ -64,7 +64,7 @@ fn thresholds_are_obeyed_in_their_own_unit() {
 
     _ = cluster.dfs(&["policy", "set", "--max-threshold", "auto", "--min-threshold", "200req/s"]);
     let waiting = read_until(&cluster, &path, 4096, |explained| explained["lower_in_ms"].is_u64());
-    assert!(waiting["now"].as_str().unwrap().contains("will be removed in 9 min"), "{waiting}");
+    assert!(waiting["now"].as_str().unwrap().contains("will be removed in 9m"), "{waiting}");
     _ = cluster.dfs(&["policy", "set", "--lower-after", "4"]);
     read_until(&cluster, &path, 4096, |explained| replicas(explained) == 2);
     assert!(

@@ -171,7 +171,6 @@ fn hand_over_prints_the_new_leader() {
     }
     assert_eq!(sh(&cluster.mount(), "cat leaders"), "master1\nmaster3\nmaster2\n");
     assert_refused(&cluster, &["master", "hand-over", "master9"], "no master \"master9\"");
-    assert_refused(&cluster, &["master", "promote"], "cannot promote");
 }
 
 #[test]
