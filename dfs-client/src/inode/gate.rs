@@ -22,6 +22,8 @@ pub(crate) struct GateState {
     /// Set when the session ends: the time by which all its capabilities have expired.
     capabilities_expire: Micros,
     gate: Gate,
+    /// The gate is closed for a change of the size, and not for a punch or a copy.
+    pub(crate) sets_size: bool,
     /// Drains in progress. The gate opens when the last one ends.
     drains: usize,
 }
@@ -77,6 +79,7 @@ impl GateState {
 
     /// Ends a truncation. A drain that began meanwhile keeps the gate closed.
     pub(crate) fn end_truncate(&mut self) {
+        self.sets_size = false;
         if self.gate == Gate::Truncating {
             self.gate = if self.drains == 0 { Gate::Open } else { Gate::Draining };
         }

@@ -46,7 +46,8 @@ impl<N: Net> Io<N> {
     ) -> Result<Barrier<N>> {
         let barrier = self.close_gate(inode, until).await?;
         let behind = {
-            let state = inode.lock();
+            let mut state = inode.lock();
+            state.gate.sets_size = true;
             state.may_buffer() && state.size.needs_commit()
         };
         if behind {

@@ -224,7 +224,7 @@ impl<N: Net> Io<N> {
         }
         let inode = &open.inode;
         let mut state = inode.lock();
-        if !state.may_cache() || state.is_truncating_own_data() {
+        if !state.may_cache() || is_shrinking(&state) {
             return None;
         }
         let len = u64::from(len).min(state.visible_size().saturating_sub(offset));
@@ -243,13 +243,17 @@ impl<N: Net> Io<N> {
 ///
 /// The replicas lose such data before the truncation's reply arrives, so the read waits for one that is in progress.
 async fn check_not_truncated(inode: &Inode, truncations: u64, until: Until) -> Result<(), Refused> {
-    let count = |state: &mut State| (!state.is_truncating_own_data()).then(|| state.size.truncations());
+    let count = |state: &mut State| (!is_shrinking(state)).then(|| state.size.truncations());
     let known = count(&mut inode.lock());
     let now = match known {
         Some(now) => now,
         None => Box::pin(until.bound(inode.until(count))).await?,
     };
     if now == truncations { Ok(()) } else { Err(Refused::OldEpoch) }
+}
+
+fn is_shrinking(state: &State) -> bool {
+    state.gate.sets_size && state.is_truncating_own_data()
 }
 
 /// Returns the first chunk of a byte range, and the number of chunks.
