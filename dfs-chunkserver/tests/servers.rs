@@ -19,10 +19,11 @@ use dfs_proto::conn::{
 };
 use dfs_proto::control::{Heartbeat, HeartbeatReply, Register, Registered};
 use dfs_proto::frame::{Frame, Outgoing};
+use dfs_proto::group::GroupView;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{
-    BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, KeyId, LogIndex, OpId, OpenNum,
-    ServerId, ServerNum, SessionId, SizeEpoch, Term,
+    BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, KeyId, LogIndex, NodeId, OpId,
+    OpenNum, ServerId, ServerNum, SessionId, SizeEpoch, Term,
 };
 use dfs_proto::key::IssuedKey;
 use dfs_proto::meta::{Done, ServerAddr, Servers};
@@ -82,6 +83,16 @@ impl Handler for StubMaster {
         let header = &frame.header;
         match header.op {
             Op::Register => reply.send(Outgoing::reply(header, &self.register(frame.decode().unwrap()))),
+            Op::FindLeader => {
+                let view = GroupView {
+                    me: NodeId(1),
+                    term: Term(1),
+                    leader: Some(NodeId(1)),
+                    serving: true,
+                    masters: Vec::new(),
+                };
+                reply.send(Outgoing::reply(header, &view));
+            }
             Op::Servers => reply.send(Outgoing::reply(header, &self.directory())),
             Op::Heartbeat => {
                 let body: Heartbeat = frame.decode().unwrap();

@@ -13,7 +13,8 @@ use dfs_client::net::{Net, NetError, Notice, Notices, Peer};
 use dfs_proto::conn::Step;
 use dfs_proto::conn::{Acceptor, Conn, Handler, Listener, PeerAddr, Responder, RoleSet, Welcome};
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::ids::{BootId, ClusterId, GrantId, Ino, OsBootId, ServerId, ServerNum};
+use dfs_proto::group::GroupView;
+use dfs_proto::ids::{BootId, ClusterId, GrantId, Ino, NodeId, OsBootId, ServerId, ServerNum, Term};
 use dfs_proto::meta::{KeepAlive, Recall, ServerAddr};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -21,11 +22,21 @@ use tokio::sync::mpsc;
 
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Replies to every request, after sending a recall.
+/// Is the leader, and replies to every other request after sending a recall.
 struct Echo;
 
 impl Handler for Echo {
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
+        if frame.header.op == Op::FindLeader {
+            let view = GroupView {
+                me: NodeId(1),
+                term: Term(1),
+                leader: Some(NodeId(1)),
+                serving: true,
+                masters: Vec::new(),
+            };
+            return reply.send(Outgoing::reply(&frame.header, &view));
+        }
         let recall = Recall { ino: Ino(7), grant: GrantId(8) };
         conn.notify(Outgoing::request(&recall).unwrap()).unwrap();
         reply.send(Outgoing::reply_to(&frame.header));

@@ -12,7 +12,8 @@ use dfs_proto::conn::{
     Welcome,
 };
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::ids::{BootId, ClusterId, PrincipalId};
+use dfs_proto::group::GroupView;
+use dfs_proto::ids::{BootId, ClusterId, NodeId, PrincipalId, Term};
 use dfs_proto::request::Op;
 use dfs_proto::security::{Credential, DataPath, Identity, Mode, PrincipalRole, Trust};
 use tempfile::TempDir;
@@ -88,6 +89,16 @@ pub(crate) struct Echo {
 impl Handler for Echo {
     fn handle(&self, _conn: &Conn, frame: Frame, reply: Responder) {
         self.requests.lock().unwrap().push(frame.header.op);
+        if frame.header.op == Op::FindLeader {
+            let view = GroupView {
+                me: NodeId(1),
+                term: Term(1),
+                leader: Some(NodeId(1)),
+                serving: true,
+                masters: Vec::new(),
+            };
+            return reply.send(Outgoing::reply(&frame.header, &view));
+        }
         reply.send(Outgoing::reply_to(&frame.header).with_meta(frame.meta).with_payload(frame.payload));
     }
 

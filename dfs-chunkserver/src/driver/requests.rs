@@ -83,9 +83,10 @@ impl Handler for Public {
                 }
                 Err(error) => reply.fail(Status::Malformed, &error.to_string()),
             },
-            _ => {
-                reply.fail(Status::WrongRole, "this is a chunk server, which does not support this operation")
-            }
+            _ => reply.fail(
+                Status::WrongRole,
+                "this is not a master, but a chunk server; check the address and port",
+            ),
         }
     }
 

@@ -95,7 +95,7 @@ impl FakeNet {
 
     /// Returns the operations since the last call, without background requests.
     pub(crate) fn take_log(&self) -> Vec<Op> {
-        let background = [Op::KeepAlive, Op::OpenSession, Op::Suspect];
+        let background = [Op::KeepAlive, Op::OpenSession, Op::ReportActivity, Op::Suspect];
         let log = std::mem::take(&mut self.world().log);
         log.into_iter().filter(|op| !background.contains(op)).collect()
     }

@@ -76,9 +76,6 @@ async fn register(args: &Join) -> anyhow::Result<(ClusterId, JoinMaster, Joined)
     for _ in 0..ATTEMPTS {
         let (conn, welcome) =
             masters.connect(&dial).await.map_err(|error| anyhow!("cannot reach the leader: {error}"))?;
-        if welcome.name != "master" {
-            bail!("{} is not a master; check the address and port", conn.peer().addr);
-        }
         dial.hello.cluster = Some(welcome.cluster);
         let own = address.take().map_or_else(|| own_address(&conn), Ok)?;
         let request = JoinMaster {

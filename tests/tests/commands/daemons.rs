@@ -156,7 +156,7 @@ fn print_config_validates_values() {
     }
     for (line, example) in [
         (r#"capacity = "10G""#, "10Gbit"),
-        ("capacity = 10Gbit", r#"capacity = "10Gbit""#),
+        ("capacity = 10Gbit", "line 1, column 12: string values must be quoted"),
         ("scrub-days = 0", "14d"),
         (r#"label = "rack""#, "rack=r1"),
         ("admin = 9721", "localhost"),

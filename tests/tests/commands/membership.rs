@@ -174,5 +174,8 @@ fn first_address_that_responds_decides_the_cluster() {
             assert_eq!(cluster(list), cluster(first));
         }
     }
-    site.assert_fails("dfs-master join --data m3 --master localhost:9720", "is not a master");
+    site.assert_fails(
+        "dfs-master join --data m3 --master localhost:9720",
+        "is not a master, but a chunk server",
+    );
 }

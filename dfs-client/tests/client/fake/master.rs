@@ -15,6 +15,7 @@ use dfs_proto::protect::Allowance;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros, Timespec};
+use dfs_proto::users::{ClientLimits, Pacing};
 
 use super::protection::{ALLOWANCE, Protection};
 
@@ -208,6 +209,9 @@ impl Master {
                 Outgoing::reply(head, &Alive { servers_changed: servers_epoch != self.servers().epoch })
             }
             Op::Servers => Outgoing::reply(head, &self.servers()),
+            Op::ReportActivity => {
+                Outgoing::reply(head, &Pacing { limits: Some(ClientLimits::default()), ..Pacing::default() })
+            }
             Op::Create => Outgoing::reply(head, &self.create(session, body(frame)?)?),
             Op::Open => Outgoing::reply(head, &self.open(session, body(frame)?)?),
             Op::Mkdir => {

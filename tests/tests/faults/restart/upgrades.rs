@@ -143,9 +143,10 @@ fn failed_restart_leaves_the_client_running() {
 
     fs::remove_file(&program).unwrap();
     refuses(&mut mount, "No such file");
-    for (script, why) in
-        [("exit 0", "no result"), ("echo \"dfs-fuse: unexpected argument '$1'\" >&2; exit 2", "older than")]
-    {
+    for (script, why) in [
+        ("exit 0", "no result"),
+        ("echo \"dfs-fuse: unexpected argument '$1'\" >&2; exit 2", "unexpected argument"),
+    ] {
         fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         refuses(&mut mount, why);

@@ -5,6 +5,7 @@ use dfs_proto::frame::wire::WireFrame;
 use dfs_proto::frame::{Decoder, Frame, Outgoing};
 use dfs_proto::header::{CallId, FrameError, HEADER_LEN, Limits};
 use dfs_proto::request::Op;
+use dfs_proto::status::Status;
 
 use super::memory::{KIB, bounded};
 use super::{RAW, Rng, hex, length_at, prefixed, put_crc};
@@ -41,7 +42,7 @@ fn decode(
     limits: Limits,
     mut read_size: impl FnMut() -> usize,
 ) -> (Vec<u8>, Result<bool, FrameError>) {
-    let (mut decoder, mut encoded) = (Decoder::new(limits), Vec::new());
+    let (mut decoder, mut encoded, sent) = (Decoder::new(limits), Vec::new(), stream);
     while !stream.is_empty() {
         let mut space = decoder.space();
         assert!(space.has_remaining_mut());
@@ -50,12 +51,24 @@ fn decode(
         stream = rest;
         while let Some(frame) = decoder.next_frame().transpose() {
             match frame {
-                Ok(frame) => encoded.extend(encode(frame)),
+                Ok(frame) => encoded.extend(encode_as_sent(frame, &sent[encoded.len()..])),
                 Err(error) => return (encoded, Err(error)),
             }
         }
     }
     (encoded, Ok(decoder.is_at_border()))
+}
+
+/// A frame with an unknown operation loses its number and status, and so its checksum changes. `sent` starts with the frame.
+fn encode_as_sent(frame: Frame, sent: &[u8]) -> Vec<u8> {
+    let (status, mut encoded) = (frame.header.status, encode(frame));
+    if Op::from_code(u16::from_le_bytes([sent[6], sent[7]])).is_none() {
+        assert_eq!(status, Status::UnknownOp);
+        for field in [6..8, 54..56, 60..64] {
+            encoded[field.clone()].copy_from_slice(&sent[field]);
+        }
+    }
+    encoded
 }
 
 fn encode(Frame { header, meta, payload }: Frame) -> Vec<u8> {
