@@ -23,7 +23,7 @@ pub(crate) fn file_attr(attr: &Attr, number: INodeNo) -> FileAttr {
         nlink: attr.nlink,
         uid: attr.uid,
         gid: attr.gid,
-        rdev: if attr.kind == FileKind::File { 0 } else { attr.rdev },
+        rdev: attr.rdev,
         blksize: BLOCK_SIZE,
         flags: 0,
     }

@@ -185,6 +185,7 @@ impl Model {
             uid: node.uid,
             gid: node.gid,
             rdev: node.rdev,
+            stored_version: 0,
             size: if node.is_dir() { 4096 } else { node.intent.map_or(node.size, |(size, _)| size) },
             blocks: if node.is_dir() { 8 } else { bytes / 512 },
             atime: node.atime,

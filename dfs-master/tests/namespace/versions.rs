@@ -53,7 +53,7 @@ fn write() -> NsCommand {
 fn only_changes_of_the_contents_change_the_version() {
     let mut state = with_file();
     set_mtime(&mut state, 2);
-    assert_eq!(state.ns.getattr(FILE).unwrap().rdev, 0, "older masters must be able to replay the log");
+    assert_eq!(state.ns.getattr(FILE).unwrap().stored_version, 0, "old logs must replay to the same state");
     log(&mut state, Command::Protect(ProtectCommand::KeepDataVersions));
     let by = TruncateBy { caller: root(), by_handle: true };
     let mut seen = Vec::new();

@@ -45,9 +45,10 @@ pub struct Attr {
     pub nlink: u32,
     pub uid: u32,
     pub gid: u32,
-    /// Device number of a device node, as the kernel encodes it in 32 bits. A regular file uses the field for
-    /// [`Attr::data_version`], so it is not that file's `st_rdev`.
+    /// Device number of a device node, as the kernel encodes it in 32 bits.
     pub rdev: u32,
+    /// The data version that the master stores for a regular file, or 0. See [`Attr::data_version`].
+    pub stored_version: u32,
     /// In bytes.
     pub size: u64,
     /// In units of 512 bytes.
@@ -78,6 +79,7 @@ impl Attr {
             uid: 0,
             gid: 0,
             rdev: 0,
+            stored_version: 0,
             size: 0,
             blocks: 0,
             atime: time,
@@ -101,7 +103,9 @@ impl Attr {
         put(&self.ino.0.to_le_bytes());
         put(&[self.kind as u8, u8::from(self.xattrs)]);
         put(&self.mode.to_le_bytes());
-        for word in [self.nlink, self.uid, self.gid, self.rdev] {
+        // No inode has both, so they share a word. The master's checkpoints store this encoding.
+        let shared = if self.kind == FileKind::File { self.stored_version } else { self.rdev };
+        for word in [self.nlink, self.uid, self.gid, shared] {
             put(&word.to_le_bytes());
         }
         put(&self.size.to_le_bytes());
@@ -129,7 +133,7 @@ impl Attr {
         let nlink = u32::from_le_bytes(take(&mut rest)?);
         let uid = u32::from_le_bytes(take(&mut rest)?);
         let gid = u32::from_le_bytes(take(&mut rest)?);
-        let rdev = u32::from_le_bytes(take(&mut rest)?);
+        let shared = u32::from_le_bytes(take(&mut rest)?);
         let size = u64::from_le_bytes(take(&mut rest)?);
         let blocks = u64::from_le_bytes(take(&mut rest)?);
         let mut time = || -> Option<Timespec> {
@@ -141,6 +145,7 @@ impl Attr {
         let size_epoch = SizeEpoch(u32::from_le_bytes(take(&mut rest)?));
         let kind = FileKind::from_code(kind)?;
         let xattrs = xattrs != 0;
+        let (stored_version, rdev) = if kind == FileKind::File { (shared, 0) } else { (0, shared) };
         Some(Attr {
             ino,
             kind,
@@ -149,6 +154,7 @@ impl Attr {
             uid,
             gid,
             rdev,
+            stored_version,
             size,
             blocks,
             atime,
@@ -186,8 +192,7 @@ pub struct Creds {
 }
 
 impl Creds {
-    /// A reserved entry of `groups`: the client's kernel has authorized the call. No real group has this id, so a
-    /// master that does not know the marker applies its own rules.
+    /// A reserved entry of `groups`: the client's kernel has authorized the call. No real group has this id.
     pub const KERNEL_CHECKED: u32 = u32::MAX;
 }
 

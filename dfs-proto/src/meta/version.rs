@@ -1,13 +1,13 @@
 //! Data versions, which identify a file's contents even if a user sets its mtime, and the unlink that depends on one.
 //!
 //! A file's data version is a hash of its mtime until a user sets that time. From then on the master stores the version, changes
-//! it with each change of the contents, and sends it in [`Attr::rdev`].
+//! it with each change of the contents, and sends it in [`Attr::stored_version`].
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::ids::Ino;
-use crate::meta::{Attr, Creds, FileKind, Name, Removed, request};
+use crate::meta::{Attr, Creds, Name, Removed, request};
 use crate::request::{Op, Request};
 use crate::units::Timespec;
 
@@ -32,7 +32,7 @@ impl Attr {
     /// does not reflect this client's queued changes.
     #[must_use]
     pub fn data_version(&self) -> u32 {
-        if self.kind == FileKind::File && self.rdev != 0 { self.rdev } else { data_version_at(self.mtime) }
+        if self.stored_version != 0 { self.stored_version } else { data_version_at(self.mtime) }
     }
 
     /// Returns the state that a conditional change compares.

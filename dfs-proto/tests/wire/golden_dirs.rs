@@ -52,6 +52,7 @@ fn view() -> DirView {
         uid: 2,
         gid: 3,
         rdev: 0,
+        stored_version: 0,
         size: 1000,
         blocks: 8,
         atime: NOW,

@@ -633,7 +633,7 @@ fn data_version_samples() -> [Command; 3] {
 fn data_version_records_and_checkpoints_match_their_fixtures() {
     let mut state = directory_state();
     apply_all(&mut state, data_version_samples().into_iter().chain(directory_samples()));
-    assert_ne!(state.ns.getattr(Ino(3)).unwrap().rdev, 0);
+    assert_ne!(state.ns.getattr(Ino(3)).unwrap().stored_version, 0);
     assert_eq!(include_str!("../../fixtures/record-versions.v11"), hex_lines(11, data_version_samples()));
     assert_eq!(include_str!("../../fixtures/checkpoint-versions.v11"), checkpoint_lines(&state));
 }

@@ -61,7 +61,7 @@ async fn round(program: &mut Program, name: &[u8]) -> Result<()> {
     let (client, tails_lost) = (program.client.clone(), program.shared.act(|world| world.tails_lost));
     let (before, is_edited) = (create(program, name).await?, program.below(2) == 0);
     // A new cluster starts to keep data versions shortly after its first publish.
-    let keeps_versions = set_mtime(program, before.ino, SetTime::Now).await?.rdev != 0;
+    let keeps_versions = set_mtime(program, before.ino, SetTime::Now).await?.stored_version != 0;
     if is_edited {
         edit(program, before.ino).await?;
     } else {
