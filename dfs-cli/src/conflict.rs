@@ -245,7 +245,7 @@ fn print(conflicts: &[ConflictReport]) {
 
 fn list(target: &Target, path: Option<&Path>) -> anyhow::Result<()> {
     let (conn, conflicts) = conflicts_of(target, path)?;
-    if conn.call(&ClusterStatus {})?.comparison.is_some_and(|comparison| comparison.uncompared > 0) {
+    if conn.call(&ClusterStatus {})?.comparison.uncompared > 0 {
         warn("some chunks have not been compared yet, so this list may be incomplete; see `dfs status`");
     }
     if target.json {

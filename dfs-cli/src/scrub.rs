@@ -68,16 +68,15 @@ fn status(target: &Target) -> anyhow::Result<()> {
         }
     }
     table.print();
-    if let Some(comparison) = &reports.comparison {
-        let lines = [
-            (comparison.uncompared, "Chunks that await their first comparison by content"),
-            (comparison.unverifiable, "Chunks that an earlier release encoded without a comparison"),
-            (comparison.unresolved + comparison.resolved, "Conflicts among replicas (`dfs conflict list`)"),
-        ];
-        lines.iter().filter(|(count, _)| *count > 0).for_each(|(count, what)| say!("{what}: {count}"));
-        if comparison.forced {
-            say!("The replicas are being compared by content.");
-        }
+    let comparison = &reports.comparison;
+    let lines = [
+        (comparison.uncompared, "Chunks that await their first comparison by content"),
+        (comparison.unverifiable, "Chunks that an earlier release encoded without a comparison"),
+        (comparison.unresolved + comparison.resolved, "Conflicts among replicas (`dfs conflict list`)"),
+    ];
+    lines.iter().filter(|(count, _)| *count > 0).for_each(|(count, what)| say!("{what}: {count}"));
+    if comparison.forced {
+        say!("The replicas are being compared by content.");
     }
     let lost: Vec<String> = reports.servers.iter().flat_map(lost_of).collect();
     if !lost.is_empty() {
@@ -157,7 +156,7 @@ fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyh
             failover = Some(Stopwatch::start());
         }
         let (mut done, mut all) = (0, 0);
-        let mut in_progress = reports.comparison.as_ref().is_some_and(|comparison| comparison.forced);
+        let mut in_progress = reports.comparison.forced;
         for server in reports.servers.iter().filter(|server| servers.contains(&server.server)) {
             // A new leader knows a server's disks only after its first heartbeats.
             let is_unreported = !server.up || server.scrub.disks.is_empty();

@@ -118,5 +118,5 @@ pub(crate) fn order(
 }
 
 pub(crate) fn report(conn: &Connection) -> anyhow::Result<SecurityReport> {
-    conn.call(&ClusterStatus {})?.security.context("the master's status lacks its security settings")
+    Ok(conn.call(&ClusterStatus {})?.security)
 }

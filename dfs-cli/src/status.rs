@@ -88,17 +88,17 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         ("  unavailable", gone, gone_tone),
         ("  unknown replicas", unknown, unknown_tone),
     ];
-    lines.splice(2..2, report.security.iter().flat_map(statements).map(line_of));
+    lines.splice(2..2, statements(&report.security).into_iter().map(line_of));
     lines.splice(2..2, report.master_resources.iter().map(master_line));
     lines.splice(2..2, report.group.iter().flat_map(group));
-    lines.extend(report.comparison.iter().flat_map(|it| crate::conflict::status_lines(it, report.chunks)));
+    lines.extend(crate::conflict::status_lines(&report.comparison, report.chunks));
     lines.extend(data_usage(&report));
-    lines.extend(report.storage.iter().flat_map(storage::statements).map(line_of));
+    lines.extend(storage::statements(&report.storage).into_iter().map(line_of));
     if report.deletions_held > 0 {
         let text = format!("{} stale replicas; the hourly deletion limit was reached", report.deletions_held);
         lines.push(("  deferred", text, Tone::Bad));
     }
-    lines.extend(report.protection.iter().flat_map(protection::statements).map(line_of));
+    lines.extend(protection::statements(&report.protection).into_iter().map(line_of));
     if report.blocks_damaged > 0 {
         let lost = match report.blocks_hopeless {
             0 => "being repaired".to_owned(),
@@ -179,7 +179,7 @@ fn servers(report: &ClusterReport) -> (&'static str, String, Tone) {
 }
 
 fn data_usage(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
-    let Some(data) = report.data else { return Vec::new() };
+    let data = report.data;
     let stored = match data.is_counting {
         true => "being counted".to_owned(),
         false => {

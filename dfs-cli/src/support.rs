@@ -123,7 +123,7 @@ fn cluster(target: &Target, bundle: &mut Bundle) {
         }
     };
     let status = conn.call(&ClusterStatus {});
-    let report = status.as_ref().ok().and_then(|status| status.security.clone());
+    let report = status.as_ref().ok().map(|status| status.security.clone());
     bundle.keep("security.txt", security(target, report.as_ref()).as_bytes());
     bundle.json("cluster/status.json", status);
     bundle.call(&conn, "servers", &ServerList {});

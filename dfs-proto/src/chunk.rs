@@ -505,7 +505,6 @@ pub struct ForwardSyncChunk {
     pub seq: Seq,
     /// All members have applied every write up to this one. Synced data is thus readable at once, even if the primary
     /// fails.
-    #[serde(default)]
     pub committed: Seq,
     pub to: BootId,
 }

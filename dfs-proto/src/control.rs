@@ -86,7 +86,6 @@ pub struct Registered {
     pub given_since: MasterMs,
     /// The registration continues one with an earlier leader. The server sends heartbeats at once, and its inventory in
     /// parts of [`PACED_INVENTORY_PART`] between them. The master uses [`ReportReplicas`] for chunks that clients wait for.
-    #[serde(default)]
     pub continued: bool,
 }
 
@@ -145,7 +144,6 @@ pub struct ReplicaInfo {
     pub learner: bool,
     /// The replica is fenced at `version` and has not learned the recovery's outcome, which determines the data and the
     /// sequence number from which writes continue.
-    #[serde(default)]
     pub fenced: bool,
     /// The digest on disk from finalizing the write epoch `open_num`; `None` if the replica was written since.
     pub closed: Option<u128>,
@@ -166,15 +164,12 @@ pub struct Heartbeat {
     /// The busiest chunks, with their decayed cost rates.
     pub hot: Vec<ChunkHeat>,
     /// One entry per entry of `hot`, in the same order.
-    #[serde(default)]
     pub hot_detail: Vec<HeatDetail>,
     /// Replicas lost since the last heartbeat, through a failed disk or a missing file.
     pub lost: Vec<ChunkId>,
     /// The newest key that the server has.
     pub key: KeyId,
-    #[serde(default)]
     pub scrub: ScrubReport,
-    #[serde(default)]
     pub copy: CopyReport,
 }
 request!(Heartbeat => HeartbeatReply);
@@ -190,25 +185,18 @@ pub struct ServerLoad {
     pub service_p50_us: u32,
     pub service_p99_us: u32,
     /// The server's maximum throughput; 0 if it reports none.
-    #[serde(default)]
     pub capacity_bytes_per_s: u64,
     /// The capacity was measured at saturation, not configured or assumed.
-    #[serde(default)]
     pub capacity_learned: bool,
     /// The capacity is a placeholder: it is neither configured nor measured yet.
-    #[serde(default)]
     pub capacity_assumed: bool,
     /// The link carries traffic and its capacity is unknown, so `utilisation_permille` is only a lower bound.
-    #[serde(default)]
     pub utilisation_unknown: bool,
     /// Replies to most clients queue in the network, and the server cannot tell whether its own link is the cause.
-    #[serde(default)]
     pub congested: bool,
     /// Read cost per second, in thousandths, that saturates the server. 0 if reads have never made it busy.
-    #[serde(default)]
     pub read_capacity_milli: u64,
     /// The requests that the service times cover: those of applications.
-    #[serde(default)]
     pub client_requests_per_s: u64,
 }
 
@@ -283,7 +271,6 @@ pub struct HeartbeatReply {
     pub events: Vec<(u64, ServerEvent)>,
     /// A newer key than the server's. The master uses it for capabilities once a heartbeat confirms it.
     pub key: Option<IssuedKey>,
-    #[serde(default)]
     pub mirror: MirrorOrder,
     /// The addresses of the chosen log mirrors, if they differ from [`CopyReport::listed`]. The list is empty while every
     /// server keeps a mirror.
@@ -339,10 +326,8 @@ pub struct ActiveConfig {
     pub closed: bool,
     /// The last version that was recovered from a replica whose kernel had rebooted. Unsynced writes that were
     /// acknowledged under an older version may be lost, and a sync of them reports the loss.
-    #[serde(default)]
     pub lossy: ChunkVersion,
     /// The chunk's goal, or 0 if unknown. It only affects the priority of traffic.
-    #[serde(default)]
     pub goal: u8,
     /// The replica is a fragment, or belongs to a coded chunk. It is never empty, and the master replaces it if it is corrupt.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -420,9 +405,7 @@ pub struct ReplicaState {
     /// The hash of the checksum table.
     pub digest: u128,
     pub ops: Vec<OpRecord>,
-    /// Releases up to 0.4.0 send none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub proof: Option<ContentProof>,
+    pub proof: ContentProof,
 }
 
 /// Master to the base replica of a recovery, after FENCE: sync the replica, because it will be the only copy. If all
@@ -463,7 +446,6 @@ pub struct AddLearner {
     pub config: ConfigNum,
     pub learner: Member,
     /// The learner that this one fetches from instead of the members, for as long as that one makes progress.
-    #[serde(default)]
     pub upstream: Option<ServerNum>,
     /// Copy only this lane of the finalized chunk, and report nothing unless that fails. A later request without a lane
     /// copies the rest.
@@ -610,7 +592,6 @@ pub struct DeleteChunk {
     pub up_to: Option<(ChunkVersion, ConfigNum)>,
     pub tombstone: LogIndex,
     /// Enough other finalized replicas exist to meet the goal, so the space is freed at once.
-    #[serde(default)]
     pub surplus: bool,
 }
 

@@ -100,10 +100,8 @@ pub struct MasterReport {
     /// A fault that needs an operator.
     pub trouble: Option<String>,
     /// Its disk space and memory, as last reported.
-    #[serde(default)]
     pub resources: Option<Resources>,
     /// The credential that it uses, as last reported.
-    #[serde(default)]
     pub credential: Option<PrincipalId>,
 }
 

@@ -142,8 +142,7 @@ impl Handle {
     const EXECUTE: u64 = 1 << 62;
     const SHARED_DATABASE: u64 = 1 << 61;
 
-    /// Marks the handle as exempt from the check that an LMDB database is written on one client only. A master that does not know the
-    /// mark sees an ordinary number.
+    /// Marks the handle as exempt from the check that an LMDB database is written on one client only.
     #[must_use]
     pub fn for_shared_database(self) -> Handle {
         Handle(self.0 | Self::SHARED_DATABASE)
@@ -155,8 +154,7 @@ impl Handle {
         self.0 & Self::SHARED_DATABASE != 0
     }
 
-    /// Marks the handle as that of a running program, which excludes other sessions' writers. A master that does not know the mark
-    /// sees an ordinary number.
+    /// Marks the handle as that of a running program, which excludes other sessions' writers.
     #[must_use]
     pub fn for_execute(self) -> Handle {
         Handle(self.0 | Self::EXECUTE)
@@ -168,7 +166,7 @@ impl Handle {
         self.0 & Self::EXECUTE != 0
     }
 
-    /// Marks the handle as restoring an open of an expired session. A master that does not know the mark sees an ordinary number.
+    /// Marks the handle as restoring an open of an expired session.
     #[must_use]
     pub fn for_reopen(self) -> Handle {
         Handle(self.0 | Self::REOPEN)

@@ -20,12 +20,11 @@ pub enum LockKind {
 
 /// The interface through which a lock was taken. flock(2) and fcntl(2) locks do not conflict with each other.
 ///
-/// The class travels in the top byte of a lock's `pid`; Linux pids have 22 bits. A master that does not know classes treats
-/// the pid as opaque and lets all locks conflict, so mutual exclusion holds between any two versions.
+/// The class travels in the top byte of a lock's `pid`; Linux pids have 22 bits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum LockClass {
-    /// From a client that does not distinguish the two. Conflicts with both.
+    /// From a program that passes a plain pid to the library. Conflicts with both.
     Unspecified,
     Fcntl,
     Flock,

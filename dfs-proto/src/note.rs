@@ -109,8 +109,7 @@ impl FileNote {
         FileNote { path, fragment: Some(Box::new(fragment)), ..self }
     }
 
-    /// Returns the encoded goals that follow the path, if any are set. They start with a NUL byte, which no path
-    /// contains, so a build that predates goals reads them as part of an invalid name.
+    /// Returns the encoded goals that follow the path, if any are set. They start with a NUL byte, which no path contains.
     fn tail(&self) -> Vec<u8> {
         if self.goals.is_empty() {
             return Vec::new();

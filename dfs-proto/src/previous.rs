@@ -55,6 +55,12 @@ pub struct Session {
     takes_reports: Flag<true>,
 }
 
+/// A field of a directory grant. A client of 0.5.0 cannot decode the grant without it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Grant {
+    may_grow: Flag<false>,
+}
+
 /// A field of a chunk server's registration. Without the three feature bits, a master of 0.5.0 does not compare its replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Registration {

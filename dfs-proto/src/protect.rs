@@ -41,11 +41,8 @@ pub struct ProtectionReport {
     /// Schedules whose last attempt failed.
     pub snapshot_schedules_failing: u64,
     /// The leader's memory in use, and its limit; 0 if unknown.
-    #[serde(default)]
     pub memory_bytes: u64,
-    #[serde(default)]
     pub memory_limit_bytes: u64,
-    #[serde(default)]
     pub memory_pressure: MemoryPressure,
 }
 

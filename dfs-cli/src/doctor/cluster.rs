@@ -37,9 +37,9 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
             evaluate(&status, &servers, findings);
             versions(&status, &servers, &sessions, findings);
             leftovers(target, &status, findings);
-            record(status.protection.iter().flat_map(protection::statements), "protection", findings);
-            record(status.storage.iter().flat_map(storage::statements), "erasure-coding", findings);
-            record(status.security.iter().flat_map(statements), "security", findings);
+            record(protection::statements(&status.protection), "protection", findings);
+            record(storage::statements(&status.storage), "erasure-coding", findings);
+            record(statements(&status.security), "security", findings);
             if let Some(group) = &status.group {
                 masters::check(target, Some(group), findings);
             }
@@ -80,7 +80,7 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
 }
 
 /// Adds a finding for each statement. Warnings refer to `page` of the guide.
-fn record(statements: impl Iterator<Item = Statement>, page: &str, findings: &mut Findings) {
+fn record(statements: impl IntoIterator<Item = Statement>, page: &str, findings: &mut Findings) {
     for Statement { label, text, remedy } in statements {
         match remedy {
             Some(remedy) => findings.advice(label, text, &format!("{remedy} (docs/guide/{page}.md)")),
@@ -193,11 +193,7 @@ fn versions(
 
 /// Reports the credentials of former masters. Only an admin can list them.
 fn leftovers(target: &Target, status: &ClusterReport, findings: &mut Findings) {
-    let Some(conn) = target
-        .connection(None)
-        .ok()
-        .filter(|_| status.security.as_ref().is_some_and(|it| it.credentials > 0))
-    else {
+    let Some(conn) = target.connection(None).ok().filter(|_| status.security.credentials > 0) else {
         return;
     };
     let (Ok(all), Ok(group)) = (credentials::fetch(&conn), conn.call(&ListMasters {})) else { return };
@@ -225,7 +221,7 @@ fn chunks(status: &ClusterReport, findings: &mut Findings) {
             "run `dfs damaged`; see docs/guide/disaster-recovery.md",
         ),
         (
-            status.comparison.as_ref().map_or(0, |comparison| comparison.unresolved),
+            status.comparison.unresolved,
             "conflicts among replicas are unresolved",
             "run `dfs conflict list`; see docs/guide/conflicts.md",
         ),

@@ -169,8 +169,7 @@ fn check_disk(
 
 /// Warns about a disk without reflinks if the cluster uses snapshots.
 fn check_reflinks(disk: &Path, status: &ClusterReport, findings: &mut Findings) {
-    let uses_snapshots =
-        status.protection.is_some_and(|report| report.snapshots > 0 || report.snapshot_schedules > 0);
+    let uses_snapshots = status.protection.snapshots > 0 || status.protection.snapshot_schedules > 0;
     if uses_snapshots && lacks_reflinks(disk) {
         let found = format!(
             "not supported, so the first write to each chunk after a snapshot copies up to {}",

@@ -77,7 +77,7 @@ fn local_leader(target: &Target, local: &[LocalMaster]) -> anyhow::Result<Master
 
 fn check(status: &ClusterReport, dir: &MasterDir) -> anyhow::Result<()> {
     ensure!(
-        status.security.as_ref().is_some_and(|security| security.mode == Mode::Open),
+        status.security.mode == Mode::Open,
         "this cluster already has a CA; give this master its credential with `dfs token create --role master` and `dfs join`"
     );
     if let Some(why) = &status.hold {

@@ -124,7 +124,7 @@ impl<N: Net> Dirs<N> {
         // Root may lack the capability that keeps the bit.
         let keeps_setgid = old.mode & SETGID == 0 || user.gid == old.gid;
         // Other attributes count against the same limit on an inode's attributes.
-        let is_allowed = state.terms(dir)?.quotas.is_some_and(|quotas| quotas.has_space)
+        let is_allowed = state.terms(dir)?.has_space()
             && user.owns((&old).into())
             && !xattrs.has_others
             && if is_default {

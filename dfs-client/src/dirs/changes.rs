@@ -29,8 +29,7 @@ use crate::permission::{SEARCH, Summary, WRITE, surely_permits, user_of};
 pub(crate) struct Purpose {
     /// See [`GrantTerms::class`].
     pub(crate) class: (u32, u8),
-    /// `None` if the master reserves no room under quotas.
-    pub(crate) quotas: Option<QuotaClass>,
+    pub(crate) quotas: QuotaClass,
     /// The owner and the group of the new inode.
     pub(crate) owners: (u32, u32),
     pub(crate) is_file: bool,
@@ -215,11 +214,11 @@ impl<N: Net> Dirs<N> {
                 .is_none_or(|target| (1..=QUEUED_TARGET_MAX).contains(&target.len()) && !target.contains(&0));
         let purpose = Purpose {
             class: terms.class,
-            quotas: terms.quotas.map(|quotas| quotas.class),
+            quotas: terms.quotas.class,
             owners: (by.uid, Protection::from(&dir).group_of_new(by.gid)),
             is_file: new.kind == FileKind::File,
         };
-        (is_allowed && (xattrs.default.is_none() || terms.quotas.is_some())).then_some((purpose, dir, xattrs))
+        is_allowed.then_some((purpose, dir, xattrs))
     }
 
     /// Creates an entry under the number of an inode that was staged in `incarnation`. Returns its attributes and back-reference.

@@ -257,9 +257,9 @@ impl<N: Net> Dirs<N> {
     }
 
     /// Returns a grant whose quota class is no longer the master's, as after a failover. The next one has the current class.
-    pub(crate) fn return_outdated(&self, dir: Ino, class: Option<QuotaClass>) {
+    pub(crate) fn return_outdated(&self, dir: Ino, class: QuotaClass) {
         let mut state = self.state.lock();
-        if state.terms(dir).is_some_and(|terms| terms.quotas.map(|quotas| quotas.class) == class) {
+        if state.terms(dir).is_some_and(|terms| terms.quotas.class == class) {
             self.return_grant(&mut state, dir);
         }
     }

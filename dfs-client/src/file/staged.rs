@@ -140,7 +140,7 @@ impl<N: Net> Files<N> {
         let (handle, incarnation, mode) =
             (self.session.handle(), self.session.incarnation(), NewMode::from(0o600));
         let (scope, files) = (Scope::Session(incarnation), Arc::clone(self));
-        let queued = purpose.quotas.map(|_| if purpose.is_file { StagedFor::File } else { StagedFor::Other });
+        let queued = Some(if purpose.is_file { StagedFor::File } else { StagedFor::Other });
         let step = move |reply: Reply<Opened>| {
             let (attr, class) = (reply.body.attr, reply.body.quotas.and_then(|hints| hints.class));
             if !purpose.is_file {
@@ -158,7 +158,7 @@ impl<N: Net> Files<N> {
         };
         let file = installed.map(Installed::take);
         let staged = Staged { ino: attr.ino, incarnation, id: handle, file, since: self.env.now() };
-        if class != purpose.quotas {
+        if class != Some(purpose.quotas) {
             self.drop_staged(staged);
             self.dirs.return_outdated(parent, purpose.quotas);
             return Err(Error::Quota);

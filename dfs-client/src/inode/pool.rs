@@ -1,6 +1,6 @@
 //! The allowance that the files under the same byte quotas share.
 //!
-//! A file has a pool of its own if it has no name, if its pool is not known yet, or if the master predates pools.
+//! A file has a pool of its own if it has no name, or if its pool is not known yet.
 
 use dfs_proto::protect::{Allowance, PoolId};
 use dfs_proto::units::Micros;

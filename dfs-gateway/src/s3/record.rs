@@ -1,7 +1,7 @@
 //! The extended attribute that holds the S3-only metadata of a file or directory.
 //!
 //! Its value is a version byte and a [`Record`] in postcard's format, so fields and variants must keep their order.
-//! The tags and the public flag follow the record unless both are unset. Release 0.3.0 ignores them there.
+//! The tags and the public flag follow the record unless both are unset.
 //! Users can set it on a mount. It is therefore untrusted, and an unreadable one counts as absent.
 
 use std::time::{Duration, SystemTime};

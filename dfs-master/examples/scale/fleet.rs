@@ -204,7 +204,7 @@ impl Replicas {
                 bad_blocks: 0,
                 digest: DIGEST,
                 ops: Vec::new(),
-                proof: Some(ContentProof { is_exact: true, ..ContentProof::default() }),
+                proof: ContentProof { is_exact: true, ..ContentProof::default() },
             })
         };
         Fenced { answers: fence.chunks.iter().map(answer).collect() }

@@ -212,7 +212,7 @@ async fn snapshot(rig: &mut Rig) -> anyhow::Result<String> {
 /// Waits for the checkpoint that the earlier deletions need, and for the deletion of their replicas.
 async fn checkpoint(rig: &mut Rig) -> anyhow::Result<String> {
     let began = Instant::now();
-    rig.until(|_, status| status.data.as_ref().is_some_and(|data| data.deleting_chunks == 0)).await?;
+    rig.until(|_, status| status.data.deleting_chunks == 0).await?;
     Ok(format!("a checkpoint is written and the replicas are deleted after {}", secs(began)))
 }
 

@@ -59,15 +59,11 @@ pub(super) fn alerts(
     // A master on hold refuses servers and clients, so their absence does not mean that they failed.
     let on_hold = status.hold.is_some();
     cluster(status, &mut emit);
-    if let Some(report) = &status.security {
-        security::check(report, &mut emit);
+    security::check(&status.security, &mut emit);
+    if !on_hold {
+        storage::check(&status.storage, &mut emit);
     }
-    if let Some(report) = status.storage.as_ref().filter(|_| !on_hold) {
-        storage::check(report, &mut emit);
-    }
-    if let Some(report) = &status.protection {
-        protection::check(report, &mut emit);
-    }
+    protection::check(&status.protection, &mut emit);
     resources::check(&status.master_resources, &mut emit);
     if let Some(masters) = &status.group {
         group::check(masters, elections, &mut emit);
@@ -141,7 +137,7 @@ fn replicas_and_space(status: &ClusterReport, emit: &mut impl FnMut(Level, Strin
             format!("Corrupt blocks awaiting repair: {}", status.blocks_damaged - status.blocks_hopeless);
         emit(Level::Warning, what, "Repair is automatic. `dfs scrub show` names the disks.");
     }
-    let comparison = status.comparison.clone().unwrap_or_default();
+    let comparison = &status.comparison;
     if comparison.unresolved > 0 {
         let what = format!("Unresolved conflicts among replicas: {}", comparison.unresolved);
         emit(
@@ -279,7 +275,7 @@ mod tests {
             chunks_recovering: 0,
             chunks_open: 0,
             replicas_diverged: 0,
-            comparison: None,
+            comparison: Default::default(),
             chunks_unavailable: 0,
             tombstones: 0,
             replicas_unknown: 0,
@@ -294,11 +290,11 @@ mod tests {
             goal_highest: 2,
             deletions_held: 0,
             servers_waiting: 0,
-            data: None,
+            data: Default::default(),
             group: None,
-            security: None,
-            protection: None,
-            storage: None,
+            security: Default::default(),
+            protection: Default::default(),
+            storage: Default::default(),
             mirrors: Vec::new(),
             disks_slow: 0,
             repair: None,

@@ -53,9 +53,9 @@ pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> MetricsWrite
         let Some(reports) = &reports else { return Ok(()) };
         group::members(page, reports.status.group.as_ref().unwrap_or(masters))?;
         cluster(page, &reports.status)?;
-        reports.status.security.iter().try_for_each(|report| security::write(page, report))?;
-        reports.status.storage.iter().try_for_each(|report| storage::write(page, report))?;
-        reports.status.protection.iter().try_for_each(|report| protection::write(page, report))?;
+        security::write(page, &reports.status.security)?;
+        storage::write(page, &reports.status.storage)?;
+        protection::write(page, &reports.status.protection)?;
         protection::write_mirrors(page, &reports.status.mirrors)?;
         chunks(page, &reports.status)?;
         load(page, reports)?;
@@ -152,7 +152,7 @@ fn cluster(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
         "Log index of the last metadata checkpoint",
         number(status.snapshot_index.0),
     )?;
-    let data = status.data.unwrap_or_default();
+    let data = status.data;
     page.gauge("dfs_master_stored_bytes", "File data, counting each chunk once", number(data.stored_bytes))?;
     page.gauge("dfs_master_replica_bytes", "File data, counting every replica", number(data.replica_bytes))?;
     let deleting = "Size of replicas awaiting deletion, except unknown ones and those deleted before startup";
@@ -183,7 +183,7 @@ fn chunks(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
     page.gauge("dfs_master_hopeless_blocks", unrecoverable, number(status.blocks_hopeless))?;
     let unknown = "Replicas of unknown chunks, kept until an operator clears them";
     page.gauge("dfs_master_quarantined_replicas", unknown, number(status.replicas_unknown))?;
-    let comparison = status.comparison.clone().unwrap_or_default();
+    let comparison = &status.comparison;
     let uncompared = "Chunks from release 0.4.0 or earlier whose replicas were never compared by content";
     page.gauge("dfs_master_uncompared_chunks", uncompared, number(comparison.uncompared))?;
     let conflicts = "Conflicts among replicas whose blocks cannot be read until they are resolved";

@@ -576,7 +576,7 @@ impl FakeServer {
             bad_blocks: replica.bad_blocks,
             digest: replica.digest,
             ops: Vec::new(),
-            proof: Some(replica.proof()),
+            proof: replica.proof(),
         })
     }
 }

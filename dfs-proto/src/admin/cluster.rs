@@ -38,17 +38,14 @@ pub struct ClusterReport {
     pub free_bytes: u64,
     pub chunks: u64,
     /// Replicas on servers that are currently offline.
-    #[serde(default)]
     pub replicas_away: u64,
     /// Chunks with fewer members than their goal. An offline server still counts as a member until its lease has
     /// expired and the chunks are scanned again.
     pub chunks_below_goal: u64,
     pub chunks_recovering: u64,
     /// Chunks that were written and are not finalized yet. They need a recovery if one of their servers restarts.
-    #[serde(default)]
     pub chunks_open: u64,
     /// Replicas that differed although their servers considered them intact, since this leader's election.
-    #[serde(default)]
     pub replicas_diverged: u64,
     /// Chunks without a live member.
     pub chunks_unavailable: u64,
@@ -57,65 +54,39 @@ pub struct ClusterReport {
     pub replicas_unknown: u64,
     /// Corrupt blocks, as last reported by the servers. `blocks_hopeless` counts the unrecoverable ones, of which no
     /// member has a good copy.
-    #[serde(default)]
     pub blocks_damaged: u64,
-    #[serde(default)]
     pub blocks_hopeless: u64,
     /// Unreadable or missing replicas that are not replaced yet. `replicas_failed_total` counts all since the leader's
     /// election.
-    #[serde(default)]
     pub replicas_failed: u64,
-    #[serde(default)]
     pub replicas_failed_total: u64,
     /// The log mirrors of the servers that are chosen to keep one.
-    #[serde(default)]
     pub copies: Vec<LogCopy>,
     /// Servers in maintenance, whether or not they have stopped yet.
-    #[serde(default)]
     pub maintained: Vec<Maintained>,
     /// Replicas that are being moved from fuller servers to emptier ones.
-    #[serde(default)]
     pub moving: u64,
     /// Files and directories with their own goal or replica limit. `goal_highest` is the highest goal in use.
-    #[serde(default)]
     pub goals_own: u64,
-    #[serde(default)]
     pub goal_highest: u8,
     /// Old replicas whose deletion is delayed, because too many were deleted within the last hour.
-    #[serde(default)]
     pub deletions_held: u64,
     /// Servers that are running but cannot register during a hold. They are neither up nor down.
-    #[serde(default)]
     pub servers_waiting: u32,
-    /// Release 0.2.0 sends none.
-    #[serde(default)]
-    pub data: Option<DataUsage>,
+    pub data: DataUsage,
     /// The masters, if there is more than one.
-    #[serde(default)]
     pub group: Option<crate::group::GroupReport>,
-    /// `None` from a master that predates secure clusters.
-    #[serde(default)]
-    pub security: Option<crate::security::SecurityReport>,
-    /// `None` from a master that predates quotas, the trash and snapshots.
-    #[serde(default)]
-    pub protection: Option<crate::protect::ProtectionReport>,
+    pub security: crate::security::SecurityReport,
+    pub protection: crate::protect::ProtectionReport,
     /// The disk space and memory of each master that is up.
-    #[serde(default)]
     pub master_resources: Vec<crate::group::MasterUsage>,
-    /// `None` from a master that predates the comparison of replicas by content.
-    #[serde(default)]
-    pub comparison: Option<super::ComparisonReport>,
-    /// `None` from a master that predates storage classes and erasure coding.
-    #[serde(default)]
-    pub storage: Option<super::StorageReport>,
+    pub comparison: super::ComparisonReport,
+    pub storage: super::StorageReport,
     /// The targets of snapshot mirrors.
-    #[serde(default)]
     pub mirrors: Vec<crate::protect::MirrorReport>,
     /// Disks that are far slower than their peers.
-    #[serde(default)]
     pub disks_slow: u64,
     /// `None` unless replicas or fragments await repair.
-    #[serde(default)]
     pub repair: Option<RepairProgress>,
 }
 
@@ -142,7 +113,6 @@ pub struct DataUsage {
     /// Replicas missing from `deleting_bytes`: unknown replicas, and those deleted before the master started.
     pub deleting_unsized: u64,
     /// The scan has yet to count most chunks, so the stored sizes are too low.
-    #[serde(default)]
     pub is_counting: bool,
 }
 
@@ -170,7 +140,6 @@ pub struct LogCopy {
     /// Why the mirror makes no progress.
     pub trouble: Option<String>,
     /// It lags by no more than a working mirror does, which fetches records once a second.
-    #[serde(default)]
     pub is_current: bool,
 }
 
@@ -217,7 +186,6 @@ pub struct ServerReports {
     pub servers: Vec<ServerReport>,
     pub now: MasterMs,
     /// Chunk scans completed by this leader. [`ServerReport::stake`] comes from the last one.
-    #[serde(default)]
     pub passes: u64,
 }
 
@@ -237,22 +205,15 @@ pub struct ServerStake {
     /// - `no_space`: the other servers have no free space;
     /// - `no_disk`: the other servers have no writable disk;
     /// - `unready`: the chunk is being recovered, or waits for its servers.
-    #[serde(default)]
     pub no_server: u64,
-    #[serde(default)]
     pub no_space: u64,
-    #[serde(default)]
     pub no_disk: u64,
-    #[serde(default)]
     pub unready: u64,
     /// For a draining server, the chunks that move only after their first comparison by content.
-    #[serde(default)]
     pub uncompared: u64,
     /// For a draining server, the unresolved conflicts of which it keeps a version.
-    #[serde(default)]
     pub conflicts: u64,
     /// For a draining server, the chunks that are still being backfilled to it.
-    #[serde(default)]
     pub coming: u64,
 }
 
@@ -270,41 +231,29 @@ pub struct ServerReport {
     pub replicas: u64,
     pub utilisation_permille: u16,
     /// The link's capacity is unknown, so `utilisation_permille` is only a lower bound.
-    #[serde(default)]
     pub utilisation_unknown: bool,
     pub queue: u16,
     /// The server's maximum throughput, as last reported; 0 if it reported none.
-    #[serde(default)]
     pub capacity_bytes_per_s: u64,
     /// The capacity was measured at saturation, not configured or assumed.
-    #[serde(default)]
     pub capacity_learned: bool,
     /// The capacity is unknown, and `capacity_bytes_per_s` is a placeholder.
-    #[serde(default)]
     pub capacity_assumed: bool,
     /// The server is being drained: it gets no new replicas, and its existing ones are moved away.
-    #[serde(default)]
     pub draining: bool,
     /// The remaining time of the server's maintenance.
-    #[serde(default)]
     pub maintenance_ms: Option<u64>,
     /// The server's impact as of the last chunk scan; `None` before the first scan.
-    #[serde(default)]
     pub stake: Option<ServerStake>,
     /// The server is drained and no chunk depends on it in the durable log, so it can be removed.
-    #[serde(default)]
     pub removable: bool,
     /// Its replicas of chunks whose loss was accepted. Nothing depends on them, and only an operator removes them.
-    #[serde(default)]
     pub given_up: u64,
     /// As last reported.
-    #[serde(default)]
     pub traffic: Traffic,
     /// It is running but cannot register during a hold.
-    #[serde(default)]
     pub waiting: bool,
     /// It was removed or replaced, and is listed until no chunk depends on it.
-    #[serde(default)]
     pub removed: bool,
 }
 
@@ -336,7 +285,6 @@ pub struct DrainServer {
     pub server: ServerNum,
     pub drain: bool,
     /// Proceed even if some replicas cannot be placed properly elsewhere.
-    #[serde(default)]
     pub force: bool,
     /// Only for a disk that reports a state. An earlier master would ignore this field, and drain the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -361,7 +309,6 @@ pub struct MaintainServer {
     /// The duration; `None` ends the maintenance.
     pub for_ms: Option<u64>,
     /// Proceed even if some chunks become unreadable or unwritable.
-    #[serde(default)]
     pub force: bool,
 }
 request!(MaintainServer => OrderReport);
@@ -370,10 +317,8 @@ request!(MaintainServer => OrderReport);
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OrderReport {
     /// Why nothing was changed, and how to proceed.
-    #[serde(default)]
     pub refused: Option<String>,
     /// The consequences for the chunks, one sentence each.
-    #[serde(default)]
     pub notes: Vec<String>,
 }
 
@@ -381,7 +326,6 @@ pub struct OrderReport {
 pub struct FileInfo {
     pub ino: Ino,
     /// The first chunk index to report.
-    #[serde(default)]
     pub from: ChunkIndex,
 }
 request!(FileInfo => FileReport);
@@ -394,9 +338,7 @@ pub struct FileReport {
     pub goal: u8,
     /// One batch of chunks. The next request starts at `more`.
     pub chunks: Vec<ChunkReport>,
-    #[serde(default)]
     pub more: Option<ChunkIndex>,
-    #[serde(default)]
     pub settings: super::Settings,
 }
 
@@ -431,6 +373,5 @@ pub struct ReplicaReport {
     pub tcp: String,
     pub up: bool,
     /// The replica is unreadable or missing, or has blocks that no other replica can supply.
-    #[serde(default)]
     pub damaged: bool,
 }

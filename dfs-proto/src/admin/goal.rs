@@ -85,7 +85,6 @@ pub struct GoalReport {
     /// The servers that currently accept replicas. `hosts` counts their hosts.
     pub servers: u32,
     pub hosts: u32,
-    #[serde(default)]
     pub settings: super::Settings,
 }
 

@@ -50,7 +50,6 @@ pub struct Flight {
     /// The other end of the request.
     pub peer: String,
     /// The [`Trace`](crate::trace::Trace) of the application request that caused it, if known.
-    #[serde(default)]
     pub request: Option<String>,
     /// Its age, or its duration if it has completed.
     pub age_us: u64,
@@ -72,7 +71,6 @@ request!(Ops => OpsReport);
 pub struct OpsReport {
     pub daemons: Vec<DaemonOps>,
     /// The requests that the master has parked, oldest first. They are also among its requests in flight.
-    #[serde(default)]
     pub waiting: Vec<WaitingRequest>,
 }
 

@@ -44,7 +44,6 @@ pub struct PolicyReport {
     pub raising: u64,
     pub lowering: u64,
     /// The effective max and min thresholds, formatted in one unit.
-    #[serde(default)]
     pub effective: Option<(String, String)>,
 }
 
@@ -82,12 +81,9 @@ pub struct ChunkHeatReport {
     /// Server names, with the primary first.
     pub replicas: Vec<String>,
     /// Reads of the last three seconds, over all replicas.
-    #[serde(default)]
     pub read_bytes_per_s: u64,
-    #[serde(default)]
     pub read_requests_per_s: u64,
     /// The load per replica is above the max threshold.
-    #[serde(default)]
     pub hot: bool,
     /// The code of a coded chunk, such as `4+2`. `replicas` then lists only those for read load, and `goal` is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -185,21 +181,15 @@ pub struct ChunkExplained {
     /// The decisions and changes that this leader still remembers, oldest first.
     pub past: Vec<(Timespec, String)>,
     /// The most replicas that load can raise the chunk to.
-    #[serde(default)]
     pub max_replicas: u8,
     /// The load and thresholds in the policy's unit.
-    #[serde(default)]
     pub rates: Option<ExplainedRates>,
     /// For each replica, whether its entry of `utilisation` is only a lower bound.
-    #[serde(default)]
     pub utilisation_unknown: Vec<bool>,
     /// Time until the next surplus replica is removed, if the load stays below the min threshold.
-    #[serde(default)]
     pub lower_in_ms: Option<u64>,
     /// Why the chunk is coded or replicated, and which class it prefers.
-    #[serde(default)]
     pub layout: Option<String>,
-    #[serde(default)]
     pub stripe: Option<super::StripeReport>,
 }
 

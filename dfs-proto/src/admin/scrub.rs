@@ -15,9 +15,7 @@ request!(ScrubStatus => ScrubReports);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScrubReports {
     pub servers: Vec<ServerScrub>,
-    /// `None` from release 0.4.0 or earlier.
-    #[serde(default)]
-    pub comparison: Option<super::ComparisonReport>,
+    pub comparison: super::ComparisonReport,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

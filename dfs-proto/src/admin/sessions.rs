@@ -30,13 +30,10 @@ pub struct SessionReport {
     pub silent_ms: u64,
     pub open_files: u64,
     /// Locks that its applications hold or wait for.
-    #[serde(default)]
     pub locks: u64,
     /// An operator has evicted it: its requests are no longer served, and its lease is not renewed.
-    #[serde(default)]
     pub evicted: bool,
     /// The client's build. `None` if it is disconnected.
-    #[serde(default)]
     pub version: Option<String>,
 }
 

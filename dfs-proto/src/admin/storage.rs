@@ -143,7 +143,6 @@ pub struct AdoptStripe {
     pub shape: Shape,
     pub fragments: Vec<AdoptedFragment>,
     /// The operator accepts that the chunk may have been written since the fragments were built.
-    #[serde(default)]
     pub allow_older: bool,
 }
 request!(AdoptStripe => Done);

@@ -19,27 +19,19 @@ pub struct DiskReport {
     /// A description of the failure; `None` if the disk works.
     pub failed: Option<String>,
     /// Failed reads, writes and syncs since the server started.
-    #[serde(default)]
     pub errors: u64,
     /// The disk has been unresponsive for several seconds.
-    #[serde(default)]
     pub stalled: bool,
     /// The `st_dev` of its filesystem. Disks with the same number under one kernel share their space.
-    #[serde(default)]
     pub device: Option<u64>,
     /// `None` from a release that cannot drain a single disk.
-    #[serde(default)]
     pub state: Option<DiskState>,
-    #[serde(default)]
     pub rotating: bool,
     /// The median time of its small reads in the last ten seconds; 0 if unknown.
-    #[serde(default)]
     pub latency_us: u64,
     /// Set by the master: [`is_slow`] holds among the cluster's disks of the same type.
-    #[serde(default)]
     pub slow: bool,
     /// Used space that compaction is about to free.
-    #[serde(default)]
     pub garbage_bytes: u64,
     /// Replicas should move to the server's emptier disks, and wait for [`DiskOrders::budget_bytes`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ChunkId, Ino, SizeEpoch};
 use crate::meta::{Creds, DirView, Done, FileKind, Name, RenameMode, Renewal, request};
 use crate::note::FileNote;
+use crate::previous;
 use crate::protect::Remover;
 use crate::request::{Op, Request};
 use crate::status::Status;
@@ -41,46 +42,35 @@ pub struct DirGranted {
 pub struct GrantTerms {
     /// The directory's export and goal. A staged inode may get a name in any directory of the same class.
     pub class: (u32, u8),
-    /// No quota applies and the cluster has space, so changes that add usage or move it may be queued. `quotas` replaces it.
-    pub may_grow: bool,
+    #[serde(flatten, skip_deserializing)]
+    pub previous: previous::Grant,
     /// The levels of directories that may be created below.
     pub depth_left: u32,
     /// The directory has no snapshots, which would make its removal fail.
     pub is_removable: bool,
     /// The directory's back-reference, from which those of new files derive.
     pub note: Option<FileNote>,
-    /// Present if the master can reserve room for staged inodes, lets them inherit ACLs, and knows [`Change::SetAcl`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub quotas: Option<QuotaTerms>,
+    pub quotas: QuotaTerms,
 }
 
 impl GrantTerms {
     /// Returns whether creations and sizes may be queued.
     #[must_use]
     pub fn has_space(&self) -> bool {
-        self.quotas.map_or(self.may_grow, |quotas| quotas.has_space)
+        self.quotas.has_space
     }
 
     /// Returns whether no quota can refuse to give an inode to this user or group.
     #[must_use]
     pub fn may_give_to(&self, uid: Option<u32>, gid: Option<u32>) -> bool {
-        match self.quotas {
-            Some(quotas) => {
-                !uid.is_some_and(|uid| quotas.users.may_have(uid))
-                    && !gid.is_some_and(|gid| quotas.groups.may_have(gid))
-            }
-            None => self.may_grow || uid.or(gid).is_none(),
-        }
+        !uid.is_some_and(|uid| self.quotas.users.may_have(uid))
+            && !gid.is_some_and(|gid| self.quotas.groups.may_have(gid))
     }
 
     /// Returns whether neither an export nor a quota can refuse to move a file from this directory to the other.
     #[must_use]
     pub fn may_move_to(&self, other: &GrantTerms) -> bool {
-        let has_same_quotas = match self.quotas.zip(other.quotas) {
-            Some((from, to)) => from.class == to.class,
-            None => self.may_grow && other.may_grow,
-        };
-        has_same_quotas && self.class.0 == other.class.0
+        self.quotas.class == other.quotas.class && self.class.0 == other.class.0
     }
 }
 

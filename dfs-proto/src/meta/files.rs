@@ -168,7 +168,6 @@ pub struct MapWrite {
     /// The newest chunk in this slot that has acknowledged a write of this client. The client ignores acknowledgements
     /// from newer chunks until a reply names one. The master may therefore replace a newer, unwritten chunk whose
     /// servers are gone.
-    #[serde(default)]
     pub acked: Option<ChunkId>,
     /// The place is needed only to sync writes to `only` that were acknowledged from this version on. If that chunk is shared
     /// or has been replaced, it is not copied, and the request fails with:
@@ -185,7 +184,6 @@ pub struct FailedPlace {
     pub version: ChunkVersion,
     pub server: ServerNum,
     /// The server was the primary, and had no free space for a write.
-    #[serde(default)]
     pub full: bool,
 }
 
@@ -312,8 +310,6 @@ pub enum Suspicion {
     Corrupt { block: u32 },
     /// It has no file for a chunk that the master considers written.
     Missing,
-    /// Its replica of an idle chunk differs from the others, although each matches its own checksums. Sent by releases up to 0.4.0.
-    Diverged,
     /// It refused a write because its disk has become read-only. The replica is still readable.
     ReadOnly,
     /// The replica is on a read-only disk and should be moved, although no write to it has failed.

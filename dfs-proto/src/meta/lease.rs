@@ -26,7 +26,6 @@ pub struct Callback {
     /// Names that have changed. The attributes of their directories are invalid too.
     pub names: Vec<(Ino, Name)>,
     /// Directories whose entries are all invalid. They are no longer leased, because other clients change them often.
-    #[serde(default)]
     pub dirs: Vec<Ino>,
     /// Files whose data has changed while the session has them open for reading, with their new sizes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

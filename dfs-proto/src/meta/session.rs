@@ -18,12 +18,9 @@ pub struct OpenSession {
     /// Opens a recovery session. During a hold it can read possibly outdated metadata, but cannot change anything.
     pub recover: bool,
     /// The client handles [`Callback`](super::Callback), so it can use metadata leases.
-    #[serde(default)]
     pub promises: bool,
     /// As in [`ResumeSession`], but for the client's previous session, which has ended. Zero if there was none.
-    #[serde(default)]
     pub seen_term: Term,
-    #[serde(default)]
     pub seen_index: LogIndex,
     #[serde(flatten, skip_deserializing)]
     pub previous: crate::previous::Client,
@@ -45,15 +42,12 @@ pub struct SessionOpened {
     /// How long a chunk server may serve after it sent a heartbeat (D in the lease rules).
     pub server_lease_ms: u64,
     /// The duration of a metadata lease, counted from the sending of the request. 0 if the master grants none.
-    #[serde(default)]
     pub promise_ms: u64,
     /// The durable log includes every record that the previous session saw. If false, that session's last changes may
     /// be lost.
-    #[serde(default)]
     pub tail_kept: bool,
     /// The cache lease: metadata leases and grants are valid only for this long after the last request that got a reply
     /// was sent. 0 means no such limit. A new leader waits this long for a client that does not resume.
-    #[serde(default)]
     pub cache_ms: u64,
     pub servers: Servers,
     #[serde(flatten, skip_deserializing)]
@@ -75,13 +69,11 @@ pub struct ResumeSession {
     /// See [`OpenSession::recover`].
     pub recover: bool,
     /// See [`OpenSession::promises`]. All earlier metadata leases have ended.
-    #[serde(default)]
     pub promises: bool,
     /// With `os_boot`, identifies the session's owner as in [`OpenSession`]. After a loss of log records, the session
     /// ID may have been reissued to another client.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    #[serde(default)]
     pub os_boot: OsBootId,
     #[serde(flatten, skip_deserializing)]
     pub previous: crate::previous::Client,
@@ -117,7 +109,6 @@ pub struct SessionResumed {
     pub grants: Vec<(Ino, Grant)>,
     pub servers: Servers,
     /// See [`SessionOpened::cache_ms`].
-    #[serde(default)]
     pub cache_ms: u64,
     /// See [`SessionOpened::server_lease_ms`].
     pub server_lease_ms: u64,

@@ -40,7 +40,6 @@ pub struct ShowUsage {
     /// Also list the subdirectories after this cookie, which is 0 at first.
     pub below: Option<u64>,
     /// Leaves directory grants alone, so the totals lack the changes that clients have queued.
-    #[serde(default)]
     pub may_lag: bool,
     /// Requests a page of [`Unchanged`] instead of subdirectories. `below` is then `None` at first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -236,8 +235,8 @@ pub struct Reserved {
 
 /// Tells a client about changed or short quotas, and about available grants. The client responds to `recall` and `flush` with [`ReturnAllowances`].
 ///
-/// It extends [`LocationsChanged`](crate::meta::LocationsChanged) and travels as that operation, so that every client can
-/// decode it.
+/// It extends [`LocationsChanged`](crate::meta::LocationsChanged) and travels as that operation. Clients decode both
+/// as this type, so the added fields have defaults.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaNotice {
     pub chunks: Vec<ChunkId>,

@@ -138,12 +138,9 @@ pub struct TrashEntry {
     pub cause: Cause,
     pub expires_in_s: u64,
     /// The inode's time of birth.
-    #[serde(default)]
     pub created: Option<Timespec>,
-    #[serde(default)]
     pub remover: Option<Remover>,
     /// The full path exceeds [`REPORTED_PATH_MAX`], so `inode-PARENT` replaces the last directories in `path`.
-    #[serde(default)]
     pub is_abbreviated: bool,
     /// The name of the client through which it was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]

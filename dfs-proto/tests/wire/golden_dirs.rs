@@ -123,11 +123,16 @@ fn directory_messages_match_their_fixture() {
     let dir = Ino(5);
     let terms = GrantTerms {
         class: (1, 2),
-        may_grow: true,
+        previous: Default::default(),
         depth_left: 3,
         is_removable: false,
         note: None,
-        quotas: None,
+        quotas: QuotaTerms {
+            class: QuotaClass(0),
+            has_space: true,
+            users: IdFilter::default(),
+            groups: IdFilter::default(),
+        },
     };
     let (inos, names) = (vec![Ino(7)], vec![(dir, "f".into())]);
     let lines = [
@@ -162,7 +167,7 @@ fn messages_for_shared_directories_and_files_match_their_fixture() {
     let (dir, ino, handle, range) = (Ino(5), Ino(7), Handle(2), (10, 20));
     let (class, mut users) = (QuotaClass(1 << 60), IdFilter::default());
     users.insert(65);
-    let quotas = Some(QuotaTerms { class, has_space: true, users, groups: IdFilter::default() });
+    let quotas = QuotaTerms { class, has_space: true, users, groups: IdFilter::default() };
     let [access, default, flags] = ["a", "d", "f"].map(|value| Some(value.into()));
     let summary = XattrSummary { access, default, flags, has_capability: false, has_others: true };
     let children = vec![Child { summary: Some(0), ..view().children[1].clone() }];
@@ -172,7 +177,7 @@ fn messages_for_shared_directories_and_files_match_their_fixture() {
             "GrantTerms",
             &GrantTerms {
                 class: (1, 2),
-                may_grow: false,
+                previous: Default::default(),
                 depth_left: 3,
                 is_removable: true,
                 note: None,

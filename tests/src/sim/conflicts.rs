@@ -114,7 +114,7 @@ async fn attend(operator: &mut Operator, changed: &[Changed]) -> Result<(), NetE
                 .await?;
         }
     }
-    if operator.request(&ClusterStatus {}).await?.comparison.is_some_and(|comparison| !comparison.forced) {
+    if !operator.request(&ClusterStatus {}).await?.comparison.forced {
         operator.request(&ScrubNow { server: None }).await?;
     }
     Ok(())

@@ -353,11 +353,9 @@ fn check_status(world: &mut World, report: ClusterReport) -> bool {
         && report.chunks_recovering == 0
         && report.chunks_unavailable == 0
         && report.chunks_open == 0
-        && report.comparison.as_ref().is_some_and(|it| !it.forced && it.uncompared == 0)
-        && report
-            .storage
-            .as_ref()
-            .is_some_and(|storage| storage.converting == 0 || !storage.blocked.is_empty());
+        && !report.comparison.forced
+        && report.comparison.uncompared == 0
+        && (report.storage.converting == 0 || !report.storage.blocked.is_empty());
     world.pending_work = String::new();
     world.last_report = Some(report);
     done

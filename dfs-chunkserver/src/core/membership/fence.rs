@@ -317,12 +317,12 @@ impl Core {
             },
             digest: held.digest,
             ops: replica.ops.records(),
-            proof: Some(ContentProof {
+            proof: ContentProof {
                 is_exact: replica.is_exact(),
                 is_altered: held.bad_blocks == 0
                     && replica.digest.is_some_and(|digest| digest != held.digest),
                 content: held.content,
-            }),
+            },
         })
     }
 

@@ -108,7 +108,7 @@ fn fence_reports_a_gap_below_the_last_write_of_a_long_history() {
     write(&mut bench, 1_501, 1);
     for (server, is_exact) in [(1, true), (2, false)] {
         let Some(FenceAnswer::Holds(state)) = bench.fence(server, 2) else { panic!("no state") };
-        assert_eq!((state.applied, state.proof.unwrap().is_exact), (Seq(1_501), is_exact));
+        assert_eq!((state.applied, state.proof.is_exact), (Seq(1_501), is_exact));
     }
 }
 

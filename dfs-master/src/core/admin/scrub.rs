@@ -37,7 +37,7 @@ impl Core {
             scrub: self.cluster.servers().get(server.num).map(|live| live.scrub.clone()).unwrap_or_default(),
         };
         let comparison = self.comparison_report(self.current_counts().map(|counts| counts.uncompared));
-        ScrubReports { servers: self.listed_servers().map(report).collect(), comparison: Some(comparison) }
+        ScrubReports { servers: self.listed_servers().map(report).collect(), comparison }
     }
 
     /// Orders one server or all to scrub. Returns those that are reachable now; the others get the order when they

@@ -56,8 +56,8 @@ fn terms_of(
     }
     GrantTerms {
         class: (ns.subtrees().of(dir).0, u8::try_from(cx.state.goal_at(dir)).unwrap_or(u8::MAX)),
-        may_grow: false,
-        quotas: Some(quotas),
+        previous: Default::default(),
+        quotas,
         depth_left: u32::try_from(DEPTH_MAX.saturating_sub(ns.depth(dir))).unwrap_or(0),
         is_removable: ns.snapshots().listed(dir).next().is_none(),
         note,

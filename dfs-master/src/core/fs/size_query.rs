@@ -67,7 +67,7 @@ impl Core {
             // Later writes may be committed beyond others that are still in flight.
             WriterSize::Flushed(ino, size) if ino == attr.ino => return Ok(Some(attr.size.min(size))),
             WriterSize::NotQueried => follow,
-            // The writer cannot flush, or predates followers.
+            // The writer cannot flush.
             WriterSize::Flushed(..) | WriterSize::Reported(..) | WriterSize::Unavailable(_) => None,
         };
         match self.await_buffered_writes(attr.ino, client.session, follow.map(|follow| follow.handle))? {

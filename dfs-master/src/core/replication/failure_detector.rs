@@ -104,7 +104,7 @@ impl Core {
                 (Suspicion::Corrupt { block }, chunk) => {
                     self.corrupt(chunk.unwrap_or_default(), block, server, is_own)
                 }
-                (_, None) | (Suspicion::Diverged, _) => {}
+                (_, None) => {}
                 (Suspicion::ReadOnly, Some(chunk)) => self.refused_by_disk(chunk, server, report.boot),
                 (Suspicion::Stranded, Some(chunk)) => self.stranded(chunk, server, report.boot),
                 // Only a recovery completes the writes that a primary left pending, and no writer may ever request one.

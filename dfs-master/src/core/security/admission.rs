@@ -121,7 +121,7 @@ impl Core {
         reports.retain_mut(|report| {
             match report.what {
                 Suspicion::RefusedUnix => report.what = Suspicion::Silent,
-                Suspicion::Diverged | Suspicion::ReadOnly | Suspicion::Stranded => return false,
+                Suspicion::ReadOnly | Suspicion::Stranded => return false,
                 Suspicion::Silent | Suspicion::Corrupt { .. } | Suspicion::Missing | Suspicion::Pending => {}
             }
             let meta = report.chunk.and_then(|chunk| Some((chunk, self.state.chunks.get(chunk)?)));

@@ -125,5 +125,5 @@ fn only_listed_unknown_chunks_are_deleted() {
         cluster.servers.iter().all(|server| server.deleted.contains(&listed) && server.replicas.len() == 2)
     );
     let status = admin_call(&mut cluster, &ClusterStatus {});
-    assert_eq!((status.tombstones, status.replicas_unknown, status.data.unwrap().deleting_chunks), (1, 2, 0));
+    assert_eq!((status.tombstones, status.replicas_unknown, status.data.deleting_chunks), (1, 2, 0));
 }

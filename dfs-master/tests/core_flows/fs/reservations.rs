@@ -102,7 +102,7 @@ fn reservations_survive_a_checkpoint_and_end_with_their_session() {
 #[test]
 fn staged_inode_has_the_class_of_its_grant_until_one_of_its_quotas_changes() {
     let (mut site, subject, _) = limited(|site| Subject::Directory(site.dir));
-    let granted = site.grant(site.dir).unwrap().terms.quotas.unwrap().class;
+    let granted = site.grant(site.dir).unwrap().terms.quotas.class;
     let unrelated = site.mkdir(Ino::ROOT, "unrelated");
     set_quota(&mut site, Subject::Directory(unrelated), 1_000);
     let hints = stage(&mut site).unwrap().quotas.unwrap();
@@ -110,13 +110,13 @@ fn staged_inode_has_the_class_of_its_grant_until_one_of_its_quotas_changes() {
     assert_eq!(site.apply([Change::Return { dir: site.dir }]), None);
     set_quota(&mut site, subject, 1_000);
     site.cluster.run(10_000);
-    assert_ne!(site.grant(site.dir).unwrap().terms.quotas.unwrap().class, granted);
+    assert_ne!(site.grant(site.dir).unwrap().terms.quotas.class, granted);
 }
 
 #[test]
 fn class_changes_when_its_directory_moves_under_another_quota() {
     let (mut site, ..) = limited(|site| Subject::Directory(site.dir));
-    let before = site.grant(site.dir).unwrap().terms.quotas.unwrap().class;
+    let before = site.grant(site.dir).unwrap().terms.quotas.class;
     assert_eq!(site.apply([Change::Return { dir: site.dir }]), None);
     let new_parent = site.mkdir(Ino::ROOT, "outer");
     set_quota(&mut site, Subject::Directory(new_parent), 1_000);
@@ -125,5 +125,5 @@ fn class_changes_when_its_directory_moves_under_another_quota() {
         .call(site.holder.conn, &Rename { parent: Ino::ROOT, name, new_parent, new_name, mode, creds })
         .unwrap();
     site.cluster.run(10_000);
-    assert_ne!(site.grant(site.dir).unwrap().terms.quotas.unwrap().class, before);
+    assert_ne!(site.grant(site.dir).unwrap().terms.quotas.class, before);
 }

@@ -82,7 +82,7 @@ impl Site {
     }
 
     pub(super) fn report(&mut self) -> ProtectionReport {
-        self.order(&ClusterStatus {}).unwrap().protection.unwrap()
+        self.order(&ClusterStatus {}).unwrap().protection
     }
 
     /// Counts the logged events of a kind.

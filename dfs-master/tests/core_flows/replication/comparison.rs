@@ -59,7 +59,7 @@ impl Site {
     }
 
     fn report(&mut self) -> ComparisonReport {
-        self.order(&ClusterStatus {}).unwrap().comparison.unwrap()
+        self.order(&ClusterStatus {}).unwrap().comparison
     }
 
     fn has_event(&mut self, text: &str) -> bool {

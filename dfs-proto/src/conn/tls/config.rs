@@ -38,7 +38,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 });
 
 /// The provider for dfs's own protocol. It lacks P-384, which makes a handshake several times as expensive, and which a rustls server
-/// selects wherever it is listed. Release 0.3.0 starts with that group, and so needs a second round trip.
+/// selects wherever it is listed.
 static RPC_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = CryptoProvider::clone(&PROVIDER);
     provider.kx_groups.retain(|group| group.name() != rustls::NamedGroup::secp384r1);

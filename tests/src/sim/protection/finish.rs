@@ -150,9 +150,7 @@ async fn delete_all(shared: &Shared, tool: &mut Tool) -> Option<String> {
         tool.demand(&PurgeTrash { ids: entries.iter().map(|entry| entry.id).collect() }).await?;
     }
     let report = tool.demand(&ClusterStatus {}).await?.protection;
-    if report
-        .is_none_or(|left| left.snapshots + left.snapshot_inodes + left.trash_entries + left.trash_bytes > 0)
-    {
+    if report.snapshots + report.snapshot_inodes + report.trash_entries + report.trash_bytes > 0 {
         return Some(format!("{report:?}"));
     }
     shared.act(|world| match world.masters.state() {

@@ -69,7 +69,7 @@ mod tests {
             bad_blocks: bad,
             digest: 0,
             ops: Vec::new(),
-            proof: None,
+            proof: Default::default(),
         }
     }
 

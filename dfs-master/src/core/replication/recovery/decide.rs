@@ -41,7 +41,7 @@ impl Recovery {
                 fencing.synced = Some(process);
                 state.digest = digest;
                 if torn_resolved > 0 {
-                    state.proof = Some(ContentProof::default());
+                    state.proof = ContentProof::default();
                     fencing.contents.invalidate(server);
                 }
                 if settle != Settle::Keep {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::contents::{BlockHash, BlockSet, ContentHash};
-use dfs_proto::control::{ContentProof, ReplicaClass, ReplicaState};
+use dfs_proto::control::{ReplicaClass, ReplicaState};
 use dfs_proto::ids::ServerNum;
 use dfs_proto::planted;
 
@@ -53,16 +53,12 @@ pub(super) struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    fn proof(&self) -> ContentProof {
-        self.state.proof.unwrap_or_default()
-    }
-
     fn content(&self) -> Option<ContentHash> {
-        self.hashes.map(|hashes| hashes.content).or(self.proof().content)
+        self.hashes.map(|hashes| hashes.content).or(self.state.proof.content)
     }
 
     fn is_altered(&self) -> bool {
-        self.proof().is_altered
+        self.state.proof.is_altered
     }
 }
 
@@ -101,8 +97,8 @@ impl<'a> Candidates<'a> {
 
     fn has_same_writes(&self, other: &Candidate<'_>) -> bool {
         let (base, state) = (self.base.state, other.state);
-        self.base.proof().is_exact
-            && other.proof().is_exact
+        self.base.state.proof.is_exact
+            && other.state.proof.is_exact
             && (base.version, base.applied) == (state.version, state.applied)
     }
 
