@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs shellcheck, ruff and eslint, and also mypy and tsc in tests/applications and outside test directories. Installs them on first use.
+# Runs shellcheck, ruff and eslint, and also mypy and tsc in tests/applications, tests/python and outside test directories. Installs them on first use.
 # Usage: scripts/lint.sh [FILE...]     Default: every file of the repository that is not in scripts/lint/exempt.txt.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -12,7 +12,7 @@ failed=()
 
 # check TOOL ARGUMENT...: notes a failure and continues, so that one run shows all findings.
 check() { "$@" || failed+=("${1##*/}"); }
-typed_sources() { printf '%s\n' "$@" | sed -E -e '\,(^|/)tests/applications/,b' -e '\,(^|/)tests/,d'; }
+typed_sources() { printf '%s\n' "$@" | sed -E -e '\,(^|/)tests/(applications|python)/,b' -e '\,(^|/)tests/,d'; }
 
 lint_shell() {
   need_packages shellcheck
@@ -31,7 +31,7 @@ lint_python() {
   mapfile -t sources < <(typed_sources "$@")
   # One at a time: scripts in different directories may have the same module name.
   for file in "${sources[@]}"; do
-    check "$venv/bin/mypy" --strict --follow-imports=silent --no-error-summary --cache-dir "$venv/cache" "$file"
+    MYPYPATH=$root/tests/python check "$venv/bin/mypy" --strict --follow-imports=silent --no-error-summary --cache-dir "$venv/cache" "$file"
   done
 }
 

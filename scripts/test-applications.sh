@@ -12,7 +12,7 @@ need_fuse
 
 [ -n "${DFS_BIN:-}" ] || build_for_tests
 DFS_BIN=$(realpath "$DFS_BIN")
-export DFS_BIN
+export DFS_BIN PYTHONPATH=$root/tests/python
 # The namespaces take all mounts, processes and shared memory with them. The shell reaps the daemons.
 exec "$root/scripts/delay.sh" 1 unshare --mount --propagation slave --ipc --pid --mount-proc --kill-child \
   bash -c '"$@"; exit' - python3 -u "$root/tests/applications/main.py" "$@"

@@ -1,7 +1,6 @@
 """A `dfs dev` cluster in the production configuration, in which each daemon has its own disk and boot ID."""
 
 import contextlib
-import json
 import os
 import signal
 import uuid
@@ -9,12 +8,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from commands import BIN, USER, Failure, run, until
+from commands import TIMEOUT_S, USER, run, until
+from dev_cluster import MASTERS, SERVERS, DevCluster, Failure
 from disk import Disk
 
-MASTERS = ("master1", "master2", "master3")
-# As many as the goal, so that each server alone can serve every replicated file.
-SERVERS = ("cs1", "cs2", "cs3")
 CLIENT = "mount"
 MEMBERS = (*MASTERS, *SERVERS, CLIENT)
 MASTER_OPTIONS = (
@@ -27,10 +24,13 @@ MASTER_OPTIONS = (
 )
 
 
-class Cluster:
+class Cluster(DevCluster):
     """The applications keep their files in `home`."""
 
+    timeout_s = TIMEOUT_S
+
     def __init__(self, work: Path) -> None:
+        super().__init__(work)
         self._dir = work / "cluster"
         self._boot_id_file = work / "boot_id"
         self._boot_ids = dict.fromkeys(MEMBERS, uuid.uuid4())
@@ -38,25 +38,25 @@ class Cluster:
         self._cache_disk = Disk(work / "disks" / CLIENT)
         # Without this link, the client finds no cache directory.
         self._cache_link = work / "cache"
-        self._address = ""
         self.mount = work / "mnt"
         self.home = self.mount / "applications"
 
     def create(self) -> None:
         self._show_boot_id(CLIENT)
         run("mount", "--bind", self._boot_id_file, "/proc/sys/kernel/random/boot_id")
+        # As many servers as the goal, so that each alone can serve every replicated file.
         counts = ("--masters", len(MASTERS), "--servers", len(SERVERS), "--replicas", len(SERVERS))
         self._cache_link.symlink_to(self._cache_disk.path)
         mount = ("--mount", self.mount, "-o", f"cachedir={self._cache_link}/dfs")
-        self._dev("up", "--secure", "--tcp", *counts, *mount, "--", "master", *MASTER_OPTIONS)
+        self.dev("up", "--secure", "--tcp", *counts, *mount, "--", "master", *MASTER_OPTIONS)
         # `dfs dev` can create a cluster only within one filesystem.
-        self._dev("down")
+        self.dev("down")
         for name, disk in self._disks.items():
             run("mv", self._dir / name, disk.path)
             run("sync", "--file-system", disk.path)
             (self._dir / name).symlink_to(disk.path / name)
-        self._dev("up")
-        self._address = self._dev("addr")
+        self.up()
+        self.name_admin_credential()
         run("install", "--directory", "--owner", USER, self.home)
         run("setfacl", "--default", "--modify", "group:users:r-x", self.home)
         self.dfs("quota", "set", self.home, "--bytes", "20G", "--inodes", "500k")
@@ -71,26 +71,20 @@ class Cluster:
             with contextlib.suppress(Failure):
                 run("umount", "--lazy", path)
 
-    def dfs(self, *arguments: object) -> str:
-        return run(BIN / "dfs", "--master", self._address, "--credential", self._dir / "admin.credential", *arguments)
-
-    def report(self, *arguments: object) -> Any:
-        return json.loads(self.dfs("--json", *arguments))
-
     def start(self, *members: str) -> None:
         for member in members:
             if member == CLIENT:
                 self.wait_for_leader()
             self._show_boot_id(member)
-            self._dev("start", member)
+            self.dev("start", member)
         # A client that restarts in place reads the file again.
         self._show_boot_id(CLIENT)
 
     def stop(self, member: str) -> None:
-        self._dev("stop", member)
+        self.dev("stop", member)
 
     def kill(self, member: str) -> None:
-        self._dev("kill", member)
+        self.dev("kill", member)
 
     def cut_power(self, *members: str) -> bool:
         """Reboots the members' machines without starting dfs. Returns whether a disk demonstrably lost unsynced data."""
@@ -141,16 +135,13 @@ class Cluster:
     def wait_for_repair(self) -> None:
         """Waits until dfs claims full redundancy. The claim only paces the test, and is no evidence about the data."""
         self.wait_for_masters()
-        until("a clean fsck", lambda: self.dfs("fsck").startswith("clean"))
+        until("a clean fsck", lambda: self.dfs("fsck").stdout.startswith("clean"))
 
     def wait_for_finalization(self) -> None:
         until("all chunks to be finalized", lambda: self.report("status")["chunks_open"] == 0)
 
     def _masters(self) -> Sequence[Any]:
         return list(self.report("status")["group"]["masters"])
-
-    def _dev(self, command: str, *arguments: object) -> str:
-        return run(BIN / "dfs", "dev", command, "--dir", self._dir, *arguments).strip()
 
     def _show_boot_id(self, member: str) -> None:
         """Sets the ID that the next process reads as it starts. A new ID tells a chunk server that it lost its page cache."""

@@ -3,8 +3,9 @@
 import os
 from typing import Any
 
-from cluster import SERVERS, Cluster
+from cluster import Cluster
 from commands import run, say, until
+from dev_cluster import SERVERS
 
 DATA_FRAGMENTS = 2
 # dfs does not code a chunk with less data.

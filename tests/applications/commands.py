@@ -1,22 +1,19 @@
 """Runs programs and waits for conditions, each with a deadline."""
 
 import contextlib
-import os
 import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
 
+import dev_cluster
+from dev_cluster import Failure
+
 # Only a hang reaches this limit, even on a busy machine.
 TIMEOUT_S = 300
 USER = "nobody"
 AS_USER = ("setpriv", f"--reuid={USER}", "--regid=nogroup", "--clear-groups", "--reset-env")
-BIN = Path(os.environ["DFS_BIN"])
 _STARTED = time.monotonic()
-
-
-class Failure(Exception):
-    """A violation, or a step of the test that could not be completed."""
 
 
 def elapsed_s() -> float:
@@ -29,34 +26,12 @@ def say(text: str) -> None:
 
 def run(*command: object, stdin: str = "") -> str:
     """Returns the output of a command, which must succeed."""
-    words = [str(word) for word in command]
-    pipe = subprocess.PIPE
-    process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe, text=True, errors="replace")
-    try:
-        output, errors = process.communicate(stdin, TIMEOUT_S)
-    except subprocess.TimeoutExpired:
-        # No wait follows, because a process that is blocked in FUSE may outlive SIGKILL.
-        process.kill()
-        raise Failure(f"`{' '.join(words)}` did not end within {TIMEOUT_S} s") from None
-    if process.returncode != 0:
-        raise Failure(f"`{' '.join(words)}` exited with {process.returncode}:\n{output[-2000:]}{errors[-2000:]}")
-    return output
+    return dev_cluster.run(*command, timeout=TIMEOUT_S, input=stdin).stdout
 
 
 def until(what: str, check: Callable[[], object]) -> None:
     """Polls until `check` returns a true value. A `Failure` counts as false, and is reported at the deadline."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        began, reason = time.monotonic(), ""
-        try:
-            if check():
-                return
-        except Failure as failure:
-            reason = f"\n{failure}"
-        if time.monotonic() > deadline:
-            raise Failure(f"waited {TIMEOUT_S} s for {what}{reason}")
-        # An expensive check must leave the processor to the work that it waits for.
-        time.sleep(min(0.1 + 5 * (time.monotonic() - began), 3))
+    dev_cluster.until(what, check, TIMEOUT_S, patient=True)
 
 
 class SqlShell:

@@ -4,8 +4,9 @@ import time
 from collections.abc import Callable
 from random import Random
 
-from cluster import CLIENT, MASTERS, MEMBERS, SERVERS, Cluster
-from commands import BIN, Failure, run, say
+from cluster import CLIENT, MEMBERS, Cluster
+from commands import run, say
+from dev_cluster import BIN, MASTERS, SERVERS, Failure
 from workload import Ledger, Workload
 
 Fault = Callable[[], None]

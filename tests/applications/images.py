@@ -4,7 +4,8 @@ from pathlib import Path
 from random import Random
 
 from application import BALLAST_BYTES, Application, Commits, payload
-from commands import AS_USER, USER, Failure, run
+from commands import AS_USER, USER, run
+from dev_cluster import Failure
 
 # More than one chunk, and enough for the commits of the longest run.
 IMAGE_SIZE = "80M"

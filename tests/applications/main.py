@@ -13,7 +13,8 @@ from random import Random
 
 import coding
 from cluster import Cluster
-from commands import USER, Failure, elapsed_s, run, say
+from commands import USER, elapsed_s, run, say
+from dev_cluster import Failure
 from faults import Fault, Faults
 from verify import LIVE, verify
 from workload import Workload

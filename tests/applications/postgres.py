@@ -5,7 +5,8 @@ import subprocess
 from pathlib import Path
 
 from application import BALLAST_BYTES, Application, Commits, parse_rows, payload
-from commands import AS_USER, TIMEOUT_S, Failure, SqlShell, run, until
+from commands import AS_USER, TIMEOUT_S, SqlShell, run, until
+from dev_cluster import Failure
 
 PROGRAMS = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: float(path.parts[-3])).parent
 ACCOUNT_BYTES = 1000

@@ -1,7 +1,8 @@
 """SQLite with a rollback journal, and with a write-ahead log."""
 
 from application import BALLAST_BYTES, Application, Commits, parse_rows, payload
-from commands import AS_USER, Failure, SqlShell, run
+from commands import AS_USER, SqlShell, run
+from dev_cluster import Failure
 
 
 class Sqlite(Application):

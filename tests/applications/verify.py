@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from application import payload
-from cluster import CLIENT, SERVERS, Cluster
-from commands import Failure, run, say
+from cluster import CLIENT, Cluster
+from commands import run, say
+from dev_cluster import SERVERS, Failure
 from workload import APPLICATIONS, Ledger
 
 LIVE = "live"

@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from application import Application
-from commands import AS_USER, TIMEOUT_S, Failure, run, until
+from commands import AS_USER, TIMEOUT_S, run, until
+from dev_cluster import Failure
 from git import Git
 from images import Ext4, Xfs
 from postgres import COMMITS_PER_CHECKPOINT, Postgres

@@ -1,23 +1,20 @@
 """Starts real clusters, mounts and driver processes."""
 
 import itertools
-import json
 import os
 import shutil
 import signal
 import socket
 import subprocess
-import tempfile
-import time
 from contextlib import contextmanager
 from pathlib import Path
 
+import dev_cluster
 import pytest
+from dev_cluster import BIN, MASTERS, SERVERS, DevCluster, new_directory, run, tails
 from protocol import Client, Refused, capability
 
-BIN = Path(os.environ["DFS_BIN"]).resolve()
 MIB = 1 << 20
-MASTERS = ["master1", "master2", "master3"]
 _numbers = itertools.count(1)
 
 
@@ -25,20 +22,8 @@ def unique(prefix):
     return f"{prefix}{next(_numbers)}"
 
 
-def run(*command, check=True, timeout=120, **options):
-    words = [str(word) for word in command]
-    result = subprocess.run(words, capture_output=True, text=True, timeout=timeout, check=False, **options)
-    assert not check or result.returncode == 0, f"{words}: exit {result.returncode}\n{result.stdout}\n{result.stderr}"
-    return result
-
-
 def until(what, check, seconds=90):
-    """Polls `check` and returns its first true result."""
-    deadline = time.monotonic() + seconds
-    while not (result := check()):
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        time.sleep(0.05)
-    return result
+    return dev_cluster.until(what, check, seconds)
 
 
 @contextmanager
@@ -66,49 +51,35 @@ def accepts(path):
         return probe.connect_ex(str(path)) == 0
 
 
-class Cluster:
+class Cluster(DevCluster):
     """A secure cluster with three masters. `root` is a mount of all of it, and `options` go to `dfs dev up`."""
 
     def __init__(self, *options):
-        self.dir = Path(tempfile.mkdtemp(prefix="dfs-csi-test.", dir=os.environ.get("TMPDIR", "/var/tmp")))
-        self.dir.chmod(0o755)
+        super().__init__(new_directory("dfs-csi-test."))
         # The mounts that are stacked on `dir`.
         self.mount_count = 1
         self.root, self.processes, self.options = self.dir / "root", [], options
-        self.env = {name: value for name, value in os.environ.items() if name not in ("DFS_MASTER", "DFS_CREDENTIAL")}
-        self.env["DFS_STATE_DIR"] = str(self.dir / "state")
 
     def __enter__(self):
         # Mounts propagate between this directory and the node plugins, as in the kubelet's directory.
         run("mount", "--bind", "--make-shared", self.dir, self.dir)
-        self.dev("up", "--secure", "--tcp", "--masters", 3, "--mount", self.root, *self.options)
-        self.master = self.dev("addr").strip()
+        self.up("--secure", "--tcp", "--masters", 3, "--mount", self.root, *self.options)
+        self.name_admin_credential()
         return self
 
     def __exit__(self, *_):
         for process in self.processes:
             process.stop(signal.SIGKILL)
         # An orderly stop of each server would take seconds.
-        for member in "mount", *MASTERS, "cs1", "cs2", "cs3":
+        for member in "mount", *MASTERS, *SERVERS:
             self.dev("kill", member, check=False)
         self.dev("down")
         for _ in range(self.mount_count):
             run("umount", "--lazy", self.dir)
         shutil.rmtree(self.dir)
 
-    def dev(self, command, *args, **options):
-        return run(BIN / "dfs", "dev", command, "--dir", self.dir / "cluster", *args, env=self.env, **options).stdout
-
-    def dfs(self, *args):
-        admin = ["--master", self.master, "--credential", self.dir / "cluster/admin.credential"]
-        return run(BIN / "dfs", *admin, *args, env=self.env).stdout
-
-    def report(self, *args):
-        return json.loads(self.dfs("--json", *args))
-
     def logs(self):
-        files = sorted(self.dir.glob("cluster/log/master*.log")) + [process.log for process in self.processes[-6:]]
-        return "\n".join(f"== {file}\n{file.read_text(errors='replace')[-2000:]}" for file in files if file.exists())
+        return tails(sorted(self.dir.glob("cluster/log/master*.log")) + [process.log for process in self.processes[-6:]])
 
 
 class Export:

@@ -75,7 +75,7 @@ def test_class_parameters_apply_and_are_recorded(cluster, controller, export, no
     data = export.data(volume)
     assert cluster.report("goal", "show", data / "file")["goal"] == 3
     (data / "file").unlink()
-    assert re.search("(7 d 0|6 d 23) h.*/file", cluster.dfs("trash", "list", data))
+    assert re.search("(7 d 0|6 d 23) h.*/file", cluster.dfs("trash", "list", data).stdout)
     # Later releases must accept this record.
     assert os.getxattr(data.parent, "trusted.dfs.csi") == b"version=1\ngoal=3\ntrash=604800\nsource=\n"
 
@@ -83,7 +83,7 @@ def test_class_parameters_apply_and_are_recorded(cluster, controller, export, no
         data = export.data(controller.create(parameters={"trashRetention": off}).volume_id)
         (data / "doomed").touch()
         (data / "doomed").unlink()
-        assert "doomed" not in cluster.dfs("trash", "list", data)
+        assert "doomed" not in cluster.dfs("trash", "list", data).stdout
 
 
 def test_unusual_names_get_safe_ids(controller, export):
@@ -158,7 +158,7 @@ def test_deletion_removes_everything_and_bypasses_the_trash(cluster):
         (data / "escape").symlink_to("../../../outside")
         (data / "trashed").touch()
         (data / "trashed").unlink()
-        assert "trashed" in cluster.dfs("trash", "list", export.files)
+        assert "trashed" in cluster.dfs("trash", "list", export.files).stdout
         cluster.dfs("trash", "set", data / "sub", "--keep", "1d")
         run("chattr", "+i", data / "sub/file", data / "sub")
         # Deeper than any path can name.

@@ -6,32 +6,16 @@ import os
 import shutil
 import signal
 import subprocess
-import tempfile
-import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import boto3
 import botocore.config
+from dev_cluster import BIN, DevCluster, new_directory, tails, until
+from dev_cluster import run as run
 
-BIN = Path(os.environ["DFS_BIN"]).resolve()
 PASSWORD = "a password for tests"
 _numbers = itertools.count(1)
-
-
-def run(*command, check=True, timeout=120, **options):
-    result = subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=timeout, **options)
-    assert not check or result.returncode == 0, f"{command}: exit {result.returncode}\n{result.stdout}\n{result.stderr}"
-    return result
-
-
-def until(what, check, seconds=30):
-    """Polls `check` and returns its first true result."""
-    deadline = time.monotonic() + seconds
-    while not (result := check()):
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        time.sleep(0.05)
-    return result
 
 
 @dataclass
@@ -44,19 +28,15 @@ class Account:
     password: str = PASSWORD
 
 
-class Cluster:
+class Cluster(DevCluster):
     """A `dfs dev` cluster with a mount. `options` go to `dfs dev up`."""
 
     def __init__(self, *options):
-        self.dir = Path(tempfile.mkdtemp(prefix="dfs-gateway-test.", dir=os.environ.get("TMPDIR", "/var/tmp")))
-        self.dir.chmod(0o755)
+        super().__init__(new_directory("dfs-gateway-test."))
         self.mount = self.dir / "mnt"
         self.gateways = []
-        self.env = {name: value for name, value in os.environ.items() if name not in ("DFS_MASTER", "DFS_CREDENTIAL")}
-        self.env["DFS_STATE_DIR"] = str(self.dir / "state")
         try:
-            self.dev("up", "--mount", self.mount, *options)
-            self.master = self.dev("addr").strip()
+            self.up("--mount", self.mount, *options)
         except BaseException:
             self.close()
             raise
@@ -68,12 +48,6 @@ class Cluster:
         if failure:
             print(self.logs())
         self.close()
-
-    def dev(self, command, *args):
-        return run(BIN / "dfs", "dev", command, "--dir", self.dir / "cluster", *args, env=self.env).stdout
-
-    def dfs(self, *args, **options):
-        return run(BIN / "dfs", "--master", self.master, *args, env=self.env, **options)
 
     def gateway(self, *options):
         """Starts a gateway with all three interfaces on free ports."""
@@ -100,17 +74,16 @@ class Cluster:
 
     def key(self, account, *options):
         """Returns the account with a new access key."""
-        key = json.loads(self.dfs("--json", "key", "create", account.name, *options).stdout)
+        key = self.report("key", "create", account.name, *options)
         return replace(account, key=key["access_key_id"], secret=key["secret_access_key"])
 
     def logs(self):
-        files = sorted([*self.dir.glob("cluster/log/*.log"), *self.dir.glob("gateway*.log")])
-        return "\n".join(f"== {file.name}\n{file.read_text(errors='replace')[-2000:]}" for file in files)
+        return tails(sorted([*self.dir.glob("cluster/log/*.log"), *self.dir.glob("gateway*.log")]))
 
     def close(self):
         for gateway in self.gateways:
             gateway.stop()
-        run(BIN / "dfs", "dev", "down", "--dir", self.dir / "cluster", env=self.env, check=False)
+        self.dev("down", check=False)
         assert not os.path.ismount(self.mount), f"{self.mount} is still mounted"
         shutil.rmtree(self.dir)
 
