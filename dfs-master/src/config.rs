@@ -217,8 +217,8 @@ pub(crate) struct Run {
     /// Write the listening address to this file when the master is ready
     #[arg(long, value_name = "FILE")]
     pub(crate) port_file: Option<PathBuf>,
-    /// When to acknowledge a metadata change: `always` waits for fdatasync; `interval` replies after the write
-    /// and syncs within 10 ms; `auto` means `interval`. A group of masters always syncs
+    /// When to acknowledge a metadata change: `always` and `auto` wait for fdatasync; `interval` replies after the write
+    /// and syncs within 10 ms, so a power cut can undo the change. A group of masters always syncs
     #[arg(long, value_name = "MODE", value_enum, ignore_case = true, default_value = "auto")]
     pub(crate) metadata_sync: Sync,
     /// Let a client that works alone in a directory complete changes locally and send them in batches

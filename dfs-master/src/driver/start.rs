@@ -236,8 +236,8 @@ fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::
         close_after_ms: run.close_after_ms,
         gc_delay_ms: run.gc_delay_ms,
         metadata_sync: match run.metadata_sync {
-            Sync::Always => MetadataSync::Always,
-            Sync::Auto | Sync::Interval => MetadataSync::Interval,
+            Sync::Auto | Sync::Always => MetadataSync::Always,
+            Sync::Interval => MetadataSync::Interval,
         },
         checkpoint_bytes: run.snapshot_bytes,
         checkpoint_records: run.snapshot_records,
