@@ -129,6 +129,7 @@ impl Core {
             self.coherence.extend_leases(stall_ms);
         }
         self.expire_sessions();
+        self.touch_files_of_dead_writers();
         self.cluster.queue_session_ends(self.now.mono);
         self.coherence.expire_grant_waits(self.now.mono);
         self.metadata_leases_tick();

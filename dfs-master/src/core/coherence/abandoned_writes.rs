@@ -10,10 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{ChunkId, Ino, SessionId};
+use dfs_proto::meta::SetTime;
 use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::state::command::Command;
+use crate::core::state::ops::{Commit, NsCommand};
 
 /// How long an open waits for chunks to be finalized.
 const WAIT_MS: u64 = 1_000;
@@ -35,6 +39,8 @@ struct FileInDoubt {
 pub(crate) struct AbandonedWrites {
     inodes: BTreeMap<Ino, FileInDoubt>,
     chunks: BTreeMap<ChunkId, Ino>,
+    /// The files of dead sessions that still need a new mtime.
+    to_touch: BTreeSet<Ino>,
 }
 
 impl AbandonedWrites {
@@ -88,6 +94,27 @@ impl Core {
     pub(super) fn mark_session_writes_in_doubt(&mut self, session: SessionId) {
         for ino in self.coherence.grants.written_by(session) {
             self.mark_writes_in_doubt(ino);
+            if self.coherence.abandoned.inodes.contains_key(&ino) {
+                self.coherence.abandoned.to_touch.insert(ino);
+            }
+        }
+        self.touch_files_of_dead_writers();
+    }
+
+    /// Gives a new mtime, ctime and data version to the files that a dead session may have overwritten without a commit. Otherwise
+    /// backups and caches would take them for unchanged.
+    pub(crate) fn touch_files_of_dead_writers(&mut self) {
+        while let Some(ino) = self.coherence.abandoned.to_touch.pop_first() {
+            let Some(inode) = self.state.ns.inode(ino).ok().filter(|inode| inode.size > 0) else { continue };
+            let commit = Commit::of_size(ino, inode.size_epoch, None, self.now.wall);
+            let command = NsCommand::Commit(Commit { mtime: Some(SetTime::Now), ..commit });
+            // The check fails during a truncation, which sets the times itself.
+            if self.state.ns.check(&command).is_ok()
+                && self.propose(None, Command::Ns(command), Then::Nothing).is_err()
+            {
+                self.coherence.abandoned.to_touch.insert(ino);
+                return;
+            }
         }
     }
 

@@ -107,7 +107,8 @@ impl Core {
         self.set_listening(session, request.promises);
         if first {
             self.restore_opens(session, &request);
-        } else {
+        } else if request.promises {
+            // Without leases, the sender is about to close a dead client's session, and does not know its open files.
             self.reclaim(session, &request);
         }
         self.schedule_tracking(session, true);
