@@ -193,6 +193,7 @@ impl Core {
         {
             return Err(self.unshare(ChunkSlot { ino, index }, chunk, &meta));
         }
+        self.await_trim(ino, size)?;
         self.clear_grants(ino, client.session, true)?;
         self.check_not_running(ino, client.session, !by_handle, false)?;
         self.coherence.end_grant_wait(ino, client.session, true);

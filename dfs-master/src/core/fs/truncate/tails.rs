@@ -1,15 +1,17 @@
 //! Removes data beyond the end of a file, which a later extension would show in place of zeros.
 //!
 //! Servers have such data if its writer died before it committed the size, or if the master lost that commit. Both leave the
-//! file's writes in doubt, so the next open for writing waits for the finalization that finds it.
+//! file's writes in doubt, so the next open for writing or extension waits for the finalization that finds it.
 
 use dfs_proto::ids::{ChunkId, Generation, Ino, SessionId};
+use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Truncation;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::fs::context::Context;
+use crate::core::replication::finalize::abandoned::GrantReadiness;
 use crate::core::state::command::{Command, FinalizedChunk};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{NsCommand, Truncate, TruncateBy, TruncateIntent, TruncateStep};
@@ -50,6 +52,18 @@ fn trim_of(cx: &Context<'_>, chunk: ChunkId, generation: Generation) -> Option<(
 }
 
 impl Core {
+    /// Delays a truncation by path that extends a file whose writes are in doubt.
+    ///
+    /// # Errors
+    /// `Recalling` until the file's chunks are finalized.
+    pub(super) fn await_trim(&mut self, ino: Ino, size: u64) -> Result<(), Status> {
+        let extends = size > self.state.ns.inode(ino)?.size && !self.coherence.grants().is_written(ino);
+        if extends && matches!(self.prepare_grant(ino, true), GrantReadiness::Wait) {
+            return Err(Status::Recalling);
+        }
+        Ok(())
+    }
+
     /// Truncates the files of newly finalized chunks to their own size, where a replica extends beyond it. Call it before their
     /// writes stop being in doubt: until then, no client has a grant that would have to be recalled.
     pub(crate) fn trim_tails(&mut self, chunks: &[FinalizedChunk]) {
