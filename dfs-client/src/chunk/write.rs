@@ -138,18 +138,7 @@ impl Drop for Taken<'_> {
 }
 
 impl<N: Net> ChunkOps<N> {
-    /// Writes to all members. Returns the location that acknowledged the write, with the size epoch of the attempt that
-    /// was applied. A write of zeros fails with `Stale` if its chunk has left the file.
-    pub(crate) async fn put(
-        &self,
-        inode: &Arc<Inode>,
-        put: &Put,
-        until: Until,
-    ) -> Result<Arc<ChunkPlace>, Refused> {
-        self.put_as(inode, put, &mut None, until).await
-    }
-
-    /// Writes like [`ChunkOps::put`]. With `since`, also requests a sync of the writes that were acknowledged from that
+    /// Writes like [`ChunkOps::put_as`]. With `since`, also requests a sync of the writes that were acknowledged from that
     /// version on. The servers may decline the sync.
     pub(crate) async fn put_and_sync(
         &self,
@@ -173,7 +162,8 @@ impl<N: Net> ChunkOps<N> {
         Ok(Taken { inode, index, chunk, op: op.ok_or(Refused::SessionLost)?, sent: false })
     }
 
-    /// Writes like [`ChunkOps::put`], under the id in `taken` if the operation was tried before.
+    /// Writes to all members, under the id in `taken` if the operation was tried before. Returns the location that acknowledged the
+    /// write, with the size epoch of the attempt that was applied. A write of zeros fails with `Stale` if its chunk has left the file.
     pub(crate) async fn put_as<'a>(
         &self,
         inode: &'a Arc<Inode>,
@@ -225,8 +215,12 @@ impl<N: Net> ChunkOps<N> {
                 // The new members recognise the operation if one of the old ones applied it.
                 None => continue,
             };
-            // A finalized chunk refuses the capability, and has not applied this attempt.
-            op.sent = in_doubt || !matches!(error, NetError::Status(Status::BadCapability, _));
+            // A server that refuses the capability, as for a finalized chunk, has not applied this attempt.
+            op.sent = in_doubt
+                || !matches!(
+                    error,
+                    NetError::Status(Status::BadCapability, _) | NetError::Unreachable { .. }
+                );
             log::debug!("cannot write chunk {chunk} on server {}: {error}", primary.server);
             let (next, this) =
                 full.after_refusal(self.after_write(inode, &place, &error), &place, primary.server);

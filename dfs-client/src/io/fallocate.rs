@@ -31,6 +31,7 @@ impl<N: Net> Io<N> {
         inode: &Arc<Inode>,
         offset: u64,
         end: u64,
+        is_sent: &mut bool,
         until: Until,
     ) -> Result<Vec<HoleChunk>, Refused> {
         let chunk_size = self.session.facts().chunk_size;
@@ -62,6 +63,7 @@ impl<N: Net> Io<N> {
                 map.places.into_iter().filter(|place| chunk_size.start_of(place.index) < end).collect();
             for group in places.chunks(IN_FLIGHT_MIN) {
                 let mut tasks = JoinSet::new();
+                *is_sent = true;
                 for place in group {
                     let Some(range) = within(chunk_size, place.index, offset, end) else { continue };
                     let whole = Some(range) == within(chunk_size, place.index, 0, reach);
@@ -159,19 +161,20 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// Zeroes a range on the replicas and in the write buffer.
+    /// Zeroes a range on the replicas and in the write buffer. Sets `is_sent` once zeros may have reached the replicas.
     pub(crate) async fn punch_in_session(
         self: &Arc<Self>,
-        open: Arc<OpenFile>,
+        open: &OpenFile,
         offset: u64,
         len: u64,
+        is_sent: &mut bool,
         until: Until,
     ) -> Result<()> {
         let inode = &open.inode;
-        self.check_writer(&open, offset, len, false)?;
+        self.check_writer(open, offset, len, false)?;
         let end = offset.saturating_add(len);
         let barrier = self.close_gate(inode, until).await?;
-        let emptied = self.put_zeros(inode, offset, end, until).await?;
+        let emptied = self.put_zeros(inode, offset, end, is_sent, until).await?;
         let buffers = {
             let mut state = inode.lock();
             self.env.memory.free(state.punch_buffer(offset, end));

@@ -47,6 +47,8 @@ pub(crate) struct Placed {
     append_epoch: Option<SizeEpoch>,
     /// Completed pieces by file offset. A chunk holds several pieces if it is larger than one request.
     pieces: BTreeMap<u64, PutPiece>,
+    /// The last piece has failed, but may have reached the replicas.
+    is_in_doubt: bool,
 }
 
 /// A piece that all members of a chunk have.
@@ -60,9 +62,9 @@ struct PutPiece {
 }
 
 impl Placed {
-    /// Returns whether no piece has reached the replicas.
+    /// Returns whether no piece can have reached the replicas.
     pub(crate) fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.pieces.is_empty() && !self.is_in_doubt
     }
 
     /// Returns the end of the pieces that no truncation up to `epoch` has followed. A piece with a higher epoch stems
@@ -81,7 +83,7 @@ impl Placed {
     /// Positions an append at the end of the file. A truncation erases the stored pieces, so the append starts again.
     fn seek_end(&mut self, map: &ReadMap) {
         if self.pieces.is_empty() || self.append_epoch != Some(map.size_epoch) {
-            *self = Placed { at: map.size, append_epoch: Some(map.size_epoch), pieces: BTreeMap::new() };
+            *self = Placed { at: map.size, append_epoch: Some(map.size_epoch), ..Placed::default() };
         }
     }
 }
@@ -251,9 +253,11 @@ impl<N: Net> Io<N> {
                 Some(place) => place,
                 None => {
                     let put = Put { epoch: done.append_epoch, ..Put::of(piece.index, piece.range, part) };
-                    let place = match self.chunks.put(inode, &put, until).await {
+                    let mut taken = None;
+                    let place = match self.chunks.put_as(inode, &put, &mut taken, until).await {
                         Err(Refused::OldEpoch) if append => return Ok(None),
-                        place => place?,
+                        place => place
+                            .inspect_err(|_| done.is_in_doubt = taken.take().is_some_and(|op| op.sent))?,
                     };
                     let end = piece.offset + u64::from(piece.range.len);
                     let Capability { chunk, version, size_epoch, .. } = place.capability;

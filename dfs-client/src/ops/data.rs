@@ -63,7 +63,8 @@ impl<N: Net> Client<N> {
     /// buffered. Otherwise it is on all replicas, and the size is committed, when this returns.
     ///
     /// # Errors
-    /// [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
+    /// - [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
+    /// - [`Error::Io`] if the session has ended while the data was on its way. The write may have taken effect.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
         let env = &self.shared.env;
         let prepaid = env.pace(Resource::Bytes, handle.ino(), data.len() as u64).await;
@@ -71,8 +72,8 @@ impl<N: Net> Client<N> {
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
             match self.shared.io.write_in_session(&open, offset, &data, append, &mut done, until).await {
-                // An append that reached the replicas may have been committed. Repeating it could duplicate it.
-                Err(error) if !append || done.is_empty() => {
+                // A new session must not repeat what may have taken effect: another client may have overwritten it since.
+                Err(error) if done.is_empty() => {
                     Box::pin(self.shared.files.recover(handle, &open, error, until)).await?;
                 }
                 result => return result.inspect(|len| env.count(Moved::Written(*len as u64), prepaid)),
@@ -154,10 +155,16 @@ impl<N: Net> Client<N> {
     /// change.
     pub async fn punch(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
         let until = self.shared.env.default_deadline();
-        self.shared
-            .files
-            .across_sessions(handle, until, |open| self.shared.io.punch_in_session(open, offset, len, until))
-            .await
+        loop {
+            let (open, mut is_sent) = (handle.open(), false);
+            match self.shared.io.punch_in_session(&open, offset, len, &mut is_sent, until).await {
+                // Like a write, it must not take effect twice.
+                Err(error) if !is_sent => {
+                    Box::pin(self.shared.files.recover(handle, &open, error, until)).await?;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Extends the file to at least `size` bytes. The new range reads as zeros.
