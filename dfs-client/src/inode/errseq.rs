@@ -6,6 +6,8 @@
 //!   parent's fsync must still fail.
 //! - The next write reports it once, also without consuming it. If that write is a later part of a long write(2) or
 //!   copy, the application sees only a short count.
+//! - A write beyond the end of the file reports it once more. The application would otherwise continue after such a short count, and
+//!   leave zeros in place of the lost data.
 //! - A handle that is opened while the last error is unreported reports it too. Otherwise a close and reopen would let
 //!   the next fsync succeed despite lost data.
 
@@ -34,6 +36,8 @@ pub(crate) struct Seen {
     close_failed: bool,
     /// The count at the last write.
     at_write: u64,
+    /// The count at the last write beyond the end of the file.
+    at_gap: u64,
     /// An unreported error from an earlier session.
     inherited: Option<Error>,
 }
@@ -75,7 +79,7 @@ impl ErrSeq {
     /// Returns the state of a handle that is opened now. It skips the errors that were already reported.
     pub(crate) fn now(&self) -> Seen {
         let before = self.count - u64::from(self.is_unreported());
-        Seen { reported: before, at_close: before, at_write: before, ..Seen::default() }
+        Seen { reported: before, at_close: before, at_write: before, at_gap: before, ..Seen::default() }
     }
 
     /// Returns the most recent error, whether or not it was reported.
@@ -104,6 +108,12 @@ impl ErrSeq {
     /// Returns an unreported error to a write, once. The next fsync still reports it.
     pub(crate) fn at_write(&self, seen: &mut Seen) -> Result<(), Error> {
         let was_reported = std::mem::replace(&mut seen.at_write, self.count) == self.count;
+        if was_reported { Ok(()) } else { self.due(*seen) }
+    }
+
+    /// Works like [`ErrSeq::at_write`] for a write that would leave a gap, whether or not an earlier write has returned the error.
+    pub(crate) fn at_gap(&self, seen: &mut Seen) -> Result<(), Error> {
+        let was_reported = std::mem::replace(&mut seen.at_gap, self.count) == self.count;
         if was_reported { Ok(()) } else { self.due(*seen) }
     }
 

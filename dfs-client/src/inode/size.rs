@@ -15,6 +15,10 @@ pub(crate) struct SizeState {
     epoch: SizeEpoch,
     /// The end of the acknowledged writes.
     acked_end: u64,
+    /// The acknowledged size when the write buffer was last clean. A close or fsync may have confirmed it.
+    drained: u64,
+    /// A write has failed here. The file ends at this offset, and later writes do not count until those in flight have ended.
+    failed_at: Option<u64>,
     /// The size that the master knows.
     committed: u64,
     /// The master lost its log tail, so its next size epoch may be lower.
@@ -50,6 +54,39 @@ impl SizeState {
     /// Returns the end of the acknowledged writes if it is beyond the committed size.
     pub(crate) fn uncommitted_end(&self) -> Option<u64> {
         (self.acked_end > self.committed).then_some(self.acked_end)
+    }
+
+    /// Works like [`SizeState::uncommitted_end`], but leaves out the growth behind the first byte that is still buffered. If that byte
+    /// is lost, the file must not have zeros in its place.
+    pub(super) fn uncommitted_prefix(&self, first_buffered: Option<u64>) -> Option<u64> {
+        let end = first_buffered.map_or(self.acked_end, |first| self.acked_end.min(first.max(self.drained)));
+        (end > self.committed).then_some(end)
+    }
+
+    /// Records that no write is buffered or in flight.
+    pub(super) fn note_drained(&mut self) {
+        self.drained = self.acknowledged();
+    }
+
+    /// Lets commits include the acknowledged writes up to `end`, whatever is buffered before them.
+    pub(crate) fn confirm_up_to(&mut self, end: u64) {
+        self.drained = self.drained.max(end.min(self.acked_end));
+    }
+
+    /// Records the failure of a write to `start..end`. If the file has grown by it, the file ends before it.
+    pub(super) fn note_failed(&mut self, start: u64, end: u64) {
+        let confirmed = self.committed.max(self.drained);
+        if end > confirmed {
+            self.failed_at = Some(start.max(confirmed).min(self.failed_at.unwrap_or(u64::MAX)));
+        }
+    }
+
+    pub(crate) fn failed_at(&self) -> Option<u64> {
+        self.failed_at
+    }
+
+    pub(super) fn clear_failure(&mut self) {
+        self.failed_at = None;
     }
 
     /// Returns the size without the writes that no server has acknowledged.
@@ -106,8 +143,9 @@ impl SizeState {
         (self.epoch, self.acked_end, self.committed) = (map.size_epoch, 0, map.size);
     }
 
-    /// Records that the master has set the size at this client's request.
+    /// Forgets the writes beyond `size`.
     pub(super) fn truncate_to(&mut self, size: u64) {
+        self.drained = self.drained.min(size);
         self.acked_end = self.acked_end.min(size);
     }
 

@@ -230,6 +230,9 @@ impl State {
     #[must_use]
     pub(crate) fn buffer_write(&mut self, at: u64, data: &[u8]) -> u64 {
         self.note_gap(at);
+        if self.buffer.is_clean() {
+            self.size.note_drained();
+        }
         let len = data.len() as u64;
         let granted = self
             .granted
@@ -280,6 +283,27 @@ impl State {
         self.buffer.complete(id)
     }
 
+    /// Records that a batch for `start..end` has failed. [`State::cut_failed_growth`] must follow.
+    pub(crate) fn fail_batch(&mut self, start: u64, end: u64) {
+        self.size.note_failed(start, end);
+    }
+
+    /// Drops the data behind a failed write by which the file has grown, so that the file stays a prefix of what was written. Call it
+    /// after each batch. Returns the bytes freed, or `None` if no such write has failed.
+    #[must_use]
+    pub(crate) fn cut_failed_growth(&mut self) -> Option<u64> {
+        let size = self.size.failed_at()?;
+        self.size.truncate_to(size);
+        let freed = self.buffer.truncate(size);
+        if self.buffer.batches_in_flight() == 0 {
+            let before = self.visible_size();
+            self.size.clear_failure();
+            self.update_size();
+            self.budget.resize(before, self.visible_size());
+        }
+        Some(freed)
+    }
+
     /// Records that all members of `place` have acknowledged a write that ends at file offset `end`.
     pub(crate) fn note_ack(&mut self, place: &ChunkPlace, end: u64) {
         if !self.writeback.is_discarded() {
@@ -313,7 +337,7 @@ impl State {
         let may_have_grown = !synced.is_empty() && (self.is_shared() || self.size.acknowledged() > size);
         let pending = self.attrs.pending();
         let commit = Commit {
-            size_at_least: self.size.uncommitted_end(),
+            size_at_least: self.size.uncommitted_prefix(self.buffer.start()),
             mtime: self.attrs.is_touched().then_some(SetTime::Now),
             synced: synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
             durable,

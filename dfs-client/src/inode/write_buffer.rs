@@ -34,7 +34,8 @@ pub(crate) struct Batch {
     /// The index of each range's first part.
     firsts: Vec<usize>,
     pub(crate) bytes: u64,
-    /// The file offset after the last byte.
+    /// The file offsets of the first byte, and after the last.
+    pub(crate) start: u64,
     pub(crate) end: u64,
 }
 
@@ -126,6 +127,11 @@ impl WriteBuffer {
     /// Returns the number of completely dirty windows, which are sent without waiting for a flush.
     pub(crate) fn full_windows(&self) -> usize {
         self.full
+    }
+
+    /// Returns the file offset of the first buffered byte.
+    pub(crate) fn start(&self) -> Option<u64> {
+        self.extents.keys().next().into_iter().chain(self.in_flight.keys().next()).min().copied()
     }
 
     /// Returns the file offset after the last buffered byte.
@@ -343,6 +349,7 @@ impl WriteBuffer {
             parts: Vec::with_capacity(starts.len()),
             firsts: Vec::new(),
             bytes: 0,
+            start: *starts.first()?,
             end: 0,
         };
         for start in &starts {

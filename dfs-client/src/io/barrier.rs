@@ -48,6 +48,7 @@ impl<N: Net> Io<N> {
         let behind = {
             let mut state = inode.lock();
             state.gate.sets_size = true;
+            state.size.confirm_up_to(u64::MAX);
             state.may_buffer() && state.size.needs_commit()
         };
         if behind {

@@ -47,6 +47,7 @@ fn may_queue(state: &State) -> bool {
         && state.handles.has_writer()
         && state.attrs.pending().is_none()
         && !state.size.is_rewound()
+        && state.size.failed_at().is_none()
 }
 
 impl<N: Net> Io<N> {

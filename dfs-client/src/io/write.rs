@@ -29,7 +29,7 @@ const BACKLOG_RESUME: usize = 64;
 /// The outcome of an attempt to buffer a write without waiting.
 enum Buffered {
     Done,
-    /// Memory is short, the gate is closed, or the file is paused.
+    /// Memory is short, the gate is closed, the file is paused, or its end is being dropped after a failed write.
     Wait,
     /// The file is under a quota, and the write needs an allowance or a chunk first.
     Admit,
@@ -123,8 +123,11 @@ impl<N: Net> Io<N> {
         if data.is_empty() {
             return Ok(Buffered::Done);
         }
-        if !state.gate.is_open() {
+        if !state.gate.is_open() || state.size.failed_at().is_some() {
             return Ok(Buffered::Wait);
+        }
+        if !span.append && span.offset > state.visible_size() {
+            state.errors.at_gap(&mut open.seen.lock())?;
         }
         let must_admit = state.budget.is_limited() && !is_admitted;
         if !state.may_buffer() {

@@ -108,7 +108,7 @@ impl<N: Net> Io<N> {
     async fn write_batch_as(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch, durable: Option<Durable>) {
         // Without earlier writes, no recovery can have lost any.
         let since = durable.map(|sync| sync.earlier.map_or(ChunkVersion(u32::MAX), |earlier| earlier.since));
-        let Batch { id, index, bytes, end, .. } = batch;
+        let Batch { id, index, bytes, start, end, .. } = batch;
         let crcs = batch.crcs();
         let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
         let started = inode.lock().writeback.pipeline.start(self.env.now());
@@ -146,11 +146,18 @@ impl<N: Net> Io<N> {
                 if error == Error::Quota {
                     state.budget.limit();
                 }
+                state.fail_batch(start, end);
             }
+        }
+        let cut = state.cut_failed_growth();
+        if cut.is_some() && state.size.failed_at().is_none() && !state.is_dead() {
+            // The kernel has the size and the pages of the dropped writes.
+            let (io, ino) = (Arc::clone(&self), inode.ino);
+            self.env.spawn(async move { io.cache.invalidate(ino).await });
         }
         self.pump(inode, &mut state);
         drop(state);
-        self.env.memory.free(freed);
+        self.env.memory.free(freed + cut.unwrap_or(0));
         inode.changed.notify_waiters();
     }
 
@@ -178,6 +185,12 @@ impl<N: Net> Io<N> {
     /// does not wait for later writes.
     pub(super) async fn drain_durably(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         let Some(mut batches) = self.take_durable(inode) else { return self.drain(inode, until).await };
+        let end = batches
+            .iter()
+            .map(|(batch, _)| batch.end)
+            .max()
+            .unwrap_or(0)
+            .max(inode.lock().size.acknowledged());
         let own = batches.pop();
         let spawn = |(batch, sync)| {
             let (io, inode) = (Arc::clone(self), Arc::clone(inode));
@@ -192,6 +205,8 @@ impl<N: Net> Io<N> {
         for task in others {
             until.bound(task).await?.map_err(|_| Error::Io)?;
         }
+        // Later writes must not hold back the size that this fsync commits.
+        inode.lock().size.confirm_up_to(end);
         Ok(())
     }
 

@@ -66,6 +66,8 @@ async fn loss_reported_by_write_is_also_reported_by_close_and_fsync() {
     let client = net.client().await;
     let file = with_lost_write(&net, &client).await;
     assert_eq!(client.try_write(&file, 10, b"x", false), Some(Err(Error::NoSpace)));
+    // The file ends before the lost write, so this one would leave a gap.
+    assert_eq!(client.try_write(&file, 10, b"x", false), Some(Err(Error::NoSpace)));
     assert_eq!(client.try_write(&file, 10, b"x", false), Some(Ok(1)));
     assert_eq!(client.flush(&file).await, Err(Error::NoSpace));
     assert_eq!(client.fsync(&file, false).await, Err(Error::NoSpace));
