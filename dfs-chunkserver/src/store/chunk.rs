@@ -14,7 +14,7 @@ use super::Store;
 use super::error::StoreError;
 use super::evidence::BadPart;
 use super::file::ChunkFile;
-use super::finalized::read_whole_table;
+use super::finalized::{is_altered, read_whole_table};
 use super::header::{self, Header, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, small};
 use super::pack::Location;
@@ -90,6 +90,8 @@ pub(super) struct State<F> {
     pub(super) durable_version: ChunkVersion,
     /// The corrupt sectors of its table have been saved as evidence.
     pub(super) sectors_saved: bool,
+    /// The table that was loaded lacks the digest of its finalized header.
+    pub(super) is_altered: bool,
     /// `None` if it has its own file, or no bytes yet.
     pub(super) packed: Option<Packed>,
     /// The index has the summary of its own file.
@@ -138,6 +140,7 @@ impl<F> Chunk<F> {
             slot_version: if lifecycle == Lifecycle::Uncreated { ChunkVersion(0) } else { header.version },
             durable_version: if lifecycle == Lifecycle::Uncreated { ChunkVersion(0) } else { header.version },
             sectors_saved: false,
+            is_altered: false,
             packed: None,
             indexed: false,
             unwritten: None,
@@ -270,6 +273,7 @@ impl<D: Disk> Store<D> {
             );
             self.save_corrupt_sectors(state, &bytes);
         }
+        state.is_altered = is_altered(&state.header, &table);
         state.header.extent = extent_of(&state.header, &table);
         state.body = Some(Body { file: Arc::new(ChunkFile::Own(file)), table, stream: Stream::default() });
         self.counters.opened.add(1);

@@ -74,6 +74,7 @@ impl<D: Disk> Store<D> {
         }
         // A replica without a file holds only zeros, and has the digest of an empty table.
         let digest = state.body.as_ref().map_or_else(|| digest_of(&[]), |body| body.table.digest());
+        state.is_altered = false;
         let header = &mut state.header;
         (header.open_num, header.open, header.digest) = (open_num, false, digest);
         header.seq_synced = request.seq;

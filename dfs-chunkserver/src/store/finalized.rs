@@ -1,15 +1,18 @@
-//! Tells corruption from torn writes (rule B3), and notices a finalized file that has lost its end.
+//! Tells corruption from torn writes (rule B3), and notices a finalized file that has lost its end or a write.
 //!
 //! Finalization stores the table's digest in the header. The digest survives recoveries and reopening, and is erased
 //! durably before the first change to the data of an own file. No write can have torn a replica that still has it.
+
+use std::io;
 
 use dfs_disk::{Disk, DiskFile};
 use dfs_proto::checksum::{Digest, crc32c};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
+use parking_lot::RwLockReadGuard;
 
 use super::Store;
-use super::chunk::{Body, State, read_table};
+use super::chunk::{Body, Shared, State, read_table};
 use super::error::StoreError;
 use super::header::Header;
 use super::layout::{BLOCK, SECTOR_ENTRIES, SECTORS_MAX, small};
@@ -27,6 +30,11 @@ pub(super) fn may_be_torn<F>(state: &State<F>) -> bool {
     let (Some(body), None) = (&state.body, state.packed) else { return false };
     let digest = state.header.digest;
     digest == NO_DIGEST || migrate::digest_is_outdated(digest, &body.table)
+}
+
+/// Returns whether the table of an own file differs from the one that was finalized, although it passes its own checksums.
+pub(super) fn is_altered(header: &Header, table: &Table) -> bool {
+    !header.open && header.digest != NO_DIGEST && !table.has_lost_entries() && table.digest() != header.digest
 }
 
 /// Prepares a packed replica's header for a file of its own. In a pack, the digest outlives changes to the data. A file with that
@@ -72,6 +80,27 @@ fn recomputed<F: DiskFile>(body: &Body<F>, digest: Digest) -> Option<Table> {
 }
 
 impl<D: Disk> Store<D> {
+    /// Works like [`Store::with_body`] for a caller that serves or copies the data. Fails a replica whose disk has lost a write.
+    ///
+    /// A crash of an earlier release can leave the same mismatch. The master has such a chunk as open, and its recovery opens the header
+    /// before any read.
+    pub(super) fn with_unaltered_body<'a>(
+        &self,
+        chunk: &'a Shared<D::File>,
+        mode: ReadMode,
+    ) -> Result<RwLockReadGuard<'a, State<D::File>>, StoreError> {
+        let state = self.with_body(chunk, mode)?;
+        if !state.is_altered || state.header.open {
+            return Ok(state);
+        }
+        drop(state);
+        if mode == ReadMode::CachedOnly {
+            return Err(StoreError::WouldBlock);
+        }
+        let cause = io::Error::other("its checksums differ from those at its finalization");
+        Err(self.fail(&mut chunk.write(), "the disk has lost a write to a chunk", cause))
+    }
+
     /// Marks the replica as open, and erases the digest of an own file durably. Costs such a file one sync for each reopening that
     /// leads to a write.
     pub(super) fn before_data_change(&self, state: &mut State<D::File>) -> Result<(), StoreError> {

@@ -90,7 +90,7 @@ impl<D: Disk> Store<D> {
         let end = end.ok_or(StoreError::Invalid)?.div_ceil(BLOCK_SIZE);
         let first = offset / BLOCK_SIZE;
         let empty = ReadBlocks { offset: first * BLOCK_SIZE, data: Bytes::new(), crcs: Vec::new() };
-        let state = self.with_body(chunk, mode)?;
+        let state = self.with_unaltered_body(chunk, mode)?;
         let Some(body) = &state.body else { return Ok(empty) };
         let end = end.min(body.table.extent());
         if len == 0 || first >= end {

@@ -60,7 +60,7 @@ impl<D: Disk> Store<D> {
         let end = first.checked_add(blocks).filter(|end| *end <= self.config.chunk_size.blocks());
         let end = end.ok_or(StoreError::Invalid)?;
         let chunk = self.find(id)?;
-        let state = self.with_body(&chunk, ReadMode::MayBlock)?;
+        let state = self.with_unaltered_body(&chunk, ReadMode::MayBlock)?;
         let mut entries = vec![HOLE; index(blocks)];
         let mut data = Bytes::new();
         if let Some(body) = &state.body {

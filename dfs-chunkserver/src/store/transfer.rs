@@ -90,7 +90,7 @@ impl<D: Disk> Store<D> {
             return Err(StoreError::Invalid);
         }
         let chunk = self.find(id)?;
-        let state = self.with_body(&chunk, ReadMode::MayBlock)?;
+        let state = self.with_unaltered_body(&chunk, ReadMode::MayBlock)?;
         let Body { file, table, .. } = state.body.as_ref().ok_or(StoreError::NoChunk(id))?;
         let modified = match &**file {
             ChunkFile::Own(file) => file.modified(),
