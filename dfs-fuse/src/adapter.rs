@@ -5,7 +5,7 @@
 //! ([`tasks`]), so that no request waits behind another. The library makes all decisions about data, grants and
 //! retries. The adapter decides only which replies the kernel may cache, and for how long.
 //!
-//! Poll, bmap and syncfs are not implemented, so the kernel falls back or refuses them. fuser replies ENOSYS by
+//! Poll and bmap are not implemented, so the kernel falls back or refuses them. fuser replies ENOSYS by
 //! default, and the kernel then stops sending that request. Readdir is not implemented either, because the kernel sends
 //! only readdirplus ([`init`]).
 

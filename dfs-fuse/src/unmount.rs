@@ -21,8 +21,8 @@ use crate::mount::{self, Device, UnmountMode};
 pub(crate) const NAME: &str = "umount.fuse.dfs";
 /// umount(8)'s exit code for a failure.
 const FAILED: u8 = 32;
-/// Less than the 90 s that systemd gives an unmount.
-const SYNC_LIMIT: Duration = Duration::from_secs(80);
+/// The longest wait for a sync of the whole mount. It is less than the 90 s that systemd gives an unmount.
+pub(crate) const SYNC_LIMIT: Duration = Duration::from_secs(80);
 /// The wait for a client whose connection has ended, and for one that another mount namespace may still use.
 const EXIT_LIMIT: Duration = Duration::from_secs(8);
 const UNCERTAIN_EXIT_LIMIT: Duration = Duration::from_secs(2);
@@ -64,8 +64,10 @@ pub(crate) fn run() -> ExitCode {
 
 fn unmount(args: &Args) -> anyhow::Result<ExitCode> {
     let waits = !(args.lazy || args.force || args.namespace.is_some());
-    let device = Device::at(&args.target).filter(|_| waits && is_last_mount(&args.target));
+    let device = Device::at(&args.target).filter(|_| waits);
+    // umount(8) runs no helper for a bind mount, so this can be the last chance to wait and to report a loss.
     let client = if device.is_some() { sync_in_time(&args.target)? } else { None };
+    let client = client.filter(|_| is_last_mount(&args.target));
     let connection = device.map(Device::control_dir).filter(|path| path.exists());
     let code = detach(args)?;
     if let Some(pid) = client.filter(|_| code == 0 && connection.as_ref().is_none_or(|path| !path.exists())) {
@@ -88,7 +90,7 @@ fn sync_in_time(target: &Path) -> anyhow::Result<Option<u32>> {
     std::thread::Builder::new().spawn(move || done.send(sync()))?;
     match result.recv_timeout(SYNC_LIMIT).unwrap_or(Err(Errno::TIMEDOUT)) {
         Ok(status) => Ok(Some(status.pid)),
-        // The client predates the request, has exited, or serves only another user. A failure would make the mount permanent.
+        // The client is not dfs, has exited, or serves only another user. A failure would make the mount permanent.
         Err(
             error @ (Errno::NODATA | Errno::OPNOTSUPP | Errno::NOTCONN | Errno::CONNABORTED | Errno::ACCESS),
         ) => {

@@ -434,7 +434,11 @@ impl Filesystem for Adapter {
     fn syncfs(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
         self.guarded(req, Kind::Fsyncdir, ino, || {
             let client = self.shared.client.clone();
-            self.shared.tasks.run(req.pid(), async move { client.sync_all(None).await }, super::empty(reply));
+            self.shared.tasks.run(
+                req.pid(),
+                async move { client.sync_all(Some(crate::unmount::SYNC_LIMIT)).await },
+                super::empty(reply),
+            );
         });
     }
 

@@ -32,7 +32,7 @@ const CAPABILITIES: &[InitFlags] = &[
 ];
 
 /// Makes the kernel pass on sync(2) and syncfs(2), for a mount by root. fuser has no name for it, and Linux 7.3 lacks it.
-const HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 43);
+const HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
 
 /// Enables cluster-wide locks. Without these flags, the kernel's own locks apply within this mount.
 pub(super) const LOCKS: InitFlags = InitFlags::FUSE_POSIX_LOCKS.union(InitFlags::FUSE_FLOCK_LOCKS);

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use dfs_daemon::fstab::escape;
@@ -25,7 +25,8 @@ pub(super) fn add(target: &Path, options: &Options) {
 
 fn add_in(dir: &Path, source: &[u8], target: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
-    let lock = File::options().create(true).append(true).open(dir.join("utab.lock"))?;
+    // libmount's monitor, which systemd uses, wakes for a read-only close of the lock up to 2.39, and for the event file after that.
+    let lock = File::options().read(true).custom_flags(libc::O_CREAT).open(dir.join("utab.lock"))?;
     lock.lock()?;
     let (table, next) = (dir.join("utab"), dir.join("utab.dfs"));
     let mut text = match std::fs::read(&table) {
@@ -42,5 +43,6 @@ fn add_in(dir: &Path, source: &[u8], target: &Path) -> io::Result<()> {
     let mut file = File::options().create(true).write(true).truncate(true).open(&next)?;
     file.write_all(&text)?;
     file.set_permissions(PermissionsExt::from_mode(0o644))?;
-    std::fs::rename(next, table)
+    std::fs::rename(next, table)?;
+    File::create(dir.join("utab.event")).map(drop)
 }

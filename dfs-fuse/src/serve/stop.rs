@@ -25,9 +25,8 @@ const GENTLE_LIMIT: Duration = Duration::from_secs(3);
 const LAZY_LIMIT: Duration = Duration::from_secs(1);
 /// The time that a successful `umount -f` gets between aborting the connection and detaching the mount.
 const DETACH_WAIT: Duration = Duration::from_millis(200);
-/// The final sync ends this long after a signal, and at most this long after an unmount.
+/// The final sync ends this long after a signal.
 const SIGNAL_SYNC_LIMIT: Duration = Duration::from_secs(8);
-const UNMOUNT_SYNC_LIMIT: Duration = Duration::from_secs(80);
 /// It also ends once no master has been reachable for this long.
 const DISCONNECTED_LIMIT: Duration = Duration::from_secs(3);
 const LINK_POLL: Duration = Duration::from_millis(100);
@@ -154,7 +153,7 @@ pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -
         let has_queue = is_unmounted && live.config.options.write_behind;
         let drained = if has_queue { client.sync_attrs(client.export().root).await } else { Ok(()) };
         let limit = if is_unmounted {
-            UNMOUNT_SYNC_LIMIT
+            crate::unmount::SYNC_LIMIT
         } else {
             SIGNAL_SYNC_LIMIT.saturating_sub(stopped.elapsed())
         };
