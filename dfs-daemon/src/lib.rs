@@ -15,6 +15,7 @@ pub mod master_options;
 pub mod memory;
 pub mod memory_limit;
 pub mod mount_cache;
+pub mod mount_point;
 pub mod mount_status;
 pub mod mountinfo;
 pub mod notify;

@@ -230,7 +230,7 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
     // The flag comes first, so that `nosupervise` in a configuration file overrides the unit's.
     let lists: Vec<OsString> =
         args.supervise.then(|| "supervise".into()).into_iter().chain(args.options).collect();
-    let options = Options::parse(&lists, &spec, Unknown::Refuse)?;
+    let mut options = Options::parse(&lists, &spec, Unknown::Refuse)?;
     let spec = with_subdir(spec, &options)?;
     if args.fd_store.is_some() && !(options.supervise && args.foreground) {
         return Err(ConfigError::StoreAlone);
@@ -244,6 +244,7 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
     }
     let origin = settings.path().is_some().then_some(settings);
     let is_service = args.foreground && std::env::var_os("NOTIFY_SOCKET").is_some();
+    options.non_empty |= is_service;
     let config = Box::new(Config {
         wait: wait(&options, if is_service { WAIT_SERVICE } else { Duration::ZERO }),
         spec,
@@ -300,6 +301,8 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
     };
     // systemd kills what a mount command leaves behind without a mount. Its unit is in the background already.
     options.background &= !is_of_systemd;
+    // As for any other filesystem, a stray file must not stop a boot.
+    options.non_empty = true;
     let config = Box::new(Config {
         wait: wait(&options, usual),
         spec,

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use dfs_daemon::fstab::{self, Entry};
+use dfs_daemon::mount_point::set_immutable;
 use dfs_proto::security::PrincipalRole;
 use dfs_proto::words::shell_word;
 
@@ -61,6 +62,18 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     let is_changed = plan_entry(entry, args.options.as_deref(), plan)?;
     if is_mounted {
         plan.found(format!("{name} mounted"));
+    } else if is_changed {
+        let at = at.clone();
+        plan.step(
+            format!("make {name} immutable, so that no file lands on the local disk under it"),
+            move || {
+                // Some filesystems lack the flag, and a container may lack the capability.
+                if let Err(error) = File::open(&at).and_then(|dir| set_immutable(&dir, true)) {
+                    eprintln!("warning: cannot make {} immutable: {error}", shown(&at));
+                }
+                Ok(())
+            },
+        );
     }
     if plan.starts && (is_changed || !is_mounted) {
         plan.step(

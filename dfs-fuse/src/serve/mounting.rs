@@ -9,6 +9,7 @@ use anyhow::{Context, anyhow, bail};
 use dfs_admin::Bound;
 use dfs_client::net::tcp::TcpNet;
 use dfs_client::{Client, Error};
+use dfs_daemon::mount_point::WriteProtection;
 use dfs_proto::conn::Keyring;
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::FileKind;
@@ -58,6 +59,16 @@ pub(super) fn start(
     (runtime, signals): (&Runtime, &mut Signals),
 ) -> anyhow::Result<Option<Live>> {
     let covered = mount::Device::at(point.path());
+    if covered.is_none() && std::fs::read_dir(point.path()).is_ok_and(|mut entries| entries.next().is_some())
+    {
+        log::warn!("the mount hides the local files in {}", point.path().display());
+    }
+    // A stale mount refuses writes by itself.
+    let protection =
+        (covered.is_none() && !config.wait.is_zero()).then(|| WriteProtection::begin(point.path()));
+    let protection = protection.and_then(|protection| {
+        protection.inspect_err(|error| log::warn!("cannot write-protect the mount point: {error}")).ok()
+    });
     let connected = runtime.block_on(async {
         tokio::select! {
             connected = connect(config, &point, &base.recalls, keyring) => connected,
@@ -94,7 +105,10 @@ pub(super) fn start(
         if let Some(port) = admin_port {
             admin::serve(port, runtime.handle().clone(), &shared, keyring)?;
         }
+        // fusermount3 needs a writable directory.
+        let protection = protection.filter(|_| rustix::process::geteuid().is_root());
         let (mount, device) = Mount::new(point, &config.options, config.options.allows_others())?;
+        drop(protection);
         let serve = || {
             config.options.flags.check_applied(mount.initial_flags)?;
             let device = Device::of(device)?;

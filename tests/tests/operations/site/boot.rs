@@ -10,18 +10,19 @@ fn mount_waits_for_the_cluster_only_if_told_to() {
     site.sh("join client state");
     ["m1", "m2", "m3"].into_iter().for_each(|name| site.0.stop(name));
     site.sh(
-        r#"ln -s "$(command -v dfs-fuse)" mount.dfs; mkdir quick limited waiting later
+        r#"ln -s "$(command -v dfs-fuse)" mount.dfs; mkdir quick limited waiting later; touch later/stray
         (./mount.dfs m1 waiting -o retry=2; echo $? > waited) > waiting.log 2>&1 &
         exits 32 'cannot reach the master' ./mount.dfs m1 quick & quick=$!
         (exits 32 'cannot reach the master' ./mount.dfs m1 limited -o retry=12s; [ $SECONDS -ge 12 ]) & limited=$!
         says 'retrying in the background' ./mount.dfs m1 later -o bg
         says 'already retrying' ./mount.dfs m1 later -o bg
-        wait $quick; wait $limited; [ ! -e waited ]; exits 32 '' mountpoint later"#,
+        wait $quick; wait $limited; [ ! -e waited ]; exits 32 '' mountpoint later
+        exits 1 'not permitted' touch waiting/file; exits 1 'not permitted' touch later/file; touch limited/file"#,
     );
     ["m2", "m3"].into_iter().for_each(|name| site.start_master(name, ""));
     site.sh(
         r#"eventually mountpoint -q later; eventually says 0 cat waited; mkdir waiting/dir; test -d later/dir
-        [ "$(findmnt -n later | wc -l)" = 1 ]; umount later waiting
+        [ "$(findmnt -n later | wc -l)" = 1 ]; umount later waiting; touch waiting/file; test -e later/stray
         exits 32 'requires a credential' ./mount.dfs m2 quick -o bg,credential=none"#,
     );
 }

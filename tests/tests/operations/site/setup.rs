@@ -9,7 +9,7 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         "findmnt -rn -t fuse.dfs -o TARGET | xargs -r -n 1 umount -icl || true # Some end meanwhile.
         mkdir upper work; mount -t overlay overlay -o lowerdir=/etc,upperdir=$PWD/upper,workdir=$PWD/work /etc; rm -rf /etc/dfs
         echo '10.9.0.1 m1' > /etc/hosts; printf 'proc /proc proc rw 0 0' > /etc/fstab
-        mkdir -p lib srv; mount --bind lib /var/lib; mount --bind srv /srv; mount -t tmpfs tmpfs /run
+        mkdir -p lib; mount --bind lib /var/lib; mount -t tmpfs tmpfs /srv; mount -t tmpfs tmpfs /run
         says 'would  create a secure cluster' dfs setup master --no-start --dry-run; [ -z \"$(ls lib)\" ]; [ ! -e /etc/dfs ]
         exits 1 'cannot resolve mastr1' dfs setup master --no-start --dry-run --advertise mastr1
         exits 1 'add --no-start' dfs setup master
@@ -41,6 +41,7 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         exits 1 'unknown mount option' setup client /srv/mnt -o bogus
         exits 1 'is not empty' setup client /srv/dfs
         setup client '/srv/my files' -o noexec,cachedir=/srv/cache/dfs; setup gateway
+        exits 1 'not permitted' touch '/srv/my files/stray'
         test -d /srv/cache/dfs; exits 1 'inside the mount point' setup client /srv/mnt -o cachedir=/srv/mnt/cache
         [ "$(tail -n 1 /etc/fstab)" = 'm1:9400 /srv/my\040files dfs _netdev,nofail,noexec,cachedir=/srv/cache/dfs 0 0' ]
 
