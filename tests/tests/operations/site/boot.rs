@@ -48,7 +48,24 @@ fn generator_writes_drop_ins_for_a_systemd_that_reads_only_etc_fstab() {
         mkdir early; export SYSTEMD_FSTAB=fstab
         unshare --mount sh -ec 'mount --bind /bin/false /lib/systemd/system-generators/systemd-fstab-generator
             {generator} early early early'
-        grep -r Timeout early; ls early"
+        grep -r Timeout early"
     ));
-    assert_eq!(written, "early/b-c.mount.d/50-dfs.conf:TimeoutSec=infinity\nb-c.mount.d\n");
+    assert_eq!(written, "early/b-c.mount.d/50-dfs.conf:TimeoutSec=infinity\n");
+}
+
+#[test]
+fn generator_orders_network_mounts_after_the_local_servers() {
+    let generator = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/systemd/dfs-fstab-generator");
+    let ordered = Site::empty().sh(&format!(
+        "printf '%s\\n' 'm /a dfs bg' 'm /b/c dfs _netdev' 'm /local dfs rw' 'n:/ /nfs nfs _netdev' > fstab
+        mkdir early upper work; export SYSTEMD_FSTAB=fstab
+        unshare --mount sh -ec 'mount -t overlay overlay -o lowerdir=/etc,upperdir=upper,workdir=work /etc
+            rm -rf /etc/dfs; mkdir /etc/dfs; touch /etc/dfs/chunkserver-a.toml /etc/dfs/chunkserver-b.toml
+            {generator} early early early'
+        cd early; grep '^After=' */50-dfs-order.conf"
+    ));
+    let order =
+        "50-dfs-order.conf:After=dfs-master.service dfs-chunkserver@a.service dfs-chunkserver@b.service";
+    let expected = ["a.mount", "b-c.mount", "dfs-fuse@.service"].map(|unit| format!("{unit}.d/{order}\n"));
+    assert_eq!(ordered, expected.concat());
 }
