@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::{Ino, OsBootId, SessionId};
+use dfs_proto::ids::{Ino, OsBootId, RequestId, SessionId};
 use dfs_proto::meta::SetTime;
 use tokio::sync::oneshot;
 
@@ -153,14 +153,26 @@ pub trait Upcalls: Send + Sync + 'static {
     /// Reports a new session before any request uses it. See [`Handover::after_crash`](crate::Handover::after_crash).
     fn session_opened(&self, _session: SessionId) {}
 
-    /// Reports whether a crash would now lose queued changes that have returned, or the report of such a loss. It is called
-    /// before a change returns, under a lock, and may repeat a value.
+    /// Reports which calls have yet to report a loss of queued changes. It is called under a lock, and may repeat a value.
     fn queue_at_risk(&self, _at_risk: QueueAtRisk) {}
 
-    /// Reports that a reason has begun or ended why the inode's next fsync would have to fail after a crash: a queued change of it or
-    /// in it, or an unreported loss of one. An inode can have several reasons. It is called under a lock. See
-    /// [`Handover::with_lost_changes`](crate::Handover::with_lost_changes).
+    /// Reports that the inode's next fsync must fail because a queued change of it or in it was lost, or that it has failed. It is called
+    /// under a lock. See [`Handover::with_lost_changes`](crate::Handover::with_lost_changes).
     fn change_at_risk(&self, _ino: Ino, _begins: bool) {}
+
+    /// Offers a queued change for safekeeping before it returns, or a new version of one. This and the next two are called under one
+    /// lock, and make up a [`SavedQueue`](crate::SavedQueue). Returns whether there is room for more changes.
+    fn change_queued(&self, _number: u64, _encode: &dyn Fn() -> Vec<u8>) -> bool {
+        true
+    }
+
+    /// Reports that the changes up to `number` are about to be sent under this request id.
+    fn changes_sent(&self, _number: u64, _request: RequestId) {}
+
+    /// Reports that the changes up to `number` were applied or lost. Returns whether there is room for more changes.
+    fn changes_resolved(&self, _number: u64) -> bool {
+        true
+    }
 }
 
 /// The result of [`Upcalls::process`].

@@ -10,6 +10,7 @@ mod attr_changes;
 mod changes;
 mod clock;
 mod grants;
+mod inherited;
 mod order;
 mod queue;
 mod reads;

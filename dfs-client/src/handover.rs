@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, Ino, LogIndex, SessionId, SizeEpoch, Term};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, Ino, LogIndex, RequestId, SessionId, SizeEpoch, Term};
 use dfs_proto::meta::{Access, Grant, LockClaim};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
@@ -19,6 +19,20 @@ pub struct Handover {
     pub(crate) handles: Vec<SavedHandle>,
     pub(crate) unsynced: Vec<SavedUnsynced>,
     pub(crate) dirs: SavedDirs,
+    #[serde(skip)]
+    pub(crate) queue: SavedQueue,
+}
+
+/// A client's queue of changes, as [`Upcalls::change_queued`](crate::Upcalls::change_queued) and its companions have reported it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SavedQueue {
+    /// The numbers of the last change that was resolved, sent and queued.
+    pub resolved: u64,
+    pub sent: u64,
+    pub last: u64,
+    pub request: RequestId,
+    /// The encoded changes by number. A later one replaces an earlier one, and one that is missing counts as lost.
+    pub changes: Vec<(u64, Vec<u8>)>,
 }
 
 /// An open file as a crashed client last recorded it.
@@ -51,7 +65,7 @@ pub enum SyncRisk {
     Loss,
 }
 
-/// The calls that would have to report a loss of queued changes if the client crashed now.
+/// The calls that have yet to report a loss of queued changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct QueueAtRisk {
     pub next_change: bool,
@@ -212,7 +226,14 @@ impl Handover {
                 queue_lost: (queue.next_change, queue.next_directory_fsync),
                 ..SavedDirs::default()
             },
+            queue: SavedQueue::default(),
         }
+    }
+
+    /// Lets the successor send the changes that a crash has left in the queue, and continue their numbers.
+    #[must_use]
+    pub fn with_queue(self, queue: SavedQueue) -> Handover {
+        Handover { queue, ..self }
     }
 
     /// Makes the next fsync of each of these files and directories fail. Give it the inodes that still had a reason from

@@ -79,7 +79,7 @@ pub use cache::LISTING_LEFT;
 pub use client::{CacheState, Client, DirHandle, DirPage, FRESH, FileHandle, SetAttrs};
 pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Process, Queueing, Upcalls};
 pub use error::{Error, Result};
-pub use handover::{AtRisk, CrashedFile, Handover, QueueAtRisk, SyncRisk};
+pub use handover::{AtRisk, CrashedFile, Handover, QueueAtRisk, SavedQueue, SyncRisk};
 pub use io::Seek;
 pub use lease::{CachedAttr, Found, LeaseStamp};
 pub use lock::LockAsk;

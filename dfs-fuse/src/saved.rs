@@ -7,6 +7,7 @@
 
 mod cached;
 mod changes;
+mod queue;
 mod records;
 mod unsynced;
 
@@ -37,6 +38,7 @@ const VERSION: u64 = 1;
 /// The byte offsets of the parts after the header. Only pages that were written take memory.
 const SETUP_AT: usize = 4096;
 const CACHED_AT: usize = 1 << 20;
+const QUEUE_AT: usize = 3 << 20;
 const RECORDS_AT: usize = 4 << 20;
 /// The end of the mapped parts, and the start of the handover.
 const MAPPED: usize = RECORDS_AT + records::CAPACITY * records::BYTES;
@@ -55,6 +57,14 @@ enum Word {
     /// 0 means two.
     Readers = 6,
     QueueAtRisk = 8,
+    /// Positions in the ring of queued changes, in words since its start.
+    QueueHead = 9,
+    QueueTail = 10,
+    /// The fields of [`dfs_client::SavedQueue`].
+    QueueResolved = 11,
+    QueueSent = 12,
+    QueueLast = 13,
+    QueueRequest = 14,
     LastHandle = 16,
     RecordsUsed = 17,
     CachedNext = 24,

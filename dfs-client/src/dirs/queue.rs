@@ -7,9 +7,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use dfs_proto::actor::{Actor, RecentUsers, Sender};
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{Ino, RequestId};
 use dfs_proto::meta::{ApplyChanges, CHANGES_MAX, Change, QueuedChange};
 use dfs_proto::units::Micros;
+use serde::{Deserialize, Serialize};
 
 use super::{Dirs, State};
 use crate::activity::Resource;
@@ -20,7 +21,7 @@ use crate::net::Net;
 
 /// How long a change waits for others before it is sent.
 const GATHER: Duration = Duration::from_millis(5);
-/// New changes wait while the oldest has this age. This bounds what a crash can undo.
+/// New changes wait while the oldest has this age. This bounds what a lost session can undo.
 const AGE_MAX_MS: u64 = 100;
 /// New changes wait while this many are queued.
 const QUEUED_MAX: usize = 4096;
@@ -33,10 +34,10 @@ const LOSSES_KEPT: usize = 64;
 
 /// A change's position in the queue, counted from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) struct Ticket(u64);
+pub(crate) struct Ticket(pub(super) u64);
 
 /// The outcome of the writes for which a queued size waits.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Verdict {
     Written,
     /// The size is not sent, and its close has not returned.
@@ -73,10 +74,16 @@ impl Entry {
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    entries: VecDeque<Entry>,
+    pub(super) entries: VecDeque<Entry>,
     /// All changes up to this one were applied or lost. The first entry follows it.
-    resolved: Ticket,
-    in_flight: usize,
+    pub(super) resolved: Ticket,
+    pub(super) in_flight: usize,
+    /// The request id of the changes in flight.
+    pub(super) request: RequestId,
+    /// The changes up to this one belong to the session of a crashed predecessor.
+    pub(super) inherited: Ticket,
+    /// The saved state has no room for more changes.
+    pub(super) is_store_full: bool,
     /// The changes in flight must not be sent again.
     is_void: bool,
     /// The end of the last batch. Gathering starts no earlier, or the batch for which the next close waits would find another one
@@ -94,8 +101,6 @@ pub(super) struct Queue {
     fails_sync: bool,
     /// The losses of changes that had returned.
     visible_losses: u64,
-    /// The last change that has returned to an application.
-    last_visible: Ticket,
     /// The users that have changed something.
     users: RecentUsers,
 }
@@ -117,7 +122,7 @@ impl Queue {
     /// Returns whether a change may be queued without waiting.
     pub(super) fn admits(&self, now: Micros) -> bool {
         let is_young = |oldest: &Entry| now.ms_since(oldest.queued) < AGE_MAX_MS;
-        self.entries.len() < QUEUED_MAX && self.entries.front().is_none_or(is_young)
+        self.entries.len() < QUEUED_MAX && !self.is_store_full && self.entries.front().is_none_or(is_young)
     }
 
     /// Records that the current actor is about to change something.
@@ -139,23 +144,29 @@ impl Queue {
         self.fails_change
     }
 
-    fn push(&mut self, entry: Entry) -> Ticket {
+    pub(super) fn has_inherited(&self) -> bool {
+        !self.is_resolved(self.inherited)
+    }
+
+    /// Puts up to `most` of the first changes in flight.
+    pub(super) fn begin_batch(&mut self, most: usize, incarnation: u64) -> Batch {
+        let is_ready = |entry: &&Entry| entry.verdict.is_some_and(|verdict| verdict != Verdict::Failed);
+        let entries: Vec<Entry> =
+            self.entries.iter().take(most.min(CHANGES_MAX)).take_while(is_ready).cloned().collect();
+        (self.in_flight, self.is_void) = (entries.len(), false);
+        Batch { entries, incarnation, after: self.resolved }
+    }
+
+    pub(super) fn push(&mut self, entry: Entry) -> Ticket {
         let ticket = Ticket(self.last().0 + 1);
         self.last_changes.extend(entry.dirs.iter().chain(&entry.inos).map(|ino| (*ino, ticket)));
-        if entry.is_visible {
-            self.last_visible = ticket;
-        }
         self.entries.push_back(entry);
         ticket
     }
 
     /// See [`Upcalls::queue_at_risk`](crate::Upcalls::queue_at_risk).
-    fn at_risk(&self) -> QueueAtRisk {
-        let is_pending = !self.is_resolved(self.last_visible);
-        QueueAtRisk {
-            next_change: self.fails_change || is_pending,
-            next_directory_fsync: self.fails_sync || is_pending,
-        }
+    pub(super) fn at_risk(&self) -> QueueAtRisk {
+        QueueAtRisk { next_change: self.fails_change, next_directory_fsync: self.fails_sync }
     }
 
     /// Removes the first `count` entries.
@@ -175,7 +186,7 @@ impl Queue {
         self.is_resolved(ticket).then_some(if is_lost { Err(Error::Io) } else { Ok(()) })
     }
 
-    fn entry(&mut self, ticket: Ticket) -> Option<&mut Entry> {
+    pub(super) fn entry(&mut self, ticket: Ticket) -> Option<&mut Entry> {
         self.entries.get_mut(usize::try_from(ticket.0.checked_sub(self.resolved.0 + 1)?).ok()?)
     }
 }
@@ -201,9 +212,8 @@ impl<N: Net> Dirs<N> {
         if state.queue.entries.is_empty() {
             self.wake.notify_one();
         }
-        entry.at_risk().for_each(|ino| self.env.upcalls.change_at_risk(ino, true));
         let ticket = state.queue.push(entry);
-        self.env.upcalls.queue_at_risk(state.queue.at_risk());
+        self.save_entry(&mut state.queue, ticket);
         ticket
     }
 
@@ -344,6 +354,7 @@ impl<N: Net> Dirs<N> {
             *size_at_least = None;
             state.tables.outdate(ino);
         }
+        self.save_entry(&mut state.queue, ticket);
         self.wake.notify_one();
     }
 
@@ -359,6 +370,8 @@ impl<N: Net> Dirs<N> {
         state.queue.is_void = first > 0;
         if let Some(entry) = state.queue.entries.get_mut(first) {
             entry.verdict = Some(Verdict::Failed);
+            let ticket = Ticket(state.queue.resolved.0 + first as u64 + 1);
+            self.save_entry(&mut state.queue, ticket);
             self.wake.notify_one();
         }
     }
@@ -383,17 +396,17 @@ impl<N: Net> Dirs<N> {
     /// Takes the next batch, or returns the time until one is due.
     fn take_batch(&self) -> Result<Batch, Option<Duration>> {
         let queue = &mut self.state.lock().queue;
-        let oldest = queue.entries.front().filter(|oldest| oldest.verdict.is_some()).ok_or(None)?;
+        let oldest = queue
+            .entries
+            .front()
+            .filter(|oldest| oldest.verdict.is_some() && !queue.has_inherited())
+            .ok_or(None)?;
         let age =
             Duration::from_micros(self.env.now().0.saturating_sub(oldest.queued.max(queue.idle_since).0));
         if age < GATHER && queue.wanted <= queue.resolved && queue.entries.len() < CHANGES_MAX {
             return Err(Some(GATHER - age));
         }
-        let is_ready = |entry: &&Entry| entry.verdict.is_some_and(|verdict| verdict != Verdict::Failed);
-        let entries: Vec<Entry> =
-            queue.entries.iter().take(CHANGES_MAX).take_while(is_ready).cloned().collect();
-        (queue.in_flight, queue.is_void) = (entries.len(), false);
-        Ok(Batch { entries, incarnation: self.session.incarnation(), after: queue.resolved })
+        Ok(queue.begin_batch(usize::MAX, self.session.incarnation()))
     }
 
     /// Records that the first `applied` changes of a batch took effect. If that is not all, or the batch is empty, the rest of the
@@ -407,13 +420,13 @@ impl<N: Net> Dirs<N> {
         (state.queue.in_flight, state.queue.idle_since) = (0, self.env.now());
         for entry in state.queue.resolve(applied) {
             entry.dirs.iter().chain(&entry.inos).for_each(|ino| state.tables.mark(*ino));
-            entry.at_risk().for_each(|ino| self.env.upcalls.change_at_risk(ino, false));
         }
         if applied > 0 && applied == batch.entries.len() {
-            self.env.upcalls.queue_at_risk(state.queue.at_risk());
+            self.save_resolved(&mut state.queue);
             return Vec::new();
         }
         let lost = state.lose_queue();
+        self.save_resolved(&mut state.queue);
         // A return that has failed is not repeated. The master recalls that grant when it needs it.
         for entry in lost.iter().skip(batch.entries.len() - applied) {
             if let Change::Return { dir } = entry.change.change {
@@ -428,7 +441,9 @@ impl<N: Net> Dirs<N> {
     pub(crate) fn drop_session(&self) -> Vec<Entry> {
         let Some(mut state) = self.lock() else { return Vec::new() };
         state.grants.drop_all();
-        state.lose_queue()
+        let lost = state.lose_queue();
+        self.save_resolved(&mut state.queue);
+        lost
     }
 
     /// Wakes the tasks that wait for changes.

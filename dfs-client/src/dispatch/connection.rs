@@ -205,6 +205,8 @@ impl<N: Net> Shared<N> {
                 }
                 ended => ended?,
             }
+            // Any changes that are left could not be sent.
+            self.namespace.drop_session();
             self.session.crashed_has_ended();
         }
         let Some(session) = self.session.resumable() else { return self.open_session(link).await };

@@ -1,8 +1,10 @@
-//! Ends the session of a dead client, so that other clients need not wait for its lease.
+//! Ends the session of a dead client, so that other clients need not wait for its lease. A successor first sends the changes that the
+//! client had queued.
 
 use dfs_proto::frame::Outgoing;
-use dfs_proto::ids::{LogIndex, SessionId, Term};
-use dfs_proto::meta::{CloseSession, ResumeSession};
+use dfs_proto::header::Words;
+use dfs_proto::ids::{Handle, LogIndex, SessionId, Term};
+use dfs_proto::meta::{ChangesApplied, CloseSession, GrantKind, OpenClaim, ResumeSession};
 use dfs_proto::status::Status;
 
 use crate::net::{LinkId, Net, NetError, Peer};
@@ -23,15 +25,24 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Resumes the session without any claims and closes it, as its own client would.
+    /// Resumes the session, sends any inherited changes and closes it, as its own client would.
     async fn end_on(&self, link: LinkId, session: SessionId) -> Result<(), NetError> {
         let (net, deadline) = (&self.env.net, self.env.config.master_deadline);
         let (seen_term, seen_index) = (Term(0), LogIndex(0));
+        // Only a new leader needs these claims.
+        let claim = |(number, ino)| OpenClaim {
+            ino,
+            handle: Handle(number),
+            write: true,
+            write_only: false,
+            follows: false,
+            grant: GrantKind::None,
+        };
         let resume = ResumeSession {
             session,
             seen_term,
             seen_index,
-            opens: Vec::new(),
+            opens: (1..).zip(self.dirs.inherited_opens()).map(claim).collect(),
             locks: Vec::new(),
             recover: false,
             promises: false,
@@ -42,8 +53,35 @@ impl<N: Net> Shared<N> {
         };
         let out = Outgoing::request(&resume).map_err(|_| NetError::Malformed)?;
         net.call(&Peer::Master(link), out, deadline).await?;
+        self.send_inherited(link).await?;
         let out = Outgoing::request(&CloseSession { settled: false }).map_err(|_| NetError::Malformed)?;
         net.call(&Peer::Master(link), out, deadline).await?;
+        Ok(())
+    }
+
+    /// Sends the crashed client's queue. After an error, the next call continues with the same request.
+    async fn send_inherited(&self, link: LinkId) -> Result<(), NetError> {
+        while let Some((batch, request)) = self.dirs.inherited_batch() {
+            let mut refused = None;
+            if !batch.entries.is_empty() {
+                let out = Outgoing::request(&batch.request()).map_err(|_| NetError::Malformed)?;
+                let words =
+                    Words { word0: request.0, word1: request.0, ..self.dirs.batch_sender().to_words() };
+                let call = self
+                    .env
+                    .net
+                    .call(&Peer::Master(link), out.with_words(words), self.env.config.master_deadline)
+                    .await;
+                refused = match call {
+                    Ok(reply) => reply.decode::<ChangesApplied>().map_err(|_| NetError::Malformed)?.refused,
+                    Err(NetError::Status(status, _)) if !status.passes() && status != Status::NotLeader => {
+                        Some((0, status))
+                    }
+                    Err(error) => return Err(error),
+                };
+            }
+            self.namespace.end_inherited(&batch, refused);
+        }
         Ok(())
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dfs_proto::ids::LogIndex;
 use dfs_proto::meta::{Change, ChangesApplied, FileKind};
+use dfs_proto::status::Status;
 
 use crate::deadline::Until;
 use crate::dirs::{Batch, Entry};
@@ -42,6 +43,16 @@ impl<N: Net> Namespace<N> {
         self.lose(&self.dirs.end_batch(batch, applied), &reason.unwrap_or_default());
     }
 
+    /// Records the outcome of a batch of a crashed predecessor: how many changes took effect, and why the next one was refused.
+    pub(crate) fn end_inherited(&self, batch: &Batch, refused: Option<(u32, Status)>) {
+        let applied = refused.map_or(usize::MAX, |(nth, _)| nth as usize).min(batch.entries.len());
+        let reason = refused
+            .map_or("a crash has lost the data of a closed file".to_owned(), |(_, status)| {
+                format!("the master refused one of the crashed client ({status})")
+            });
+        self.lose(&self.dirs.end_batch(batch, applied), &reason);
+    }
+
     /// Loses the queued changes of a session that the master has ended.
     pub(crate) fn drop_session(&self) {
         self.lose(&self.dirs.drop_session(), "the session ended");
@@ -77,7 +88,6 @@ impl<N: Net> Namespace<N> {
                     None => self.io.note_loss(*ino),
                 }
             }
-            entry.at_risk().for_each(|ino| self.env.upcalls.change_at_risk(ino, false));
         }
         if visible().next().is_some() {
             log::error!(changes = visible().count(); "queued changes are lost: {reason}; the next change and fsync fail with EIO");

@@ -85,6 +85,7 @@ impl<N: Net> Client<N> {
             handles,
             unsynced: shared.io.save_unsynced(),
             dirs: SavedDirs { changed, lost, queue_lost: shared.dirs.unreported_loss() },
+            queue: crate::SavedQueue::default(),
         })
     }
 
@@ -108,7 +109,7 @@ impl<N: Net> Client<N> {
     /// `config` must have the predecessor's name and boot id, by which the master recognises the session's owner.
     #[must_use]
     pub fn inherit(config: Config, net: N, upcalls: Arc<dyn Upcalls>, handover: Handover) -> Successor<N> {
-        let Handover { session, inodes, handles, unsynced, dirs } = handover;
+        let Handover { session, inodes, handles, unsynced, dirs, queue } = handover;
         let shared = Arc::new(Shared::new(config, net, upcalls));
         match session {
             SavedSession::Live(session) => shared.session.restore(&session),
@@ -117,6 +118,7 @@ impl<N: Net> Client<N> {
         shared.io.restore_all_unsynced(unsynced);
         shared.namespace.restore_changes(dirs.changed, dirs.lost);
         shared.dirs.restore_loss(dirs.queue_lost);
+        shared.dirs.inherit_queue(&queue);
         let files = shared.files.restore(inodes, handles);
         shared.env.spawn(Arc::clone(&shared.files).reopen_suspended());
         Successor { client: Client::run(shared), files }

@@ -152,7 +152,10 @@ impl<N: Net> Rpc<N> {
                 ticket = Some(until.bound(self.session.take_request_id()).await?);
             }
             let sender = match out.op {
-                Op::ApplyChanges => self.dirs.batch_sender(),
+                Op::ApplyChanges => {
+                    self.dirs.save_request(ticket.as_ref().map(|ticket| ticket.id));
+                    self.dirs.batch_sender()
+                }
                 _ if is_for_data => Sender { is_urgent: true, ..Sender::current() },
                 _ => Sender::current(),
             };
@@ -167,7 +170,12 @@ impl<N: Net> Rpc<N> {
             match &error {
                 // An earlier attempt may still be in flight.
                 NetError::Status(..) | NetError::Unreachable { .. } if unknown_in.is_some() => {}
-                NetError::Status(..) | NetError::Unreachable { .. } => ticket = None,
+                NetError::Status(..) | NetError::Unreachable { .. } => {
+                    if out.op == Op::ApplyChanges {
+                        self.dirs.save_request(None);
+                    }
+                    ticket = None;
+                }
                 NetError::Deadline | NetError::Closed | NetError::Malformed => unknown_in = Some(incarnation),
             }
             unanswered.0 = (retries && is_mutation && unknown_in.is_some()).then_some(self);

@@ -87,6 +87,18 @@ impl Upcalls for Recalls {
     fn change_at_risk(&self, ino: Ino, begins: bool) {
         self.changes.update(&self.saved, ino, begins);
     }
+
+    fn change_queued(&self, number: u64, encode: &dyn Fn() -> Vec<u8>) -> bool {
+        !self.saved.survives_crash() || self.saved.queue_change(number, &encode())
+    }
+
+    fn changes_sent(&self, number: u64, request: dfs_proto::ids::RequestId) {
+        self.saved.note_changes_sent(number, request);
+    }
+
+    fn changes_resolved(&self, number: u64) -> bool {
+        self.saved.resolve_changes(number)
+    }
 }
 
 /// The device and its readers.

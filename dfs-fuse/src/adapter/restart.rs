@@ -62,7 +62,10 @@ impl Inherited {
         };
         let lost = files_with(flag::BUFFERED);
         if let Some(Handover { client, handles, held, .. }) = handover {
-            return (Inherited { records, handles, held, lost, has_crashed: false }, client);
+            return (
+                Inherited { records, handles, held, lost, has_crashed: false },
+                client.with_queue(saved.queue()),
+            );
         }
         let in_doubt = files_with(flag::BUFFERED | flag::UNSYNCED);
         for ino in lost.iter().take(LOSSES_LOGGED) {
@@ -89,9 +92,6 @@ impl Inherited {
         }
         let failed = open.iter().filter(|file| file.at_risk != AtRisk::default()).count();
         let queue = saved.queue_at_risk();
-        if queue.next_change {
-            log::warn!("a crash may have lost queued changes");
-        }
         log::warn!(open = open.len(), failed; "taking over after a crash; descriptors that lost buffered writes or locks fail");
         let recorded = records.iter().filter_map(|(entry, _)| match *entry {
             Entry::Unsynced { ino, risk } => Some((ino, risk)),
@@ -103,7 +103,8 @@ impl Inherited {
             _ => None,
         });
         let client = dfs_client::Handover::after_crash(saved.session(), &open, &risks, queue)
-            .with_lost_changes(changed);
+            .with_lost_changes(changed)
+            .with_queue(saved.queue());
         (Inherited { records, handles, held: Vec::new(), lost, has_crashed: true }, client)
     }
 }

@@ -259,8 +259,13 @@ fn crash_loop_ends_with_a_new_mount() {
     assert_eq!(fs::read(mount.path("f")).unwrap(), b"kept");
 }
 
-/// Kills the client with one removal queued in each directory. Returns false if a removal was not queued.
-fn crash_with_queued_removals(cluster: &Cluster, mount: &Installed, dirs: &[PathBuf]) -> bool {
+/// Kills the client with changes queued in each directory, the first of them in flight. Returns false if one was not queued.
+fn crash_with_queued_changes(
+    cluster: &Cluster,
+    mount: &Installed,
+    dirs: &[PathBuf],
+    keeps_supervisor: bool,
+) -> bool {
     let masters = ["master1", "master2", "master3"];
     for dir in dirs {
         fs::create_dir(dir).unwrap();
@@ -271,22 +276,56 @@ fn crash_with_queued_removals(cluster: &Cluster, mount: &Installed, dirs: &[Path
         File::open(dir).unwrap().sync_all().unwrap();
     }
     masters.iter().for_each(|master| cluster.send_signal(master, Signal::STOP));
-    let paths: Vec<PathBuf> = dirs.iter().map(|dir| dir.join("0")).collect();
-    let removals = std::thread::spawn(move || paths.iter().for_each(|path| _ = fs::remove_file(path)));
+    let change = |dir: &PathBuf| {
+        fs::remove_file(dir.join("0"))?;
+        clock::sleep(Duration::from_millis(8));
+        fs::set_permissions(dir.join("2"), fs::Permissions::from_mode(0o600))?;
+        File::create(dir.join("new")).map(drop)
+    };
+    let dirs = dirs.to_vec();
+    let removals = std::thread::spawn(move || dirs.iter().try_for_each(change));
     let returned =
         clock::poll(Duration::from_millis(500), || Ok(removals.is_finished().then_some(()))).unwrap();
-    returned.inspect(|()| signal(mount.client(), Signal::KILL));
+    if returned.is_some() {
+        if !keeps_supervisor {
+            signal(mount.supervisor(), Signal::STOP);
+        }
+        signal(mount.client(), Signal::KILL);
+    }
     masters.iter().for_each(|master| cluster.resume(master));
-    removals.join().unwrap();
+    removals.join().unwrap().unwrap();
     returned.is_some()
 }
 
 #[test]
-fn every_directory_with_a_queued_change_fails_one_fsync_and_a_commit_by_unlink_is_kept() {
+fn queued_changes_survive_crashes() {
     let cluster = Cluster::production(&[]);
     let mount = Installed::mount(&cluster, "a", "supervise");
+    for round in 0..2 {
+        let names = |attempt: u32| ["a", "b"].map(|name| mount.path(&format!("{name}{round}{attempt}")));
+        let dirs =
+            (0..8).map(names).find(|dirs| crash_with_queued_changes(&cluster, &mount, dirs, true)).unwrap();
+        for dir in &dirs {
+            let other = cluster.mount().join(dir.file_name().unwrap());
+            assert!(!other.join("0").exists() && other.join("new").exists());
+            assert_eq!(other.join("2").metadata().unwrap().mode() & 0o777, 0o600);
+            // Nothing was lost, so no call fails.
+            File::open(dir).and_then(|dir| dir.sync_all()).unwrap();
+            fs::create_dir(dir.join("later")).unwrap();
+        }
+    }
+}
+
+#[test]
+fn every_directory_with_a_lost_change_fails_one_fsync_and_a_commit_by_unlink_is_kept() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    let supervisor = mount.supervisor();
     let names = |attempt: u32| ["a", "b", "c"].map(|name| mount.path(&format!("{name}{attempt}")));
-    let dirs = (0..8).map(names).find(|dirs| crash_with_queued_removals(&cluster, &mount, dirs)).unwrap();
+    let dirs =
+        (0..8).map(names).find(|dirs| crash_with_queued_changes(&cluster, &mount, dirs, false)).unwrap();
+    cluster.wait_for("the crashed session expires", |status| status["sessions"] == 1);
+    signal(supervisor, Signal::CONT);
     let sync = |dir: &Path| File::open(dir).and_then(|dir| dir.sync_all());
     until("the successor", || fs::metadata(&dirs[0]).is_ok());
     assert_eq!(errno(sync(&dirs[0])), libc::EIO);
