@@ -98,8 +98,16 @@ impl Sandbox {
 
     /// Stops a daemon gracefully.
     pub fn stop(&mut self, name: &str) {
+        self.end(name, rustix::process::Signal::TERM);
+    }
+
+    pub fn kill(&mut self, name: &str) {
+        self.end(name, rustix::process::Signal::KILL);
+    }
+
+    fn end(&mut self, name: &str, signal: rustix::process::Signal) {
         let daemon = self.daemons.get_mut(name).expect("a daemon of that name");
-        daemon.signal(rustix::process::Signal::TERM).and_then(|()| daemon.wait_gone()).expect("it stops");
+        daemon.signal(signal).and_then(|()| daemon.wait_gone()).expect("it stops");
     }
 
     fn bash_args(&self, script: &str) -> [String; 3] {

@@ -144,3 +144,14 @@ fn truncation_does_not_wait_for_space() {
     sandbox.sh("truncate -s 59000 source; truncate -s 60000 source; cmp source mnt/a");
     sandbox.wait_for("dfs --master localhost fsck");
 }
+
+#[test]
+fn copy_that_runs_out_of_space_is_a_prefix_of_its_source() {
+    let sandbox = cluster(&[320, 320]);
+    sandbox.sh("dfs trash set mnt --keep off; head -c 130M /dev/urandom > source; echo tail >> source");
+    sandbox.sh(&write("filler", available_mib(&sandbox) - 70));
+    for _ in 0..3 {
+        assert_enospc(&sandbox, "cp source mnt/copy");
+        sandbox.sh("size=$(stat -c %s mnt/copy); [ $size -lt $(stat -c %s source) ]; cmp -n $size source mnt/copy; rm mnt/copy");
+    }
+}

@@ -5,6 +5,7 @@
 use dfs_tests::cluster::binaries;
 use dfs_tests::real::power::{Options, Report, Spread, run};
 use dfs_tests::real::volume::FsKind;
+use dfs_tests::sandbox::Sandbox;
 
 /// Seeds 1, 3 and 5 write only twins, each in another format.
 fn three_cuts(fs: FsKind, spread: Spread, masters: u16, seed: u64) -> Report {
@@ -40,4 +41,23 @@ fn synced_data_survives_cuts_of_everything_on_xfs() {
 fn group_survives_cuts_of_its_leader_and_of_everything() {
     let report = three_cuts(FsKind::Ext4, Spread::Each, 3, 1);
     assert!(report.of_leader > 0 && report.of_all > 0, "{report}");
+}
+
+#[test]
+fn power_cut_of_a_single_master_undoes_no_change_of_a_running_client() {
+    let mut sandbox = Sandbox::enter("127.0.0.1 localhost");
+    sandbox.disk("disk", 600);
+    sandbox.sh("dfs-master init --data disk/master --replicas 1; ln -s disk/master master");
+    sandbox.master(1, "");
+    sandbox.mount("mnt", "--master localhost:9400");
+    // The cut must follow within the 10 ms of `--metadata-sync interval`.
+    let rename_and_cut = "import fcntl, os, struct; disk = os.open('disk', os.O_RDONLY); os.mkdir('mnt/todo'); os.rename('mnt/todo', 'mnt/done'); \
+                          fcntl.ioctl(disk, 0x8004587D, struct.pack('I', 2))";
+    for round in 0..3 {
+        sandbox.sh(&format!("python3 -c \"{rename_and_cut}\""));
+        sandbox.kill("master");
+        sandbox.sh("umount disk; mount -o loop disk.img disk");
+        sandbox.master(1, "");
+        sandbox.sh(&format!("mv mnt/done mnt/{round}"));
+    }
 }

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "a file of a test need not survive")]
 
 mod crashes;
+mod dead_writers;
 mod load;
 mod replicas;
 mod store;

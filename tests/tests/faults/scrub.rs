@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use dfs_tests::cluster::Cluster;
 use dfs_tests::rot::{
@@ -122,10 +122,9 @@ fn block_rolled_back_under_a_running_server_is_repaired() {
     assert!(bodies.iter().all(|body| *body == bodies[0]));
 }
 
-/// A disk lost a write together with its checksum, so the replica is self-consistent. Only the digest recorded at
-/// finalization shows which of the two replicas is right.
-#[test]
-fn primary_whose_disk_lost_a_write_is_repaired_from_the_secondary() {
+/// Starts a cluster in which the first chunk's primary has lost a write together with its checksum, so that the replica is
+/// self-consistent. Only the digest recorded at finalization shows which of the two replicas is right.
+fn cluster_with_a_lost_write() -> (Cluster, PathBuf) {
     let cluster = Cluster::up(&[
         "--chunk-size",
         "1048576",
@@ -154,6 +153,32 @@ fn primary_whose_disk_lost_a_write_is_repaired_from_the_secondary() {
     cluster.wait_for("all chunks have their members", |status| status["chunks_below_goal"] == 0);
     let after_restart = chunks_of(&cluster, &path).remove(0);
     assert_eq!(after_restart.holders[0], server, "the server is no longer primary, so this tests nothing");
+    (cluster, path)
+}
+
+#[test]
+fn replica_whose_disk_lost_a_write_is_not_served() {
+    let (cluster, path) = cluster_with_a_lost_write();
+    let secondary = chunks_of(&cluster, &path).remove(0).holders.remove(1);
+    cluster.dev("kill", &[&secondary]);
+    let fresh = cluster.mount_again_with("soft,timeo=3");
+    let read = || {
+        let mut bytes = vec![0; BLOCK_LEN];
+        fs::File::open(fresh.0.join("file"))?
+            .read_exact_at(&mut bytes, 7 * BLOCK)
+            .map(|()| bytes == block(999))
+    };
+    assert!(read().is_err());
+    cluster.dev("start", &[&secondary]);
+    cluster.wait_for("all chunks have their members", |status| {
+        status["chunks_below_goal"] == 0 && status["servers_up"] == 2
+    });
+    assert!(read().unwrap());
+}
+
+#[test]
+fn primary_whose_disk_lost_a_write_is_repaired_from_the_secondary() {
+    let (cluster, path) = cluster_with_a_lost_write();
     let _status = scrub(&cluster);
     cluster.wait_for("the divergence is detected", |_| {
         sum(&cluster.json(&["scrub", "status"]), "diverged") == 1

@@ -278,7 +278,7 @@ fn crash_with_queued_changes(
     masters.iter().for_each(|master| cluster.send_signal(master, Signal::STOP));
     let change = |dir: &PathBuf| {
         fs::remove_file(dir.join("0"))?;
-        clock::sleep(Duration::from_millis(8));
+        std::thread::sleep(Duration::from_millis(8));
         fs::set_permissions(dir.join("2"), fs::Permissions::from_mode(0o600))?;
         File::create(dir.join("new")).map(drop)
     };
