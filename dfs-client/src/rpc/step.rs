@@ -65,14 +65,14 @@ impl<N: Net> Rpc<N> {
     ) -> Result<(), NetError> {
         let (env, session, leases) =
             (Arc::clone(&self.env), Arc::clone(&self.session), Arc::clone(&self.leases));
-        let (sent, count, shared) = (env.now(), leases.lock().count(), Arc::clone(step));
+        let (sent, count, pending) = (env.now(), leases.lock().count(), Arc::clone(step));
         let starts_link = matches!(out.op, Op::OpenSession | Op::ResumeSession);
         let apply = move |frame: Frame| {
             let _step = session.begin_step();
             if !starts_link && session.view().link != Some(link) {
                 return;
             }
-            let Some(step) = shared.lock().take() else {
+            let Some(step) = pending.lock().take() else {
                 unreachable!("a request was repeated after its reply")
             };
             session.note_reply(&frame.header, sent, env.now());
