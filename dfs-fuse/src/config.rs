@@ -143,7 +143,7 @@ pub(crate) struct DaemonArgs {
     /// Replace a stale mount that a crashed client left at MNT
     #[arg(long)]
     replace_dead: bool,
-    /// Keep the mount if the client crashes, and start another client for it. The same as `-o supervise`
+    /// Keep the mount if the client crashes, and start another client for it. This is the default without --foreground
     #[arg(long)]
     supervise: bool,
     /// Deposit the mount with the `dfs-csi node` that listens on this socket, and take over the mount that it holds. SIGTERM
@@ -228,8 +228,11 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
     let Read { args, settings, printed } = Settings::<DaemonArgs>::read(args, None)?;
     let spec = Spec::parse(&args.master)?;
     // The flag comes first, so that `nosupervise` in a configuration file overrides the unit's.
-    let lists: Vec<OsString> =
-        args.supervise.then(|| "supervise".into()).into_iter().chain(args.options).collect();
+    let lists: Vec<OsString> = (args.supervise || !args.foreground)
+        .then(|| "supervise".into())
+        .into_iter()
+        .chain(args.options)
+        .collect();
     let mut options = Options::parse(&lists, &spec, Unknown::Refuse)?;
     let spec = with_subdir(spec, &options)?;
     if args.fd_store.is_some() && !(options.supervise && args.foreground) {

@@ -300,7 +300,8 @@ fn crash_with_queued_changes(
 #[test]
 fn queued_changes_survive_crashes() {
     let cluster = Cluster::production(&[]);
-    let mount = Installed::mount(&cluster, "a", "supervise");
+    // The supervisor is the default.
+    let mount = Installed::mount(&cluster, "a", "rw");
     for round in 0..2 {
         let names = |attempt: u32| ["a", "b"].map(|name| mount.path(&format!("{name}{round}{attempt}")));
         let dirs =
