@@ -154,7 +154,9 @@ impl PageCache {
         match route {
             // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
             Route::Direct if appends && file.known_size() > range.end => {
-                Some(Box::pin(self.invalidator.refresh(ino, file.known_size())))
+                // This thread may be outside the runtime, on which the refresh spawns a task.
+                let (invalidator, size) = (self.invalidator.clone(), file.known_size());
+                Some(Box::pin(async move { invalidator.refresh(ino, size).await }))
             }
             Route::Direct => {
                 self.file(ino, |file| file.last_fill())?;
