@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::ids::{ChunkId, Ino, SessionId};
+use dfs_proto::ids::{ChunkId, Ino, OpenNum, SessionId};
 use dfs_proto::meta::SetTime;
 use dfs_proto::planted;
 use dfs_proto::units::Micros;
@@ -107,7 +107,14 @@ impl Core {
         while let Some(ino) = self.coherence.abandoned.to_touch.pop_first() {
             let Some(inode) = self.state.ns.inode(ino).ok().filter(|inode| inode.size > 0) else { continue };
             let commit = Commit::of_size(ino, inode.size_epoch, None, self.now.wall);
-            let command = NsCommand::Commit(Commit { mtime: Some(SetTime::Now), ..commit });
+            // `cp -p` sets the mtime of a new file, and its close may not have reached the master. That time must stay, so it only
+            // advances by the nanosecond that every commit adds.
+            let is_first_open =
+                |chunk| self.state.chunks.get(chunk).is_none_or(|meta| meta.open_num == OpenNum(1));
+            let is_new_copy =
+                inode.data_version != 0 && self.coherence.abandoned.chunks_of(ino).all(is_first_open);
+            let mtime = if is_new_copy { SetTime::At(inode.mtime) } else { SetTime::Now };
+            let command = NsCommand::Commit(Commit { mtime: Some(mtime), ..commit });
             // The check fails during a truncation, which sets the times itself.
             if self.state.ns.check(&command).is_ok()
                 && self.propose(None, Command::Ns(command), Then::Nothing).is_err()
