@@ -4,8 +4,8 @@
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 set -o pipefail
-python_packages=(ruff==0.14.0 mypy==1.18.2)
-node_packages=(eslint@9.37.0 @eslint/js@9.37.0 globals@16.4.0 typescript@5.9.3 @types/node@20.19.0)
+python_packages=(ruff==0.17.8 mypy==2.5.0)
+node_packages=(eslint@10.17.0 @eslint/js@10.0.1 globals@17.16.0 typescript@7.1.2 @types/node@26.6.13)
 venv=$root/target/tools/python
 node=$root/target/tools/node
 failed=()
@@ -37,7 +37,8 @@ lint_python() {
 
 lint_javascript() {
   local sources
-  command -v npm >/dev/null || need_packages npm
+  # Debian's package is too old.
+  [ "$(node --print 'parseInt(process.versions.node)' 2>/dev/null || echo 0)" -ge 26 ] || die "the JavaScript linters need Node.js 26 or later"
   if ! grep -qsxF "${node_packages[*]}" "$node/installed"; then
     npm install --loglevel=error --no-audit --no-fund --ignore-scripts --prefix "$node" "${node_packages[@]}"
     echo "${node_packages[*]}" >"$node/installed"

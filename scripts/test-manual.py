@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 GUIDE = ROOT / "docs/guide"
-HOSTS = "master1 master2 master3 chunk1 chunk2 chunk3 chunk4 client1 client2 laptop".split()
+HOSTS = ["master1", "master2", "master3", "chunk1", "chunk2", "chunk3", "chunk4", "client1", "client2", "laptop"]
 
 
 def with_rare_cases(page: Path) -> list[Path]:
@@ -26,7 +26,7 @@ def with_rare_cases(page: Path) -> list[Path]:
 # These pages share one cluster and run in this order. All others, and all blocks for the laptop alone, run beside them.
 CLUSTER_PAGES = [
     page
-    for name in "install mounting replication monitoring security operations troubleshooting disaster-recovery masters gateway".split()
+    for name in ["install", "mounting", "replication", "monitoring", "security", "operations", "troubleshooting", "disaster-recovery", "masters", "gateway"]
     for page in with_rare_cases(GUIDE / f"{name}.md")
 ]
 # Blocks that are not run here. The tests in tests/gateway run the Python ones.
@@ -119,9 +119,10 @@ def parse_page(page: Path) -> list[Block]:
             blocks.append(Block([parse_command(where, note[1])]))
         elif (note := re.fullmatch(r"<!-- expect: (.+) -->", line)) and blocks and blocks[-1].examples:
             blocks[-1].expected.append(note[1])
-        elif not (fence := re.fullmatch(r"([ >]*)(```|~~~)(.*)", line)):
-            if "<!--" in line or (line.startswith(("    ", "\t")) and not previous):
-                raise Failure(f"{where}: unknown annotation or indented code block")
+        elif not (fence := re.fullmatch(r"([ >]*)(```|~~~)(.*)", line)) and (
+            "<!--" in line or (line.startswith(("    ", "\t")) and not previous)
+        ):
+            raise Failure(f"{where}: unknown annotation or indented code block")
         previous = line
     if fence:
         raise Failure(f"{name}: unclosed code block")

@@ -64,15 +64,15 @@ def generate(name: str, file_bytes: int, total: int, readers: int) -> DataSet:
 
 def limit_link() -> None:
     """Limits all that the chunk servers send from their ports to 1 Gbit/s, and counts it."""
-    run(*"tc qdisc add dev lo root handle 1: htb".split())
-    run(*"tc class add dev lo parent 1: classid 1:1 htb rate 1gbit burst 1m cburst 1m quantum 65536".split())
+    run("tc", "qdisc", "add", "dev", "lo", "root", "handle", "1:", "htb")
+    run("tc", "class", "add", "dev", "lo", "parent", "1:", "classid", "1:1", "htb", "rate", "1gbit", "burst", "1m", "cburst", "1m", "quantum", "65536")
     for server in json.loads(dfs("--json", "server", "list"))["servers"]:
         port = server["addr"]["tcp"].rsplit(":", 1)[1]
         run(*f"tc filter add dev lo parent 1: protocol ip u32 match ip sport {port} 0xffff flowid 1:1".split())
 
 
 def link_bytes() -> int:
-    return int(run(*"tc -s class show dev lo".split()).split("Sent ")[1].split()[0])
+    return int(run("tc", "-s", "class", "show", "dev", "lo").split("Sent ")[1].split()[0])
 
 
 @contextlib.contextmanager

@@ -49,8 +49,7 @@ def mounted(option: str) -> Iterator[Path]:
 
 def write_stream(top: Path) -> int:
     with open(top / "stream", "wb", buffering=0) as file:
-        for _ in range(STREAM_MIB):
-            file.write(MEBIBYTE)
+        file.writelines(MEBIBYTE for _ in range(STREAM_MIB))
         os.fsync(file.fileno())
     return STREAM_MIB
 

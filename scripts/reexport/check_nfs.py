@@ -10,7 +10,19 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from fixture import EXPORTED_MOUNT, MIB, TIMEOUT_S, SharedDirectory, acting_as, crash_client, is_locked, restart_client, run, try_lock, wait_until
+from fixture import (
+    EXPORTED_MOUNT,
+    MIB,
+    TIMEOUT_S,
+    SharedDirectory,
+    acting_as,
+    crash_client,
+    is_locked,
+    restart_client,
+    run,
+    try_lock,
+    wait_until,
+)
 
 
 def drop_caches() -> None:

@@ -10,7 +10,19 @@ import time
 import unittest
 from pathlib import Path
 
-from fixture import MIB, OTHER, TIMEOUT_S, SharedDirectory, acting_as, crash_client, is_locked, restart_client, run, try_lock, wait_until
+from fixture import (
+    MIB,
+    OTHER,
+    TIMEOUT_S,
+    SharedDirectory,
+    acting_as,
+    crash_client,
+    is_locked,
+    restart_client,
+    run,
+    try_lock,
+    wait_until,
+)
 from impacket import smb3, smb3structs, smbconnection  # type: ignore
 
 

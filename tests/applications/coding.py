@@ -1,6 +1,7 @@
 """Converts the applications' large files to 2+1 stripes and back."""
 
 import os
+from functools import partial
 from typing import Any
 
 from cluster import Cluster
@@ -21,8 +22,12 @@ def encode(cluster: Cluster) -> None:
     for file in files:
         # One parity fragment allows a goal of at most 2.
         cluster.dfs("goal", "set", file, 2, "--cold", f"{DATA_FRAGMENTS}+1", "--cold-after", 0)
+
+    def is_coded(file: str) -> bool:
+        return any(chunk.get("stripe") and not chunk["members"] for chunk in _chunks(cluster, file))
+
     for file in files:
-        until(f"{file} to be coded", lambda: any(chunk.get("stripe") and not chunk["members"] for chunk in _chunks(cluster, file)))
+        until(f"{file} to be coded", partial(is_coded, file))
 
 
 def decode(cluster: Cluster) -> None:

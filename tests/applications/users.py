@@ -89,7 +89,8 @@ def replay(mount: str, *directories: str) -> None:
         elif op in ("unlink", "rmdir", "snapshot-remove"):
             assert names.pop(path) == line["ino"], line
         elif op == "rename":
-            assert names.get(new := path_of(line, "new_path")) == line.get("replaced_ino"), line
+            new = path_of(line, "new_path")
+            assert names.get(new) == line.get("replaced_ino"), line
             for old in [old for old in names if (old + b"/").startswith(path + b"/")]:
                 names[new + old[len(path):]] = names.pop(old)
         elif op in ("chmod", "chown", "truncate", "acl", "default-acl") and path != b"/":

@@ -67,7 +67,7 @@ class Writer:
                 if self.is_burst_over():
                     self._wake.wait(PAUSE_S)
                 self._wake.clear()
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - the main thread reports it.
             self.error = error
 
 

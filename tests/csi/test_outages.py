@@ -5,7 +5,18 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import MASTERS, Cluster, Controller, Export, Mounter, Node, contents, populate, refused, until
+from harness import (
+    MASTERS,
+    Cluster,
+    Controller,
+    Export,
+    Mounter,
+    Node,
+    contents,
+    populate,
+    refused,
+    until,
+)
 from protocol import RETRYABLE, Refused
 from test_crashes import SteppedController
 

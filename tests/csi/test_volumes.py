@@ -6,7 +6,17 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import MIB, Controller, Export, fails_with, populate, refused, run, unique, until
+from harness import (
+    MIB,
+    Controller,
+    Export,
+    fails_with,
+    populate,
+    refused,
+    run,
+    unique,
+    until,
+)
 from protocol import BLOCK, capability
 
 BAD_IDS = ["", ".", "..", "../volumes", "a/b", "a\0b", "a" * 129]

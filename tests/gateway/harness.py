@@ -12,7 +12,7 @@ from pathlib import Path
 import boto3
 import botocore.config
 from dev_cluster import BIN, DevCluster, new_directory, tails, until
-from dev_cluster import run as run
+from dev_cluster import run as run  # noqa: PLC0414 - the tests import it from here.
 
 PASSWORD = "a password for tests"
 _numbers = itertools.count(1)

@@ -44,7 +44,7 @@ def proxied(cluster, program):
     gateway, (cert, _) = cluster.gateway("--public-url", urls["http"]), certificate(cluster.dir)
     directory = gateway.files.with_suffix("." + program)
     directory.mkdir()
-    sites = re.search(rf"^## {program}\n.*?^```text\n(.*?)^```", GUIDE.read_text(), re.S | re.M | re.I)[1]
+    sites = re.search(rf"^## {program}\n.*?^```text\n(.*?)^```", GUIDE.read_text(), re.DOTALL | re.MULTILINE | re.IGNORECASE)[1]
     sites = sites.replace("/etc/ssl/dfs", str(cluster.dir))
     for name, (host, default) in SITES.items():
         sites = sites.replace(f"127.0.0.1:{default}", gateway.addresses[name])

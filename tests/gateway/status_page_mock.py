@@ -127,17 +127,15 @@ def busy_row():
 
 def view(servers=3, clients=2, down=(), alerts=(), **status_changes):
     """Returns a leader's `view` event, with an alert for each server number in `down`."""
-    zeros = """servers_waiting chunks_below_goal chunks_recovering chunks_unavailable blocks_damaged blocks_hopeless
-        replicas_unknown replicas_diverged chunks_open moving""".split()
-    protection = """quotas quotas_full trash_bytes trash_entries trash_keep_s trash_purged_early snapshots snapshot_bytes
-        snapshot_schedules snapshot_schedules_failing""".split()
+    zeros = ["servers_waiting", "chunks_below_goal", "chunks_recovering", "chunks_unavailable", "blocks_damaged", "blocks_hopeless", "replicas_unknown", "replicas_diverged", "chunks_open", "moving"]
+    protection = ["quotas", "quotas_full", "trash_bytes", "trash_entries", "trash_keep_s", "trash_purged_early", "snapshots", "snapshot_bytes", "snapshot_schedules", "snapshot_schedules_failing"]
     deleting = dict.fromkeys(["deleting_bytes", "deleting_chunks", "deleting_unsized"], 0)
     status = {
         **dict.fromkeys(zeros, 0),
-        **{"cluster": "5f" * 16, "version": "0.4.0", "term": 7, "hold": None, "uptime_ms": 10**9, "goal": 2},
-        **{"last_index": 90_000, "durable_index": 90_000, "snapshot_index": 80_000, "inodes": 10**7, "chunks": 10**7},
-        **{"servers_up": servers - len(down), "servers_known": servers, "sessions": clients},
-        **{"total_bytes": servers * 32 * TIB, "free_bytes": servers * 14 * TIB, "group": group()},
+        "cluster": "5f" * 16, "version": "0.4.0", "term": 7, "hold": None, "uptime_ms": 10**9, "goal": 2,
+        "last_index": 90_000, "durable_index": 90_000, "snapshot_index": 80_000, "inodes": 10**7, "chunks": 10**7,
+        "servers_up": servers - len(down), "servers_known": servers, "sessions": clients,
+        "total_bytes": servers * 32 * TIB, "free_bytes": servers * 14 * TIB, "group": group(),
         "data": {"stored_bytes": servers * 9 * TIB, "replica_bytes": servers * 18 * TIB, **deleting},
         "protection": {**dict.fromkeys(protection, 0), "trash_purged_early_ago_ms": None},
         "storage": {
@@ -145,14 +143,14 @@ def view(servers=3, clients=2, down=(), alerts=(), **status_changes):
                 {"layout": "replicas", "chunks": 10**6, "file_bytes": 3 * TIB, "disk_bytes": 9 * TIB},
                 {"layout": "4+2", "chunks": 10**6, "file_bytes": 6 * TIB, "disk_bytes": 9 * TIB},
             ],
-            **{"saved_bytes": 9 * TIB, "lowest_redundancy": 2, "blocked": [], "spilled": []},
+            "saved_bytes": 9 * TIB, "lowest_redundancy": 2, "blocked": [], "spilled": [],
             **dict.fromkeys(["former_replica_bytes", "degraded", "converting", "misplaced"], 0),
         },
         "copies": [{"server": "cs1", "up": True, "index": 89_997, "behind": 3, "is_current": True, "trouble": None}],
         **status_changes,
     }
     event = {"time_ms": 1_798_700_000_000, "severity": "warning", "kind": "server-down", "caller": None}
-    statistics = "queue snapshot_age_ms answer_p50_us answer_p99_us sync_p50_us sync_p99_us".split()
+    statistics = ["queue", "snapshot_age_ms", "answer_p50_us", "answer_p99_us", "sync_p50_us", "sync_p99_us"]
     return {
         "alerts": [*alerts, *(alert("warning", f"cs{number} is down: last heartbeat 95 s ago") for number in down)],
         "status": status,
@@ -180,8 +178,8 @@ def day_with_gap():
         return {
             "unix_s": now - age * 60,
             **{name: int(peak * load) for name, peak in rates.items()},
-            **{"used_bytes": 54 * TIB - age * 4 * GIB, "total_bytes": 96 * TIB},
-            **{"servers_up": 3 - is_degraded, "chunks_below_goal": (age - 200) * 90 * is_degraded},
+            "used_bytes": 54 * TIB - age * 4 * GIB, "total_bytes": 96 * TIB,
+            "servers_up": 3 - is_degraded, "chunks_below_goal": (age - 200) * 90 * is_degraded,
         }
 
     return [entry(age) for age in range(23 * 60, -1, -1) if not 480 < age < 600]

@@ -3,9 +3,9 @@
 import http.client
 import os
 import random
-import threading
 import socket
 import subprocess
+import threading
 from urllib.parse import urlsplit
 
 import pytest

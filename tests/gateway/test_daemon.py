@@ -20,7 +20,7 @@ MIB = 1 << 20
 def certificate(directory, name):
     cert, key = directory / f"{name}.pem", directory / f"{name}.key"
     run(
-        *"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2".split(),
+        *["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"],
         *("-subj", f"/CN={name}", "-addext", "subjectAltName=IP:127.0.0.1", "-out", cert, "-keyout", key),
     )
     return cert, key
@@ -213,7 +213,7 @@ def test_conditional_uploads_survive_a_failover_and_a_crash_of_all_masters():
         def upload():
             while not stop.is_set():
                 key = str(len(results))
-                results.append(status_of(lambda: s3.put_object(Bucket="files", Key=key, Body=key, IfNoneMatch="*")))
+                results.append(status_of(lambda key=key: s3.put_object(Bucket="files", Key=key, Body=key, IfNoneMatch="*")))
 
         def progress():
             count = len(results)

@@ -143,7 +143,7 @@ def test_rules_delete_exactly_what_they_select(bucket):
     # A second pass proves that the first has ended.
     bucket.put("last")
     set_rules(bucket, {"Prefix": "last", "Expiration": {"Date": "2020-01-01"}}, {"ID": "logs", "Prefix": "logs/", "Expiration": {"Days": 3}})
-    until("the second pass has run", lambda: "last" not in bucket.keys())
+    until("the second pass has run", lambda: "last" not in set(bucket.keys()))
     assert bucket.keys() == kept
     reply = bucket.put("logs/today")
     head = bucket.head_object(Key="logs/today")
@@ -319,7 +319,7 @@ def test_deleting_the_key_of_a_symlink_to_an_empty_directory_spares_the_director
         bucket.delete_object(Key=key)
     assert (bucket.keys(), other.keys()) == (["file", "full/file"], ["empty/", "foreign/", "full/file"])
     assert os.listxattr(bucket.dir / "file") == []
-    for key in bucket.keys():
+    for key in list(bucket.keys()):
         bucket.delete_object(Key=key)
     bucket.delete_bucket()
     assert other.keys() == ["empty/", "foreign/"]

@@ -124,8 +124,8 @@ def high_availability(hadoop, scheme, first, second):
 
 
 def test_the_guides_examples(spark, account, capsys):
-    exec(example("/tables/numbers"), {})
-    exec(example("file:///mnt/dfs").replace("/mnt/dfs", str(account.home)), {})
+    exec(example("/tables/numbers"), {})  # noqa: S102 - the guide's own example.
+    exec(example("file:///mnt/dfs").replace("/mnt/dfs", str(account.home)), {})  # noqa: S102 - the guide's own example.
     assert capsys.readouterr().out == "250\n1000\n"
     unchecked = {"fs.file.impl": "org.apache.hadoop.fs.RawLocalFileSystem", "fs.file.impl.disable.cache": "true"}
     spark.range(10).write.options(**unchecked).parquet(f"file://{account.home}/raw")

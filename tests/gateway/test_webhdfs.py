@@ -280,5 +280,5 @@ def test_the_guides_clients(gateway, account, tmp_path, monkeypatch, capsys):
     (tmp_path / "report.csv").write_text("a,b\n")
     script = "\n".join(re.findall("`(curl .*)`", GUIDE.read_text()))
     assert run("sh", "-ec", script.replace("9870", port), cwd=tmp_path).stdout == "a,b\n"
-    exec(example("import fsspec").replace("9870", port), {})
+    exec(example("import fsspec").replace("9870", port), {})  # noqa: S102 - the guide's own example.
     assert capsys.readouterr().out == "b'a,b\\n'\n['report.csv']\n"

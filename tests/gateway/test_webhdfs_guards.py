@@ -47,7 +47,7 @@ def test_keys_with_a_scope(web, account, cluster, gateway):
     assert reader.read("/bucket/f") == b"data" and reader.names("/") == ["bucket"]
     for op in "GETFILECHECKSUM", "GETACLSTATUS", "GETXATTRS":
         assert reader.get("/bucket/f", op) == web.get("/bucket/f", op)
-    changes = "CREATE MKDIRS RENAME SETPERMISSION SETOWNER SETTIMES SETACL REMOVEACL SETXATTR CREATESNAPSHOT".split()
+    changes = ["CREATE", "MKDIRS", "RENAME", "SETPERMISSION", "SETOWNER", "SETTIMES", "SETACL", "REMOVEACL", "SETXATTR", "CREATESNAPSHOT"]
     for method, op in [*(("PUT", op) for op in changes), ("POST", "APPEND"), ("POST", "CONCAT"), ("DELETE", "DELETE")]:
         for step in "", "&data=true":
             url = f"{reader.url}/bucket/f?op={op}&overwrite=true&delegation={reader.token}{step}"

@@ -12,7 +12,7 @@ GUIDE = Path(__file__).parents[2] / "docs/guide/hadoop.md"
 
 def example(containing):
     """Returns the guide's only code block with this text."""
-    (block,) = [it for it in re.findall(r"^```\w+\n(.*?)^```", GUIDE.read_text(), re.S | re.M) if containing in it]
+    (block,) = [it for it in re.findall(r"^```\w+\n(.*?)^```", GUIDE.read_text(), re.DOTALL | re.MULTILINE) if containing in it]
     return block
 
 

@@ -12,7 +12,7 @@ const TYPES = /** @type {const} */ ({
   text: "c cfg conf cpp css csv go h html ini java js json log md py rs rst sh sql tex toml ts tsv txt xml yaml yml",
 });
 const TYPE_OF = new Map(
-  Object.entries(TYPES).flatMap(([type, list]) => list.split(" ").map((it) => [it, /** @type {keyof TYPES} */ (type)])),
+  Object.entries(TYPES).flatMap(([type, list]) => list.split(" ").map((it) => [it, /** @type {keyof typeof TYPES} */ (type)])),
 );
 
 /** @param {number} bytes */
