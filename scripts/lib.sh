@@ -117,7 +117,7 @@ build_optimised() {
 # test_cargo ARGUMENT...: cargo for the one build that the quickstart and the tests share. Commands that default to the test profile
 # must name dev. Huge pages in rustc's allocator save a tenth of its time.
 test_cargo() {
-  command -v cargo >/dev/null || die "cargo was not found: install Rust 1.95 or later, for example with rustup"
+  command -v cargo >/dev/null || die "cargo was not found: install Rust 1.100 or later, for example with rustup"
   (cd "$root" && MALLOC_CONF=thp:always,metadata_thp:always CARGO_TARGET_DIR=$root/target RUSTC_WORKSPACE_WRAPPER=$root/scripts/test-rustc.sh cargo "$@")
 }
 

@@ -21,9 +21,9 @@ jobs:
         if: github.ref_type == 'tag'
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install Rust
-        run: rustup toolchain install 1.95 --profile minimal --component llvm-tools --target aarch64-unknown-linux-gnu
+        run: rustup toolchain install 1.100 --profile minimal --component llvm-tools --target aarch64-unknown-linux-gnu
       - name: Make the release
-        run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" RUSTUP_TOOLCHAIN=1.95 scripts/release.sh
+        run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" RUSTUP_TOOLCHAIN=1.100 scripts/release.sh
       - uses: actions/upload-artifact@v4
         with:
           name: dist

@@ -96,13 +96,14 @@ impl<D: Disk> Writer<D> {
             read_file(&self.disk, &index_file(segment), ENTRIES_MAX as usize * ENTRY_LEN).unwrap_or_default();
         // After a power cut, entries may describe data that never reached the disk.
         let data_len = bytes.saturating_sub(entries.len() as u64);
-        let record = |(bytes, number)| {
+        let record = |(bytes, number): (&[u8; ENTRY_LEN], _)| {
             let entry = Entry::decode(bytes).filter(|entry| {
                 entry.position == ZEROS || u64::from(entry.position) + entry.stored_len() <= data_len
             })?;
             Some(Record { entry, segment, number })
         };
-        let records: Vec<Record> = entries.chunks_exact(ENTRY_LEN).zip(0..).filter_map(record).collect();
+        let records: Vec<Record> =
+            entries.as_chunks::<ENTRY_LEN>().0.iter().zip(0..).filter_map(record).collect();
         if records.is_empty() {
             return self.delete(segment);
         }

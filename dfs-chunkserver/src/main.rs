@@ -45,7 +45,7 @@ fn main() -> ExitCode {
     // The fix of syncfs builds on that of fsync, so a backport of it has both.
     let needed: &[Feature] = if read.args.trust_syncfs { &[] } else { &[Feature::SyncfsErrors] };
     if let Err(error) = Kernel::running().admit(needed) {
-        complain(&error);
+        _ = complain(&error);
         return ExitCode::from(NO_RESTART);
     }
     match start(config, read.settings) {

@@ -56,7 +56,6 @@ const USAGE: u8 = 2;
 
 impl SettingsError {
     /// Prints the error and returns the exit code. For help or the version, prints that and exits.
-    #[must_use]
     pub fn report(&self, program: &str) -> ExitCode {
         match self {
             SettingsError::Usage(wrong) if wrong.use_stderr() => wrong_usage(program, wrong),

@@ -51,7 +51,7 @@ fn main() -> ExitCode {
         Err(wrong) => return wrong.report("dfs-gateway"),
     };
     if let Err(error) = read.args.check() {
-        fail(&error);
+        _ = fail(&error);
         return ExitCode::from(NO_RESTART);
     }
     if let Some(printed) = read.printed {

@@ -50,6 +50,7 @@ mod write;
 use std::sync::Arc;
 
 use axum::Router;
+use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::S3ServiceBuilder;
 
 use crate::gateway::Gateway;
@@ -66,6 +67,10 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
     if let Some(domain) = &domain {
         builder.set_host(domain.clone());
     }
+    let mut config = S3Config::default();
+    // The gateway's own settings decide both.
+    (config.enable_sig_v2, config.put_object_max_size) = (true, None);
+    builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
     builder.set_auth(Access(Arc::clone(&service)));
     builder.set_access(Access(Arc::clone(&service)));
     tokio::spawn(expiry::run(Arc::clone(&service)));

@@ -108,7 +108,7 @@ pub fn digest_of(crcs: &[u32]) -> Digest {
     let mut bytes = [0u8; AT_ONCE * size_of::<u32>()];
     for part in crcs.chunks(AT_ONCE) {
         let used = &mut bytes[..size_of_val(part)];
-        for (slot, crc) in used.chunks_exact_mut(size_of::<u32>()).zip(part) {
+        for (slot, crc) in used.as_chunks_mut::<4>().0.iter_mut().zip(part) {
             slot.copy_from_slice(&crc.to_le_bytes());
         }
         hasher.update(used);

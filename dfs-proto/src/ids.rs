@@ -56,14 +56,23 @@ macro_rules! id {
 
 id!(hex /// Generated once by the master's `init`. Every handshake, disk label and chunk header has it.
     ClusterId(u128), "{:032x}");
-id!(/// A master in its group, counted from 1. A number is never used again; 0 is invalid.
-    NodeId(u64), "{}");
-id!(/// Increases only when an operator forces a new history. It is the high 16 bits of every chunk ID.
-    Generation(u16), "{}");
+id!(
+    /// A master in its group, counted from 1. A number is never used again; 0 is invalid.
+    NodeId(u64),
+    "{}"
+);
+id!(
+    /// Increases only when an operator forces a new history. It is the high 16 bits of every chunk ID.
+    Generation(u16),
+    "{}"
+);
 id!(hex /// A chunk server's permanent identity, generated with its first disk.
     ServerId(u128), "{:032x}");
-id!(/// The short number that the master assigns to a [`ServerId`] at its first registration. Never reused.
-    ServerNum(u16), "s{}");
+id!(
+    /// The short number that the master assigns to a [`ServerId`] at its first registration. Never reused.
+    ServerNum(u16),
+    "s{}"
+);
 id!(hex /// A disk's permanent identity, stored in its label.
     DiskId(u128), "{:032x}");
 id!(hex /// An incarnation: a random number that identifies one start of a process.
@@ -74,36 +83,78 @@ id!(hex /// `generation << 48 | counter`, allocated by the master's log and neve
     ChunkId(u64), "{:016x}");
 id!(hex /// The holder of a credential in a secure cluster. Random, so that a restored log never reuses one.
     PrincipalId(u64), "{:016x}");
-id!(/// An inode number. 1 is the root. Never reused.
-    Ino(u64), "{}");
-id!(/// A client's session with the master.
-    SessionId(u64), "{}");
-id!(/// Identifies a mutation in its session. The master caches the reply until the client confirms it.
-    RequestId(u64), "{}");
-id!(/// Identifies a write per session and chunk, so that it takes effect once, however often it is sent.
-    OpId(u64), "{}");
-id!(/// An open file or directory of a session, chosen by the client and unique in the session.
-    Handle(u64), "{}");
-id!(/// A cache grant on an inode, unique at the master since its start.
-    GrantId(u64), "{}");
-id!(/// A Raft term.
-    Term(u64), "{}");
-id!(/// An index in the master's log; the first record is 1.
-    LogIndex(u64), "{}");
-id!(/// A chunk's data version. Every unclean change increases it, which fences older writers and readers.
-    ChunkVersion(u32), "v{}");
-id!(/// A chunk's configuration number. Every change of its member set increases it.
-    ConfigNum(u32), "c{}");
-id!(/// A chunk's write epoch: it counts the periods in which the chunk is writable.
-    OpenNum(u32), "o{}");
+id!(
+    /// An inode number. 1 is the root. Never reused.
+    Ino(u64),
+    "{}"
+);
+id!(
+    /// A client's session with the master.
+    SessionId(u64),
+    "{}"
+);
+id!(
+    /// Identifies a mutation in its session. The master caches the reply until the client confirms it.
+    RequestId(u64),
+    "{}"
+);
+id!(
+    /// Identifies a write per session and chunk, so that it takes effect once, however often it is sent.
+    OpId(u64),
+    "{}"
+);
+id!(
+    /// An open file or directory of a session, chosen by the client and unique in the session.
+    Handle(u64),
+    "{}"
+);
+id!(
+    /// A cache grant on an inode, unique at the master since its start.
+    GrantId(u64),
+    "{}"
+);
+id!(
+    /// A Raft term.
+    Term(u64),
+    "{}"
+);
+id!(
+    /// An index in the master's log; the first record is 1.
+    LogIndex(u64),
+    "{}"
+);
+id!(
+    /// A chunk's data version. Every unclean change increases it, which fences older writers and readers.
+    ChunkVersion(u32),
+    "v{}"
+);
+id!(
+    /// A chunk's configuration number. Every change of its member set increases it.
+    ConfigNum(u32),
+    "c{}"
+);
+id!(
+    /// A chunk's write epoch: it counts the periods in which the chunk is writable.
+    OpenNum(u32),
+    "o{}"
+);
 id!(hex /// Identifies the bytes of a finalized chunk. No other bytes ever have it, in any chunk or cluster.
     ContentId(u128), "{:032x}");
-id!(/// An inode's truncation epoch. A size or a write from an older epoch is refused.
-    SizeEpoch(u32), "e{}");
-id!(/// The order in which a chunk's primary applied a write, counted from 1 within one version.
-    Seq(u64), "{}");
-id!(/// Identifies the key of a capability's MAC; see [`crate::key`]. 0 means no key.
-    KeyId(u32), "{}");
+id!(
+    /// An inode's truncation epoch. A size or a write from an older epoch is refused.
+    SizeEpoch(u32),
+    "e{}"
+);
+id!(
+    /// The order in which a chunk's primary applied a write, counted from 1 within one version.
+    Seq(u64),
+    "{}"
+);
+id!(
+    /// Identifies the key of a capability's MAC; see [`crate::key`]. 0 means no key.
+    KeyId(u32),
+    "{}"
+);
 
 impl Ino {
     /// The root directory.

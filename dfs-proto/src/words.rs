@@ -61,7 +61,6 @@ pub fn path_in_words(path: &[u8]) -> String {
 }
 
 /// Prints a command-line parser's error on one line, and returns the exit code for it.
-#[must_use]
 pub fn wrong_usage(program: &str, wrong: &dyn Display) -> ExitCode {
     eprintln!("{}", usage(program, &wrong.to_string()));
     ExitCode::from(USAGE)

@@ -350,7 +350,7 @@ pub(super) fn read_table<F: DiskFile>(file: &F, blocks: u32) -> Result<Vec<u8>, 
     let mut failed = 0;
     let mut last = None;
     let sectors = bytes.len() / SECTOR;
-    for (number, sector) in bytes.chunks_exact_mut(SECTOR).enumerate() {
+    for (number, sector) in bytes.as_chunks_mut::<SECTOR>().0.iter_mut().enumerate() {
         if let Err(err) = file.read_at(sector, TABLE_AT + (number * SECTOR) as u64) {
             sector.fill(0);
             failed += 1;

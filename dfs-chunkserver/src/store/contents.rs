@@ -84,7 +84,7 @@ impl<D: Disk> Store<D> {
             } else {
                 read(first, buffer.as_mut())
             };
-            for (block, bytes) in (first..end).zip(buffer.as_mut().chunks_exact_mut(BLOCK)) {
+            for (block, bytes) in (first..end).zip(buffer.as_mut().as_chunks_mut::<BLOCK>().0) {
                 let entry = body.table.get(block);
                 // The page cache may have a block that the device has lost. The scrub writes it back.
                 let is_intact = (is_read && matches(entry, bytes).is_ok())

@@ -84,7 +84,9 @@ fn decode(bytes: &[u8]) -> Option<Record> {
     let len = (HEAD + count * ENTRY).next_multiple_of(SECTOR);
     let record = bytes.get(..len)?;
     let entries: Vec<_> = record[HEAD..HEAD + count * ENTRY]
-        .chunks_exact(ENTRY)
+        .as_chunks::<ENTRY>()
+        .0
+        .iter()
         .map(|entry| (ChunkId(long(entry, 0)), ChunkVersion(word(entry, 8))))
         .collect();
     let number = long(record, 8);

@@ -80,7 +80,7 @@ fn image<F: DiskFile>(chunk: ChunkId, body: &Body<F>, cause: Cause) -> Result<Ve
     if read_unverified(body, 0, &mut bytes, ReadMode::MayBlock)? {
         return Ok(bytes);
     }
-    for (block, bytes) in (0..).zip(bytes.chunks_exact_mut(BLOCK)) {
+    for (block, bytes) in (0..).zip(bytes.as_chunks_mut::<BLOCK>().0) {
         if !read_unverified(body, block, bytes, ReadMode::MayBlock)? {
             if cause != Cause::Repair {
                 return Err(StoreError::Corrupt { chunk, block, damage: Damage::Unreadable });

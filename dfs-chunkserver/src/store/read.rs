@@ -275,7 +275,7 @@ pub(super) fn read_unverified<F: DiskFile>(
         let Ok(n) = n else { return Ok(false) };
         buf[n..].fill(0);
     }
-    for (block, bytes) in blocks.zip(buf.chunks_exact_mut(BLOCK)) {
+    for (block, bytes) in blocks.zip(buf.as_chunks_mut::<BLOCK>().0) {
         if body.table.get(block) == HOLE {
             bytes.fill(0);
         }

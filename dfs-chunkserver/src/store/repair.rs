@@ -216,7 +216,7 @@ pub(super) fn evidence_of<F>(
 /// Verifies the supplied data and returns the bytes of each block. `None` stands for a hole, or for a block that is
 /// corrupt on the other member too.
 fn good_blocks(id: ChunkId, first: u32, supplied: &RepairData) -> Result<Vec<Option<&[u8]>>, StoreError> {
-    let mut data = supplied.data.chunks_exact(BLOCK);
+    let mut data = supplied.data.as_chunks::<BLOCK>().0.iter().map(|block| &block[..]);
     let mut good = Vec::with_capacity(supplied.entries.len());
     for (block, entry) in (first..).zip(&supplied.entries) {
         let bytes = if has_bytes(*entry) { Some(data.next().ok_or(StoreError::Invalid)?) } else { None };

@@ -175,7 +175,7 @@ impl<D: Disk> Store<D> {
         let mut buffer = self.pool.take(index(end - first) * BLOCK);
         let whole = read_full(&file, data_at(first), buffer.as_mut());
         let mut intact_in_cache = Vec::new();
-        for (block, bytes) in (first..end).zip(buffer.as_mut().chunks_exact_mut(BLOCK)) {
+        for (block, bytes) in (first..end).zip(buffer.as_mut().as_chunks_mut::<BLOCK>().0) {
             let entry = body.table.get(block);
             if entry == HOLE {
                 continue;

@@ -27,7 +27,7 @@ impl SpaceBudget {
         if bytes == 0 {
             return Ok(());
         }
-        let taken = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
+        let taken = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
         if taken.is_ok() {
             return Ok(());
         }

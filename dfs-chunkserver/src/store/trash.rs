@@ -173,7 +173,7 @@ impl<D: Disk> Store<D> {
                     .map_err(StoreError::io("cannot unlink a chunk"))?;
                 let data = trashed_bytes(&entry);
                 let less = |bytes: u64| Some(bytes.saturating_sub(data));
-                let _ = self.trash.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+                let _ = self.trash.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, less);
                 unlinked += 1;
             }
         }

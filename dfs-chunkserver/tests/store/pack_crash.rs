@@ -82,7 +82,7 @@ fn run(disk: &SimDisk, seed: u64, histories: &mut Histories) -> Option<(u64, u64
         step(&store, &mut rng, histories).ok()?;
         store.maintain(round).ok()?;
     }
-    Some((store.metrics().compactions, store.metrics().unpacked)).filter(|_| !disk.stopped())
+    (!disk.stopped()).then(|| (store.metrics().compactions, store.metrics().unpacked))
 }
 
 /// Checks the disk, and returns its state as the histories for the next process.

@@ -15,6 +15,7 @@ use dfs_manage::progress::Progress;
 use dfs_proto::words::shell_word;
 use parking_lot::Mutex;
 use walkdir::WalkDir;
+use walkdir::os::unix::MetadataExt as _;
 
 use crate::cache;
 use crate::output::{counted, shown, warn};
@@ -89,7 +90,7 @@ pub(super) fn list(roots: &[PathBuf], failures: &Failures) -> anyhow::Result<(Pa
         for entry in WalkDir::new(root).same_file_system(true) {
             // A symbolic link that was named is followed.
             let stat = |entry: walkdir::DirEntry| {
-                Ok((if entry.depth() == 0 { root.metadata()? } else { entry.metadata()? }, entry))
+                Ok((if entry.depth() == 0 { walkdir::metadata(root)? } else { entry.metadata()? }, entry))
             };
             let path = entry
                 .as_ref()

@@ -98,7 +98,7 @@ impl State {
     }
 
     fn slot(&self, dir: Ino, name: &Name) -> Option<Slot> {
-        Some(self.tables.dirs.get(&dir)?.slot(name)).filter(|_| is_plain_name(name))
+        is_plain_name(name).then_some(self.tables.dirs.get(&dir)?.slot(name))
     }
 
     /// Applies `change` to a granted directory's attributes. Its parent's copy is outdated from now on.

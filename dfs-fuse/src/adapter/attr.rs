@@ -2,7 +2,7 @@
 
 use dfs_client::fs::common::to_system_time;
 use dfs_proto::meta::{Attr, FileKind, NewMode};
-use fuser::{FileAttr, FileType, INodeNo};
+use fuser::{FileAttr, FileType, INodeNo, Mode};
 
 /// The preferred I/O size in stat(2): one page. A larger value would enlarge every stdio buffer of every application,
 /// and the kernel uses it as the unit of its page cache.
@@ -41,38 +41,20 @@ pub(crate) fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-/// Returns the file kind that a mknod(2) mode selects, or `None` for a kind that mknod cannot create.
-pub(crate) fn mknod_kind(mode: u32) -> Option<FileKind> {
-    match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => Some(FileKind::File),
-        libc::S_IFIFO => Some(FileKind::Fifo),
-        libc::S_IFSOCK => Some(FileKind::Socket),
-        libc::S_IFBLK => Some(FileKind::BlockDev),
-        libc::S_IFCHR => Some(FileKind::CharDev),
-        _ => None,
+/// Returns `None` for a kind that mknod(2) cannot create.
+pub(crate) fn mknod_kind(kind: FileType) -> Option<FileKind> {
+    match kind {
+        FileType::RegularFile => Some(FileKind::File),
+        FileType::NamedPipe => Some(FileKind::Fifo),
+        FileType::Socket => Some(FileKind::Socket),
+        FileType::BlockDevice => Some(FileKind::BlockDev),
+        FileType::CharDevice => Some(FileKind::CharDev),
+        FileType::Directory | FileType::Symlink => None,
     }
-}
-
-/// Returns the permission bits of a mode, including setuid, setgid and sticky.
-pub(crate) fn permissions(mode: u32) -> u16 {
-    u16::try_from(mode & 0o7777).unwrap_or(0)
 }
 
 /// Returns the mode of a new inode. The kernel leaves the umask to the filesystem (see [`super::init`]). A kernel that
 /// cannot do so has applied it already.
-pub(crate) fn new_mode(mode: u32, umask: u32) -> NewMode {
-    NewMode::new(permissions(mode), permissions(umask))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mknod_mode_selects_kind_and_permissions() {
-        assert_eq!(mknod_kind(libc::S_IFIFO | 0o600), Some(FileKind::Fifo));
-        assert_eq!(mknod_kind(0o600), Some(FileKind::File));
-        assert_eq!(mknod_kind(libc::S_IFDIR | 0o700), None);
-        assert_eq!(permissions(libc::S_IFREG | 0o4755), 0o4755);
-    }
+pub(crate) fn new_mode(mode: Mode, umask: Mode) -> NewMode {
+    NewMode::new(mode.bits(), umask.bits())
 }

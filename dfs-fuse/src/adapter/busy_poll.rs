@@ -154,7 +154,7 @@ impl BusyPoll {
         let now_ms = u64::try_from((now - self.began).as_millis()).unwrap_or(u64::MAX);
         let next_if_over =
             |ms| (Duration::from_millis(now_ms.saturating_sub(ms)) >= WINDOW).then_some(now_ms);
-        if self.window_began_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_if_over).is_ok() {
+        if self.window_began_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, next_if_over).is_ok() {
             let (next, mut state) = (Window::new(now, procfs::idle_time()), self.state.lock());
             let requests = self.requests.swap(0, Ordering::Relaxed);
             self.worthwhile.store(state.window.favours_polling(requests, &next), Ordering::Relaxed);

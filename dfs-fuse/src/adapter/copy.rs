@@ -5,11 +5,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use dfs_client::Caller;
-use fuser::{Errno, FileHandle, ReplyWrite};
+use fuser::{Errno, FileHandle, ReplyCopyFileRange};
 use tokio::sync::oneshot;
 
 use super::Shared;
-use super::files::reply_write;
 use super::privileges::DataChange;
 
 /// The most bytes copied per call. It bounds the delay of a signal. The application copies the rest by calling again.
@@ -27,7 +26,7 @@ pub(crate) fn copy(
     caller: Caller,
     (from, to): (Position, Position),
     len: u64,
-    reply: ReplyWrite,
+    reply: ReplyCopyFileRange,
 ) {
     let files = shared.files.get(from.fh.0).zip(shared.files.get(to.fh.0));
     let Some((source, target)) = files else { return reply.error(Errno::EBADF) };
@@ -47,11 +46,14 @@ pub(crate) fn copy(
         fs.note_write(&target);
         let copied = copied?;
         fs.sync_inode(ino, Some(&target)).await?;
-        Ok(usize::try_from(copied).unwrap_or(usize::MAX))
+        Ok(copied)
     };
     let respond = move |result| {
         drop(waits);
-        reply_write(result, reply);
+        match result {
+            Ok(copied) => reply.copied(copied),
+            Err(code) => reply.error(code),
+        }
     };
     shared.tasks.run(caller.pid, operation, respond);
 }

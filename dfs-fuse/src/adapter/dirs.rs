@@ -93,7 +93,7 @@ impl Filling<'_> {
     /// Adds `.` or `..`. The kernel uses only their number and kind, and takes no reference.
     fn add_special(&mut self, ino: Ino, name: &str, next: u64) -> bool {
         let kernel_attr = self.shared.kernel_attr(&Attr::new(ino, FileKind::Dir));
-        !self.reply.add(kernel_attr.ino, next, name, &Duration::ZERO, &kernel_attr, GENERATION)
+        !self.reply.add(next, name, &Duration::ZERO, &kernel_attr, GENERATION)
     }
 }
 
@@ -125,7 +125,7 @@ impl Sink for Filling<'_> {
         };
         let ttl = shared.attr_ttl(entry.ino, attr.told).min(name_ttl);
         let (kernel_attr, name) = (shared.kernel_attr_for(attr, *viewer), OsStr::from_bytes(&entry.name));
-        let full = reply.add(kernel_attr.ino, next, name, &ttl, &kernel_attr, generation);
+        let full = reply.add(next, name, &ttl, &kernel_attr, generation);
         if full {
             shared.drop_references(kernel_attr.ino, 1);
         }

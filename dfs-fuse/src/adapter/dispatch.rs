@@ -3,16 +3,16 @@
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
-use std::time::SystemTime;
 
 use dfs_client::Caller;
 use dfs_daemon::mount_cache::WARM;
 use dfs_proto::relay::{RECEIVE, SEND};
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
-    ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo,
+    IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
+    SecurityContext, SetAttr, StatxMask, Whence, WriteFlags, XattrFlags,
 };
 
 use super::attr::{self, new_mode};
@@ -60,7 +60,6 @@ impl Filesystem for Adapter {
         req: &Request,
         ino: INodeNo,
         _fh: Option<FileHandle>,
-        _flags: u32,
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
@@ -73,23 +72,13 @@ impl Filesystem for Adapter {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         self.guarded(req, Kind::Setattr, ino, || {
-            let set = entries::set_attrs(mode, uid, gid, size, atime, mtime);
+            let set = entries::set_attrs(changes);
             entries::setattr(&self.shared, caller(req), self.inode(ino), fh, set, kill_suid_gid, reply);
         });
     }
@@ -105,15 +94,16 @@ impl Filesystem for Adapter {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         self.guarded(req, Kind::Mknod, parent, || {
-            let kind = attr::mknod_kind(mode);
-            let node = kind.map(|kind| (kind, new_mode(mode, umask), rdev));
+            let node = attr::mknod_kind(kind).map(|kind| (kind, new_mode(mode, umask), rdev));
             entries::mknod(&self.shared, caller(req), self.inode(parent), name, node, reply)
         });
     }
@@ -123,9 +113,10 @@ impl Filesystem for Adapter {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         self.guarded(req, Kind::Mkdir, parent, || {
@@ -153,6 +144,7 @@ impl Filesystem for Adapter {
         name: &OsStr,
         target: &Path,
         _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         self.guarded(req, Kind::Symlink, parent, || {
@@ -195,16 +187,17 @@ impl Filesystem for Adapter {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         self.guarded(req, Kind::Create, parent, || {
             let mode = new_mode(mode, umask);
-            files::create(&self.shared, caller(req), self.inode(parent), name, (mode, flags), reply)
+            files::create(&self.shared, caller(req), self.inode(parent), name, (mode, flags.0), reply)
         });
     }
 
@@ -212,16 +205,17 @@ impl Filesystem for Adapter {
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         self.guarded(req, Kind::Create, parent, || {
             let mode = new_mode(mode, umask);
-            files::create_unnamed(&self.shared, caller(req), self.inode(parent), (mode, flags), reply)
+            files::create_unnamed(&self.shared, caller(req), self.inode(parent), (mode, flags.0), reply)
         });
     }
 
@@ -299,11 +293,10 @@ impl Filesystem for Adapter {
         owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        typ: LockType,
         reply: ReplyLock,
     ) {
-        let lock = locks::Lock { owner: owner.0, start, end, typ, process: pid };
+        let lock = locks::Lock { owner: owner.0, start, end, typ, process: 0 };
         self.guarded(req, Kind::Getlk, ino, || locks::test(&self.shared, req.pid(), fh, lock, reply));
     }
 
@@ -315,7 +308,7 @@ impl Filesystem for Adapter {
         owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        typ: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -330,7 +323,7 @@ impl Filesystem for Adapter {
         ino: INodeNo,
         fh: FileHandle,
         _owner: LockOwner,
-        typ: i32,
+        typ: LockType,
         _pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -364,11 +357,11 @@ impl Filesystem for Adapter {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         self.guarded(req, Kind::Fallocate, ino, || {
-            space::fallocate(&self.shared, caller(req), fh, (offset, length), mode, reply)
+            space::fallocate(&self.shared, caller(req), fh, (offset, length), mode.bits(), reply)
         });
     }
 
@@ -383,7 +376,7 @@ impl Filesystem for Adapter {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let from = copy::Position { fh: fh_in, offset: offset_in };
         let to = copy::Position { fh: fh_out, offset: offset_out };
@@ -397,8 +390,8 @@ impl Filesystem for Adapter {
         req: &Request,
         ino: INodeNo,
         fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         self.guarded(req, Kind::Lseek, ino, || {
@@ -460,15 +453,16 @@ impl Filesystem for Adapter {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         self.guarded(req, Kind::Setxattr, ino, || {
             if !self.acls && xattrs::is_acl(name) {
                 return reply.error(Errno::EOPNOTSUPP);
             }
-            xattrs::set(&self.shared, caller(req), self.inode(ino), name, (value, flags), reply)
+            xattrs::set(&self.shared, caller(req), self.inode(ino), name, (value, flags.bits()), reply)
         });
     }
 

@@ -14,10 +14,9 @@ use dfs_proto::protect::SpaceReport;
 use dfs_proto::units::NAME_MAX;
 use fuser::{
     Errno, FileAttr, FileHandle, INodeNo, RenameFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
-    ReplyStatfs, ReplyStatx, StatxAttr, TimeOrNow,
+    ReplyStatfs, ReplyStatx, SetAttr, StatxAttr, TimeOrNow,
 };
 
-use super::attr::permissions;
 use super::programs::unless_running;
 use super::retries::Cause;
 use super::tasks::code;
@@ -226,19 +225,19 @@ pub(crate) fn getattr(
 }
 
 /// Converts the arguments of a setattr request.
-pub(crate) fn set_attrs(
-    mode: Option<u32>,
-    uid: Option<u32>,
-    gid: Option<u32>,
-    size: Option<u64>,
-    atime: Option<TimeOrNow>,
-    mtime: Option<TimeOrNow>,
-) -> SetAttrs {
+pub(crate) fn set_attrs(SetAttr { mode, uid, gid, size, atime, mtime, .. }: SetAttr) -> SetAttrs {
     let time = |time| match time {
         TimeOrNow::Now => SetTime::Now,
         TimeOrNow::SpecificTime(time) => SetTime::At(to_timespec(time)),
     };
-    SetAttrs { mode: mode.map(permissions), uid, gid, size, atime: atime.map(time), mtime: mtime.map(time) }
+    SetAttrs {
+        mode: mode.map(|mode| mode.bits()),
+        uid,
+        gid,
+        size,
+        atime: atime.map(time),
+        mtime: mtime.map(time),
+    }
 }
 
 pub(crate) fn setattr(
@@ -503,7 +502,10 @@ mod tests {
 
     #[test]
     fn setattr_arguments_are_converted() {
-        let set = set_attrs(Some(libc::S_IFREG | 0o640), None, Some(3), Some(9), Some(TimeOrNow::Now), None);
+        let mut changes = SetAttr::default();
+        (changes.mode, changes.atime) = (fuser::Mode::from_bits(0o640), Some(TimeOrNow::Now));
+        (changes.gid, changes.size) = (Some(3), Some(9));
+        let set = set_attrs(changes);
         let wanted = SetAttrs {
             mode: Some(0o640),
             gid: Some(3),

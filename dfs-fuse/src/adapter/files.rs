@@ -446,7 +446,7 @@ pub(crate) fn write(
     });
 }
 
-pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
+fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
     match result {
         // The count is at most the request's length, which fits in 32 bits.
         Ok(written) => reply.written(u32::try_from(written).unwrap_or(u32::MAX)),

@@ -18,21 +18,18 @@ const MAX_WRITE: u32 = dfs_proto::units::IO_MAX;
 ///   large directory takes twice as long.
 /// - WRITEBACK_CACHE: the kernel would ignore the reported sizes and times, and thus all other clients' changes.
 /// - HANDLE_KILLPRIV, which V2 replaces: it does not report the writer's privileges.
-/// - SETXATTR_EXT: fuser does not pass its flag on.
+/// - SETXATTR_EXT: it would only say when an ACL clears the setgid bit, which the client works out for every kernel.
 const CAPABILITIES: &[InitFlags] = &[
     InitFlags::FUSE_PARALLEL_DIROPS,
     InitFlags::FUSE_DO_READDIRPLUS,
-    InitFlags::FUSE_ASYNC_DIO,
     InitFlags::FUSE_CACHE_SYMLINKS,
     InitFlags::FUSE_AUTO_INVAL_DATA,
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
     InitFlags::FUSE_EXPORT_SUPPORT,
-    HAS_SYNCFS,
+    // Makes the kernel pass on sync(2) and syncfs(2), for a mount by root. Linux 7.3 lacks it.
+    InitFlags::FUSE_HAS_SYNCFS,
 ];
-
-/// Makes the kernel pass on sync(2) and syncfs(2), for a mount by root. fuser has no name for it, and Linux 7.3 lacks it.
-const HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
 
 /// Enables cluster-wide locks. Without these flags, the kernel's own locks apply within this mount.
 pub(super) const LOCKS: InitFlags = InitFlags::FUSE_POSIX_LOCKS.union(InitFlags::FUSE_FLOCK_LOCKS);
@@ -50,6 +47,7 @@ pub(crate) fn negotiate(
     locks: bool,
     default_permissions: bool,
 ) -> bool {
+    config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
     for &flag in CAPABILITIES.iter().chain(locks.then_some(&LOCKS)) {
         if config.add_capabilities(flag).is_err() {
             log::debug!("the kernel does not support {flag:?}");

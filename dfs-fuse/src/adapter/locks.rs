@@ -7,18 +7,18 @@ use std::sync::Arc;
 use dfs_client::{Caller, Error, LockAsk};
 use dfs_proto::locks::{LockClass, LockKind, Range};
 use dfs_proto::meta::LockHeld;
-use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLock};
+use fuser::{Errno, FileHandle, LockType, ReplyEmpty, ReplyLock};
 
 use super::{Shared, empty};
 use crate::saved::flag::LOCKED;
 
-/// A lock as the kernel describes it. `typ` is the lock type of fcntl(2).
+/// A lock as the kernel describes it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lock {
     pub(crate) owner: u64,
     pub(crate) start: u64,
     pub(crate) end: u64,
-    pub(crate) typ: i32,
+    pub(crate) typ: LockType,
     /// The ID of the requesting process.
     pub(crate) process: u32,
 }
@@ -34,11 +34,11 @@ impl Lock {
     }
 }
 
-fn kind_of(typ: i32) -> Option<LockKind> {
+fn kind_of(typ: LockType) -> Option<LockKind> {
     match typ {
-        libc::F_RDLCK => Some(LockKind::Read),
-        libc::F_WRLCK => Some(LockKind::Write),
-        _ => None,
+        LockType::Read => Some(LockKind::Read),
+        LockType::Write => Some(LockKind::Write),
+        LockType::Unlock => None,
     }
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn set(
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let (client, thread) = (shared.client.clone(), caller.pid);
     client.charge_locks_to(&file, caller.uid);
-    if lock.typ == libc::F_UNLCK {
+    if lock.typ == LockType::Unlock {
         let Some(range) = lock.range() else { return reply.error(Errno::EINVAL) };
         let fs = Arc::clone(shared);
         let unlock =
@@ -76,14 +76,14 @@ pub(crate) fn flock(
     shared: &Arc<Shared>,
     caller: Caller,
     fh: FileHandle,
-    typ: i32,
+    typ: LockType,
     waits: bool,
     reply: ReplyEmpty,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let (client, thread) = (shared.client.clone(), caller.pid);
     client.charge_locks_to(&file, caller.uid);
-    if typ == libc::F_UNLCK {
+    if typ == LockType::Unlock {
         let fs = Arc::clone(shared);
         let unlock = async move { client.funlock(&file).await.inspect(|()| _ = fs.review(&file)) };
         return shared.tasks.run(thread, unlock, empty(reply));
@@ -117,11 +117,11 @@ pub(crate) fn test(shared: &Arc<Shared>, thread: u32, fh: FileHandle, lock: Lock
     let client = shared.client.clone();
     let operation = async move { client.test_lock(&file, request).await };
     let respond = move |result: Result<Option<LockHeld>, Errno>| match result {
-        Ok(None) => reply.locked(lock.start, lock.end, libc::F_UNLCK, 0),
+        Ok(None) => reply.locked(lock.start, lock.end, LockType::Unlock, 0),
         Ok(Some(LockHeld { range, kind, pid })) => {
             let typ = match kind {
-                LockKind::Read => libc::F_RDLCK,
-                LockKind::Write => libc::F_WRLCK,
+                LockKind::Read => LockType::Read,
+                LockKind::Write => LockType::Write,
             };
             reply.locked(range.start, range.end, typ, pid);
         }
@@ -138,13 +138,13 @@ mod tests {
     fn kernel_lock_converts_to_a_request() {
         let lock = |typ, end| Lock { owner: 3, start: 5, end, typ, process: 9 };
         let ever = u64::try_from(i64::MAX).unwrap();
-        let request = lock(libc::F_WRLCK, ever).request().unwrap();
+        let request = lock(LockType::Write, ever).request().unwrap();
         assert_eq!(
             (request.kind, request.range.end, request.owner, request.pid),
             (LockKind::Write, Range::EVER, 3, 0xf100_0009)
         );
-        assert_eq!(lock(libc::F_RDLCK, 5).request().unwrap().kind, LockKind::Read);
-        assert_eq!(lock(libc::F_UNLCK, 5).request(), None);
-        assert_eq!(lock(libc::F_RDLCK, 4).request(), None);
+        assert_eq!(lock(LockType::Read, 5).request().unwrap().kind, LockKind::Read);
+        assert_eq!(lock(LockType::Unlock, 5).request(), None);
+        assert_eq!(lock(LockType::Read, 4).request(), None);
     }
 }

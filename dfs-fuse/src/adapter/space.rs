@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_client::{Caller, Seek};
-use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLseek};
+use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLseek, Whence};
 
 use super::privileges::DataChange;
 use super::{Shared, empty};
@@ -70,17 +70,14 @@ pub(crate) fn seek(
     shared: &Arc<Shared>,
     pid: u32,
     fh: FileHandle,
-    (offset, whence): (i64, i32),
+    (offset, whence): (u64, Whence),
     reply: ReplyLseek,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let target = match whence {
-        libc::SEEK_DATA => Seek::Data,
-        libc::SEEK_HOLE => Seek::Hole,
-        // The kernel handles the other modes itself.
-        _ => return reply.error(Errno::EINVAL),
+        Whence::Data => Seek::Data,
+        Whence::Hole => Seek::Hole,
     };
-    let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
     let fs = Arc::clone(shared);
     let operation = async move {
         let may_be_dirty = fs.pages.may_be_dirty(file.ino());
@@ -94,7 +91,7 @@ pub(crate) fn seek(
         fs.client.seek(&file, offset, target).await
     };
     shared.tasks.run(pid, operation, |found| match found {
-        Ok(Some(at)) => reply.offset(i64::try_from(at).unwrap_or(i64::MAX)),
+        Ok(Some(at)) => reply.offset(at),
         Ok(None) => reply.error(Errno::ENXIO),
         Err(errno) => reply.error(errno),
     });

@@ -115,7 +115,7 @@ impl Health {
         let now = self.now();
         let is_due = self
             .next_warning
-            .fetch_update(Relaxed, Relaxed, |next| (now >= next).then_some(now + WARNING_INTERVAL_MS));
+            .try_update(Relaxed, Relaxed, |next| (now >= next).then_some(now + WARNING_INTERVAL_MS));
         let level = if is_due.is_ok() { log::Level::Warn } else { log::Level::Debug };
         log::log!(level, "cache in {}: {problem}; reads fall back to the servers; see `dfs cache`", self.dir);
     }

@@ -244,15 +244,14 @@ impl Record {
     /// Sets flags, after the fact that they describe has become true. Returns the previous ones.
     pub(crate) fn mark(&self, flags: u64) -> Flags {
         let marked = |word: u64| Some(word.wrapping_add(ONE_MARK) | flags);
-        let (Ok(before) | Err(before)) =
-            self.first().fetch_update(Ordering::AcqRel, Ordering::Acquire, marked);
+        let (Ok(before) | Err(before)) = self.first().try_update(Ordering::AcqRel, Ordering::Acquire, marked);
         Flags(before)
     }
 
     /// Clears flags, unless the record was marked since `seen`. The caller reads `seen` before it checks the fact.
     pub(crate) fn clear_unless_marked(&self, flags: u64, seen: Flags) {
         let cleared = |word: u64| (word / ONE_MARK == seen.0 / ONE_MARK).then_some(word & !flags);
-        _ = self.first().fetch_update(Ordering::AcqRel, Ordering::Acquire, cleared);
+        _ = self.first().try_update(Ordering::AcqRel, Ordering::Acquire, cleared);
     }
 
     /// Clears flags, and returns whether any was set.

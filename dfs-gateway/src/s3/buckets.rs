@@ -68,7 +68,7 @@ pub(super) async fn list(call: &Call<'_>, input: dto::ListBucketsInput) -> Resul
     let buckets = found.into_iter().map(|(name, created)| dto::Bucket {
         name: Some(name),
         creation_date: Some(timestamp(created)),
-        bucket_region: None,
+        ..dto::Bucket::default()
     });
     let owner = Some(owner(&call.user));
     Ok(dto::ListBucketsOutput {
@@ -122,7 +122,7 @@ pub(super) async fn create(
         }
         return Err(error);
     }
-    Ok(dto::CreateBucketOutput { location: Some(path(bucket)) })
+    Ok(dto::CreateBucketOutput { location: Some(path(bucket)), ..Default::default() })
 }
 
 /// Returns the request's region, unless it is S3's default.

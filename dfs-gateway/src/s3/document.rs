@@ -96,7 +96,7 @@ fn normalize(document: &[u8]) -> Result<String> {
         let text = match reader.read_event().map_err(malformed)? {
             Event::Start(start) => {
                 let element = Element::new(&start, &open)?;
-                normalized.push_str(&format!("<{}>", String::from_utf8_lossy(&start)));
+                normalized.push_str(&format!("<{}>", &*start));
                 open.push(element);
                 continue;
             }
@@ -106,10 +106,10 @@ fn normalize(document: &[u8]) -> Result<String> {
                 normalized.push_str(&format!("{}</{}>", partial_escape(element.text.as_str()), element.name));
                 continue;
             }
-            Event::Text(text) => text.decode().map_err(malformed)?.into_owned(),
-            Event::CData(text) => text.decode().map_err(malformed)?.into_owned(),
+            Event::Text(text) => text.into_inner().into_owned(),
+            Event::CData(text) => text.into_inner().into_owned(),
             Event::GeneralRef(name) => {
-                let reference = format!("&{};", name.decode().map_err(malformed)?);
+                let reference = format!("&{};", &*name);
                 unescape(&reference).map_err(malformed)?.into_owned()
             }
             Event::Comment(_) | Event::Decl(_) | Event::PI(_) | Event::DocType(_) => continue,
@@ -132,7 +132,7 @@ struct Element {
 impl Element {
     /// Checks that an element may start within its `ancestors`, of which the root is the first.
     fn new(start: &BytesStart<'_>, ancestors: &[Element]) -> Result<Element> {
-        let name = String::from_utf8_lossy(start.name().into_inner()).into_owned();
+        let name = start.name().into_inner().to_owned();
         if let Some(parent) = ancestors.last()
             && let Some(known) = parent.known_children()
         {
@@ -179,7 +179,7 @@ fn has_data_attribute(start: &BytesStart<'_>) -> bool {
     attributes.with_checks(false);
     attributes.any(|attribute| {
         let name = attribute.map(|attribute| attribute.key.into_inner()).unwrap_or_default();
-        !name.starts_with(b"xml") && !name.starts_with(b"xsi:")
+        !name.starts_with("xml") && !name.starts_with("xsi:")
     })
 }
 

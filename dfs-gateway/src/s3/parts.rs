@@ -29,7 +29,7 @@ struct Page {
 
 impl Page {
     fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).expect("a vector accepts any page")
+        postcard::to_vec(&(VERSION, self)).expect("a vector accepts any page")
     }
 
     fn decode(bytes: &[u8]) -> Option<Page> {

@@ -68,16 +68,15 @@ mod inline_headers {
 
 impl Record {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let bytes = postcard::to_extend(self, vec![VERSION]).expect("a vector accepts any record");
-        match self {
+        let encoded = match self {
             Record::File { headers, .. } | Record::Marker(headers)
                 if headers.is_public.is_some() || !headers.tags.is_empty() =>
             {
-                postcard::to_extend(&(&headers.tags, headers.is_public), bytes)
-                    .expect("a vector accepts any tags")
+                postcard::to_vec(&(VERSION, self, &headers.tags, headers.is_public))
             }
-            _ => bytes,
-        }
+            _ => postcard::to_vec(&(VERSION, self)),
+        };
+        encoded.expect("a vector accepts any record")
     }
 
     pub(super) fn decode(bytes: Option<&[u8]>) -> Option<Record> {

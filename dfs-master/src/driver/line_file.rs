@@ -25,9 +25,9 @@ impl LineFile {
             .mode(mode)
             .open(dir.join(name))?;
         let len = file.metadata()?.len();
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         file.read_at(&mut last, len.saturating_sub(1))?;
-        let from = len.saturating_sub(if last == [b'\n'] { 1 } else { TAIL });
+        let from = len.saturating_sub(if last == *b"\n" { 1 } else { TAIL });
         file.seek(SeekFrom::Start(from))?;
         let mut tail = Vec::new();
         file.read_to_end(&mut tail)?;

@@ -117,7 +117,7 @@ impl<F: DiskFile> Cursor<F> {
 /// Returns the length of the leading zeros in whole words. A partial word at the end of `bytes` counts too.
 fn leading_zeros(bytes: &[u8]) -> usize {
     const WIDE: usize = 512;
-    let wide = bytes.chunks_exact(WIDE).take_while(|part| **part == [0; WIDE]).count() * WIDE;
+    let wide = bytes.as_chunks::<WIDE>().0.iter().take_while(|part| **part == [0; WIDE]).count() * WIDE;
     let words = bytes[wide..].chunks(record::ALIGN).take_while(|word| word.iter().all(|b| *b == 0)).count();
     (wide + words * record::ALIGN).min(bytes.len())
 }

@@ -65,7 +65,7 @@ impl Header {
         out[8..12].copy_from_slice(&FORMAT.to_le_bytes());
         out[16..32].copy_from_slice(&self.cluster.0.to_le_bytes());
         let words = [self.first.0, self.before.index.0, self.before.term.0, self.durable.0];
-        for (slot, word) in out[32..].chunks_exact_mut(8).zip(words) {
+        for (slot, word) in out[32..].as_chunks_mut::<8>().0.iter_mut().zip(words) {
             slot.copy_from_slice(&word.to_le_bytes());
         }
         let crc = crc32c_of_two(&out[..12], &out[16..]).0;

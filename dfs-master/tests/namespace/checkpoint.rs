@@ -191,8 +191,7 @@ fn commands_match_version_1() {
         chunk: ChunkId(77),
         now: at(-7),
     }));
-    let encoded: Vec<Vec<u8>> =
-        commands.iter().map(|command| postcard::to_stdvec(command).unwrap()).collect();
+    let encoded: Vec<Vec<u8>> = commands.iter().map(|command| postcard::to_vec(command).unwrap()).collect();
     let now = hex(&encoded);
     let golden = fixture("ns-command.v1", &now);
     assert_eq!(golden, now);
@@ -285,7 +284,7 @@ fn version_2_commands_match_their_fixture_and_survive_a_checkpoint() {
             by: by(),
         }),
     ];
-    let encoded = hex(&commands.each_ref().map(|command| postcard::to_stdvec(command).unwrap()));
+    let encoded = hex(&commands.each_ref().map(|command| postcard::to_vec(command).unwrap()));
     assert_eq!(fixture("ns-command.v2", &encoded), encoded);
     let mut ns = fresh();
     for command in &commands {

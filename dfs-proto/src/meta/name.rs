@@ -14,7 +14,7 @@ const INLINE: usize = 24;
 ///
 /// The master checks that an entry's name has 1 to 255 bytes, contains neither `/` nor NUL, and is not `.` or `..`.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Name(SmallVec<[u8; INLINE]>);
+pub struct Name(SmallVec<u8, INLINE>);
 
 impl Name {
     #[must_use]
@@ -57,13 +57,13 @@ impl AsRef<[u8]> for Name {
 
 impl From<&[u8]> for Name {
     fn from(bytes: &[u8]) -> Name {
-        Name(SmallVec::from_slice(bytes))
+        Name(bytes.into())
     }
 }
 
 impl From<Vec<u8>> for Name {
     fn from(bytes: Vec<u8>) -> Name {
-        Name(SmallVec::from_vec(bytes))
+        Name(bytes.into())
     }
 }
 

@@ -93,7 +93,7 @@ impl World {
     fn watch_contents(&mut self, content: ContentId, offset: usize, data: &[u8]) {
         let first = offset.div_ceil(SECTOR);
         let aligned = data.get(first * SECTOR - offset..).unwrap_or_default();
-        for (bytes, sector) in aligned.chunks_exact(SECTOR).zip(first..) {
+        for (bytes, sector) in aligned.as_chunks::<SECTOR>().0.iter().zip(first..) {
             let mut hasher = DefaultHasher::new();
             hasher.write(bytes);
             if *self.caches.sectors.entry((content, sector)).or_insert(hasher.finish()) != hasher.finish() {

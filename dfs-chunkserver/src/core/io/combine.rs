@@ -36,8 +36,9 @@ impl Piece {
             return self.data.clone();
         }
         let mut all = vec![0; self.entries.len() * BLOCK];
-        let filled = all.chunks_exact_mut(BLOCK).zip(&self.entries).filter(|(_, entry)| **entry != HOLE);
-        filled.zip(self.data.chunks_exact(BLOCK)).for_each(|((to, _), block)| to.copy_from_slice(block));
+        let filled =
+            all.as_chunks_mut::<BLOCK>().0.iter_mut().zip(&self.entries).filter(|(_, entry)| **entry != HOLE);
+        filled.zip(self.data.as_chunks::<BLOCK>().0).for_each(|((to, _), block)| to.copy_from_slice(block));
         all.into()
     }
 }

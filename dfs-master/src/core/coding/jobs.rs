@@ -116,10 +116,7 @@ impl Job {
         self.builds.iter().find_map(|build| {
             let status = build.result?.err()?;
             // These two blame the sources.
-            Some((
-                status,
-                Some(build.server).filter(|_| !matches!(status, Status::NoSource | Status::Corrupt)),
-            ))
+            Some((status, (!matches!(status, Status::NoSource | Status::Corrupt)).then_some(build.server)))
         })
     }
 }

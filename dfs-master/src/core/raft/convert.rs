@@ -31,7 +31,7 @@ pub(super) fn entry_out(entry: &pb::Entry) -> LogEntry {
         pb::EntryType::EntryNormal if entry.data.is_empty() => (EntryKind::Election, Bytes::new()),
         pb::EntryType::EntryNormal => (EntryKind::Command, entry.data.clone()),
         pb::EntryType::EntryConfChange | pb::EntryType::EntryConfChangeV2 => {
-            let changes = encode_changes(&changes_out(&entry.data)).unwrap_or_default();
+            let changes = encode_changes(&changes_out(&entry.data));
             (EntryKind::ConfChange, Bytes::from(changes))
         }
     };

@@ -1,6 +1,5 @@
 //! Raft group membership: validates member sets, and defines this crate's encoding of membership changes.
 
-use postcard::Error;
 use serde::{Deserialize, Serialize};
 
 use crate::wal::entry::{ConfState, NodeId};
@@ -67,12 +66,11 @@ pub(super) fn check_conf(conf: &ConfState) -> Result<(), BadConf> {
 }
 
 /// Encodes changes as an entry's data. An empty list leaves the joint configuration.
-pub(super) fn encode_changes(changes: &[MemberChange]) -> Result<Vec<u8>, Error> {
-    postcard::to_stdvec(changes)
+pub(super) fn encode_changes(changes: &[MemberChange]) -> Vec<u8> {
+    postcard::to_vec(changes).expect("changes serialise")
 }
 
 /// Decodes the changes in an entry's data.
-pub(super) fn decode_changes(data: &[u8]) -> Result<Vec<MemberChange>, Error> {
-    let changes: Vec<MemberChange> = postcard::from_bytes(data)?;
-    if changes.len() > MEMBERS_MAX { Err(Error::SerializeBufferFull) } else { Ok(changes) }
+pub(super) fn decode_changes(data: &[u8]) -> Option<Vec<MemberChange>> {
+    postcard::from_bytes(data).ok().filter(|changes: &Vec<MemberChange>| changes.len() <= MEMBERS_MAX)
 }

@@ -221,7 +221,7 @@ pub(super) fn is_sound(entry: &LogEntry) -> bool {
     match entry.kind {
         EntryKind::Command => !entry.data.is_empty(),
         EntryKind::Election => entry.data.is_empty(),
-        EntryKind::ConfChange => decode_changes(&entry.data).is_ok(),
+        EntryKind::ConfChange => decode_changes(&entry.data).is_some(),
     }
 }
 

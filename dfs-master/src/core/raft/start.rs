@@ -76,7 +76,7 @@ impl RaftStart {
         // A sole voter commits alone, up to and including the entry that adds other voters.
         let adds_voter = |entry: &&LogEntry| {
             let is_voter = |change: &MemberChange| matches!(change, MemberChange::AddVoter(_));
-            decode_changes(&entry.data).is_ok_and(|changes| changes.iter().any(is_voter))
+            decode_changes(&entry.data).is_some_and(|changes| changes.iter().any(is_voter))
         };
         let growth = changes().find(adds_voter).filter(|_| !planted!(SoleVoterFromOldConf));
         growth.map_or(LogIndex(u64::MAX), |entry| entry.index).max(known)

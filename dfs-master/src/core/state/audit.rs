@@ -21,8 +21,9 @@ pub struct Requester {
 
 impl Requester {
     #[must_use]
-    pub fn append_to(&self, record: Vec<u8>) -> Vec<u8> {
-        postcard::to_extend(self, record).expect("a requester serialises")
+    pub fn append_to(&self, mut record: Vec<u8>) -> Vec<u8> {
+        postcard::to_extend(self, &mut record).expect("a requester serialises");
+        record
     }
 
     #[must_use]

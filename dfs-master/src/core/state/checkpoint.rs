@@ -139,7 +139,7 @@ pub enum CheckpointDecodeError {
     #[error("section {id} has version {version}, which this build does not support")]
     Newer { id: u16, version: u16 },
     #[error("cannot decode a block of section {0}: {1}")]
-    Block(u16, postcard::Error),
+    Block(u16, super::command::BadEncoding),
     #[error("chunk {0} is listed twice, or has too many replicas")]
     Chunk(ChunkId),
     #[error("section {0} has an invalid entry")]
@@ -253,8 +253,7 @@ impl<'a, E, S: FnMut(u16, &[u8]) -> Result<(), E>> Blocks<'a, S> {
 
     fn put<T: Serialize>(&mut self, entry: &T) -> Result<(), E> {
         // Serialising into memory fails only for types without a length, of which a state has none.
-        let bytes = std::mem::take(&mut self.bytes);
-        self.bytes = postcard::to_extend(entry, bytes).expect("an entry serialises");
+        postcard::to_extend(entry, &mut self.bytes).expect("an entry serialises");
         if self.bytes.len() >= BLOCK_BYTES {
             (self.sink)(self.section, &self.bytes)?;
             self.bytes.clear();

@@ -196,7 +196,7 @@ impl ChunkMeta {
             self.index.0,
         ];
         let mut bytes = [0; 64];
-        for (to, word) in bytes.chunks_exact_mut(8).zip(words) {
+        for (to, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
             to.copy_from_slice(&word.to_le_bytes());
         }
         bytes[48..].copy_from_slice(&self.digest.to_le_bytes());

@@ -419,6 +419,9 @@ pub enum CommandResult {
     },
 }
 
+/// Why bytes are not the encoding of a value.
+pub type BadEncoding = postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>;
+
 /// Why a record cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadCommand {
@@ -427,7 +430,7 @@ pub enum BadCommand {
     #[error("its format version {0} is not supported by this build")]
     Version(u8),
     #[error("it cannot be decoded: {0}")]
-    Decode(#[from] postcard::Error),
+    Decode(#[from] BadEncoding),
 }
 
 impl Record {
@@ -435,7 +438,7 @@ impl Record {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // Serialising into memory fails only for types without a length, of which a record has none.
-        postcard::to_extend(self, vec![self.command.version()]).expect("a record serialises")
+        postcard::to_vec(&(self.command.version(), self)).expect("a record serialises")
     }
 
     /// Decodes the output of [`Record::encode`].

@@ -36,10 +36,9 @@ impl RunningHash {
     /// hash.
     pub(super) fn add_record(&mut self, before: LogIndex, index: LogIndex, outcome: &Outcome, chunks: u64) {
         // Serialising into memory fails only for types without a length, and a result contains none.
-        let bytes =
-            postcard::to_extend(&outcome.result, Vec::with_capacity(128)).expect("a result serialises");
-        let dropped = postcard::to_extend(&outcome.dropped, bytes).expect("a list of ids serialises");
-        self.hash = xxh3_64_with_seed(&dropped, self.hash.rotate_left(1) ^ index.0 ^ chunks);
+        let mut bytes = Vec::with_capacity(128);
+        postcard::to_extend(&(&outcome.result, &outcome.dropped), &mut bytes).expect("an outcome serialises");
+        self.hash = xxh3_64_with_seed(&bytes, self.hash.rotate_left(1) ^ index.0 ^ chunks);
         if before.0 / EVERY != index.0 / EVERY {
             self.mark = Some(Mark { index, hash: self.hash });
         }

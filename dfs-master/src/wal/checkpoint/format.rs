@@ -65,12 +65,10 @@ pub(super) enum BadHeader {
 }
 
 /// Returns the encoded header and its CRC, which seeds every block's checksum.
-pub(super) fn encode_header(
-    cluster: ClusterId,
-    meta: &CheckpointMeta,
-) -> Result<(Vec<u8>, u32), postcard::Error> {
+pub(super) fn encode_header(cluster: ClusterId, meta: &CheckpointMeta) -> (Vec<u8>, u32) {
     let CheckpointMeta { id, conf, generation, sections } = meta.clone();
-    let body = postcard::to_stdvec(&Body { cluster, generation, id, conf, sections })?;
+    let body =
+        postcard::to_vec(&Body { cluster, generation, id, conf, sections }).expect("a header serialises");
     let mut out = Vec::with_capacity(PREFIX_LEN + body.len());
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&FORMAT.to_le_bytes());
@@ -80,7 +78,7 @@ pub(super) fn encode_header(
     out.extend_from_slice(&body);
     let crc = crc32c_of_two(&out[..12], &out[16..]).0;
     out[12..16].copy_from_slice(&crc.to_le_bytes());
-    Ok((out, crc))
+    (out, crc)
 }
 
 /// Returns the body length in `prefix` if the magic and the length are plausible. The checksum is not verified yet.

@@ -1,6 +1,6 @@
 //! Writes a checkpoint block by block to a temporary file, and renames the file once it is complete.
 
-use std::io::{self, IoSlice};
+use std::io::IoSlice;
 
 use dfs_disk::{Disk, DiskFile, Open};
 
@@ -49,8 +49,7 @@ impl<D: Disk> CheckpointWriter<D> {
     ) -> Result<CheckpointWriter<D>, CheckpointError> {
         let path = format!("{DIR}/writing{TEMP}");
         let io = |source| CheckpointError::Io { path: path.clone(), source };
-        let (header, seed) = format::encode_header(store.cluster, &meta)
-            .map_err(|error| io(io::Error::new(io::ErrorKind::InvalidInput, error)))?;
+        let (header, seed) = format::encode_header(store.cluster, &meta);
         if store.disk.exists(&path).map_err(io)? {
             store.disk.remove(&path).map_err(io)?;
         }

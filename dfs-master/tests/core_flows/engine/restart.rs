@@ -114,8 +114,8 @@ fn next_leader_recovers_chunks_of_an_unconfirmed_incarnation() {
     cluster.kill(location.members[1].server);
     cluster.servers[back].alive = true;
     cluster.servers[back].restart(false);
-    for at in 0..3 {
-        cluster.servers[at].fence_timeouts = 1_000;
+    for server in &mut cluster.servers[..3] {
+        server.fence_timeouts = 1_000;
     }
     cluster.join(back).unwrap();
     cluster.run(300);

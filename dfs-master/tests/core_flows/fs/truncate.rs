@@ -308,8 +308,8 @@ fn new_leader_completes_a_truncation_and_caches_its_reply() {
     let _ = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
     assert_eq!(cluster.core.state().ns.intents().count(), 1);
     cluster.restart(0);
-    for at in 0..3 {
-        cluster.servers[at].alive = true;
+    for server in &mut cluster.servers[..3] {
+        server.alive = true;
     }
     cluster.rejoin_all();
     cluster.run(2_000);

@@ -253,8 +253,7 @@ fn checkpoint_section_matches_fixture() {
     log.0.ns.subtrees.marking =
         Some(super::super::namespace::Marking { id: SubtreeId(1), marked: 8, directories, links }.into());
     let hex = |entry| {
-        postcard::to_stdvec(&entry).unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
-            + "\n"
+        postcard::to_vec(&entry).unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
     };
     let now: String = log.0.security_entries().map(hex).collect();
     assert_eq!(include_str!("../../../../tests/fixtures/security-section.v6"), now);

@@ -20,7 +20,7 @@ pub(super) struct AddressChanges {
 }
 
 fn hash(address: &ServerAddr) -> u64 {
-    xxh3_64(&postcard::to_stdvec(address).expect("an address serialises"))
+    xxh3_64(&postcard::to_vec(address).expect("an address serialises"))
 }
 
 impl AddressChanges {
