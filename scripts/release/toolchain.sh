@@ -8,7 +8,7 @@
 export CARGO_PROFILE_RELEASE_DEBUG=false CARGO_PROFILE_RELEASE_STRIP=none
 
 need_zig() {
-  local venv=$root/target/tools/zig wanted='ziglang==0.15.2 cargo-zigbuild==0.23.4'
+  local venv=$root/target/tools/zig wanted='ziglang==0.17.1 cargo-zigbuild==0.25.1'
   if [ "$(cat "$venv/installed" 2>/dev/null)" != "$wanted" ]; then
     need_packages python3-venv
     say "installing $wanted"
@@ -20,22 +20,12 @@ need_zig() {
   PATH=$venv/bin:$PATH
 }
 
-# need_standard_library ARCH: exports RUSTC as Debian's compiler, unless the installed one has a standard library for ARCH.
+# need_standard_library ARCH
 need_standard_library() {
-  local rust=$root/target/tools/rust-$1 host library
-  [ ! -d "$(rustc --print target-libdir --target "$(rust_target "$1")")" ] || return 0
-  say "using Debian's compiler, because this one has no standard library for $1; \`rustup target add $(rust_target "$1")\` adds it"
-  if [ ! -x "$rust/rustc" ]; then
-    host=$(dpkg --print-architecture)
-    library=$(debian_dependency bookworm "$host" libstd-rust-web-dev libstd-rust-web-)
-    debian_unpack bookworm "$1" "$rust" libstd-rust-web-dev
-    debian_unpack bookworm "$host" "$rust" rustc-web libstd-rust-web-dev "$library"
-    need_packages "$(debian_dependency bookworm "$host" "$library" libllvm)"
-    printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s/usr/bin/rustc" --sysroot "%s/usr" "$@"\n' \
-      "$rust/usr/lib/$(uname -m)-linux-gnu" "$rust" "$rust" >"$rust/rustc"
-    chmod +x "$rust/rustc"
-  fi
-  export RUSTC=$rust/rustc
+  local target
+  target=$(rust_target "$1")
+  [ -d "$(rustc --print target-libdir --target "$target")" ] || rustup target add "$target" ||
+    die "Rust has no standard library for $1: install that of $target"
 }
 
 # build_portable ARCH DIR CARGO ARGUMENT...: builds into DIR/$(rust_target ARCH).
