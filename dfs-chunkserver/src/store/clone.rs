@@ -27,7 +27,7 @@ impl<D: Disk> Store<D> {
         let source = self.find(from)?;
         // A packed replica's view follows its compaction.
         let (file, table, extent) = {
-            let state = self.with_body(&source, ReadMode::MayBlock)?;
+            let state = self.with_unaltered_body(&source, ReadMode::MayBlock)?;
             // A source without a file holds only zeros.
             let Some(body) = &state.body else { return self.create(header) };
             (body.file.clone(), body.table.clone(), state.header.extent)
