@@ -293,6 +293,10 @@ impl State {
     #[must_use]
     pub(crate) fn cut_failed_growth(&mut self) -> Option<u64> {
         let size = self.size.failed_at()?;
+        if self.size.acknowledged() > size {
+            // The servers keep that data. This makes the master remove it before the closed file is extended.
+            self.ops.note_abandoned();
+        }
         self.size.truncate_to(size);
         let freed = self.buffer.truncate(size);
         if self.buffer.batches_in_flight() == 0 {

@@ -152,6 +152,9 @@ fn copy_that_runs_out_of_space_is_a_prefix_of_its_source() {
     sandbox.sh(&write("filler", available_mib(&sandbox) - 70));
     for _ in 0..3 {
         assert_enospc(&sandbox, "cp source mnt/copy");
-        sandbox.sh("size=$(stat -c %s mnt/copy); [ $size -lt $(stat -c %s source) ]; cmp -n $size source mnt/copy; rm mnt/copy");
+        sandbox.sh(
+            "size=$(stat -c %s mnt/copy); [ $size -lt $(stat -c %s source) ]; cmp -n $size source mnt/copy",
+        );
+        sandbox.sh("size=$(stat -c %s mnt/copy); truncate -s +20M mnt/copy; cmp -n 20M -i $size:0 mnt/copy /dev/zero; rm mnt/copy");
     }
 }
