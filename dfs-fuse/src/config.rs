@@ -227,13 +227,12 @@ pub(crate) fn commands() -> Vec<clap::Command> {
 fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
     let Read { args, settings, printed } = Settings::<DaemonArgs>::read(args, None)?;
     let spec = Spec::parse(&args.master)?;
-    // The flag comes first, so that `nosupervise` in a configuration file overrides the unit's.
-    let lists: Vec<OsString> = (args.supervise || !args.foreground)
-        .then(|| "supervise".into())
-        .into_iter()
-        .chain(args.options)
-        .collect();
-    let mut options = Options::parse(&lists, &spec, Unknown::Refuse)?;
+    let is_service = args.foreground && std::env::var_os("NOTIFY_SOCKET").is_some();
+    // These come first, so that `nosupervise` in a configuration file overrides the unit's flag.
+    let implied = [(args.supervise || !args.foreground, "supervise"), (is_service, "nonempty")];
+    let implied = implied.into_iter().filter(|(applies, _)| *applies).map(|(_, option)| option.into());
+    let lists: Vec<OsString> = implied.chain(args.options.iter().cloned()).collect();
+    let options = Options::parse(&lists, &spec, Unknown::Refuse)?;
     let spec = with_subdir(spec, &options)?;
     if args.fd_store.is_some() && !(options.supervise && args.foreground) {
         return Err(ConfigError::StoreAlone);
@@ -243,11 +242,9 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
         return Ok(Action::Print(text));
     }
     if options.remount {
-        return Ok(Action::Remount(Remount::new(args.mount_point, &lists, Unknown::Refuse)?));
+        return Ok(Action::Remount(Remount::new(args.mount_point, &args.options, Unknown::Refuse)?));
     }
     let origin = settings.path().is_some().then_some(settings);
-    let is_service = args.foreground && std::env::var_os("NOTIFY_SOCKET").is_some();
-    options.non_empty |= is_service;
     let config = Box::new(Config {
         wait: wait(&options, if is_service { WAIT_SERVICE } else { Duration::ZERO }),
         spec,
@@ -288,7 +285,9 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
     }
     let spec = Spec::parse(&args.spec)?;
     // No other process would restart the client: systemd does not track the daemon of a mount unit.
-    let supervised = std::iter::once(OsString::from("supervise")).chain(lists).collect::<Vec<_>>();
+    // As for any other filesystem, a stray file must not stop a boot.
+    let supervised =
+        ["supervise", "nonempty"].map(OsString::from).into_iter().chain(lists).collect::<Vec<_>>();
     let mut options = Options::parse(&supervised, &spec, unknown)?;
     let spec = with_subdir(spec, &options)?;
     if args.fake {
@@ -304,8 +303,6 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
     };
     // systemd kills what a mount command leaves behind without a mount. Its unit is in the background already.
     options.background &= !is_of_systemd;
-    // As for any other filesystem, a stray file must not stop a boot.
-    options.non_empty = true;
     let config = Box::new(Config {
         wait: wait(&options, usual),
         spec,
