@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::{Ino, OsBootId, RequestId, SessionId};
+use dfs_proto::ids::{Ino, LogIndex, OsBootId, RequestId, SessionId, Term};
 use dfs_proto::meta::SetTime;
 use tokio::sync::oneshot;
 
@@ -160,7 +160,7 @@ pub trait Upcalls: Send + Sync + 'static {
     /// under a lock. See [`Handover::with_lost_changes`](crate::Handover::with_lost_changes).
     fn change_at_risk(&self, _ino: Ino, _begins: bool) {}
 
-    /// Offers a queued change for safekeeping before it returns, or a new version of one. This and the next two are called under one
+    /// Offers a queued change for safekeeping before it returns, or a new version of one. This and the next three are called under one
     /// lock, and make up a [`SavedQueue`](crate::SavedQueue). Returns whether there is room for more changes.
     fn change_queued(&self, _number: u64, _encode: &dyn Fn() -> Vec<u8>) -> bool {
         true
@@ -168,6 +168,9 @@ pub trait Upcalls: Send + Sync + 'static {
 
     /// Reports that the changes up to `number` are about to be sent under this request id.
     fn changes_sent(&self, _number: u64, _request: RequestId) {}
+
+    /// Reports the last log record that the queued changes may depend on.
+    fn changes_follow(&self, _term: Term, _index: LogIndex) {}
 
     /// Reports that the changes up to `number` were applied or lost. Returns whether there is room for more changes.
     fn changes_resolved(&self, _number: u64) -> bool {

@@ -31,6 +31,8 @@ pub struct SavedQueue {
     pub sent: u64,
     pub last: u64,
     pub request: RequestId,
+    /// The last log record that the changes may depend on.
+    pub seen: (Term, LogIndex),
     /// The encoded changes by number. A later one replaces an earlier one, and one that is missing counts as lost.
     pub changes: Vec<(u64, Vec<u8>)>,
 }

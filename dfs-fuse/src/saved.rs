@@ -65,6 +65,8 @@ enum Word {
     QueueSent = 12,
     QueueLast = 13,
     QueueRequest = 14,
+    QueueSeenTerm = 7,
+    QueueSeenIndex = 15,
     LastHandle = 16,
     RecordsUsed = 17,
     CachedNext = 24,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::actor::Actor;
-use dfs_proto::ids::{Ino, RequestId};
+use dfs_proto::ids::{Ino, LogIndex, RequestId, Term};
 use dfs_proto::meta::{Change, Creds, QueuedChange};
 use dfs_proto::relay;
 use dfs_proto::units::Timespec;
@@ -42,6 +42,7 @@ impl SavedEntry {
 impl<N: Net> Dirs<N> {
     /// Saves a new or changed entry.
     pub(super) fn save_entry(&self, queue: &mut Queue, ticket: Ticket) {
+        self.save_seen(queue);
         let Some(entry) = queue.entry(ticket) else { return };
         let encode = || {
             let (change, inos) = (entry.change.clone(), entry.at_risk().collect());
@@ -53,7 +54,21 @@ impl<N: Net> Dirs<N> {
     /// Removes the resolved entries from the saved state, after it has recorded any loss.
     pub(super) fn save_resolved(&self, queue: &mut Queue) {
         self.env.upcalls.queue_at_risk(queue.at_risk());
+        self.save_seen(queue);
         queue.is_store_full = !self.env.upcalls.changes_resolved(queue.resolved.0);
+    }
+
+    /// An inherited queue keeps its predecessor's position.
+    fn save_seen(&self, queue: &Queue) {
+        if !queue.has_inherited() {
+            let (term, index, _) = self.session.last_seen();
+            self.env.upcalls.changes_follow(term, index);
+        }
+    }
+
+    /// Returns the last log record that the inherited changes may depend on.
+    pub(crate) fn inherited_seen(&self) -> (Term, LogIndex) {
+        self.state.lock().queue.inherited_seen
     }
 
     /// Saves the request id under which the batch in flight may take effect, or that it was refused.
@@ -81,7 +96,7 @@ impl<N: Net> Dirs<N> {
         queue.inherited = queue.last();
         queue.in_flight =
             usize::try_from(saved.sent.min(saved.last).saturating_sub(saved.resolved)).unwrap_or(0);
-        queue.request = saved.request;
+        (queue.request, queue.inherited_seen) = (saved.request, saved.seen);
     }
 
     /// Returns the inodes that the crashed session must have open for its changes.

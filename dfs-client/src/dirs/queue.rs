@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use dfs_proto::actor::{Actor, RecentUsers, Sender};
-use dfs_proto::ids::{Ino, RequestId};
+use dfs_proto::ids::{Ino, LogIndex, RequestId, Term};
 use dfs_proto::meta::{ApplyChanges, CHANGES_MAX, Change, QueuedChange};
 use dfs_proto::units::Micros;
 use serde::{Deserialize, Serialize};
@@ -82,6 +82,7 @@ pub(super) struct Queue {
     pub(super) request: RequestId,
     /// The changes up to this one belong to the session of a crashed predecessor.
     pub(super) inherited: Ticket,
+    pub(super) inherited_seen: (Term, LogIndex),
     /// The saved state has no room for more changes.
     pub(super) is_store_full: bool,
     /// The changes in flight must not be sent again.
@@ -439,7 +440,8 @@ impl<N: Net> Dirs<N> {
 
     /// Drops the grants and the queue of a session that has ended. Returns the lost changes. [`Dirs::publish_outcomes`] must follow.
     pub(crate) fn drop_session(&self) -> Vec<Entry> {
-        let Some(mut state) = self.lock() else { return Vec::new() };
+        // A client that queues nothing may still have inherited a queue.
+        let mut state = self.state.lock();
         state.grants.drop_all();
         let lost = state.lose_queue();
         self.save_resolved(&mut state.queue);

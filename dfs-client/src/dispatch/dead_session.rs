@@ -3,8 +3,8 @@
 
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
-use dfs_proto::ids::{Handle, LogIndex, SessionId, Term};
-use dfs_proto::meta::{ChangesApplied, CloseSession, GrantKind, OpenClaim, ResumeSession};
+use dfs_proto::ids::{Handle, SessionId};
+use dfs_proto::meta::{ChangesApplied, CloseSession, GrantKind, OpenClaim, ResumeSession, SessionResumed};
 use dfs_proto::status::Status;
 
 use crate::net::{LinkId, Net, NetError, Peer};
@@ -28,7 +28,7 @@ impl<N: Net> Shared<N> {
     /// Resumes the session, sends any inherited changes and closes it, as its own client would.
     async fn end_on(&self, link: LinkId, session: SessionId) -> Result<(), NetError> {
         let (net, deadline) = (&self.env.net, self.env.config.master_deadline);
-        let (seen_term, seen_index) = (Term(0), LogIndex(0));
+        let (seen_term, seen_index) = self.dirs.inherited_seen();
         // Only a new leader needs these claims.
         let claim = |(number, ino)| OpenClaim {
             ino,
@@ -52,7 +52,11 @@ impl<N: Net> Shared<N> {
             known_servers: None,
         };
         let out = Outgoing::request(&resume).map_err(|_| NetError::Malformed)?;
-        net.call(&Peer::Master(link), out, deadline).await?;
+        let reply = net.call(&Peer::Master(link), out, deadline).await?;
+        if reply.decode::<SessionResumed>().map_err(|_| NetError::Malformed)?.tail_lost {
+            // A queued removal must not take effect if the creation of the file's replacement is lost.
+            self.namespace.drop_session();
+        }
         self.send_inherited(link).await?;
         let out = Outgoing::request(&CloseSession { settled: false }).map_err(|_| NetError::Malformed)?;
         net.call(&Peer::Master(link), out, deadline).await?;

@@ -4,9 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::{
-    AtRisk, Client, Config, CrashedFile, Error, Handover, NoUpcalls, QueueAtRisk, Successor, SyncRisk,
+    AtRisk, Client, Config, CrashedFile, Error, Handover, NoUpcalls, QueueAtRisk, SavedQueue, Successor,
+    SyncRisk,
 };
 use dfs_proto::ids::{Ino, OsBootId};
+use dfs_proto::meta::{Change, QueuedChange};
+use dfs_proto::request::Op;
 
 use crate::fake::{CALLER, FakeNet, pattern};
 use crate::{RW, make, put};
@@ -67,6 +70,32 @@ async fn lost_log_tail_is_reported_whether_it_precedes_or_follows_two_crashes() 
         let third = successor(&net, &first, &risks(&second, ino));
         fail_over(&net, after).await;
         assert_eq!(first_fsync(&third, ino).await, if before || after { Err(Error::Io) } else { Ok(()) });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn successor_sends_no_queued_change_after_a_lost_log_tail() {
+    #[derive(serde::Serialize)]
+    struct SavedEntry {
+        change: QueuedChange,
+        inos: Vec<Ino>,
+        is_visible: bool,
+    }
+    for is_lost in [false, true] {
+        let net = FakeNet::new();
+        let crashed = net.client().await;
+        let change = Change::Return { dir: Ino::ROOT };
+        let change = QueuedChange { change, at: Default::default(), creds: Default::default() };
+        let entry = dfs_proto::relay::encode(&SavedEntry { change, inos: Vec::new(), is_visible: true });
+        let queue = SavedQueue { last: 1, changes: vec![(1, entry)], ..SavedQueue::default() };
+        let handover = Handover::after_crash(crashed.session(), &[], &[], QueueAtRisk::default());
+        net.world().master.tail_lost = is_lost;
+        let client = inherit(&net, handover.with_queue(queue)).client;
+        client.reconnect();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let log = net.take_log();
+        assert!(log.contains(&Op::CloseSession), "{log:?}");
+        assert_eq!(log.contains(&Op::ApplyChanges), !is_lost, "{log:?}");
     }
 }
 

@@ -96,6 +96,10 @@ impl Upcalls for Recalls {
         self.saved.note_changes_sent(number, request);
     }
 
+    fn changes_follow(&self, term: dfs_proto::ids::Term, index: dfs_proto::ids::LogIndex) {
+        self.saved.note_log_seen(term, index);
+    }
+
     fn changes_resolved(&self, number: u64) -> bool {
         self.saved.resolve_changes(number)
     }

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dfs_client::SavedQueue;
-use dfs_proto::ids::RequestId;
+use dfs_proto::ids::{LogIndex, RequestId, Term};
 
 use super::{QUEUE_AT, RECORDS_AT, Saved, Word};
 
@@ -57,10 +57,20 @@ impl Saved {
 
     /// See [`dfs_client::Upcalls::changes_sent`].
     pub(crate) fn note_changes_sent(&self, number: u64, request: RequestId) {
+        if (self.get(Word::QueueSent), self.get(Word::QueueRequest)) == (number, request.0) {
+            return;
+        }
         // In this order, a crash never leaves a batch under the id of another.
         self.set(Word::QueueSent, 0);
         self.set(Word::QueueRequest, request.0);
         self.set(Word::QueueSent, number);
+    }
+
+    /// See [`dfs_client::Upcalls::changes_follow`].
+    pub(crate) fn note_log_seen(&self, term: Term, index: LogIndex) {
+        // With the earlier term, the new index would look as if it had been replaced.
+        self.set(Word::QueueSeenTerm, term.0);
+        self.set(Word::QueueSeenIndex, index.0);
     }
 
     /// See [`dfs_client::Upcalls::changes_resolved`].
@@ -91,6 +101,7 @@ impl Saved {
             sent: self.get(Word::QueueSent),
             last: self.get(Word::QueueLast),
             request: RequestId(self.get(Word::QueueRequest)),
+            seen: (Term(self.get(Word::QueueSeenTerm)), LogIndex(self.get(Word::QueueSeenIndex))),
             changes,
         }
     }
@@ -110,8 +121,11 @@ mod tests {
             saved.resolve_changes(number.saturating_sub(2));
         }
         saved.note_changes_sent(4999, RequestId(7));
+        let seen = (Term(2), LogIndex(9));
+        saved.note_log_seen(seen.0, seen.1);
         let changes = vec![(4999, bytes(4999)), (5000, bytes(5000))];
-        let expected = SavedQueue { resolved: 4998, sent: 4999, last: 5000, request: RequestId(7), changes };
+        let expected =
+            SavedQueue { resolved: 4998, sent: 4999, last: 5000, request: RequestId(7), seen, changes };
         assert_eq!(successor(&saved).queue(), expected);
     }
 
