@@ -1,9 +1,9 @@
 //! Events for administrative commands. Requests that only read are not recorded.
 
 use dfs_proto::admin::{
-    AdoptChunk, AdoptStripe, DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy,
-    Recover, RemoveServer, RepairChunk, RepairWay, Resolution, ResolveConflict, ScrubNow, SetGoal,
-    SetStorage, Severity,
+    AdoptChunk, AdoptStripe, DeleteUnknown, DrainServer, EvictSession, MaintainServer, Policy, Recover,
+    RemoveServer, RepairChunk, RepairWay, Resolution, ResolveConflict, ScrubNow, SetGoal, SetStorage,
+    Severity,
 };
 use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
 use dfs_proto::ids::{DiskId, ServerNum};
@@ -20,6 +20,12 @@ fn describe_adoption(chunk: dfs_proto::ids::ChunkId, allow_older: bool) -> Strin
     format!("recover --adopt-fragments{flag} (chunk {chunk})")
 }
 
+/// The field that all replies that can refuse share.
+#[derive(serde::Deserialize)]
+struct Refusal {
+    refused: Option<String>,
+}
+
 impl Core {
     /// Records a tool's request that has just been accepted or refused.
     pub(crate) fn record_command(&mut self, caller: Caller, body: &[u8], result: Result<(), Status>) {
@@ -34,11 +40,11 @@ impl Core {
         self.flush_events();
     }
 
-    /// Returns the `refused` field of the reply that was just queued. All replies that can refuse share that field.
+    /// Returns the `refused` field of the reply that was just queued.
     fn refusal(&self, caller: Caller) -> Option<String> {
         match self.engine.last_effect()? {
             Effect::Reply { conn, req, body, .. } if (*conn, *req) == (caller.conn, caller.req) => {
-                decode::<OrderReport>(body).ok()?.refused
+                decode::<Refusal>(body).ok()?.refused
             }
             _ => None,
         }
