@@ -19,6 +19,9 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::state::command::Command;
 use crate::core::state::ops::{Commit, NsCommand};
 
+/// The age in seconds up to which a file counts as new when its writer's session ends.
+const NEW_FILE_S: i64 = 300;
+
 /// How long an open waits for chunks to be finalized.
 const WAIT_MS: u64 = 1_000;
 /// This long after a wait began, opens wait again.
@@ -111,8 +114,9 @@ impl Core {
             // advances by the nanosecond that every commit adds.
             let is_first_open =
                 |chunk| self.state.chunks.get(chunk).is_none_or(|meta| meta.open_num == OpenNum(1));
-            let is_new_copy =
-                inode.data_version != 0 && self.coherence.abandoned.chunks_of(ino).all(is_first_open);
+            let is_new_copy = inode.data_version != 0
+                && self.now.wall.sec.saturating_sub(inode.btime.sec) < NEW_FILE_S
+                && self.coherence.abandoned.chunks_of(ino).all(is_first_open);
             let mtime = if is_new_copy { SetTime::At(inode.mtime) } else { SetTime::Now };
             let command = NsCommand::Commit(Commit { mtime: Some(mtime), ..commit });
             // The check fails during a truncation, which sets the times itself.
