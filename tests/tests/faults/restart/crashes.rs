@@ -235,10 +235,10 @@ fn client_with_a_thread_stuck_in_the_kernel_is_replaced() {
     masters.iter().for_each(|master| cluster.resume(master));
     until("exit of the killed client", has_exited);
 
-    // An older kernel cannot resend the writeback, so it fails if the killed client had read it.
+    // An older kernel cannot resend the writeback, so it fails if the killed client had read it. On the latest ones, the kill
+    // ends the invalidation's wait, and the client exits early without a loss.
     let lost = file.sync_all().is_err();
-    assert_eq!(lost, early_exit.is_some());
-    assert!(!(lost && can_resend()));
+    assert_eq!(lost, early_exit.is_some() && !can_resend());
     assert!(lost || fs::read(cluster.path("f")).unwrap()[0] == 7);
 }
 
