@@ -56,7 +56,7 @@ pub(crate) use self::readahead::Slot;
 pub(crate) use self::state::State;
 pub(crate) use self::sync::{SyncedChunk, Unsynced};
 pub(crate) use self::table::InodeTable;
-pub(crate) use self::write_buffer::{Batch, Held};
+pub(crate) use self::write_buffer::{Batch, BatchId, Held};
 
 use crate::error::Error;
 use crate::rpc::Scope;

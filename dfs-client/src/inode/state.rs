@@ -283,21 +283,24 @@ impl State {
         self.buffer.complete(id)
     }
 
-    /// Records that a batch for `start..end` has failed. [`State::cut_failed_growth`] must follow.
+    /// Records that a batch for `start..end` has failed. [`State::drop_acked_growth`] and [`State::cut_failed_growth`] must follow.
     pub(crate) fn fail_batch(&mut self, start: u64, end: u64) {
         self.size.note_failed(start, end);
     }
 
-    /// Drops the data behind a failed write by which the file has grown, so that the file stays a prefix of what was written. Call it
+    /// Forgets the acknowledged writes behind a failed write by which the file has grown. Returns their range, which the servers still have.
+    #[must_use]
+    pub(crate) fn drop_acked_growth(&mut self) -> Option<(u64, u64)> {
+        let (size, end) = (self.size.failed_at()?, self.size.acknowledged());
+        self.size.truncate_to(size);
+        (size < end).then_some((size, end))
+    }
+
+    /// Drops the buffered data behind such a write, so that the file stays a prefix of what was written. Call it
     /// after each batch. Returns the bytes freed, or `None` if no such write has failed.
     #[must_use]
     pub(crate) fn cut_failed_growth(&mut self) -> Option<u64> {
         let size = self.size.failed_at()?;
-        if self.size.acknowledged() > size {
-            // The servers keep that data. This makes the master remove it before the closed file is extended.
-            self.ops.note_abandoned();
-        }
-        self.size.truncate_to(size);
         let freed = self.buffer.truncate(size);
         if self.buffer.batches_in_flight() == 0 {
             let before = self.visible_size();

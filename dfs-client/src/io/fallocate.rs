@@ -24,13 +24,24 @@ use crate::rpc::{Backoff, Refused};
 use crate::split::within;
 
 impl<N: Net> Io<N> {
-    /// Zeroes the part of `offset..end` that lies within the file, on all replicas. Returns the chunks that are now
-    /// empty.
+    /// Zeroes data that the servers hold beyond the end of the file, which an extension would show.
+    pub(super) async fn zero_dropped(self: &Arc<Self>, inode: &Arc<Inode>, offset: u64, end: u64) {
+        let until = Until::within(self.env.config.chunk_deadline);
+        // Without the grant, another client may have written there.
+        let may_zero = inode.lock().may_buffer();
+        if !may_zero || self.put_zeros(inode, (offset, end), end, &mut false, until).await.is_err() {
+            // The master then trims the file after its close.
+            inode.lock().ops.note_abandoned();
+        }
+    }
+
+    /// Zeroes the part of `offset..end` that lies within the file or below `least_size`, on all replicas. Returns the chunks that
+    /// are now empty.
     async fn put_zeros(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
-        offset: u64,
-        end: u64,
+        (offset, end): (u64, u64),
+        least_size: u64,
         is_sent: &mut bool,
         until: Until,
     ) -> Result<Vec<HoleChunk>, Refused> {
@@ -51,7 +62,7 @@ impl<N: Net> Io<N> {
             let (size, reach) = {
                 let state = inode.lock();
                 if state.may_buffer() {
-                    let size = state.visible_size().max(map.size);
+                    let size = state.visible_size().max(map.size).max(least_size);
                     // No other client has data in the rest of the file's last block, so the whole block becomes a hole.
                     (size, size.next_multiple_of(BLOCK_SIZE.into()))
                 } else {
@@ -174,7 +185,7 @@ impl<N: Net> Io<N> {
         self.check_writer(open, offset, len, false)?;
         let end = offset.saturating_add(len);
         let barrier = self.close_gate(inode, until).await?;
-        let emptied = self.put_zeros(inode, offset, end, is_sent, until).await?;
+        let emptied = self.put_zeros(inode, (offset, end), 0, is_sent, until).await?;
         let buffers = {
             let mut state = inode.lock();
             self.env.memory.free(state.punch_buffer(offset, end));

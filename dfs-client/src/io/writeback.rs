@@ -7,11 +7,12 @@ use dfs_proto::ids::ChunkVersion;
 use dfs_proto::meta::{AskSize, Attr, TellSize};
 use dfs_proto::units::IO_MAX;
 use dfs_proto::{planted, trace};
+use parking_lot::MutexGuard;
 
 use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{Batch, Inode, State, SyncedChunk, Unsynced};
+use crate::inode::{Batch, BatchId, Inode, State, SyncedChunk, Unsynced};
 use crate::io::Io;
 use crate::lease::CachedAttr;
 use crate::net::Net;
@@ -126,33 +127,51 @@ impl<N: Net> Io<N> {
                 started,
             );
         }
-        let mut state = inode.lock();
-        let freed = state.complete_batch(id, bytes);
-        match reply {
-            Ok(written) => match durable.filter(|_| written.is_synced) {
-                Some(sync) => state.note_durable_ack(&written.place, end, sync.earlier),
-                None => state.note_ack(&written.place, end),
-            },
-            Err(_) if state.writeback.is_discarded() => {}
-            Err(refused) => {
-                let error = Error::from(refused);
-                log::error!(
-                    ino:% = inode.ino, bytes;
-                    "buffered writes are lost: {error}; the next fsync or close returns the error"
-                );
-                if !state.is_dead() && !planted!(LossNotLatched) {
-                    state.errors.set(error);
+        let (from, to) = {
+            let mut state = inode.lock();
+            match reply {
+                Ok(written) => match durable.filter(|_| written.is_synced) {
+                    Some(sync) => state.note_durable_ack(&written.place, end, sync.earlier),
+                    None => state.note_ack(&written.place, end),
+                },
+                Err(_) if state.writeback.is_discarded() => {}
+                Err(refused) => {
+                    let error = Error::from(refused);
+                    log::error!(
+                        ino:% = inode.ino, bytes;
+                        "buffered writes are lost: {error}; the next fsync or close returns the error"
+                    );
+                    if !state.is_dead() && !planted!(LossNotLatched) {
+                        state.errors.set(error);
+                    }
+                    if error == Error::Quota {
+                        state.budget.limit();
+                    }
+                    state.fail_batch(start, end);
                 }
-                if error == Error::Quota {
-                    state.budget.limit();
-                }
-                state.fail_batch(start, end);
             }
-        }
+            let Some(dropped) = state.drop_acked_growth() else {
+                return self.end_batch(inode, state, id, bytes);
+            };
+            dropped
+        };
+        // The batch stays in flight meanwhile, so a recall or a close waits for the zeros.
+        Box::pin(self.zero_dropped(inode, from, to)).await;
+        self.end_batch(inode, inode.lock(), id, bytes);
+    }
+
+    fn end_batch(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        mut state: MutexGuard<'_, State>,
+        id: BatchId,
+        bytes: u64,
+    ) {
+        let freed = state.complete_batch(id, bytes);
         let cut = state.cut_failed_growth();
         if cut.is_some() && state.size.failed_at().is_none() && !state.is_dead() {
             // The kernel has the size and the pages of the dropped writes.
-            let (io, ino) = (Arc::clone(&self), inode.ino);
+            let (io, ino) = (Arc::clone(self), inode.ino);
             self.env.spawn(async move { io.cache.invalidate(ino).await });
         }
         self.pump(inode, &mut state);

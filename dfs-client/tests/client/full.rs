@@ -49,6 +49,20 @@ async fn retries_at_the_same_full_primary_are_bounded() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn extension_hides_the_data_behind_a_failed_write() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    let second = u64::from(CHUNK);
+    net.fault(Op::Write, Fault::Refuse(Status::Invalid));
+    put(&client, &file, second - 10, &pattern(20, 1)).await;
+    assert!(client.fsync(&file, false).await.is_err());
+    assert_eq!(client.getattr(file.ino()).await.unwrap().size, second - 10);
+    client.extend(&file, second + 10).await.unwrap();
+    assert_eq!(get(&client, &file, second - 10, 20).await, [0; 20][..]);
+}
+
 /// Returns a file whose buffered write failed for lack of space. The error is not reported yet.
 async fn with_lost_write(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
     let file = make(client, "lost").await;
