@@ -109,16 +109,17 @@ impl Core {
     pub(crate) fn touch_files_of_dead_writers(&mut self) {
         while let Some(ino) = self.coherence.abandoned.to_touch.pop_first() {
             let Some(inode) = self.state.ns.inode(ino).ok().filter(|inode| inode.size > 0) else { continue };
-            let commit = Commit::of_size(ino, inode.size_epoch, None, self.now.wall);
-            // `cp -p` sets the mtime of a new file, and its close may not have reached the master. That time must stay, so it only
-            // advances by the nanosecond that every commit adds.
+            // `cp -p` sets the mtime of a new file, and its close may not have reached the master. That time must stay.
             let is_first_open =
                 |chunk| self.state.chunks.get(chunk).is_none_or(|meta| meta.open_num == OpenNum(1));
             let is_new_copy = inode.data_version != 0
                 && self.now.wall.sec.saturating_sub(inode.btime.sec) < NEW_FILE_S
                 && self.coherence.abandoned.chunks_of(ino).all(is_first_open);
-            let mtime = if is_new_copy { SetTime::At(inode.mtime) } else { SetTime::Now };
-            let command = NsCommand::Commit(Commit { mtime: Some(mtime), ..commit });
+            if is_new_copy {
+                continue;
+            }
+            let commit = Commit::of_size(ino, inode.size_epoch, None, self.now.wall);
+            let command = NsCommand::Commit(Commit { mtime: Some(SetTime::Now), ..commit });
             // The check fails during a truncation, which sets the times itself.
             if self.state.ns.check(&command).is_ok()
                 && self.propose(None, Command::Ns(command), Then::Nothing).is_err()
