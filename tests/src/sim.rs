@@ -212,19 +212,23 @@ pub fn node_of_address(address: &str) -> Option<Node> {
 }
 
 thread_local! {
-    static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    /// `None` outside a run.
+    static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 static HOOK: Once = Once::new();
 
 /// Collects panics. Any panic in a run is a violation, even in a task that is never awaited.
 fn note_panics() {
     HOOK.call_once(|| {
-        std::panic::set_hook(Box::new(|info| {
-            let text = info.to_string();
-            PANICS.with(|panics| panics.borrow_mut().push(text));
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            PANICS.with_borrow_mut(|panics| match panics {
+                Some(panics) => panics.push(info.to_string()),
+                None => print(info),
+            });
         }));
     });
-    PANICS.with(|panics| panics.borrow_mut().clear());
+    PANICS.set(Some(Vec::new()));
 }
 
 /// Runs one seed.
@@ -242,7 +246,7 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
     drop(runtime);
     let mut outcome = ended.unwrap_or_default();
     outcome.seed = seed;
-    let panics = PANICS.with(|panics| panics.borrow_mut().split_off(0));
+    let panics = PANICS.take().unwrap_or_default();
     outcome.violations.splice(0..0, panics.into_iter().map(|text| Violation::new("panic", None, text)));
     outcome
 }
