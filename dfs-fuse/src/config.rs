@@ -242,7 +242,9 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
         return Ok(Action::Print(text));
     }
     if options.remount {
-        return Ok(Action::Remount(Remount::new(args.mount_point, &args.options, Unknown::Refuse)?));
+        return Ok(Action::Remount(
+            Remount::new(args.mount_point, &args.options, Unknown::Refuse)?.keeping_flags(),
+        ));
     }
     let origin = settings.path().is_some().then_some(settings);
     let config = Box::new(Config {

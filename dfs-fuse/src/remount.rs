@@ -28,6 +28,8 @@ pub(crate) struct Remount {
     lists: Vec<OsString>,
     /// The options extend those of the mount table, which omits `suid`, `dev` and `strictatime`.
     from_mount_table: bool,
+    /// mount(8) has not added the current flags to the options.
+    keeps_flags: bool,
 }
 
 /// Returns the value of [`OPTIONS_XATTR`]: the client's option list.
@@ -46,7 +48,12 @@ impl Remount {
         let is_generated = |item: &OsString| FROM_KERNEL.iter().any(|name| item.as_bytes().starts_with(name));
         let (generated, lists): (Vec<_>, Vec<_>) = split(lists).iter().map(escape).partition(is_generated);
         Options::parse(&lists, &Spec::default(), unknown)?;
-        Ok(Remount { mount_point, lists, from_mount_table: !generated.is_empty() })
+        Ok(Remount { mount_point, lists, from_mount_table: !generated.is_empty(), keeps_flags: false })
+    }
+
+    /// Makes the flags that are not listed keep their values.
+    pub(crate) fn keeping_flags(self) -> Remount {
+        Remount { keeps_flags: true, ..self }
     }
 
     pub(crate) fn run(&self) -> anyhow::Result<()> {
@@ -72,9 +79,10 @@ impl Remount {
         }
     }
 
-    /// Returns the new flags. As on other filesystems, a flag that is not listed returns to its default.
+    /// Returns the new flags. As on other filesystems, a flag that mount(8) does not list returns to its default.
     fn flags(&self, current: Flags) -> Flags {
-        let mut flags = Flags { dirsync: current.dirsync, ..Flags::default() };
+        let mut flags =
+            if self.keeps_flags { current } else { Flags { dirsync: current.dirsync, ..Flags::default() } };
         if self.from_mount_table {
             (flags.suid, flags.dev, flags.atime) = (current.suid, current.dev, current.atime);
         }

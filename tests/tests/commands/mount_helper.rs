@@ -43,6 +43,7 @@ fn remount_changes_flags_and_refuses_other_options() {
     run(r#"mount -t dfs node m -o dev,cache=64M,fsname=my/name; echo data > m/f
         fails 32 'open for writing' mount -o remount,ro m 3>> m/f
         mount -o remount,ro m; has ro nosuid noatime; lacks nodev; fails 1 Read-only touch m/f
+        dfs-fuse --master node -o remount,sync m; has ro sync; dfs-fuse --master node -o remount,async m
         mount -o remount,rw,suid,noexec,cache=64MiB m; has rw noexec; lacks nosuid; touch m/f
         for option in soft cache=1G dirsync nolock; do fails 32 "$option cannot" mount -o remount,ro,$option m; done
         has rw
