@@ -196,6 +196,12 @@ def test_canned_acls(bucket, cluster):
     assert statuses(bucket, "") == [403]
 
 
+def test_a_policy_may_have_a_byte_order_mark(bucket):
+    policy = json.dumps({"Statement": [statement(bucket, resource="/pub/*")]})
+    bucket.put_bucket_policy(Policy="\ufeff" + policy)
+    assert bucket.get_bucket_policy()["Policy"] == policy
+
+
 def test_a_policy_opens_only_its_prefix(bucket):
     for key in ["pub/a", "pub/dir/b", "public", "private/c", "one"]:
         bucket.put(key, b"data")

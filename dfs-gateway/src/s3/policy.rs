@@ -100,6 +100,7 @@ fn strings<'a>(name: &str, value: Option<&'a Value>) -> Result<Vec<&'a str>> {
 impl Policy {
     pub(super) fn parse(bucket: &str, text: String) -> Result<Policy> {
         ensure!(text.len() <= POLICY_MAX, MalformedPolicy, "the policy exceeds {POLICY_MAX} bytes");
+        let text = text.trim_start_matches('\u{feff}').to_owned();
         let document: Document = serde_json::from_str(&text).map_err(malformed)?;
         if !matches!(document.version.as_deref(), None | Some("2012-10-17" | "2008-10-17")) {
             return Err(malformed("Version must be 2012-10-17"));
