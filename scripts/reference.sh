@@ -45,6 +45,8 @@ page_configuration() {
 | Percentage | `20%`, `2.5%` | |
 
 A bare number has the unit that its option states. In TOML, quote a value that has a unit.
+
+Files with settings, passwords, tokens, credentials or lists are UTF-8, or UTF-16 with a byte order mark. Passwords are normalized to NFC.
 TEXT
   help_of dfs-master
   help_of dfs-chunkserver
