@@ -14,6 +14,7 @@ mod body;
 mod buckets;
 mod checksum;
 mod complete;
+mod config;
 mod copy;
 mod cors;
 mod delete;
@@ -42,6 +43,7 @@ mod service;
 mod settings;
 mod sorted;
 mod supported;
+mod version2;
 mod tagging;
 mod unset;
 mod walk;
@@ -50,7 +52,6 @@ mod write;
 use std::sync::Arc;
 
 use axum::Router;
-use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::S3ServiceBuilder;
 
 use crate::gateway::Gateway;
@@ -67,10 +68,7 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
     if let Some(domain) = &domain {
         builder.set_host(domain.clone());
     }
-    let mut config = S3Config::default();
-    // The gateway's own settings decide both.
-    (config.enable_sig_v2, config.put_object_max_size) = (true, None);
-    builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+    builder.set_config(Arc::new(config::Provider));
     builder.set_auth(Access(Arc::clone(&service)));
     builder.set_access(Access(Arc::clone(&service)));
     tokio::spawn(expiry::run(Arc::clone(&service)));

@@ -78,8 +78,9 @@ def test_unsupported_features_are_refused_and_change_nothing(bucket):
     ]:
         with refused("NotImplemented", 501):
             call()
-    for method, query in [("DELETE", "annotation"), ("PUT", "renameObject"), ("PUT", "partNumber=1"), ("DELETE", "future")]:
-        assert bucket.raw(method, f"/data/key?{query}").code == "NotImplemented"
+    for method, query in [("DELETE", "annotation&annotationName=a"), ("PUT", "partNumber=1"), ("DELETE", "future")]:
+        assert bucket.raw(method, f"/data/key?{query}").code == "NotImplemented", query
+    assert bucket.raw("PUT", "/data/key?renameObject", headers={"x-amz-rename-source": "data/old"}).code == "NotImplemented"
     assert (bucket.keys(), bucket.get("key", VersionId="null")) == (["key"], b"old")
     assert bucket.get_object_tagging(Key="key")["TagSet"] == []
     assert "Status" not in bucket.get_bucket_versioning()

@@ -1,8 +1,10 @@
 """Signature version 2, region names, scoped keys, and what other servers' clients send."""
 
+import base64
 import dataclasses
 import email.utils
 import hashlib
+import hmac
 import io
 import json
 import random
@@ -62,6 +64,12 @@ def test_version_2_needs_a_recent_date(bucket):
         request = AWSRequest("GET", f"{bucket.gateway.s3_url}/data")
         signer.add_auth(request)
         assert bucket.send(request).code == code
+    # As s3cmd writes it.
+    date, secret = time.strftime("%a, %d %b %Y %H:%M:%S +0000", time.gmtime()), signer.credentials.secret_key.encode()
+    for key, code in [(secret, None), (b"wrong", "SignatureDoesNotMatch")]:
+        mac = base64.b64encode(hmac.digest(key, f"GET\n\n\n\nx-amz-date:{date}\n/data/".encode(), "sha1")).decode()
+        headers = {"x-amz-date": date, "Authorization": f"AWS {signer.credentials.access_key}:{mac}"}
+        assert bucket.send(AWSRequest("GET", f"{bucket.gateway.s3_url}/data/", headers=headers)).code == code
     # s3s would skip the first value, and verify the second.
     signature = request.headers["Authorization"]
     request.headers.replace_header("Authorization", "\xff")

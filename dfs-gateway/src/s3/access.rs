@@ -1,7 +1,6 @@
 //! Decides as whom a request runs, and what its key allows. `s3s` calls these hooks before an operation.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Extensions, HeaderMap, Method};
@@ -14,7 +13,7 @@ use super::document::Document;
 use super::error::{Error, Result, ensure, error};
 use super::guard::{Query, header};
 use super::public::{self, Visitor};
-use super::request::{Probe, Progress};
+use super::request::Progress;
 use super::service::{Call, Service};
 use super::settings::Settings;
 use super::{acl, copy, supported};
@@ -146,10 +145,6 @@ fn restrict(user: Arc<User>, scope: &KeyScope, request: Request<'_>) -> Result<A
 
 impl Access {
     async fn admit(&self, context: &mut S3AccessContext<'_>) -> Result<()> {
-        if let Some(Probe(is_valid)) = context.extensions_mut().get() {
-            is_valid.store(true, Ordering::Relaxed);
-            return Err(error!(AccessDenied, "the signature is valid"));
-        }
         let mut extensions = std::mem::take(context.extensions_mut());
         let (operation, path, headers) = (context.s3_op().name(), context.s3_path(), context.headers());
         let request = Request {

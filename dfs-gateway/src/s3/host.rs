@@ -26,7 +26,7 @@ impl Domain {
         Ok(Domain { suffix: format!(".{}", domain.to_ascii_lowercase()) })
     }
 
-    fn bucket(&self, host: &str) -> Option<String> {
+    pub(super) fn bucket(&self, host: &str) -> Option<String> {
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name).to_ascii_lowercase();
         name.strip_suffix(&self.suffix).map(str::to_owned)
     }

@@ -1,6 +1,5 @@
 //! Takes one HTTP request through the guards and `s3s`, and completes its response.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use axum::body::{Body, HttpBody};
@@ -19,7 +18,7 @@ use super::keep_alive::KeepAlive;
 use super::region::{self, Credential};
 use super::service::Service;
 use super::settings::Settings;
-use super::{access, body, form, read};
+use super::{access, body, config, form, read, version2};
 use crate::secret;
 
 pub(super) struct Handler {
@@ -35,10 +34,6 @@ pub(super) struct Progress {
     /// Those of the bucket, once the account is known.
     pub(super) settings: OnceLock<Arc<Settings>>,
 }
-
-/// The extension of a request that is only verified. It becomes true if the signature is valid.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Probe(pub(super) Arc<AtomicBool>);
 
 /// An extension with the region for which a request was signed.
 #[derive(Clone, Debug)]
@@ -123,7 +118,9 @@ impl Handler {
         let mut translation = None;
         match &signature {
             Signature::None => {}
-            Signature::V2 => Box::pin(self.choose_v2_path(&mut head)).await,
+            Signature::V2 => {
+                Box::pin(version2::translate(&self.service, self.domain.as_ref(), &mut head)).await?
+            }
             Signature::V4(v4) => {
                 if let Some(credential) = Credential::parse(&v4.credential) {
                     head.extensions.insert(Region(credential.region.to_owned()));
@@ -137,32 +134,13 @@ impl Handler {
         let (body, rejection) = body::checked(&mut head, &query, body, translation);
         let is_attributes = query.get("attributes").is_some();
         head.extensions.insert(query);
-        let mut response = self.s3s.call(Request::from_parts(head, body)).await;
+        let mut response = config::call(&self.s3s, Request::from_parts(head, body)).await;
         if is_attributes && let Ok(response) = &mut response {
             read::unquote_etag(response.body_mut());
         }
         match rejection.take() {
             Some(error) => Err(error),
             None => response.map_err(|cause| error!(InternalError, "cannot encode the response: {cause:?}")),
-        }
-    }
-
-    /// Adds a slash to the path of a bucket if the version 2 signature has one. botocore sends `/data` and signs `/data/`.
-    async fn choose_v2_path(&self, head: &mut Parts) {
-        let path = head.uri.path();
-        if path.rfind('/') != Some(0)
-            || Target::of(head, self.domain.as_ref()).is_none_or(|target| target.has_key || path == "/")
-        {
-            return;
-        }
-        let Ok(uri) = format!("{path}/?{}", head.uri.query().unwrap_or_default()).parse() else { return };
-        let (mut other, probe) = (head.clone(), Probe::default());
-        other.uri = uri;
-        let uri = other.uri.clone();
-        other.extensions.insert(probe.clone());
-        drop(self.s3s.call(Request::from_parts(other, s3s::Body::empty())).await);
-        if probe.0.load(Ordering::Relaxed) {
-            head.uri = uri;
         }
     }
 }

@@ -92,7 +92,7 @@ pub(super) fn check_version(version: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-/// `s3s` takes a request with an unknown subresource for the plain operation: it would run `DELETE /bucket/key?annotation`
+/// `s3s` takes a request with an unknown subresource for the plain operation: it would run `DELETE /bucket/key?future`
 /// as `DeleteObject`.
 fn accepts_parameter(request: Request<'_>, name: &str, value: &str) -> bool {
     let own: &[&str] = match request.operation {

@@ -1,0 +1,62 @@
+//! Accepts the version 2 signatures that S3 accepts and `s3s` does not.
+//!
+//! - botocore sends `/bucket`, and signs `/bucket/`.
+//! - s3cmd writes `x-amz-date` as an HTTP date, and other clients end a date with `+0000`. Such a request is verified here, and
+//!   signed again with a date that `s3s` reads. [`super::guard`] has checked the client's date.
+
+use axum::http::header::{AUTHORIZATION, DATE, HOST};
+use axum::http::request::Parts;
+use s3s_sigv2::{Mode, calculate_signature, create_string_to_sign};
+
+use super::error::{Result, error};
+use super::guard::{Query, header};
+use super::host::{Domain, Target};
+use super::service::Service;
+use super::{access, region};
+use crate::{clock, secret};
+
+/// Changes a request with a valid signature so that `s3s` accepts it.
+pub(super) async fn translate(service: &Service, domain: Option<&Domain>, head: &mut Parts) -> Result<()> {
+    let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
+    query.0.sort_by(|a, b| a.0.cmp(&b.0));
+    let (id, given, mode) = match query.get("Signature") {
+        Some(given) => (query.get("AWSAccessKeyId").unwrap_or_default(), given, Mode::PresignedUrl),
+        None => {
+            let text = header(&head.headers, AUTHORIZATION).and_then(|text| text.strip_prefix("AWS "));
+            let (id, given) = text.and_then(|text| text.split_once(':')).unwrap_or_default();
+            (id, given, Mode::HeaderAuth)
+        }
+    };
+    let (id, given) = (id.to_owned(), given.to_owned());
+    let key = access::key(service, &id).await?;
+    let bucket = domain.and_then(|domain| domain.bucket(header(&head.headers, HOST)?));
+    let sign = |head: &Parts| {
+        let headers = head.headers.iter();
+        let headers: Vec<_> = headers
+            .filter_map(|(name, value)| Some((name.as_str(), str::from_utf8(value.as_bytes()).ok()?)))
+            .collect();
+        let (method, path) = (head.method.as_str(), head.uri.path());
+        let text = create_string_to_sign(mode, method, path, Some(&query.0), &headers, bucket.as_deref());
+        calculate_signature(&key.secret, &text)
+    };
+    let is_signed = |head: &Parts| secret::equal(sign(head).as_bytes(), given.as_bytes());
+
+    let is_bucket = Target::of(head, domain).is_some_and(|target| !target.has_key);
+    if is_bucket && !head.uri.path().ends_with('/') && !is_signed(head) {
+        let uri = format!("{}/?{}", head.uri.path(), head.uri.query().unwrap_or_default());
+        head.uri = uri.parse().map_err(|_| error!(InvalidURI, "the path is too long"))?;
+    }
+    if matches!(mode, Mode::PresignedUrl) {
+        return Ok(());
+    }
+    if !is_signed(head) {
+        return Err(region::mismatch());
+    }
+    head.headers.remove("x-amz-date");
+    head.headers
+        .insert(DATE, httpdate::fmt_http_date(clock::now()).try_into().expect("a date is a valid value"));
+    let authorization = format!("AWS {id}:{}", sign(head));
+    head.headers
+        .insert(AUTHORIZATION, authorization.try_into().expect("its parts come from a header and Base64"));
+    Ok(())
+}
