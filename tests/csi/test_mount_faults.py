@@ -6,7 +6,8 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import Export, Mounter, Node, mounts_at, refused, until
+from harness import Controller, Export, Mounter, Node, mounts_at, refused, until
+from protocol import Refused
 
 
 @pytest.fixture
@@ -36,6 +37,24 @@ def test_dead_mount(machine):
     mounter.start()
     node.publish("a", second)
     assert len(mounts_at(second)) == 1 and os.listdir(second) == ["file"]
+
+
+def test_snapshot_fails_rather_than_lack_the_writes_of_a_hung_mount(cluster):
+    export = Export(cluster)
+    with Controller(export) as controller, Mounter(export) as mounter, Node(export, mounter.path) as node:
+        volume = controller.create().volume_id
+        with open(node.publish(volume) / "file", "wb", buffering=0) as file:
+            file.write(b"buffered")
+            mounter.process.send_signal(signal.SIGSTOP)
+            try:
+                # The call ends at about the time when the master stops waiting for the mount.
+                with pytest.raises(Refused):
+                    controller.once("CreateSnapshot", source_volume_id=volume, name="one")
+                until("the attempt has failed", lambda: "may have buffered writes" in controller.log.read_text(), 15)
+            finally:
+                mounter.process.send_signal(signal.SIGCONT)
+        restored = controller.create(snapshot=controller.snapshot(volume, "one").snapshot_id)
+        assert (export.data(restored.volume_id) / "file").read_bytes() == b"buffered"
 
 
 def test_hung_mount(machine):

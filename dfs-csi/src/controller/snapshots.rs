@@ -137,16 +137,19 @@ pub(super) async fn take(cluster: &Cluster, dir: &Path, name: Option<Name>) -> R
     let created = cluster.leader.call(&CreateSnapshot { root, name, token: new_token()? }).await?;
     step("check the snapshot");
     // If the volume was deleted meanwhile, the reaper may have removed files before the snapshot was taken.
-    if cluster.directory(dir).await? != Some(root) {
-        cluster.leader.call(&DeleteSnapshot { id: created.snapshot.id }).await?;
-        cluster.garbage.notify_one();
-        return Err(Status::not_found(format!("{} was deleted meanwhile", dir.display())).into());
-    }
-    if !created.unresponsive.is_empty() {
-        let (dir, clients) = (dir.display(), created.unresponsive.join(", "));
-        log::warn!("the snapshot of {dir} may lack the buffered writes of unresponsive clients: {clients}");
-    }
-    Ok(created.snapshot)
+    let refusal = if cluster.directory(dir).await? != Some(root) {
+        Status::not_found(format!("{} was deleted meanwhile", dir.display()))
+    } else if !created.unresponsive.is_empty() {
+        let clients = created.unresponsive.join(", ");
+        Status::unavailable(format!(
+            "clients that may have buffered writes did not respond: {clients}; try again"
+        ))
+    } else {
+        return Ok(created.snapshot);
+    };
+    cluster.leader.call(&DeleteSnapshot { id: created.snapshot.id }).await?;
+    cluster.garbage.notify_one();
+    Err(refusal.into())
 }
 
 pub(super) async fn delete(cluster: &Cluster, id: &str) -> Result<()> {
