@@ -54,7 +54,7 @@ for name in dfs-master dfs-chunkserver dfs-client dfs-gateway dfs-tools; do
 done
 
 client=$work/dfs-client.deb
-for helper in mount.dfs mount.fuse.dfs umount.fuse.dfs; do
+for helper in mount.dfs mount.fuse.dfs umount.fuse.dfs mount.fuseblk.dfs umount.fuseblk.dfs; do
   [ "$client/usr/sbin/$helper" -ef "$client/usr/bin/dfs-fuse" ] || die "dfs-client: /usr/sbin/$helper is not a link to dfs-fuse"
 done
 
@@ -65,7 +65,7 @@ exempt=$(perl -e 'our %nrconf = (override_rc => {qr(^dbus) => 0}); defined do sh
   "$client/etc/needrestart/conf.d/dfs-client.conf" dbus.service dfs-fuse@a.service dfs-master.service dfs-chunkserver@a.service)
 [ "$exempt" = "dbus.service dfs-fuse@a.service" ] || die "dfs-client: needrestart exempts the wrong units: $exempt"
 
-# The client package adds fuse.dfs to updatedb's PRUNEFS once, and its removal restores the file.
+# The client package adds its types to updatedb's PRUNEFS once, and its removal restores the file.
 mkdir "$work/etc"
 client_script() {
   unshare -m sh -ec 'mount -t tmpfs none /run; mount --bind "$0" /etc; exec sh "$@"' "$work/etc" "$work/dfs-client.control/$1" "$2"
@@ -75,7 +75,7 @@ for line in 'PRUNEFS="nfs afs"' 'PRUNEFS = "nfs"' 'PRUNEFS="nfs fuse.dfs afs"'; 
   echo "$line" >"$work/etc/updatedb.conf"
   client_script postinst triggered
   client_script postinst configure
-  [ "$(grep ^PRUNEFS "$work/etc/updatedb.conf" | grep -o 'fuse\.dfs')" = fuse.dfs ] || die "fuse.dfs was not added once to $line"
+  [ "$(grep ^PRUNEFS "$work/etc/updatedb.conf" | grep -Eo 'fuse(blk)?\.dfs' | xargs)" = "fuseblk.dfs fuse.dfs" ] || die "each type was not added once to $line"
   client_script postrm remove
   [ "$(cat "$work/etc/updatedb.conf")" = "$line" ] || die "removal did not restore $line"
 done

@@ -64,7 +64,7 @@ at=/mnt/dfs
 # Not more than one is there, and somebody can read.
 whole() {
   [ "$(timeout 60 cat $at/kept)" = kept ]
-  [ "$(findmnt -n -t fuse.dfs -o ID $at | wc -l)" = 1 ] || { findmnt; echo "not one mount"; exit 1; }
+  [ "$(findmnt -n -t fuseblk.dfs,fuse.dfs -o ID $at | wc -l)" = 1 ] || { findmnt; echo "not one mount"; exit 1; }
 }
 if [ -e /root/rebooted ]; then
   whole
@@ -115,7 +115,7 @@ systemctl restart autofs
 [ "$(timeout 60 cat /auto/home/name)" = anna ]
 kill -9 "$(for p in $(pgrep -x mount.dfs); do ! grep -qa /auto/home "/proc/$p/cmdline" || echo "$p"; done | tail -n 1)"
 until [ "$(timeout 60 cat /auto/home/name 2>/dev/null)" = anna ]; do :; done
-[ "$(findmnt -n -t fuse.dfs -o ID /auto/home | wc -l)" = 1 ]
+[ "$(findmnt -n -t fuseblk.dfs,fuse.dfs -o ID /auto/home | wc -l)" = 1 ]
 echo "autofs: one mount"
 touch /root/rebooted
 exec systemctl reboot

@@ -78,7 +78,7 @@ same() { on client diff -r --no-dereference /root/share "${1:-/mnt/dfs}/share"; 
 step "copy of a tree to the mount that fstab makes"
 # Upgrades change the original. Text, programs and links: more would only take longer to compare.
 on client sh -ec 'mkdir /root/share; cp -a /usr/share/doc /root/share'
-on client sh -ec 'cp -a /root/share /mnt/dfs/share; sync /mnt/dfs/share; findmnt -n -t fuse.dfs /mnt/dfs; du -sh /mnt/dfs/share | cut -f 1
+on client sh -ec 'cp -a /root/share /mnt/dfs/share; sync /mnt/dfs/share; findmnt -n -t fuseblk.dfs,fuse.dfs /mnt/dfs; du -sh /mnt/dfs/share | cut -f 1
   find /mnt/dfs/share -type f | wc -l'
 same
 
@@ -87,7 +87,7 @@ on client sh -ec "mkdir /mnt/unit
   printf 'master = \"%s\"\nmount-point = \"/mnt/unit\"\noptions = [\"noatime\"]\n' $master >/etc/dfs/fuse-b.toml
   systemctl enable --now --quiet dfs-fuse@b"
 on client systemctl show -P StatusText dfs-fuse@b
-on client findmnt -n -t fuse.dfs /mnt/unit
+on client findmnt -n -t fuseblk.dfs,fuse.dfs /mnt/unit
 same /mnt/unit
 
 pid() { on "$1" systemctl show -P MainPID "$2"; }
@@ -110,7 +110,7 @@ done
 # The daemon is the child of the supervisor; both are in the mount unit's cgroup.
 mount_daemon() { on client sh -ec 'for p in $(pgrep -x mount.dfs); do [ "$(ps -o ppid= -p $p | tr -d " ")" = 1 ] || echo $p; done'; }
 # mounts DIR: ids of the mounts of dfs that are there, without going into it.
-mounts() { on client findmnt -n -t fuse.dfs -o ID "$1" || true; }
+mounts() { on client findmnt -n -t fuseblk.dfs,fuse.dfs -o ID "$1" || true; }
 # replaced DIR PID: another daemon serves it, and there is no second mount. Not by the mount's id, which the kernel gives again.
 replaced() {
   local now

@@ -104,7 +104,7 @@ pub(crate) fn without_subdirectory(source: &str) -> &str {
     if source.starts_with("unix:/") || source.contains(",unix:/") || source.contains("://") {
         return source;
     }
-    source.split_once(":/").map_or(source, |(masters, _)| masters).trim_end_matches('/')
+    source.split_once(":/").map_or(source, |(masters, _)| masters).trim_end_matches(['/', ':'])
 }
 
 /// Returns the mounts of all filesystems.
@@ -115,7 +115,7 @@ pub(crate) fn all() -> anyhow::Result<Vec<Mount>> {
 
 /// Returns the dfs mounts.
 pub(crate) fn of_dfs() -> anyhow::Result<Vec<Mount>> {
-    Ok(all()?.into_iter().filter(|mount| mount.fs_type == mountinfo::FS_TYPE).collect())
+    Ok(all()?.into_iter().filter(|mount| mountinfo::FS_TYPES.contains(&mount.fs_type.as_str())).collect())
 }
 
 /// Returns one mount point of each dfs filesystem, except those that refuse this user.

@@ -229,8 +229,8 @@ fn machine(since: &str, bundle: &mut Bundle) {
     let programs: [(&str, &str, &[&str]); 10] = [
         ("uname.txt", "uname", &["-a"]),
         // Excludes dfs mounts, which block while their cluster is unreachable.
-        ("df.txt", "df", &["-lT", "-x", "fuse.dfs"]),
-        ("df-inodes.txt", "df", &["-li", "-x", "fuse.dfs"]),
+        ("df.txt", "df", &["-lT", "-x", "fuseblk.dfs", "-x", "fuse.dfs"]),
+        ("df-inodes.txt", "df", &["-li", "-x", "fuseblk.dfs", "-x", "fuse.dfs"]),
         ("lsblk.txt", "lsblk", &["-o", "NAME,SIZE,TYPE,FSTYPE,MOUNTPOINT,MODEL,ROTA,RO"]),
         ("links.txt", "ip", &["-s", "addr"]),
         ("sockets.txt", "ss", &["-tinp"]),

@@ -16,7 +16,7 @@ mod open;
 mod publish;
 mod upload;
 mod statfs;
-mod sync_all;
+pub(crate) mod sync_all;
 mod takeover;
 mod validity;
 mod warm;

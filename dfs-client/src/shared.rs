@@ -46,7 +46,7 @@ pub(crate) struct Shared<N: Net> {
     /// The master's messages that have arrived without a published link.
     pub(crate) early: Mutex<Vec<(LinkId, dfs_proto::frame::Frame)>>,
     /// The inodes whose loss [`Client::sync_all`](crate::Client::sync_all) has reported.
-    pub(crate) losses_reported: Mutex<std::collections::BTreeMap<dfs_proto::ids::Ino, u64>>,
+    pub(crate) losses_reported: crate::ReportedLosses,
 }
 
 impl<N: Net> std::fmt::Debug for Shared<N> {
@@ -91,7 +91,7 @@ impl<N: Net> Shared<N> {
             namespace,
             session_change: Mutex::default(),
             early: Mutex::default(),
-            losses_reported: Mutex::default(),
+            losses_reported: Default::default(),
         }
     }
 }

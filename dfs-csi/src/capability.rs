@@ -1,6 +1,5 @@
 //! Validates a volume capability, and translates it into the flags of a bind mount.
 
-use dfs_daemon::mountinfo::FS_TYPE;
 use rustix::mount::MountFlags;
 use tonic::Status;
 
@@ -55,7 +54,7 @@ impl Access {
                 "dfs has no block volumes; use volumeMode Filesystem".to_owned(),
             ));
         };
-        if !matches!(mount.fs_type.as_str(), "" | "dfs" | FS_TYPE) {
+        if !matches!(mount.fs_type.as_str(), "" | "dfs" | "fuse.dfs") {
             let why = format!("the filesystem type {:?} is not supported; use dfs or none", mount.fs_type);
             return Err(Refusal::Unsupported(why));
         }

@@ -68,6 +68,7 @@ impl AsFd for Depositor {
 /// # Errors
 /// If the socket cannot be created, or another store listens on it.
 pub fn serve(path: &Path) -> io::Result<()> {
+    crate::mountinfo::pin_namespace();
     crate::sockets::remove_stale(path)?;
     let listener = UnixListener::bind(path)?;
     let held = Arc::new(Mutex::new(Vec::new()));

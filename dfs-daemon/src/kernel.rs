@@ -89,6 +89,12 @@ impl Kernel {
         self.version >= SUPPORTED
     }
 
+    /// Returns whether it passes sync(2) and syncfs(2) to a `fuseblk` mount.
+    #[must_use]
+    pub fn sends_syncfs(&self) -> bool {
+        self.version >= (6, 18)
+    }
+
     /// Returns whether it has the feature.
     #[must_use]
     pub fn has(&self, feature: Feature) -> bool {

@@ -4,8 +4,16 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
 pub const PATH: &str = "/proc/self/mountinfo";
-/// The type of a dfs mount.
-pub const FS_TYPE: &str = "fuse.dfs";
+/// The types of a dfs mount: with a block device, and without one.
+pub const FS_TYPES: [&str; 2] = ["fuseblk.dfs", "fuse.dfs"];
+
+/// Keeps this process's mount namespace until its exit has closed all other descriptors. Every holder of a mount's device needs that.
+///
+/// The end of a namespace unmounts its filesystems, and waits for the reply to DESTROY. The last process in it would otherwise wait
+/// for itself, with the device still open.
+pub fn pin_namespace() {
+    std::mem::forget(std::fs::File::open("/proc/self/ns/mnt"));
+}
 
 /// One mount.
 #[derive(Debug)]
@@ -19,8 +27,17 @@ pub struct Entry {
     pub at: OsString,
     pub fs_type: String,
     pub source: String,
+    /// The same, where it is not UTF-8.
+    pub source_bytes: Vec<u8>,
     /// The options of the mount and then those of its superblock, separated by commas.
     pub options: String,
+}
+
+impl Entry {
+    #[must_use]
+    pub fn is_dfs(&self) -> bool {
+        FS_TYPES.contains(&self.fs_type.as_str())
+    }
 }
 
 /// Returns the entries in the table's order, without malformed lines.
@@ -39,9 +56,10 @@ fn entry(line: &[u8]) -> Option<Entry> {
     let (root, at, options) =
         (text(fields.next())?, OsString::from_vec(fields.next()?), text(fields.next())?);
     fields.find(|field| field == b"-")?;
-    let (fs_type, source) = (text(fields.next())?, text(fields.next())?);
+    let (fs_type, source_bytes) = (text(fields.next())?, fields.next()?);
+    let source = text(Some(source_bytes.clone()))?;
     let options = format!("{options},{}", text(fields.next_back())?);
-    Some(Entry { id, parent, device, root, at, fs_type, source, options })
+    Some(Entry { id, parent, device, root, at, fs_type, source, source_bytes, options })
 }
 
 /// Decodes the octal escapes that the kernel uses for whitespace and backslashes.

@@ -40,6 +40,7 @@ mod risks;
 mod space;
 mod squash;
 mod sync_mount;
+mod syncfs;
 mod tasks;
 mod wal_index;
 mod warm;
@@ -80,6 +81,7 @@ pub(crate) use restart::{Handover, Inherited};
 pub(crate) use xattrs::{OPTIONS_XATTR, PROBE};
 
 use busy_poll::BusyPoll;
+pub(crate) use control::Unmounting;
 use features::Features;
 use listing::OpenDir;
 use numbers::Numbers;

@@ -31,8 +31,8 @@ pub(crate) use spec::{Spec, SpecError};
 
 /// The name under which mount(8) runs this program for `mount -t dfs`.
 const HELPER_NAME: &str = "mount.dfs";
-/// The same for the type `fuse.dfs`, which the mount table shows.
-const FUSE_HELPER_NAME: &str = "mount.fuse.dfs";
+/// The same for the types that the mount table shows.
+const FUSE_HELPER_NAMES: [&str; 2] = ["mount.fuseblk.dfs", "mount.fuse.dfs"];
 
 /// The defaults of `retry=`. The first two are those of NFS.
 const WAIT_BACKGROUND: Duration = Duration::from_mins(10_000);
@@ -216,7 +216,7 @@ pub(crate) fn reread(config: &mut Config, args: Vec<OsString>) -> Option<Origin>
 
 /// Returns whether the program name is that of a mount(8) helper.
 pub(crate) fn is_helper(program: impl AsRef<Path>) -> bool {
-    [HELPER_NAME, FUSE_HELPER_NAME].iter().any(|name| program.as_ref().ends_with(name))
+    FUSE_HELPER_NAMES.iter().chain([&HELPER_NAME]).any(|name| program.as_ref().ends_with(name))
 }
 
 /// Returns the command definitions, for manual pages and completions.

@@ -141,7 +141,7 @@ impl Device {
 }
 
 /// Returns the header of a notification with a body of this length.
-fn header(code: i32, body: usize) -> [u8; HEADER] {
+pub(crate) fn header(code: i32, body: usize) -> [u8; HEADER] {
     let mut header = [0; HEADER];
     header[..4].copy_from_slice(&u32::try_from(HEADER + body).unwrap_or(u32::MAX).to_ne_bytes());
     header[4..8].copy_from_slice(&code.to_ne_bytes());

@@ -39,19 +39,40 @@ pub(crate) fn program() -> &'static Path {
     &PROGRAM
 }
 
+/// The numbers of the descriptors that keep a mount alive.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct MountFds {
+    device: RawFd,
+    saved: RawFd,
+    #[serde(default)]
+    tripwire: Option<[RawFd; 2]>,
+}
+
+impl MountFds {
+    /// `fds` are in the order of [`Held::fds`](crate::serve::Held::fds).
+    pub(crate) fn of(fds: &[BorrowedFd<'_>]) -> MountFds {
+        let numbers: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
+        MountFds { device: numbers[0], saved: numbers[1], tripwire: numbers[2..].try_into().ok() }
+    }
+
+    pub(crate) fn adopt(self) -> io::Result<Vec<OwnedFd>> {
+        [self.device, self.saved].into_iter().chain(self.tripwire.into_iter().flatten()).map(adopt).collect()
+    }
+}
+
 /// The task of the new binary.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Role {
     /// Checks that it could become the client, and exits. Its standard input is the saved state.
     Check,
     Client {
-        device: RawFd,
-        saved: RawFd,
+        #[serde(flatten)]
+        fds: MountFds,
         channel: Option<RawFd>,
     },
     Supervisor {
-        device: RawFd,
-        saved: RawFd,
+        #[serde(flatten)]
+        fds: MountFds,
         channel: RawFd,
         client: i32,
         mounted: Mounted,
@@ -122,11 +143,6 @@ pub(crate) fn replace(role: Role, config: &Config, fds: &[BorrowedFd<'_>]) -> io
         libc::signal(libc::SIGPIPE, libc::SIG_IGN);
     }
     error
-}
-
-/// Returns the numbers of descriptors, for a [`Role`].
-pub(crate) fn numbers<const N: usize>(fds: [BorrowedFd<'_>; N]) -> [RawFd; N] {
-    fds.map(|fd| fd.as_raw_fd())
 }
 
 /// Returns the signals that stop a client, reload its configuration or request its handover.

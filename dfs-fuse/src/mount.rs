@@ -5,12 +5,14 @@
 //! `/dev/fuse` instead, and takes no part in unmounting. This module never touches a path inside the mount, which would
 //! wait for the daemon itself.
 
+mod block;
 mod direct;
 mod helper;
 mod submounts;
 mod live_flags;
 mod point;
 mod table;
+mod tripwire;
 mod utab;
 
 use std::ffi::{CString, OsString};
@@ -27,6 +29,7 @@ pub(crate) use live_flags::LiveFlags;
 pub(crate) use point::{MountPoint, resolve_parent};
 pub(crate) use submounts::Submounts;
 pub(crate) use table::{Device, is_automounted};
+pub(crate) use tripwire::Tripwire;
 
 use crate::config::{Flags, Options};
 
@@ -113,6 +116,8 @@ pub(crate) enum UnmountMode {
     Gentle,
     /// Detaches the mount at once. Processes keep their open files.
     Lazy,
+    /// Also aborts the connection, so it waits for no reply.
+    Forced,
 }
 
 impl Mount {
@@ -121,20 +126,20 @@ impl Mount {
         point: MountPoint,
         options: &Options,
         allow_other: bool,
-    ) -> Result<(Mount, OwnedFd), MountError> {
+    ) -> Result<(Mount, OwnedFd, Option<Tripwire>), MountError> {
         clear_dead(&point)?;
         let opened = direct::mount(&point, options, allow_other)?;
-        let (fd, through_helper) = match opened {
-            Some(fd) => (fd, false),
-            None => (helper::mount(&point, options, allow_other)?, true),
+        let ((fd, tripwire), through_helper) = match opened {
+            Some(fds) => (fds, false),
+            None => ((helper::mount(&point, options, allow_other)?, None), true),
         };
         let device = table::top_at(point.path()).ok().flatten();
         let device = device.ok_or_else(|| MountError::Vanished(point.path().to_owned()))?;
         let initial_flags = device.flags(point.path());
         if !through_helper {
-            utab::add(point.path(), options);
+            utab::add(point.path());
         }
-        Ok((Mount { path: point.path().into(), device, through_helper, initial_flags }, fd))
+        Ok((Mount { path: point.path().into(), device, through_helper, initial_flags }, fd, tripwire))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -153,7 +158,8 @@ impl Mount {
 
     /// Sets the read-ahead, which needs root.
     pub(crate) fn tune(&self) {
-        let path = format!("/sys/class/bdi/{}/read_ahead_kb", self.device);
+        let suffix = if self.device.is_block_device() { "-fuseblk" } else { "" };
+        let path = format!("/sys/class/bdi/{}{suffix}/read_ahead_kb", self.device);
         if let Err(error) = write_setting(Path::new(&path), &READ_AHEAD_KIB.to_string()) {
             log::debug!("cannot set read-ahead in {path}: {error}; using the kernel's default");
         }
@@ -214,8 +220,17 @@ fn unmount(path: &Path, mode: UnmountMode) -> io::Result<()> {
     let flags = match mode {
         UnmountMode::Gentle => rustix::mount::UnmountFlags::empty(),
         UnmountMode::Lazy => rustix::mount::UnmountFlags::DETACH,
+        UnmountMode::Forced => rustix::mount::UnmountFlags::DETACH | rustix::mount::UnmountFlags::FORCE,
     };
-    Ok(rustix::mount::unmount(path.as_c_str(), flags | rustix::mount::UnmountFlags::NOFOLLOW)?)
+    // The call waits for this process's reply to DESTROY, and cannot be killed. If its thread kept the device open, a killed client
+    // would never end.
+    let without_descriptors = move || {
+        // SAFETY: the thread gets a descriptor table of its own, and uses no descriptor.
+        unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+        rustix::mount::unmount(path.as_c_str(), flags | rustix::mount::UnmountFlags::NOFOLLOW)
+    };
+    let thread = std::thread::Builder::new().spawn(without_descriptors)?;
+    Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
 }
 
 pub(crate) fn write_setting(path: &Path, value: &str) -> io::Result<()> {

@@ -142,6 +142,15 @@ pub(crate) fn renames(pid: u32) -> Option<bool> {
     (number != "running").then(|| number.parse().is_ok_and(|number| RENAMES.contains(&number)))
 }
 
+/// Returns whether the thread is known to wait in another system call than this one.
+pub(crate) fn calls_other_than(pid: u32, call: libc::c_long) -> bool {
+    let line = read(pid, "syscall").unwrap_or_default();
+    line.split_whitespace()
+        .next()
+        .and_then(|number| number.parse().ok())
+        .is_some_and(|number: libc::c_long| number != call)
+}
+
 /// Returns the name of a thread's program, or an empty string if it has exited.
 pub(crate) fn name(pid: u32) -> String {
     let name = read(pid, "comm").unwrap_or_default();

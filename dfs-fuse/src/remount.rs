@@ -116,7 +116,7 @@ fn client_options(path: &Path) -> anyhow::Result<OsString> {
     match rustix::fs::getxattr(path, OPTIONS_XATTR, &mut value[..]) {
         Ok(len) => value.truncate(len),
         Err(Errno::NODATA | Errno::OPNOTSUPP) => {
-            bail!("not a dfs mount; `findmnt -t fuse.dfs` lists them")
+            bail!("not a dfs mount; `findmnt -t fuseblk.dfs,fuse.dfs` lists them")
         }
         Err(error) => bail!("cannot query its client: {error}"),
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use clap::Parser;
 use dfs_daemon::mount_status::{RESTART_XATTR, STATUS_XATTR, Status, read};
-use dfs_daemon::mountinfo::{self, Entry, FS_TYPE};
+use dfs_daemon::mountinfo::{self, Entry};
 use dfs_proto::words::{in_words, printable};
 use rustix::io::Errno;
 
@@ -86,7 +86,9 @@ fn restart(path: &Path) -> anyhow::Result<Status> {
 
 fn explain(error: Errno) -> anyhow::Error {
     match error {
-        Errno::NODATA | Errno::OPNOTSUPP => anyhow!("not a dfs mount; `findmnt -t fuse.dfs` lists them"),
+        Errno::NODATA | Errno::OPNOTSUPP => {
+            anyhow!("not a dfs mount; `findmnt -t fuseblk.dfs,fuse.dfs` lists them")
+        }
         Errno::PERM | Errno::ACCESS => {
             anyhow!("permission denied; run the command as root, or as the user who mounted it")
         }
@@ -186,7 +188,7 @@ fn restart_all() -> anyhow::Result<()> {
 
 /// Returns one visible mount of each dfs client, if possible not a bind mount of a subdirectory.
 fn one_per_client(table: &[u8]) -> impl Iterator<Item = Entry> {
-    let mut mounts: Vec<Entry> = mountinfo::parse(table).filter(|entry| entry.fs_type == FS_TYPE).collect();
+    let mut mounts: Vec<Entry> = mountinfo::parse(table).filter(Entry::is_dfs).collect();
     mounts.retain(|entry| Device::is_visible(table, entry));
     // The last entry of each device wins.
     mounts.sort_by_key(|entry| (entry.root == "/", std::cmp::Reverse(entry.id)));

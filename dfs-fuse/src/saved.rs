@@ -69,6 +69,7 @@ enum Word {
     QueueSeenIndex = 15,
     LastHandle = 16,
     RecordsUsed = 17,
+    TripwireRequest = 18,
     CachedNext = 24,
     OverwrittenExpire = 25,
     NamesExpire = 26,
@@ -122,6 +123,15 @@ impl Saved {
         saved.set(Word::Version, VERSION);
         saved.set(Word::Magic, MAGIC);
         Ok(saved)
+    }
+
+    /// Returns the ID of the last request that the [`Tripwire`](crate::mount::Tripwire) has read.
+    pub(crate) fn tripwire_request(&self) -> u64 {
+        self.get(Word::TripwireRequest)
+    }
+
+    pub(crate) fn set_tripwire_request(&self, id: u64) {
+        self.set(Word::TripwireRequest, id);
     }
 
     /// Opens a predecessor's state.

@@ -23,13 +23,13 @@ use dfs_proto::words::{in_words, printable};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 
-use crate::adapter::{Recalls, Session, Shared};
+use crate::adapter::{Recalls, Session, Shared, Unmounting};
 use crate::config::{Config, Origin};
 use crate::daemon::{Mounted, Report};
 use crate::device::Device;
 use crate::disk_cache::DiskCache;
 use crate::inodes::Inodes;
-use crate::mount::{self, Mount};
+use crate::mount::{self, Mount, Tripwire};
 use crate::page_cache::{Invalidator, notify};
 use crate::saved::Saved;
 use crate::supervise::{Channel, Message};
@@ -54,6 +54,9 @@ struct Live {
     config: Config,
     mount: Arc<Mount>,
     device: Device,
+    tripwire: Option<Arc<Tripwire>>,
+    /// Delivers the kernel's DESTROY. It gets its reply when the value, or this receiver, is dropped.
+    destroyed: oneshot::Receiver<Unmounting>,
     can_resend: bool,
     shared: Arc<Shared>,
     /// The result of the reader threads.
@@ -82,6 +85,7 @@ struct Base {
 
 /// Mounts or takes over, reports, and serves until the mount is gone.
 pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report, launch: Launch) -> ExitCode {
+    dfs_daemon::mountinfo::pin_namespace();
     let (takes_over, is_restart) = (launch.held.is_some(), launch.is_restart);
     let (runtime, mut signals, live) = match start(config, origin, launch) {
         Ok((runtime, signals, Some(live))) => (runtime, signals, live),
@@ -137,7 +141,7 @@ fn start(
     origin: Option<Origin>,
     Launch { channel, held, is_restart }: Launch,
 ) -> anyhow::Result<(Runtime, Signals, Option<Live>)> {
-    let Some(Held { device, saved }) = held else {
+    let Some(Held { device, saved, tripwire }) = held else {
         mount::check_device()?;
         let keyring = open_keyring(config.credential.as_deref())?;
         let checked = mounting::check(config)?;
@@ -154,7 +158,8 @@ fn start(
     let keyring = open_keyring(config.credential.as_deref())?;
     let (runtime, signals) = start_runtime(config, origin)?;
     let base = Base::new(runtime.handle(), saved, channel);
-    let live = runtime.block_on(async { takeover::start(config, base, &keyring, device, is_restart) })?;
+    let live = runtime
+        .block_on(async { takeover::start(config, base, &keyring, (device, tripwire), is_restart) })?;
     Ok((runtime, signals, Some(live)))
 }
 
@@ -241,7 +246,7 @@ impl Base {
     fn serve(
         self,
         config: Config,
-        (mount, device): (Mount, Device),
+        (mount, device, tripwire): (Mount, Device, Option<Tripwire>),
         shared: &Arc<Shared>,
         session: Session,
         supports_epoch: bool,
@@ -265,10 +270,24 @@ impl Base {
         shared.saved.discard_handover();
         shared.saved.successor_started();
         self.recalls.runtime.spawn(Arc::clone(shared).sweep_risks());
-        let can_resend = session.handshake.can_resend;
+        let tripwire = tripwire.map(Arc::new);
+        shared
+            .serve_syncs(&mount, &device, tripwire.as_ref(), &self.recalls.runtime)
+            .context("cannot prepare for syncs")?;
+        let (can_resend, destroyed) = (session.handshake.can_resend, shared.control.await_unmount());
         let ended = start_readers(session).context("cannot start a thread")?;
         let (mount, shared) = (Arc::new(mount), Arc::clone(shared));
-        Ok(Live { config, mount, device, can_resend, shared, ended, channel: self.channel })
+        Ok(Live {
+            config,
+            mount,
+            device,
+            tripwire,
+            destroyed,
+            can_resend,
+            shared,
+            ended,
+            channel: self.channel,
+        })
     }
 }
 

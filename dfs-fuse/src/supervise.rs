@@ -113,6 +113,7 @@ impl Supervisor {
     fn new(config: Config, origin: Option<Origin>) -> Supervisor {
         // `dfs doctor` cannot tell this process from the daemon, and would warn of its limit.
         dfs_daemon::descriptors::init();
+        dfs_daemon::mountinfo::pin_namespace();
         Supervisor {
             store: config.fd_store.clone().map(Store::new),
             config,

@@ -1,6 +1,6 @@
 //! `umount.fuse.dfs`, which umount(8) runs in its own place. It syncs the mount, unmounts it, and waits for its client to exit.
 //!
-//! The kernel does not wait for a FUSE client at an unmount, so this is the only way to report a loss to the user.
+//! The kernel ignores the result of its own sync at an unmount, and without a block device makes none. This is the only way to report a loss to the user.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ struct Args {
 }
 
 pub(crate) fn is_helper(program: impl AsRef<Path>) -> bool {
-    program.as_ref().ends_with(NAME)
+    [NAME, "umount.fuseblk.dfs"].iter().any(|name| program.as_ref().ends_with(name))
 }
 
 pub(crate) fn run() -> ExitCode {

@@ -98,5 +98,5 @@ if [ $action = remove_role ]; then
   for record in "$records"/*.files; do
     [ ! -e "$record" ] || echo "still installed: $(basename "$record" .files)"
   done
-  if grep -qs ' fuse\.dfs ' /proc/mounts && [ ! -e $records/client.files ]; then echo "dfs is still mounted; see 'findmnt -t fuse.dfs'"; fi
+  if grep -Eqs ' fuse(blk)?\.dfs ' /proc/mounts && [ ! -e $records/client.files ]; then echo "dfs is still mounted; see 'findmnt -t fuseblk.dfs,fuse.dfs'"; fi
 fi

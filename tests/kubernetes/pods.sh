@@ -41,7 +41,7 @@ reports_capacity() {
 lacks_volumes() { ! find /mnt/dfs/kubernetes/{volumes,staging,deleted} -mindepth 1 -maxdepth 1 2>&1 | grep .; }
 
 # lacks_mounts DIR: reads the mount table only, because access to a mount can block.
-lacks_mounts() { ! grep " $1/.* - fuse.dfs " /proc/self/mountinfo; }
+lacks_mounts() { ! grep -E " $1/.* - fuse(blk)?.dfs " /proc/self/mountinfo; }
 
 driver_pods() { kubectl -n kube-system get pods -o name; }
 

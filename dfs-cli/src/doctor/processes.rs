@@ -13,13 +13,15 @@ use crate::discover::processes;
 
 /// The programs to check, with the descriptor limit that each needs on a busy machine. That is the limit of its unit,
 /// except for a chunk server, which works with fewer by reopening files.
-const DAEMONS: [(&str, u64); 6] = [
+const DAEMONS: [(&str, u64); 7] = [
     ("dfs-master", 4_096),
     ("dfs-chunkserver", 65_536),
     ("dfs-fuse", 4_096),
     ("dfs-gateway", 4_096),
     ("mount.dfs", 4_096),
     ("mount.fuse.dfs", 4_096),
+    // The kernel cuts the name.
+    ("mount.fuseblk.d", 4_096),
 ];
 
 /// A process that uses this many tenths of its descriptors is about to run out.

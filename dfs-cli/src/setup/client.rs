@@ -106,7 +106,7 @@ fn resolve(path: &Path) -> anyhow::Result<PathBuf> {
 fn check_mount_point(at: &Path) -> anyhow::Result<bool> {
     let name = shown(at);
     match mounts::all()?.iter().rfind(|mount| mount.at == at).map(|mount| mount.fs_type.as_str()) {
-        Some("fuse.dfs") => return Ok(true),
+        Some(fs_type) if dfs_daemon::mountinfo::FS_TYPES.contains(&fs_type) => return Ok(true),
         Some("autofs") => return Ok(false),
         Some(other) => bail!("a filesystem of type {other} is mounted at {name}; choose another directory"),
         None => {}

@@ -10,6 +10,10 @@ use crate::net::Net;
 /// The most files that the log names for one call.
 const LOSSES_LOGGED: usize = 100;
 
+/// The number of errors of each inode that one kind of caller has seen.
+#[derive(Debug, Default)]
+pub struct ReportedLosses(parking_lot::Mutex<std::collections::BTreeMap<dfs_proto::ids::Ino, u64>>);
+
 impl<N: Net> Client<N> {
     /// Makes all writes and changes of this client durable, including those of closed files. Without a `limit`, it waits as long as
     /// any other call.
@@ -18,6 +22,15 @@ impl<N: Net> Client<N> {
     /// [`Error::Io`] if writes or changes were lost, and neither an earlier call of this method nor the file itself has reported that.
     /// The log names their inodes, and the next fsync of each still fails.
     pub async fn sync_all(&self, limit: Option<Duration>) -> Result<()> {
+        let synced = self.make_durable(limit).await;
+        self.report_losses(None).and(synced)
+    }
+
+    /// Works like [`Client::sync_all`], but leaves the report of losses to a later call.
+    ///
+    /// # Errors
+    /// If the sync has not completed.
+    pub async fn make_durable(&self, limit: Option<Duration>) -> Result<()> {
         let shared = &self.shared;
         let until = limit.map_or_else(|| shared.env.default_deadline(), Until::within);
         let flushed = shared.io.flush_dirty(until).await;
@@ -26,9 +39,18 @@ impl<N: Net> Client<N> {
         if shared.io.has_unsynced_changes() || shared.namespace.has_unsynced_changes() {
             until.bound(shared.namespace.sync_dir(self.export().root)).await??;
         }
+        flushed.and(drained)
+    }
+
+    /// Logs the losses that are not in `reported`, and adds them. The default is the list of [`Client::sync_all`].
+    ///
+    /// # Errors
+    /// [`Error::Io`] if there are any.
+    pub fn report_losses(&self, reported: Option<&ReportedLosses>) -> Result<()> {
+        let shared = &self.shared;
         let mut lost = shared.io.unreported_losses();
         shared.namespace.unreported_losses().into_iter().for_each(|ino| _ = lost.entry(ino).or_insert(1));
-        let mut reported = shared.losses_reported.lock();
+        let mut reported = reported.unwrap_or(&shared.losses_reported).0.lock();
         let new: Vec<_> =
             lost.iter().filter(|(ino, count)| reported.get(ino) < Some(count)).map(|(ino, _)| *ino).collect();
         for ino in new.iter().take(LOSSES_LOGGED) {
@@ -37,6 +59,6 @@ impl<N: Net> Client<N> {
         if shared.env.upcalls.caller_waits() {
             *reported = lost;
         }
-        if new.is_empty() { flushed.and(drained) } else { Err(Error::Io) }
+        if new.is_empty() { Ok(()) } else { Err(Error::Io) }
     }
 }

@@ -26,7 +26,7 @@ impl Mount {
     }
 
     pub(super) fn is_dfs(&self) -> bool {
-        self.entry.fs_type == mountinfo::FS_TYPE
+        self.entry.is_dfs()
     }
 }
 

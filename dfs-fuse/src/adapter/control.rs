@@ -8,7 +8,7 @@ use dfs_client::Caller;
 use dfs_daemon::mount_status::Status;
 use fuser::Errno;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use super::Shared;
 use crate::procfs::{self, Capability};
@@ -19,6 +19,7 @@ pub(crate) struct Control {
     /// Whether it is in progress, and why it failed.
     state: Mutex<(bool, Option<String>)>,
     requested: Notify,
+    unmount: Mutex<Option<oneshot::Sender<Unmounting>>>,
     has_supervisor: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     records_callers: AtomicBool,
     callers: Mutex<HashSet<u32>>,
@@ -30,7 +31,28 @@ impl std::fmt::Debug for Control {
     }
 }
 
+/// Keeps the kernel's unmount waiting while it lives.
+#[derive(Debug)]
+pub(crate) struct Unmounting {
+    _waits: std::sync::mpsc::Sender<()>,
+}
+
 impl Control {
+    pub(crate) fn await_unmount(&self) -> oneshot::Receiver<Unmounting> {
+        let (sender, receiver) = oneshot::channel();
+        *self.unmount.lock() = Some(sender);
+        receiver
+    }
+
+    /// Blocks until the client has synced and closed its session, for at most `limit`.
+    pub(super) fn delay_unmount(&self, limit: std::time::Duration) {
+        let (_waits, released) = std::sync::mpsc::channel();
+        let receiver = self.unmount.lock().take();
+        if receiver.is_some_and(|receiver| receiver.send(Unmounting { _waits }).is_ok()) {
+            _ = released.recv_timeout(limit);
+        }
+    }
+
     /// Waits for a request. [`Control::end`] must follow.
     pub(crate) async fn requested(&self) {
         self.requested.notified().await;

@@ -17,7 +17,7 @@ use fuser::{
 
 use super::attr::{self, new_mode};
 use super::entries::{self, AttrReply};
-use super::{Adapter, copy, dirs, files, flags, init, locks, relay, space, squash, xattrs};
+use super::{Adapter, copy, dirs, files, flags, init, locks, relay, space, squash, syncfs, xattrs};
 use crate::stats::Kind;
 
 /// Returns the request's credentials. The mount is never idmapped, so they are also a new inode's [`Owner`].
@@ -31,6 +31,13 @@ impl Filesystem for Adapter {
         let shared = &self.shared;
         self.acls = init::negotiate(config, shared.max_background, shared.locks, shared.default_permissions);
         Ok(())
+    }
+
+    fn destroy(&self) {
+        // fuser also calls this when the connection has ended without a DESTROY.
+        if !self.device.is_disconnected() {
+            self.shared.control.delay_unmount(crate::unmount::SYNC_LIMIT);
+        }
     }
 
     fn interrupt(&self, _req: &Request, request: RequestId) -> Result<(), Errno> {
@@ -425,14 +432,7 @@ impl Filesystem for Adapter {
     }
 
     fn syncfs(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Fsyncdir, ino, || {
-            let client = self.shared.client.clone();
-            self.shared.tasks.run(
-                req.pid(),
-                async move { client.sync_all(Some(crate::unmount::SYNC_LIMIT)).await },
-                super::empty(reply),
-            );
-        });
+        self.guarded(req, Kind::Fsyncdir, ino, || syncfs::syncfs(&self.shared, req.pid(), reply));
     }
 
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {

@@ -1,6 +1,5 @@
 //! Serves extended attributes. A request with size 0 queries the size of the value.
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -71,16 +70,8 @@ pub(crate) fn get(
         return respond(requested.and_then(|()| shared.status()), size, reply);
     }
     if name == SYNC_XATTR.as_bytes() {
-        let (client, pages) = (shared.client.clone(), shared.pages.invalidator.clone());
-        let dirty = shared.files.select(|file| shared.pages.may_be_dirty(file.ino()));
-        let dirty: BTreeSet<Ino> = dirty.into_iter().map(|(_, file)| file.ino()).collect();
-        let sync = async move {
-            for ino in dirty {
-                pages.invalidate(ino).await;
-                pages.until_written_back(ino).await;
-            }
-            client.sync_all(None).await.map(|()| Vec::new())
-        };
+        let fs = Arc::clone(shared);
+        let sync = async move { fs.sync_all(None, None).await.map(|()| Vec::new()) };
         return shared.tasks.run(pid, sync, move |result| respond(result, size, reply));
     }
     if name == MASTER {

@@ -31,7 +31,8 @@ impl Spec {
         let bytes = text.as_ref().as_bytes();
         let (masters, sub) = match bytes.windows(2).position(|pair| pair == b":/") {
             Some(at) => (&bytes[..at], &bytes[at + 1..]),
-            None => (bytes, &[][..]),
+            // The mount table shows `HOST:/` without its slash.
+            None => (bytes.strip_suffix(b":").unwrap_or(bytes), &[][..]),
         };
         if masters.is_empty() {
             return Err(SpecError::NoMaster(text.as_ref().display().to_string()));

@@ -1,11 +1,11 @@
 //! Mounts with mount(2), if the process has the privilege.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 
-use super::{FUSE_DEVICE, MountError, MountPoint};
+use super::block::BlockDevice;
+use super::{FUSE_DEVICE, MountError, MountPoint, Tripwire};
 use crate::config::Options;
 
 /// Mounts with this process's privileges. Returns `None` if they do not suffice.
@@ -13,7 +13,7 @@ pub(crate) fn mount(
     point: &MountPoint,
     options: &Options,
     allow_other: bool,
-) -> Result<Option<OwnedFd>, MountError> {
+) -> Result<Option<(OwnedFd, Option<Tripwire>)>, MountError> {
     let device = match File::options().read(true).write(true).open(FUSE_DEVICE) {
         Ok(device) => device,
         // The device may be restricted to root. fusermount3 opens it with its own privileges.
@@ -39,18 +39,28 @@ pub(crate) fn mount(
     }
     // No text here can hold a NUL: the sources are validated options and a path from the kernel.
     let refused = |error: std::io::Error| MountError::Refused(point.path().to_owned(), error);
-    let text = |bytes: &[u8]| CString::new(bytes).map_err(|error| refused(error.into()));
-    let (source, data) = (text(options.fs_name.as_bytes())?, text(data.as_bytes())?);
-    let (kind, path) = (text(fs_type(options).as_bytes())?, text(point.path().as_os_str().as_bytes())?);
-    match rustix::mount::mount(&*source, &*path, &*kind, options.flags.bits(), &*data) {
-        Ok(()) => Ok(Some(device.into())),
+    let data = CString::new(data).map_err(|error| refused(error.into()))?;
+    // The kernel takes the part after the dot as the subtype.
+    let mount = |kind: &str, source: &OsStr| {
+        let kind = format!("{kind}.{}", options.subtype);
+        rustix::mount::mount(source, point.path(), kind, options.flags.bits(), &*data)
+    };
+    let on_block_device = BlockDevice::create().and_then(|(block, tripwire)| {
+        block.mount_as(&options.fs_name, |source| mount("fuseblk", source)).map(|()| tripwire)
+    });
+    let why = match on_block_device {
+        Ok(tripwire) => return Ok(Some((device.into(), tripwire))),
+        Err(why) => why,
+    };
+    match mount("fuse", &options.fs_name) {
+        Ok(()) => {
+            log::warn!(
+                "cannot mount on a loop device: {why}; `sync` and `umount` will not wait for this mount"
+            );
+            Ok(Some((device.into(), None)))
+        }
         Err(rustix::io::Errno::PERM) => Ok(None),
         Err(rustix::io::Errno::INVAL) if !contexts.is_empty() => Err(MountError::Context(contexts)),
         Err(error) => Err(refused(error.into())),
     }
-}
-
-/// Returns the filesystem type. The kernel takes the part after the dot as the subtype.
-fn fs_type(options: &Options) -> String {
-    format!("fuse.{}", options.subtype)
 }

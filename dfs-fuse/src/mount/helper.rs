@@ -52,7 +52,7 @@ pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) ->
 pub(crate) fn unmount(path: &Path, mode: UnmountMode) -> io::Result<()> {
     let flags = match mode {
         UnmountMode::Gentle => "-u",
-        UnmountMode::Lazy => "-uz",
+        UnmountMode::Lazy | UnmountMode::Forced => "-uz",
     };
     let output = Command::new(PROGRAM).arg(flags).arg("--").arg(path).stdin(Stdio::null()).output()?;
     if output.status.success() { Ok(()) } else { Err(io::Error::other(error_output(&output))) }

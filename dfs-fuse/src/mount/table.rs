@@ -39,6 +39,11 @@ impl Device {
         Some(Flags::from_mount_table(&ours.min_by_key(|entry| entry.at != path.as_os_str())?.options))
     }
 
+    /// Returns whether the mount has the type `fuseblk`.
+    pub(crate) fn is_block_device(self) -> bool {
+        self.major != 0
+    }
+
     /// Returns the name of this device's FUSE connection under `/sys/fs/fuse/connections`. It is the kernel's internal
     /// device number: 12 bits of major above 20 bits of minor.
     fn connection(self) -> u32 {
@@ -71,7 +76,7 @@ pub(crate) fn is_automounted(path: &Path) -> bool {
 /// The type of an automount point, which exists to be mounted over.
 const AUTOFS: &str = "autofs";
 
-fn find(table: &[u8], path: &Path) -> Option<Entry> {
+pub(super) fn find(table: &[u8], path: &Path) -> Option<Entry> {
     parse(table).rev().find(|entry| entry.fs_type != AUTOFS && entry.at == path.as_os_str())
 }
 

@@ -11,14 +11,17 @@ use std::path::Path;
 
 use dfs_daemon::fstab::escape;
 
-use crate::config::Options;
+use super::table;
 
 const DIR: &str = "/run/mount";
 
 /// Adds the entry, if the helper is installed.
-pub(super) fn add(target: &Path, options: &Options) {
-    let has_helper = Path::new("/sbin").join(format!("umount.fuse.{}", options.subtype)).exists();
-    if has_helper && let Err(error) = add_in(Path::new(DIR), options.fs_name.as_bytes(), target) {
+pub(super) fn add(target: &Path) {
+    let Some(entry) = std::fs::read(table::PATH).ok().and_then(|all| table::find(&all, target)) else {
+        return;
+    };
+    let has_helper = Path::new("/sbin").join(format!("umount.{}", entry.fs_type)).exists();
+    if has_helper && let Err(error) = add_in(Path::new(DIR), &entry.source_bytes, target) {
         log::warn!("cannot list the mount in {DIR}/utab: {error}; run `dfs sync` before you unmount it");
     }
 }

@@ -8,7 +8,7 @@
 //! invalidates. Step 2 therefore lets the readers run again now and then.
 
 use std::fs::Metadata;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::takeover::CHECK_PASSED;
+use super::takeover::{CHECK_PASSED, mount_fds};
 use super::{Live, watch};
 use crate::adapter::Closed;
 use crate::device::stop_notifications;
-use crate::exec::{self, Role};
+use crate::exec::{self, MountFds, Role};
 
 /// The time for the installed binary to start and to reach a master.
 const CHECK_LIMIT: Duration = Duration::from_secs(15);
@@ -59,12 +59,11 @@ pub(super) async fn restart(live: &Live) -> anyhow::Error {
             return anyhow!("the disk of its cache does not respond");
         }
         log::info!("handing over to {}", program.display());
-        let (fds, channel) =
-            ([live.device.as_fd(), live.shared.saved.as_fd()], live.channel.as_ref().map(AsFd::as_fd));
-        let [device, saved] = exec::numbers(fds);
+        let channel = live.channel.as_ref().map(AsFd::as_fd);
+        let mut fds = mount_fds(&live.device, &live.shared.saved, live.tripwire.as_deref());
         let role =
-            Role::Client { device, saved, channel: channel.map(|channel| exec::numbers([channel])[0]) };
-        let fds: Vec<_> = fds.into_iter().chain(channel).collect();
+            Role::Client { fds: MountFds::of(&fds), channel: channel.map(|channel| channel.as_raw_fd()) };
+        fds.extend(channel);
         anyhow!(exec::replace(role, &live.config, &fds))
             .context(format!("cannot execute {}", program.display()))
     };

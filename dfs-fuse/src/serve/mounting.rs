@@ -17,6 +17,7 @@ use tokio::runtime::Runtime;
 
 use super::connect::connect;
 use super::stop::Signals;
+use super::takeover::mount_fds;
 use super::{Base, Live, Setup};
 use crate::adapter::Session;
 use crate::admin;
@@ -107,7 +108,7 @@ pub(super) fn start(
         }
         // fusermount3 needs a writable directory.
         let protection = protection.filter(|_| rustix::process::geteuid().is_root());
-        let (mount, device) = Mount::new(point, &config.options, config.options.allows_others())?;
+        let (mount, device, tripwire) = Mount::new(point, &config.options, config.options.allows_others())?;
         drop(protection);
         let serve = || {
             config.options.flags.check_applied(mount.initial_flags)?;
@@ -125,12 +126,12 @@ pub(super) fn start(
             };
             shared.saved.write_setup(&setup).context("cannot save the mount's state")?;
             if let Some(channel) = &base.channel {
-                channel.deposit(&device, &shared.saved);
+                channel.deposit(&mount_fds(&device, &shared.saved, tripwire.as_ref()));
             }
-            base.serve(config, (setup.mount, device), &shared, session, setup.supports_epoch)
+            base.serve(config, (setup.mount, device, tripwire), &shared, session, setup.supports_epoch)
         };
         // Do not leave an unserved mount behind.
-        serve().inspect(|_| mount.tune()).inspect_err(|_| drop(mount.unmount(UnmountMode::Lazy)))
+        serve().inspect(|_| mount.tune()).inspect_err(|_| drop(mount.unmount(UnmountMode::Forced)))
     });
     live.map(Some).inspect_err(|_| close_session(runtime, &client))
 }

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{Live, handover};
+use crate::adapter::Unmounting;
 use crate::config::Config;
 use crate::mount::{Mount, UnmountMode};
 use crate::supervise::Message;
@@ -83,16 +84,23 @@ async fn received(signal: &mut Option<Signal>) {
     }
 }
 
-/// Serves restarts until the reader threads end, and returns their result. Returns `None` after a termination signal.
-async fn serve(
-    live: &mut Live,
-    signals: &mut Signals,
-) -> Option<Result<io::Result<()>, oneshot::error::RecvError>> {
+/// Why the mount is no longer served.
+enum Stop {
+    Signal,
+    /// The kernel is unmounting, and waits.
+    Destroy(Unmounting),
+    /// The result of the reader threads.
+    Ended(Result<io::Result<()>, oneshot::error::RecvError>),
+}
+
+/// Serves restarts until the mount ends.
+async fn serve(live: &mut Live, signals: &mut Signals) -> Stop {
     let mut leave = signals.leave.take();
     loop {
         let leaves = tokio::select! {
-            ended = &mut live.ended => return Some(ended),
-            () = signals.any() => return None,
+            Ok(unmounting) = &mut live.destroyed, if !live.destroyed.is_terminated() => return Stop::Destroy(unmounting),
+            ended = &mut live.ended => return Stop::Ended(ended),
+            () = signals.any() => return Stop::Signal,
             () = received(&mut leave) => true,
             () = live.shared.control.requested() => false,
         };
@@ -110,7 +118,7 @@ async fn serve(
             error = handover::restart(live) => in_words(error.as_ref()),
             () = signals.any() => {
                 live.shared.callbacks.resume_caching();
-                return None;
+                return Stop::Signal;
             }
         };
         log::warn!("cannot restart: {error}");
@@ -128,15 +136,23 @@ fn leave_mount(why: &str) -> ! {
 /// Serves until the mount is gone or a signal comes, then cleans up.
 pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -> End {
     let ended = serve(&mut live, signals).await;
+    live.destroyed.close();
+    drop(live.destroyed.try_recv());
     // From now on, the mount must end with this process.
     live.channel.iter().for_each(|channel| channel.send(Message::Ending));
     let stopped = Instant::now();
+    let mut unmounting = None;
     let (served, is_unmounted) = match ended {
-        Some(ended) => {
+        Stop::Destroy(waiting) => {
+            log::info!("unmounted");
+            unmounting = Some(waiting);
+            (End::Clean, true)
+        }
+        Stop::Ended(ended) => {
             let end = diagnose_exit(&live.mount, live.channel.is_some(), ended).await;
             (end, end == End::Clean)
         }
-        None => {
+        Stop::Signal => {
             log::info!("received a termination signal; unmounting");
             manager::stopping();
             // A second signal skips the orderly unmount.
@@ -147,16 +163,37 @@ pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -
             (End::Clean, false)
         }
     };
+    let written = flush(&live, signals, (!is_unmounted).then_some(stopped)).await;
+    if let Some(path) = &live.config.pid_file {
+        // Another process may have removed the file already.
+        let _ = std::fs::remove_file(path);
+    }
+    if unmounting.take().is_some() {
+        // The unmount may be that of a thread of this process, which an exit would not release.
+        _ = tokio::time::timeout(LAZY_LIMIT, &mut live.ended).await;
+    }
+    // A mount that was only detached must be aborted for its remaining users, and for this process's threads that wait
+    // in the kernel. Never abort after the reader threads have ended: the mount is gone then, and another one may have
+    // its connection number.
+    if !live.ended.is_terminated() && live.ended.is_empty() {
+        live.mount.abort();
+    }
+    match (served, written) {
+        (End::Clean, Err(_)) => End::BytesLost,
+        (end, _) => end,
+    }
+}
+
+/// Syncs and closes the session. `signalled` is the time of the termination signal, if there was one.
+async fn flush(live: &Live, signals: &mut Signals, signalled: Option<Instant>) -> Result<(), Error> {
+    let is_unmounted = signalled.is_none();
     let client = &live.shared.client;
     let sync = async {
         // Closed files get as long as their `close` would have.
         let has_queue = is_unmounted && live.config.options.write_behind;
         let drained = if has_queue { client.sync_attrs(client.export().root).await } else { Ok(()) };
-        let limit = if is_unmounted {
-            crate::unmount::SYNC_LIMIT
-        } else {
-            SIGNAL_SYNC_LIMIT.saturating_sub(stopped.elapsed())
-        };
+        let limit =
+            signalled.map_or(crate::unmount::SYNC_LIMIT, |at| SIGNAL_SYNC_LIMIT.saturating_sub(at.elapsed()));
         tokio::select! {
             biased;
             synced = client.sync_all(Some(limit)) => drained.and(synced),
@@ -179,20 +216,7 @@ pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -
     if let Some(cache) = &live.shared.disk_cache {
         cache.flush().await;
     }
-    // A mount that was only detached must be aborted for its remaining users, and for this process's threads that wait
-    // in the kernel. Never abort after the reader threads have ended: the mount is gone then, and another one may have
-    // its connection number.
-    if !live.ended.is_terminated() && live.ended.is_empty() {
-        live.mount.abort();
-    }
-    if let Some(path) = &live.config.pid_file {
-        // Another process may have removed the file already.
-        let _ = std::fs::remove_file(path);
-    }
-    match (served, written) {
-        (End::Clean, Err(_)) => End::BytesLost,
-        (end, _) => end,
-    }
+    written
 }
 
 /// Returns once no master has been reachable for [`DISCONNECTED_LIMIT`].

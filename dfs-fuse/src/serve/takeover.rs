@@ -3,7 +3,7 @@
 //! The successor serves requests before it connects, so calls wait for the cluster as in any outage: they can be interrupted,
 //! and they time out on a `soft` mount.
 
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::adapter::{Handover, Handshake, Inherited, Session, Shared};
 use crate::admin;
 use crate::config::{Config, Options};
 use crate::device::Device;
-use crate::mount::Mount;
+use crate::mount::{Mount, Tripwire};
 use crate::saved::Saved;
 
 /// The output of a binary that can take over.
@@ -56,12 +56,30 @@ pub(crate) struct Setup {
 pub(crate) struct Held {
     pub(crate) device: Device,
     pub(crate) saved: Saved,
+    pub(crate) tripwire: Option<Tripwire>,
 }
 
 impl Held {
-    pub(crate) fn new(device: OwnedFd, saved: OwnedFd, survives_crash: bool) -> std::io::Result<Held> {
-        Ok(Held { device: Device::of(device)?, saved: Saved::open(saved, survives_crash)? })
+    /// Takes the descriptors of [`mount_fds`].
+    pub(crate) fn new(fds: Vec<OwnedFd>, survives_crash: bool) -> std::io::Result<Held> {
+        let mut fds = fds.into_iter();
+        let (device, saved) = fds.next().zip(fds.next()).ok_or(std::io::ErrorKind::InvalidInput)?;
+        let tripwire = fds.next().zip(fds.next()).map(|pair| Tripwire::new(pair.into())).transpose()?;
+        Ok(Held { device: Device::of(device)?, saved: Saved::open(saved, survives_crash)?, tripwire })
     }
+
+    pub(crate) fn fds(&self) -> Vec<BorrowedFd<'_>> {
+        mount_fds(&self.device, &self.saved, self.tripwire.as_ref())
+    }
+}
+
+/// Lists the descriptors in the order in which they are passed on.
+pub(crate) fn mount_fds<'a>(
+    device: &'a Device,
+    saved: &'a Saved,
+    tripwire: Option<&'a Tripwire>,
+) -> Vec<BorrowedFd<'a>> {
+    [device.as_fd(), saved.as_fd()].into_iter().chain(tripwire.into_iter().flat_map(Tripwire::fds)).collect()
 }
 
 /// Checks that this binary could take over the mount whose saved state is the standard input.
@@ -96,7 +114,7 @@ pub(super) fn start(
     config: &Config,
     base: Base,
     keyring: &Keyring,
-    device: Device,
+    (device, tripwire): (Device, Option<Tripwire>),
     is_restart: bool,
 ) -> anyhow::Result<Live> {
     let saved = base.recalls.saved.clone();
@@ -131,7 +149,7 @@ pub(super) fn start(
         shared.fail_unanswered(&device, &unanswered).context("cannot fail the unanswered requests")?;
     }
     let cached = saved.cached();
-    let live = base.serve(config, (setup.mount, device), &shared, session, setup.supports_epoch)?;
+    let live = base.serve(config, (setup.mount, device, tripwire), &shared, session, setup.supports_epoch)?;
     shared.finish_restore(unanswered);
     tokio::spawn(open_admin_port(live.config.clone(), Arc::clone(&shared), keyring.clone()));
     tokio::spawn(async move {

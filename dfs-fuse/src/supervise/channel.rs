@@ -7,13 +7,10 @@ use std::sync::Arc;
 
 use dfs_daemon::fd_store;
 
-use crate::device::Device;
-use crate::saved::Saved;
-
 /// A client's message. The supervisor may be an earlier release, and ignores those that it does not know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Message {
-    /// It carries the device and the saved state of a new mount.
+    /// It carries the descriptors of a new mount.
     Mounted = 1,
     /// The mount responds.
     Alive = 2,
@@ -57,8 +54,8 @@ impl Channel {
         !has_hung_up(self.as_fd())
     }
 
-    pub(crate) fn deposit(&self, device: &Device, saved: &Saved) {
-        _ = fd_store::send(&self.0, Message::Mounted as u8, &[device.as_fd(), saved.as_fd()]);
+    pub(crate) fn deposit(&self, fds: &[BorrowedFd<'_>]) {
+        _ = fd_store::send(&self.0, Message::Mounted as u8, fds);
     }
 
     /// Returns the next message with its descriptors, or `None` if there is none now.

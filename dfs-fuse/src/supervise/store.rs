@@ -1,6 +1,6 @@
 //! `--fd-store`: keeps the mount in another process while the supervisor itself is replaced, as its container is.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -46,13 +46,13 @@ impl Store {
             }
             std::thread::sleep(RETRY);
         };
-        let Ok([device, saved]) = <[OwnedFd; 2]>::try_from(fds) else { return Ok(None) };
-        if crate::device::Device::of(&device)?.is_disconnected() {
+        let Some(device) = fds.first() else { return Ok(None) };
+        if crate::device::Device::of(device)?.is_disconnected() {
             self.deposit(None);
             return Ok(None);
         }
         let cannot = "cannot take over the stored mount; run the release that made it, or unmount it and its bind mounts";
-        let held = Held::new(device, saved, true).context(cannot)?;
+        let held = Held::new(fds, true).context(cannot)?;
         let Setup { mount, .. } = held.saved.setup().context(cannot)?;
         if mount.path() == mount_point && Device::at(mount_point) == Some(mount.device()) {
             return Ok(Some(held));
@@ -65,7 +65,7 @@ impl Store {
 
     /// Replaces what the store holds, if it is connected.
     pub(super) fn deposit(&mut self, held: Option<&Held>) {
-        let fds: Vec<_> = held.iter().flat_map(|held| [held.device.as_fd(), held.saved.as_fd()]).collect();
+        let fds = held.map(Held::fds).unwrap_or_default();
         self.depositor.take_if(|depositor| depositor.deposit(&fds).is_err());
     }
 

@@ -121,14 +121,14 @@ impl Supervisor {
     fn read_messages(&mut self, client: &Client, heard: &mut Instant) -> io::Result<()> {
         while let Some((message, fds)) = client.channel.receive()? {
             *heard = clock::now();
-            match (message, <[OwnedFd; 2]>::try_from(fds)) {
-                (Message::Mounted, Ok([device, saved])) => match Held::new(device, saved, true) {
+            match message {
+                Message::Mounted => match Held::new(fds, true) {
                     Ok(held) => self.hold(Some(held)),
                     Err(error) => self.log(Level::Error, &format!("cannot keep the mount: {error}")),
                 },
-                (Message::Ending, _) => self.hold(None),
-                (Message::Restarted, _) => self.follow(client),
-                (Message::Mounted | Message::Alive, _) => {}
+                Message::Ending => self.hold(None),
+                Message::Restarted => self.follow(client),
+                Message::Alive => {}
             }
         }
         Ok(())
@@ -139,9 +139,14 @@ impl Supervisor {
         let (Some(held), Some(mounted), false) = (&self.held, client.mounted(), self.is_stopping) else {
             return;
         };
-        let fds = [held.device.as_fd(), held.saved.as_fd(), client.channel.as_fd()];
-        let [device, saved, channel] = exec::numbers(fds);
-        let role = Role::Supervisor { device, saved, channel, client: client.pid, mounted };
+        let (mut fds, channel) = (held.fds(), client.channel.as_fd());
+        let role = Role::Supervisor {
+            fds: exec::MountFds::of(&fds),
+            channel: std::os::fd::AsRawFd::as_raw_fd(&channel),
+            client: client.pid,
+            mounted,
+        };
+        fds.push(channel);
         let error = exec::replace(role, &self.config, &fds);
         self.log(
             Level::Error,

@@ -276,7 +276,7 @@ fn submount_in_a_container_survives_with_the_submounts_option() {
     let inside = second.0.join("inside");
     fs::create_dir(&inside).unwrap();
     // The namespace drops its copies of other tests' mounts, which otherwise could not end.
-    let script = r#"for other in $(findmnt -rn -o TARGET -t fuse.dfs); do [ "$other" = "$1" ] || umount -lc "$other"; done
+    let script = r#"for other in $(findmnt -rn -o TARGET -t fuseblk.dfs,fuse.dfs); do [ "$other" = "$1" ] || umount -lc "$other"; done
         mount -t tmpfs none "$1/inside" && : >"$1/inside/own" && echo && read -r _ && test -e "$1/inside/own""#;
     let mut container = Command::new("unshare")
         .args(["--mount", "--propagation", "private", "sh", "-c", script, "sh"])

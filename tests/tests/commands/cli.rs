@@ -11,7 +11,7 @@ const ODD_SHOWN: &str = r"a:b\n\u{1b}[2J\u{9b}\xff";
 fn sandbox() -> Sandbox {
     let sandbox = Sandbox::enter("127.0.0.1 localhost\n127.0.0.2 boss");
     sandbox.sh(
-        "umount --all --lazy --no-canonicalize --types fuse.dfs || true; ! grep -a fuse.dfs /proc/mounts",
+        "umount --all --lazy --no-canonicalize --types fuseblk.dfs,fuse.dfs || true; ! grep -a 'fuse[blk]*.dfs' /proc/mounts",
     );
     sandbox
 }

@@ -21,7 +21,7 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let sandbox = Sandbox::enter(HOSTS);
-        sandbox.sh("umount --all --lazy --no-canonicalize --types fuse.dfs || true; dfs-master init --data m1 --replicas 1");
+        sandbox.sh("umount --all --lazy --no-canonicalize --types fuseblk.dfs,fuse.dfs || true; dfs-master init --data m1 --replicas 1");
         let mut site = Site { masters: BTreeMap::new(), dir: sandbox.sh("pwd").trim().into(), sandbox };
         site.run("m1");
         site.sandbox.server("cs1", "--master m1 --listen localhost");

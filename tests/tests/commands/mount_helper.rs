@@ -3,7 +3,7 @@
 use dfs_tests::sandbox::Sandbox;
 
 const FUNCTIONS: &str = r#"
-trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; grep -a fuse.dfs /proc/mounts >&2' ERR
+trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; grep -a "fuse[blk]*.dfs" /proc/mounts >&2' ERR
 has() { findmnt -no OPTIONS -M "$PWD/m" | tr , '\n' > flags; for flag; do grep -qx $flag flags || return; done; }
 lacks() { for flag; do ! has $flag || return; done; }
 # fails CODE TEXT COMMAND...
@@ -19,7 +19,7 @@ fn run(script: &str) {
     let mut sandbox = Sandbox::enter("127.0.0.1 localhost node");
     sandbox.master(1, "--admin 127.0.0.1:8001");
     sandbox.server("cs1", "--master node --listen 127.0.0.1:9720 --admin 127.0.0.1:8002");
-    sandbox.sh("mkdir m sbin; chmod 755 .; for type in dfs fuse.dfs; do ln -s $(which dfs-fuse) sbin/mount.$type; done
+    sandbox.sh("mkdir m sbin; chmod 755 .; for type in dfs fuse.dfs fuseblk.dfs; do ln -s $(which dfs-fuse) sbin/mount.$type; done
         mount -t tmpfs none /run; mount -t overlay none -o lowerdir=$PWD/sbin:/sbin /sbin");
     sandbox.sh(&format!("{FUNCTIONS}{script}"));
 }

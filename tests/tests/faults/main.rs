@@ -17,5 +17,6 @@ mod restart;
 mod scrub;
 mod sim;
 mod small_files;
+mod syncfs;
 mod unmount;
 mod unreadable;

@@ -31,7 +31,8 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const PAGE: usize = 4096;
 const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
 /// Detaches all dfs mounts from a new mount namespace. Those of other tests can end meanwhile.
-const DETACH_MOUNTS: &str = "findmnt -rn -t fuse.dfs -o TARGET | xargs -r -n 1 umount -icl || true";
+const DETACH_MOUNTS: &str =
+    "findmnt -rn -t fuseblk.dfs,fuse.dfs -o TARGET | xargs -r -n 1 umount -icl || true";
 
 fn rounds(usual: u32) -> u32 {
     std::env::var("DFS_RESTARTS").map_or(usual, |text| text.parse().unwrap())

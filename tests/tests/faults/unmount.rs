@@ -7,7 +7,7 @@ const SETUP: &str = r#"
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 trap 'set +e; cd $top; exec 7>&-; umount -il main helper plain synced 2>/dev/null; dfs dev down --dir disk/c >/dev/null; umount -l disk' EXIT
 top=$PWD; chmod 755 .; mkdir disk data sbin main helper plain synced
-ln -s $(which dfs-fuse) sbin/umount.fuse.dfs
+ln -s $(which dfs-fuse) sbin/umount.fuseblk.dfs
 mount -t tmpfs none /run; mount -t overlay none -o lowerdir=$PWD/sbin:/sbin /sbin
 truncate -s 3G image; mkfs.ext4 -q -m0 image; : > boot_id; mount --bind boot_id /proc/sys/kernel/random/boot_id
 boot() {

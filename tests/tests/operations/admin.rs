@@ -121,7 +121,7 @@ fn opening_listed_files_needs_no_lookup() {
     let make = format!("mkdir dir; cd dir; for i in $(seq {FILES}); do echo $i >$i; done");
     sh(&cluster.mount(), &make);
     // Evicts the kernel's dentries.
-    sh(&cluster.mount(), "sync; echo 3 >/proc/sys/vm/drop_caches");
+    sh(&cluster.mount(), "sync -f .; echo 3 >/proc/sys/vm/drop_caches");
     let before = fuse_requests(&cluster, "lookup");
     assert_eq!(sh(&cluster.mount(), "cat dir/* | wc -l").trim(), FILES.to_string());
     let looked_up = fuse_requests(&cluster, "lookup") - before;

@@ -46,7 +46,7 @@ fn only_descriptors_that_lost_writes_or_locks_fail() {
     unshare.args(["--mount", "--propagation", "private", "bash"]);
     let mut container = Shell::start(unshare);
     let (at, bind) = (mount.at.display(), bind.display());
-    container.run(&format!("mount --bind {at}/volume {bind}; findmnt -rn -t fuse.dfs -o TARGET | grep -vx {bind} | xargs -n 1 umount -icl; cd {bind}")).unwrap();
+    container.run(&format!("mount --bind {at}/volume {bind}; findmnt -rn -t fuseblk.dfs,fuse.dfs -o TARGET | grep -vx {bind} | xargs -n 1 umount -icl; cd {bind}")).unwrap();
     let mut running = Command::new(mount.path("program")).arg("600").spawn().unwrap();
 
     let names = ["synced", "flushed", "unlocked", "locked", "buffered"];

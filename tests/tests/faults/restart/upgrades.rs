@@ -201,7 +201,7 @@ fn binary_that_needs_the_mount_or_fails_late_costs_nothing() {
     mount.install();
     // The namespace hides the mounts of other tests, which may hang.
     let doctor = format!(
-        "unshare --mount sh -c 'findmnt -rn -t fuse.dfs -o TARGET | grep -vx {at} | xargs -n 1 umount -icl; {} --master {} --credential {} doctor' | grep {at}",
+        "unshare --mount sh -c 'findmnt -rn -t fuseblk.dfs,fuse.dfs -o TARGET | grep -vx {at} | xargs -n 1 umount -icl; {} --master {} --credential {} doctor' | grep {at}",
         binaries().join("dfs").display(),
         cluster.dev("addr", &[]).trim(),
         cluster.admin_credential().display(),

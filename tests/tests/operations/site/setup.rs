@@ -6,7 +6,7 @@ use super::Site;
 fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
     let mut site = Site::empty();
     site.sh(
-        "findmnt -rn -t fuse.dfs -o TARGET | xargs -r -n 1 umount -icl || true # Some end meanwhile.
+        "findmnt -rn -t fuseblk.dfs,fuse.dfs -o TARGET | xargs -r -n 1 umount -icl || true # Some end meanwhile.
         mkdir upper work; mount -t overlay overlay -o lowerdir=/etc,upperdir=$PWD/upper,workdir=$PWD/work /etc; rm -rf /etc/dfs
         echo '10.9.0.1 m1' > /etc/hosts; printf 'proc /proc proc rw 0 0' > /etc/fstab
         mkdir -p lib; mount --bind lib /var/lib; mount -t tmpfs tmpfs /srv; mount -t tmpfs tmpfs /run

@@ -10,7 +10,7 @@ const AS_NOBODY: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups ./df
 fn machine() -> Sandbox {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let sandbox = Sandbox::enter(&format!("127.0.0.1 localhost\n127.0.0.2 {host}"));
-    sandbox.sh("umount --all --lazy --no-canonicalize --types fuse.dfs || true
+    sandbox.sh("umount --all --lazy --no-canonicalize --types fuseblk.dfs,fuse.dfs || true
         mount -t tmpfs -o mode=755 none /var/lib; chmod 755 .; touch dfs; mount --bind $(which dfs) dfs");
     sandbox
 }
