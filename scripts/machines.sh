@@ -83,7 +83,7 @@ run_machine() {
     (
       join_cgroup "$lab-$1"
       exec systemd-nspawn --quiet -M "$lab-$1" -D "$work/$1/root" --boot --register=no --keep-unit \
-        --bind=/dev/fuse ${autofs:+--bind=$autofs} --bind="$work/$1/disk:/srv/dfs/disk1" \
+        --bind=/dev/fuse --bind=/dev/loop-control ${autofs:+--bind=$autofs} --bind="$work/$1/disk:/srv/dfs/disk1" \
         --bind-ro="$packages:/packages" --network-namespace-path="/run/netns/$lab-$1"
     ) >>"$work/$1/console" 2>&1 </dev/null &
     echo $! >"$work/$1/nspawn"

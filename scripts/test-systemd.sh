@@ -78,7 +78,7 @@ same() { on client diff -r --no-dereference /root/share "${1:-/mnt/dfs}/share"; 
 step "copy of a tree to the mount that fstab makes"
 # Upgrades change the original. Text, programs and links: more would only take longer to compare.
 on client sh -ec 'mkdir /root/share; cp -a /usr/share/doc /root/share'
-on client sh -ec 'cp -a /root/share /mnt/dfs/share; sync /mnt/dfs/share; findmnt -n -t fuseblk.dfs,fuse.dfs /mnt/dfs; du -sh /mnt/dfs/share | cut -f 1
+on client sh -ec 'cp -a /root/share /mnt/dfs/share; sync /mnt/dfs/share; findmnt -n -t fuseblk.dfs /mnt/dfs; du -sh /mnt/dfs/share | cut -f 1
   find /mnt/dfs/share -type f | wc -l'
 same
 
@@ -87,7 +87,7 @@ on client sh -ec "mkdir /mnt/unit
   printf 'master = \"%s\"\nmount-point = \"/mnt/unit\"\noptions = [\"noatime\"]\n' $master >/etc/dfs/fuse-b.toml
   systemctl enable --now --quiet dfs-fuse@b"
 on client systemctl show -P StatusText dfs-fuse@b
-on client findmnt -n -t fuseblk.dfs,fuse.dfs /mnt/unit
+on client findmnt -n -t fuseblk.dfs /mnt/unit
 same /mnt/unit
 
 pid() { on "$1" systemctl show -P MainPID "$2"; }

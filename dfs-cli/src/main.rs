@@ -99,7 +99,7 @@ enum Command {
     Du(du::Args),
     /// Make everything that was written through a mount durable
     ///
-    /// sync(1) does not reach dfs on most kernels, unless it is given a file. This command waits until all writes and changes are on
+    /// Unlike sync(1), this works on every mount, and has no time limit. It waits until all writes and changes are on
     /// the cluster's disks, and fails if any were lost and no close, fsync or earlier call has reported that.
     Sync(sync::Args),
     /// Load files into a mount's disk cache, or check or evict them

@@ -97,9 +97,19 @@ fn attend(stream: &UnixStream, held: &Mutex<Vec<OwnedFd>>) -> io::Result<()> {
     send(stream, DESCRIPTORS, &held.iter().map(AsFd::as_fd).collect::<Vec<_>>())?;
     while let Some((_, fds)) = receive(stream)? {
         log::info!("the descriptor store holds {} descriptors", fds.len());
-        *held = fds;
+        *held = in_descending_order(fds)?;
     }
     Ok(())
+}
+
+/// An exit releases the highest numbers first. A depositor can thus rely on its order, as for a drop.
+fn in_descending_order(mut fds: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
+    let mut least = 0;
+    for fd in fds.iter_mut().rev() {
+        *fd = rustix::io::fcntl_dupfd_cloexec(&*fd, least)?;
+        least = std::os::fd::AsRawFd::as_raw_fd(fd);
+    }
+    Ok(fds)
 }
 
 fn check_peer(stream: &UnixStream) -> io::Result<()> {

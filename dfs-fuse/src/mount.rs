@@ -15,11 +15,10 @@ mod table;
 mod tripwire;
 mod utab;
 
-use std::ffi::{CString, OsString};
+use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -216,21 +215,12 @@ pub(crate) fn clear_dead(point: &MountPoint) -> Result<(), MountError> {
 }
 
 fn unmount(path: &Path, mode: UnmountMode) -> io::Result<()> {
-    let path = CString::new(path.as_os_str().as_bytes())?;
     let flags = match mode {
         UnmountMode::Gentle => rustix::mount::UnmountFlags::empty(),
         UnmountMode::Lazy => rustix::mount::UnmountFlags::DETACH,
         UnmountMode::Forced => rustix::mount::UnmountFlags::DETACH | rustix::mount::UnmountFlags::FORCE,
     };
-    // The call waits for this process's reply to DESTROY, and cannot be killed. If its thread kept the device open, a killed client
-    // would never end.
-    let without_descriptors = move || {
-        // SAFETY: the thread gets a descriptor table of its own, and uses no descriptor.
-        unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
-        rustix::mount::unmount(path.as_c_str(), flags | rustix::mount::UnmountFlags::NOFOLLOW)
-    };
-    let thread = std::thread::Builder::new().spawn(without_descriptors)?;
-    Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+    dfs_daemon::mount_point::unmount(path, flags)
 }
 
 pub(crate) fn write_setting(path: &Path, value: &str) -> io::Result<()> {

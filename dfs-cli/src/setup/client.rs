@@ -130,7 +130,7 @@ fn plan_entry(entry: Entry, asked: Option<&str>, plan: &mut Plan<'_>) -> anyhow:
     };
     let (table, name) = (read()?, shown(&entry.at));
     if let Some(found) = fstab::parse(&table).find(|found| found.at == entry.at) {
-        let is_dfs = ["dfs", "fuse.dfs"].contains(&found.fs_type.as_str());
+        let is_dfs = ["dfs", "fuse.dfs", "fuseblk.dfs"].contains(&found.fs_type.as_str());
         ensure!(
             is_dfs,
             "{} has a filesystem of type {} at {name}; choose another directory",

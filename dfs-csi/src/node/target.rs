@@ -118,8 +118,9 @@ impl Target {
                 let why = format!("the target has a mount of type {}; unmount it", mount.entry.fs_type);
                 return Err(Status::failed_precondition(why));
             }
-            let unmounted = rustix::mount::unmount(&path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
-            unmounted.map_err(|errno| failed("unmount the target", errno))?;
+            let unmounted = dfs_daemon::mount_point::unmount(&path, UnmountFlags::DETACH);
+            let errno = |error| rustix::io::Errno::from_io_error(&error).unwrap_or(rustix::io::Errno::IO);
+            unmounted.map_err(|error| failed("unmount the target", errno(error)))?;
         }
         Err(Status::aborted("the target has further mounts; try again"))
     }

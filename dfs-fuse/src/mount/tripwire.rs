@@ -33,6 +33,7 @@ const ID_STEP: u64 = 2;
 /// The kernel refuses to deliver a request into less than 8 KiB.
 const REQUEST_MAX: usize = 16 << 10;
 const SECTOR: usize = 512;
+const DIRTY_WAIT: std::time::Duration = std::time::Duration::from_secs(1);
 /// Above the descriptors that a client has when it mounts.
 const HIGH_FD: i32 = 512;
 
@@ -116,17 +117,21 @@ impl Tripwire {
             _ = server.0.set(duty);
             return self.dirty();
         }
-        self.dirty()?;
         // The predecessor may have read one more request than it has recorded.
         let last = saved.tripwire_request();
         for id in [last, last + ID_STEP].into_iter().filter(|id| *id != 0) {
             _ = reply(&self.requests, id, Err(libc::EIO));
         }
-        Arc::new(Server(duty.into())).spawn(&self.requests)
+        Arc::new(Server(duty.into())).spawn(&self.requests)?;
+        self.dirty()
     }
 
-    fn dirty(&self) -> io::Result<()> {
-        self.block.write_all_at(&[0; SECTOR], 0)
+    /// A sync that finds the page both dirty and under writeback waits with the page locked. The write must not hold up the reply that
+    /// this sync waits for, and it is not needed then.
+    fn dirty(self: &Arc<Self>) -> io::Result<()> {
+        let (tripwire, (done, result)) = (Arc::clone(self), std::sync::mpsc::channel());
+        std::thread::Builder::new().spawn(move || done.send(tripwire.block.write_all_at(&[0; SECTOR], 0)))?;
+        result.recv_timeout(DIRTY_WAIT).unwrap_or(Ok(()))
     }
 }
 

@@ -41,12 +41,16 @@ const SYNCS: &str = r#"
 user cp -r data m/d/first; waits user sync -f m
 dfs-fuse --restart m; user cp -r data m/d/restarted; waits sync -f m
 crash; user cp -r data m/d/crashed; mount --bind m/d bind; waits sync -f bind; umount -i bind
+# The client crashes while two syncs wait. They end, and the next one works.
+user cp -r data m/d/interrupted; stopped=$(servers); kill -STOP $stopped
+sync -f m 2>/dev/null & sleep 0.3; sync -f m 2>/dev/null & sleep 0.3; crash; kill -CONT $stopped; wait
+sync -f m 2>/dev/null || sync -f m; user cp -r data m/d/after; waits sync -f m
 python3 -c 'import mmap, os
 file = os.open("m/d/mapped", os.O_RDWR | os.O_CREAT); os.ftruncate(file, 4096); os.fsync(file)
 stored = mmap.mmap(file, 4096); stored[:4] = b"kept"; assert os.system("sync -f m") == 0
 import fcntl, struct; fcntl.ioctl(os.open("disk", os.O_RDONLY), 0x8004587D, struct.pack("I", 2)); os.system("pkill -9 -f $PWD/dis[k]/c/; umount -icfl m")'
 for _ in $(seq 100); do umount disk 2>/dev/null && break; sleep 0.1; done; boot
-for dir in first restarted crashed; do diff -r data m/d/$dir; done; [ $(head -c 4 m/d/mapped) = kept ]; dfs damaged >/dev/null
+for dir in first restarted crashed interrupted after; do diff -r data m/d/$dir; done; [ $(head -c 4 m/d/mapped) = kept ]; dfs damaged >/dev/null
 
 # A crash loses a buffered write. The next syncfs reports that, once.
 coproc python3 -uc 'import os, sys; file = os.open("m/d/lost", os.O_WRONLY | os.O_CREAT); os.fsync(file); os.write(file, b"buffered"); os.kill(int(sys.argv[1]), 9); print(); input()' $(cat pid)
