@@ -7,6 +7,7 @@ mod coded;
 mod failover;
 mod lanes;
 mod locate;
+mod lost;
 mod read;
 mod reconstruct;
 mod sync;

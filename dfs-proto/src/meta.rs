@@ -14,6 +14,7 @@
 //! The reply to a namespace change has a payload: the new attributes of the changed directories, as a list of [`Attr`].
 //! The kernel invalidates them with every such change and requests them again before the next one.
 
+mod allocation;
 mod attr;
 mod flags;
 mod session;
@@ -31,6 +32,7 @@ mod version;
 mod upload;
 mod xattr_summary;
 
+pub use allocation::{ALLOCATED_XATTR, allocated_length};
 pub use attr::*;
 pub use dir_grant::*;
 pub use dir_lease::*;

@@ -1,4 +1,4 @@
-//! The ranges that can be read, but in which a crash may have left zeros or torn blocks.
+//! The ranges in which a crash may have lost data, or left torn blocks.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,8 @@ use dfs_proto::admin::{CrashLoss, RepairChunk, RepairWay};
 use super::format_ranges;
 use crate::connect::Connection;
 
-pub(super) const ADVICE: &str = "Files that were being written during a crash can be read, but may lack that data. Copy them again, or \
-     let their application recover them. Then run `dfs damaged --acknowledge`.";
+pub(super) const ADVICE: &str = "Files that were being written during a crash may lack that data. Copy them again, or \
+     let their application recover them. Then run `dfs damaged --acknowledge`, after which lost data reads as zeros.";
 pub(super) const ACKNOWLEDGED: &str =
     "The files that were being written during a crash keep their contents, and are no longer listed.";
 
@@ -17,7 +17,7 @@ pub(super) fn describe(loss: &CrashLoss) -> String {
     let what = if loss.is_torn {
         "blocks that failed their checksums after a crash were kept as torn writes"
     } else {
-        "not synced when its servers lost power; may read as zeros"
+        "not synced when its servers lost power; reads may fail"
     };
     format!("{} (chunk {}): {what}", format_ranges(&[loss.range]), loss.chunk)
 }

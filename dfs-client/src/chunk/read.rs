@@ -14,6 +14,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use super::lanes::LaneRead;
+use super::lost;
 use crate::chunk::ChunkOps;
 use crate::chunk::coded::{Attempt, Miss};
 use crate::chunk::locate::MapView;
@@ -97,7 +98,39 @@ impl<N: Net> ChunkOps<N> {
         source: Source,
         until: Until,
     ) -> Result<Bytes, Refused> {
-        self.query_members(inode, Wanted { op: Op::Read, piece }, source, until).await
+        let mut lost = None;
+        let bytes =
+            self.query_members(inode, Wanted { op: Op::Read, piece }, (source, &mut lost), until).await?;
+        if let Some(place) = lost {
+            Box::pin(self.check_not_lost(inode, &place, (piece, &bytes), until)).await?;
+        }
+        Ok(bytes)
+    }
+
+    /// Fails if `bytes` has zeros in place of data that a crash has lost.
+    async fn check_not_lost(
+        &self,
+        inode: &Arc<Inode>,
+        place: &ChunkPlace,
+        (piece, bytes): (Piece, &[u8]),
+        until: Until,
+    ) -> Result<(), Refused> {
+        let Some(range) = place.lost.map(|(from, to)| from..to) else { return Ok(()) };
+        let suspects = lost::ending_in_zero(&range, piece.range.offset, bytes);
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        // The loss may have been acknowledged since the location was issued.
+        let source = Source::Map(MapView::new(&self.fetch_map(inode, piece.index, 1, until).await?));
+        let (wanted, mut current) = (Wanted { op: Op::DataMap, piece }, None);
+        let map = self.query_members(inode, wanted, (source, &mut current), until).await?;
+        if current.is_none() {
+            inode.invalidate_place(place);
+        } else if suspects.into_iter().any(|block| lost::may_be_lost(&range, &map, block)) {
+            log::error!(ino:% = inode.ino; "read failed: a crash has lost unsynced data; see `dfs damaged`");
+            return Err(Error::Io.into());
+        }
+        Ok(())
     }
 
     /// Returns a bitmap of the allocated blocks in the piece's chunk, lowest block first. Trailing holes may be
@@ -112,15 +145,21 @@ impl<N: Net> ChunkOps<N> {
         source: Source,
         until: Until,
     ) -> Result<Bytes, Refused> {
-        self.query_members(inode, Wanted { op: Op::DataMap, piece }, source, until).await
+        let mut lost = None;
+        let map =
+            self.query_members(inode, Wanted { op: Op::DataMap, piece }, (source, &mut lost), until).await?;
+        let lost = lost.and_then(|place| place.lost);
+        Ok(lost.map_or_else(|| map.clone(), |(from, to)| lost::as_data(&(from..to), &map).into()))
     }
 
+    /// Sets `lost` to the location that has answered, if it has a lost range. A file that is open for writing has none: a database
+    /// must read past the loss to recover from it.
     #[expect(clippy::too_many_lines, reason = "one retry loop, whose state all its branches share")]
     async fn query_members(
         &self,
         inode: &Arc<Inode>,
         wanted: Wanted,
-        mut source: Source,
+        (mut source, lost): (Source, &mut Option<Arc<ChunkPlace>>),
         until: Until,
     ) -> Result<Bytes, Refused> {
         let piece = wanted.piece;
@@ -138,6 +177,7 @@ impl<N: Net> ChunkOps<N> {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
             };
+            *lost = (place.lost.is_some() && !inode.lock().handles.has_writer()).then(|| Arc::clone(&place));
             if let Some(stripe) = &place.stripe {
                 match Box::pin(self.query_stripe(&place, stripe, wanted, until)).await? {
                     Ok(bytes) => return Ok(bytes),

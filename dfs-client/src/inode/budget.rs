@@ -47,6 +47,8 @@ pub(crate) struct Budget {
     is_sparse: bool,
     /// A range that the replicas showed to be without holes, under the current write grant.
     dense: Range<u64>,
+    /// The length that the master has charged for fallocate(2), as known under that grant.
+    allocated: u64,
 }
 
 fn round_up(bytes: u64) -> u64 {
@@ -122,7 +124,11 @@ impl Budget {
     }
 
     pub(super) fn clear_dense(&mut self) {
-        self.dense = 0..0;
+        (self.dense, self.allocated) = (0..0, 0);
+    }
+
+    pub(crate) fn note_allocated(&mut self, length: u64) {
+        self.allocated = length;
     }
 
     /// `known_size` is the size before these attributes. Whatever extended the file may have left holes that its block count
@@ -147,8 +153,17 @@ impl State {
         (self.budget.pool, self.budget.owner_quotas) = (pool, hints.owner_quotas);
     }
 
+    /// Returns whether the whole file lies within a length that is charged already, also after this write.
+    pub(crate) fn fits_in(&self, span: Span, length: u64) -> bool {
+        let size = self.visible_size();
+        length > 0 && span.range(size).end.max(size) <= length
+    }
+
     /// Returns the bytes that a write may add to the file's allocation.
     pub(crate) fn cost(&self, span: Span) -> u64 {
+        if self.fits_in(span, self.budget.allocated) {
+            return 0;
+        }
         if span.append && !self.may_buffer() {
             // Other clients move the end, so its position in a block is unknown.
             return span.len;

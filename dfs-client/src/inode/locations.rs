@@ -126,6 +126,12 @@ impl Locations {
         });
     }
 
+    /// Returns whether this client uses later chunks, but has not written the one that the file got when it was opened.
+    pub(crate) fn skips_first(&self) -> bool {
+        matches!(self.get(ChunkIndex(0)), Some(Mapped::Place(place)) if place.new && place.capability.rights.write)
+            && self.places.values().skip(1).any(|mapped| matches!(mapped, Mapped::Place(_)))
+    }
+
     /// Removes and returns the chunks that were allocated for this client and never written.
     pub(crate) fn take_unused(&mut self) -> Vec<(ChunkIndex, ChunkId)> {
         let unused = |mapped: &Mapped| match mapped {

@@ -349,6 +349,7 @@ impl State {
             synced: synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
             durable,
             synced_size: may_have_grown.then_some(size),
+            skips_first: self.locations().skips_first(),
             set: pending.map(Pending::to_commit),
             ..Commit::nothing(ino, self.size.epoch())
         };

@@ -48,6 +48,7 @@ fn may_queue(state: &State) -> bool {
         && state.attrs.pending().is_none()
         && !state.size.is_rewound()
         && state.size.failed_at().is_none()
+        && !state.locations().skips_first()
 }
 
 impl<N: Net> Io<N> {

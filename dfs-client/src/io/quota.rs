@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{ALLOCATED_XATTR, Getxattr, allocated_length};
 use dfs_proto::protect::{Reserve, Reserved};
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
@@ -14,7 +16,7 @@ use crate::inode::{Inode, Mapped, Pool, Span, State};
 use crate::io::Io;
 use crate::io::seek::Seek;
 use crate::net::Net;
-use crate::rpc::{Backoff, Refused, Reply};
+use crate::rpc::{Backoff, Refused, Reply, Scope};
 
 /// The most that is written during a background renewal. If the master refuses the renewal, a quota can be exceeded by this much.
 const BRIDGE_MAX: u64 = 1 << 20;
@@ -219,10 +221,31 @@ impl<N: Net> Io<N> {
         reply.map(|reserved| reserved.is_some())
     }
 
-    /// Asks the replicas which blocks a write finds allocated. Returns its part from the first other block on.
+    /// Returns the length up to which fallocate(2) has promised the file its space.
+    pub(crate) async fn allocated_length(&self, ino: Ino, until: Until) -> Result<u64> {
+        if self.cache.known_xattrs(ino).is_some_and(|known| !known.summary.has_others) {
+            return Ok(0);
+        }
+        let request = Getxattr { ino, name: ALLOCATED_XATTR.into() };
+        match self.rpc.call_in(&request, Scope::Any, until).await.map_err(Error::from) {
+            Ok(reply) => Ok(allocated_length(&reply.value).unwrap_or(0)),
+            Err(Error::NoData | Error::NotSupported) => Ok(0),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Asks the master and the replicas which blocks a write finds allocated. Returns its part from the first other block on.
     async fn unallocated_rest(&self, inode: &Arc<Inode>, span: Span, until: Until) -> Result<Span> {
+        let before = inode.lock().writeback.writes();
+        let allocated = self.allocated_length(inode.ino, until).await?;
         let (is_beyond_end, writes) = {
-            let state = inode.lock();
+            let mut state = inode.lock();
+            if state.fits_in(span, allocated) {
+                if state.may_buffer() && state.writeback.writes() == before {
+                    state.budget.note_allocated(allocated);
+                }
+                return Ok(Span { len: 0, ..span });
+            }
             (state.may_buffer() && span.offset >= state.visible_size(), state.writeback.writes())
         };
         if span.append || is_beyond_end {

@@ -111,8 +111,9 @@ impl<N: Net> Io<N> {
             .place_of(&from, (pieces[0], size_epoch), &Source::Grant(size_epoch), until)
             .await
         {
-            Ok(Some(place)) => place,
-            Ok(None) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
+            // Only a read notices lost data.
+            Ok(Some(place)) if place.lost.is_none() => place,
+            Ok(_) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
             Err(refused) => return Err(refused.into()),
         };
         let debit = match self.admit(&to, Span { offset: to_at, len, append: false }, until).await {

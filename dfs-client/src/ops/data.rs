@@ -4,8 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{ALLOCATED_XATTR, SetxattrMode};
 use dfs_proto::units::BLOCK_SIZE;
 
+use crate::Caller;
 use crate::activity::Resource;
 use crate::client::Client;
 use crate::config::Queueing;
@@ -182,6 +185,13 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::Quota`] or [`Error::NoSpace`] if they have not.
     pub async fn check_room(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
+        let (needed, more) = self.unallocated(handle, offset, len).await?;
+        self.check_quota_for(handle, needed).await?;
+        self.check_free_space(more).await
+    }
+
+    /// Returns the bytes that writing a range may add to its file, and those that it is sure to add.
+    async fn unallocated(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<(u64, u64)> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         let check =
             |open: Arc<OpenFile>| std::future::ready(shared.io.check_writer(&open, offset, len, false));
@@ -192,11 +202,68 @@ impl<N: Net> Client<N> {
         let buffered = attr.size.saturating_sub(handle.open().inode.lock().size.committed());
         let holes = len.saturating_sub(attr.blocks.saturating_mul(512).saturating_add(buffered));
         let needed = holes.max(beyond(attr.size.next_multiple_of(BLOCK_SIZE.into())));
+        Ok((needed, beyond(attr.size.max(attr.blocks.saturating_mul(512)))))
+    }
+
+    async fn check_quota_for(&self, handle: &FileHandle, bytes: u64) -> Result<()> {
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         let check =
-            |open: Arc<OpenFile>| async move { shared.io.check_quota(&open.inode, needed, until).await };
-        shared.files.across_sessions(handle, until, check).await?;
-        let more = beyond(attr.size);
-        if more > 0 && more > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }
+            |open: Arc<OpenFile>| async move { shared.io.check_quota(&open.inode, bytes, until).await };
+        shared.files.across_sessions(handle, until, check).await
+    }
+
+    async fn check_free_space(&self, bytes: u64) -> Result<()> {
+        if bytes > 0 && bytes > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// Has the master hold the space of a range against quotas and other files' writes, as fallocate(2) does.
+    ///
+    /// The master stores only one length for a file. A range that begins behind a hole, or ends before the file does, is therefore only
+    /// [checked](Client::check_room).
+    ///
+    /// # Errors
+    /// [`Error::Quota`] or [`Error::NoSpace`] if it does not fit.
+    pub async fn allocate(
+        &self,
+        handle: &FileHandle,
+        (offset, len): (u64, u64),
+        caller: Caller,
+    ) -> Result<()> {
+        let (ino, block) = (handle.ino(), u64::from(BLOCK_SIZE));
+        let (needed, more) = self.unallocated(handle, offset, len).await?;
+        self.check_free_space(more).await?;
+        let attr = self.getattr(ino).await?;
+        let buffered = attr.size.saturating_sub(handle.open().inode.lock().size.committed());
+        let end = offset.saturating_add(len).div_ceil(block).saturating_mul(block);
+        // The cached attributes may predate an allocation beyond the end.
+        if end >= attr.size
+            && (offset <= attr.blocks.saturating_mul(512).saturating_add(buffered).saturating_add(block)
+                || offset <= self.shared.io.allocated_length(ino, self.shared.env.default_deadline()).await?)
+        {
+            match self.set_allocated(ino, end, SetxattrMode::Any, caller).await {
+                // The masters are being upgraded, or the right to write rests on the handle alone.
+                Err(Error::NotSupported | Error::Access | Error::NotPermitted) => {}
+                held => return held,
+            }
+        }
+        self.check_quota_for(handle, needed).await
+    }
+
+    /// Withdraws what [`Client::allocate`] has promised from the block at `offset` on.
+    pub async fn deallocate(&self, handle: &FileHandle, offset: u64, caller: Caller) -> Result<()> {
+        let (ino, length) = (handle.ino(), offset.next_multiple_of(BLOCK_SIZE.into()));
+        if self.shared.io.allocated_length(ino, self.shared.env.default_deadline()).await? <= length {
+            return Ok(());
+        }
+        handle.open().inode.lock().budget.note_holes();
+        match self.set_allocated(ino, length, SetxattrMode::Replace, caller).await {
+            Err(Error::NoData | Error::Access | Error::NotPermitted) => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn set_allocated(&self, ino: Ino, length: u64, mode: SetxattrMode, caller: Caller) -> Result<()> {
+        self.setxattr(ino, ALLOCATED_XATTR, &length.to_le_bytes(), mode, caller).await
     }
 
     /// Returns the ranges that are not holes in the first chunk that has any between `from` and `to`, cut to those offsets.

@@ -15,8 +15,8 @@ struct Effects {
     zeros: bool,
     /// The file extends at least to the end of the range afterwards.
     grows: bool,
-    /// The call fails now if free space is insufficient.
-    checks_space: bool,
+    /// The range gets its space now. Otherwise it loses it.
+    allocates: bool,
 }
 
 /// Returns `None` for unsupported modes, such as those that shift data within the file or unshare it.
@@ -25,11 +25,11 @@ fn effects(mode: i32) -> Option<Effects> {
     const ZERO: i32 = libc::FALLOC_FL_ZERO_RANGE;
     const ZERO_WITHIN: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
     match mode {
-        PUNCH => Some(Effects { zeros: true, grows: false, checks_space: false }),
-        ZERO => Some(Effects { zeros: true, grows: true, checks_space: true }),
-        ZERO_WITHIN => Some(Effects { zeros: true, grows: false, checks_space: true }),
-        0 => Some(Effects { zeros: false, grows: true, checks_space: true }),
-        libc::FALLOC_FL_KEEP_SIZE => Some(Effects { zeros: false, grows: false, checks_space: true }),
+        PUNCH => Some(Effects { zeros: true, grows: false, allocates: false }),
+        ZERO => Some(Effects { zeros: true, grows: true, allocates: true }),
+        ZERO_WITHIN => Some(Effects { zeros: true, grows: false, allocates: true }),
+        0 => Some(Effects { zeros: false, grows: true, allocates: true }),
+        libc::FALLOC_FL_KEEP_SIZE => Some(Effects { zeros: false, grows: false, allocates: true }),
         _ => None,
     }
 }
@@ -48,8 +48,10 @@ pub(crate) fn fallocate(
     let operation = async move {
         let ino = file.ino();
         let client = &fs.client;
-        if effects.checks_space {
-            client.check_room(&file, offset, len).await?;
+        if effects.allocates {
+            client.allocate(&file, (offset, len), caller).await?;
+        } else {
+            client.deallocate(&file, offset, caller).await?;
         }
         fs.before_data_change(ino, caller, DataChange { appends: !effects.zeros, unprivileged: None })
             .await?;

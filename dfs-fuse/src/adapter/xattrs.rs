@@ -9,7 +9,7 @@ use dfs_client::{Caller, Error};
 use dfs_daemon::mount_status::{RESTART_XATTR, STATUS_XATTR, SYNC_XATTR};
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{FileKind, InodeFlags, SetxattrMode};
+use dfs_proto::meta::{ALLOCATED_XATTR, FileKind, InodeFlags, SetxattrMode};
 use dfs_proto::protect::USAGE_XATTR;
 use dfs_proto::relay::WRITABLE_XATTR;
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
@@ -181,7 +181,7 @@ pub(crate) fn set(
     reply: ReplyEmpty,
 ) {
     let Some(mode) = mode(flags) else { return reply.error(Errno::EINVAL) };
-    if name.as_bytes() == InodeFlags::XATTR {
+    if matches!(name.as_bytes(), InodeFlags::XATTR | ALLOCATED_XATTR) {
         // Only the ioctl makes the kernel check CAP_LINUX_IMMUTABLE.
         return reply.error(Errno::EOPNOTSUPP);
     }
@@ -221,7 +221,7 @@ fn mode(flags: i32) -> Option<SetxattrMode> {
 }
 
 pub(crate) fn remove(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &OsStr, reply: ReplyEmpty) {
-    if name.as_bytes() == InodeFlags::XATTR {
+    if matches!(name.as_bytes(), InodeFlags::XATTR | ALLOCATED_XATTR) {
         return reply.error(Errno::EOPNOTSUPP);
     }
     let (client, fs, name) = (shared.client.clone(), Arc::clone(shared), name.as_bytes().to_vec());

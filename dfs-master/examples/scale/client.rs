@@ -208,6 +208,7 @@ impl Client {
             set: None,
             hole: false,
             synced_size: None,
+            skips_first: false,
         };
         self.change(&commit).await?;
         self.close(ino, handle, opened.grant.id).await

@@ -58,6 +58,7 @@ pub(crate) struct Fs {
     recalls: DirRecalls,
     resolutions: Resolutions,
     allowances: Allowances,
+    growth: allocation::Growth,
     staging: Staging,
     recounts: Recounts,
     share_waits: ShareWaits,

@@ -118,6 +118,7 @@ pub(crate) fn commit(ino: Ino) -> Commit {
         set: None,
         hole: false,
         synced_size: None,
+        skips_first: false,
     }
 }
 

@@ -100,6 +100,9 @@ pub struct ChunkPlace {
     /// The key under which a client may cache the chunk's bytes. Absent from a write until the next finalization is durable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content: Option<crate::ids::ContentId>,
+    /// The half-open range in which a crash may have lost written data, until that is acknowledged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost: Option<(u32, u32)>,
 }
 
 impl ChunkPlace {
@@ -213,6 +216,9 @@ pub struct Commit {
     /// The file's size when the sync of the chunks in `synced` began, if the file may have grown since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub synced_size: Option<u64>,
+    /// The writer has left the file's first chunk unwritten, so a crash cannot lose data in it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skips_first: bool,
 }
 request!(Commit => Attr);
 
@@ -268,6 +274,7 @@ impl Commit {
             set: None,
             hole: false,
             synced_size: None,
+            skips_first: false,
         }
     }
 }

@@ -63,6 +63,7 @@ fn view() -> DirView {
         xattrs: false,
     };
     let first = ChunkPlace {
+        lost: None,
         stripe: None,
         index: ChunkIndex(0),
         members: vec![Member { server: ServerNum(1), boot: BootId(2) }],

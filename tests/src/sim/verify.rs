@@ -20,6 +20,7 @@ use dfs_sim_disk::Rng;
 use super::Shared;
 use super::client::SimNet;
 use super::fabric::Node;
+use super::protection::operator::past_losses;
 use super::work::{self, ROOT};
 use super::world::World;
 use crate::model::names::NameOp;
@@ -459,7 +460,7 @@ async fn read_file(shared: &Arc<Shared>, client: &Client<SimNet>, actor: Actor, 
     let sectors = shared.act(|world| world.shape.geometry.file_sectors());
     let invoke = shared.act(|world| world.history.tick());
     let len = u32::try_from(sectors * SECTOR as u64).unwrap_or(u32::MAX);
-    let read = client.read(&handle, 0, len).await;
+    let read = past_losses(shared, || client.read(&handle, 0, len)).await;
     client.release(handle);
     shared.act(|world| match read {
         Ok(bytes) => {

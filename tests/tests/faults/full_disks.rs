@@ -158,3 +158,16 @@ fn copy_that_runs_out_of_space_is_a_prefix_of_its_source() {
         sandbox.sh("size=$(stat -c %s mnt/copy); truncate -s +20M mnt/copy; cmp -n 20M -i $size:0 mnt/copy /dev/zero; rm mnt/copy");
     }
 }
+
+#[test]
+fn allocated_space_is_kept_from_other_files() {
+    let sandbox = cluster(&[640, 640]);
+    sandbox.sh("dfs trash set mnt --keep off");
+    let before = available_mib(&sandbox);
+    sandbox.sh("fallocate -l 200M mnt/held");
+    sandbox.wait_for(&format!("[ $(df -m --output=avail mnt | tail -1) -le {} ]", before - 195));
+    assert_enospc(&sandbox, &format!("fallocate -l {}M mnt/other", before - 150));
+    assert_enospc(&sandbox, &write("other", before - 100));
+    assert_enospc(&sandbox, &format!("for n in $(seq 20); do {}; done", write("small$n", 20)));
+    sandbox.sh("dd if=/dev/urandom of=mnt/held bs=1M count=200 conv=notrunc,fsync status=none");
+}

@@ -5,7 +5,7 @@ use dfs_tests::sandbox::Sandbox;
 /// A production cluster on an ext4 image, and a user under a quota and a default ACL.
 const SETUP: &str = r#"
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
-trap 'set +e; cd $top; exec 7>&-; umount -il main helper plain synced 2>/dev/null; dfs dev down --dir disk/c >/dev/null; umount -l disk' EXIT
+trap 'set +e; cd $top; exec 7>&-; umount -icfl main helper plain synced 2>/dev/null; dfs dev down --dir disk/c >/dev/null; umount -l disk' EXIT
 top=$PWD; chmod 755 .; mkdir disk data sbin main helper plain synced
 ln -s $(which dfs-fuse) sbin/umount.fuseblk.dfs
 mount -t tmpfs none /run; mount -t overlay none -o lowerdir=$PWD/sbin:/sbin /sbin
@@ -37,22 +37,28 @@ user cp -r data plain/d/plain; umount -i plain
 for _ in $(seq 200); do [ -e plain.pid ] || break; sleep 0.05; done; [ ! -e plain.pid ]
 user cp -r data synced/d/synced; user dfs sync synced
 user cp data/f2 main/d/log; sync main/d/log; cat data/f1 >> main/d/log; cat data/f2 data/f1 > log
+for at in sparse main/d/sparse; do dd if=data/f2 of=$at bs=1M seek=70 conv=fsync status=none; done
 user cp -r data main/d/unsynced; sync main/d
 
 # A process that exits closes its copy of the open file, which must not happen between the loss of the disk and that of the client.
 python3 -c 'import fcntl, os, struct; fcntl.ioctl(os.open("disk", os.O_RDONLY), 0x8004587D, struct.pack("I", 2))' 7>&-
 pkill -9 -f "$PWD/disk/c/"
-exec 7>&- || true; umount -l main synced
+exec 7>&- || true; umount -icfl main synced
 for _ in $(seq 100); do umount disk 2>/dev/null && break; sleep 0.1; done
 boot
 
-for dir in aged after-snapshot helper plain synced; do diff -r data main/d/$dir; done; cmp data/f5 main/d/open
-cat main/d/log main/d/unsynced/* > /dev/null; not dfs damaged > report
+for dir in aged after-snapshot helper plain synced; do diff -r data main/d/$dir; done; cmp data/f5 main/d/open; cmp sparse main/d/sparse
+for file in main/d/log main/d/unsynced/*; do
+    not cat $file > /dev/null 2> err; grep -q 'Input/output error' err; not cp --reflink=never $file copy 2> /dev/null
+done
+not dfs damaged > report
 diff <(grep '^/' report | sort) <({ echo /d/log; ls data | sed 's,^,/d/unsynced/,'; } | sort)
 grep -A1 '^/d/log' report | grep -q 'bytes 24000-26999'; cmp -n 24000 log main/d/log
 for _ in $(seq 50); do dfs events > events; grep -q crash-loss events && break; sleep 0.1; done; grep -q crash-loss events
 dfs damaged --acknowledge main/d/log >/dev/null; dfs damaged main/d/log >/dev/null; not dfs damaged >/dev/null
-dfs damaged --acknowledge >/dev/null; dfs damaged >/dev/null
+# A program that recovers its own file can read all of it.
+cat <> main/d/unsynced/f1 > /dev/null
+dfs damaged --acknowledge >/dev/null; dfs damaged >/dev/null; cat main/d/log main/d/unsynced/* > /dev/null
 
 # An unmount reports a loss once, and leaves the mount in place.
 dfs-fuse --credential $DFS_CREDENTIAL -o supervise helper

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::disallowed_methods, reason = "tests write files and read the clock")]
 
+mod allocation;
 mod bad_replicas;
 mod conflicts;
 mod exports;

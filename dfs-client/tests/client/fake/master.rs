@@ -438,6 +438,7 @@ impl Master {
         let new = !self.written.contains(&chunk);
         let under_quota = self.protection.quota.is_some();
         ChunkPlace {
+            lost: None,
             stripe,
             index,
             members,

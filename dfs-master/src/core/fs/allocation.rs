@@ -1,11 +1,16 @@
 //! Chooses ids and servers for new chunks, and drops allocations that were never written.
 
+use std::collections::VecDeque;
+
 use dfs_proto::ids::{ChunkId, Ino, ServerNum, SessionId};
 use dfs_proto::meta::GrantKind;
+use dfs_proto::protect::Subject;
 use dfs_proto::status::Status;
+use dfs_proto::units::{ChunkIndex, Micros};
 
 use super::context::Context;
 use crate::core::Core;
+use crate::core::cluster::REPORT_LAG_MS;
 use crate::core::state::command::{Command, NewChunk, Unused};
 use crate::core::state::min_write_for;
 
@@ -20,6 +25,25 @@ pub(super) fn is_unused(cx: &Context<'_>, unused: &Unused, session: SessionId) -
             && cx.state.ns.intent(unused.ino).is_none()
 }
 
+/// An upper estimate of the recent writes, which the free space in the servers' heartbeats does not show yet.
+#[derive(Debug, Default)]
+pub(super) struct Growth {
+    /// Earlier sums of the files' bytes and `uncommitted`.
+    samples: VecDeque<(Micros, u64)>,
+    uncommitted: u64,
+}
+
+impl Growth {
+    fn unreported(&mut self, stored: u64, now: Micros) -> u64 {
+        let sum = stored.saturating_add(self.uncommitted);
+        self.samples.retain(|(at, _)| now.ms_since(*at) < REPORT_LAG_MS);
+        if self.samples.back().is_none_or(|(at, _)| now.ms_since(*at) > REPORT_LAG_MS / 10) {
+            self.samples.push_back((now, sum));
+        }
+        self.samples.front().map_or(0, |(_, before)| sum.saturating_sub(*before))
+    }
+}
+
 impl Core {
     /// Chooses the id and the servers of a new chunk, by the goal and class of the inode `like`. There are at least enough for writing.
     ///
@@ -31,6 +55,30 @@ impl Core {
         let class = self.state.settings_at(like).class.as_deref();
         let members = self.cluster.choose_after(&[], before, class, goal, min_write_for(goal))?;
         Ok(NewChunk { id: self.new_id()?, members })
+    }
+
+    /// Refuses a chunk that could take the space that fallocate(2) has promised to other files.
+    ///
+    /// # Errors
+    /// `NoSpace`; `Recovering` while that depends on writes that the servers have not reported yet.
+    pub(super) fn check_room_for_chunk(&mut self, index: ChunkIndex) -> Result<(), Status> {
+        let ns = &self.state.ns;
+        if ns.promised_bytes() == 0 {
+            return Ok(());
+        }
+        let chunk = u64::from(ns.chunk_size().bytes());
+        let stored = ns.used_by(Subject::Directory(Ino::ROOT)).bytes.saturating_sub(ns.promised_bytes());
+        let unreported = self.fs.growth.unreported(stored, self.now.mono);
+        self.check_unpromised(chunk)?;
+        self.check_unpromised(chunk.saturating_add(unreported)).or(Err(Status::Recovering))?;
+        // A long file's size may be committed only at its end.
+        self.fs.growth.uncommitted += if index.0 > 0 { chunk } else { 0 };
+        Ok(())
+    }
+
+    /// Returns the chunk that a file gets before its first write, if there is room.
+    pub(super) fn first_chunk(&mut self, like: Ino) -> Option<NewChunk> {
+        self.check_room_for_chunk(ChunkIndex(0)).and_then(|()| self.new_chunk(like, &[])).ok()
     }
 
     /// Drops those of an ended session's allocations that hold no data.

@@ -68,6 +68,7 @@ impl Fs {
             set,
             hole,
             synced_size,
+            skips_first: _,
         } = request;
         if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
             // A reader's atime or fsync.
@@ -121,7 +122,7 @@ impl Fs {
 impl Core {
     pub(crate) fn commit(&mut self, client: &Client, request: Commit) -> Result<(), Status> {
         let (caller, Commit { ino, mtime, durable, .. }) = (client.caller, &request);
-        let (ino, sets_mtime) = (*ino, *mtime == Some(SetTime::Now));
+        let (ino, sets_mtime, skips_first) = (*ino, *mtime == Some(SetTime::Now), request.skips_first);
         let then = if *durable { Then::ReplyDurable(caller) } else { Then::Reply(caller) };
         let (command, dropping, covered) =
             match self.fs_decide(|fs, cx| fs.plan_commit(cx, client.session, request))? {
@@ -131,6 +132,9 @@ impl Core {
                 }
                 Plan::Size(commit) => (Command::Ns(NsCommand::Commit(commit)), Vec::new(), None),
                 Plan::Data(file, covered) => {
+                    if skips_first {
+                        self.grow_past_first_chunk(&file.commit)?;
+                    }
                     let dropping = file.unused.iter().map(|(_, chunk)| *chunk).collect();
                     (Command::Commit(file), dropping, covered)
                 }
@@ -146,6 +150,22 @@ impl Core {
             self.propose_durability(covered);
         }
         self.fs.dropping.extend(dropping);
+        Ok(())
+    }
+
+    /// Adds the first chunk's part of a commit as a hole, so that it does not count as unsynced data.
+    fn grow_past_first_chunk(&mut self, commit: &ops::Commit) -> Result<(), Status> {
+        let (end, attr) = (u64::from(self.state.ns.chunk_size().bytes()), self.state.ns.getattr(commit.ino)?);
+        if attr.size < end && commit.size_at_least > Some(end) {
+            let hole = ops::Commit {
+                size_at_least: Some(end),
+                mtime: None,
+                atime: None,
+                now: attr.ctime,
+                ..commit.clone()
+            };
+            self.propose(None, Command::Ns(NsCommand::Commit(hole)), Then::Nothing)?;
+        }
         Ok(())
     }
 

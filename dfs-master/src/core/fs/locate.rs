@@ -189,7 +189,11 @@ impl Core {
             }
             None => {
                 self.fs.check_unfrozen(&self.state.ns, ino)?;
-                self.fs_decide(|fs, cx| fs.check_quota_for_chunk(cx, ino, session))?;
+                let (ns, chunk_size) = (&self.state.ns, self.state.ns.chunk_size());
+                if chunk_size.start_of(index) >= ns.allocated_length(ino, &ns.inode(ino)?) {
+                    self.check_room_for_chunk(index)?;
+                    self.fs_decide(|fs, cx| fs.check_quota_for_chunk(cx, ino, session))?;
+                }
                 let before = servers_before(&self.state, ino, index)?;
                 let chunk = self.new_chunk(ino, &before)?;
                 let then = Then::WriteLocation { caller: client.caller, session, ino, index, only };
@@ -347,7 +351,8 @@ impl Core {
         {
             place.lanes = lane_locations(&self.fs_context(), &place.capability, meta);
         }
-        place.content = content_id(&self.fs_context(), &place, meta);
+        // A cache would keep the zeros of a lost range.
+        place.content = content_id(&self.fs_context(), &place, meta).filter(|_| place.lost.is_none());
         place
     }
 

@@ -201,12 +201,18 @@ impl Core {
             && unreported.any(|(_, live)| live.liveness(now) == Liveness::Unresponsive)
     }
 
+    /// Refuses more than the free space that fallocate(2) has not promised yet.
+    pub(crate) fn check_unpromised(&self, bytes: u64) -> Result<(), Status> {
+        let is_refused = bytes > 0 && self.statfs().free_bytes < bytes && !self.may_have_more_space();
+        if is_refused { Err(Status::NoSpace) } else { Ok(()) }
+    }
+
     fn statfs(&self) -> FsStats {
         let (total, free) = (self.space().0, self.available_bytes());
         let goal = u64::try_from(self.state.goal()).unwrap_or(1).max(1);
         FsStats {
             total_bytes: total / goal,
-            free_bytes: free / goal,
+            free_bytes: (free / goal).saturating_sub(self.state.ns.promised_bytes()),
             inodes: self.state.ns.counts().inodes,
             free_inodes: FREE_INODES,
         }

@@ -217,8 +217,7 @@ impl Core {
                 flow.caller.dirs[0] = request.parent;
                 // Without servers the file is still created, and its first write requests a chunk.
                 // The file inherits its directory's goal.
-                let first =
-                    if request.access.write { self.new_chunk(request.parent, &[]).ok() } else { None };
+                let first = if request.access.write { self.first_chunk(request.parent) } else { None };
                 self.propose(client.origin, Command::Create { create, first }, Then::Open(Box::new(flow)))?;
                 Ok(())
             }
@@ -285,7 +284,7 @@ impl Core {
         if flow.access.write
             && empty
             && !flow.allocated
-            && let Ok(chunk) = self.new_chunk(ino, &[])
+            && let Some(chunk) = self.first_chunk(ino)
         {
             flow.allocated = true;
             let command = Command::Allocate { ino, index: ChunkIndex(0), chunk };

@@ -91,8 +91,7 @@ impl Core {
         self.state.ns.check(&NsCommand::Stage(stage.clone()))?;
         let like = stage.replaces(&self.state.ns).unwrap_or(parent);
         // Without servers the file is still created, and its first write requests a chunk.
-        let first =
-            if request.queued == Some(StagedFor::Other) { None } else { self.new_chunk(like, &[]).ok() };
+        let first = if request.queued == Some(StagedFor::Other) { None } else { self.first_chunk(like) };
         let command = match request.queued {
             Some(_) => Command::Dirs(DirCommand::Stage { stage, first }),
             None => Command::Stage { stage, first },

@@ -289,6 +289,7 @@ impl Confinement<'_> {
             size_epoch: _,
             durable: _,
             synced_size: _,
+            skips_first: _,
         } = request;
         self.visible(*ino)?;
         if size_at_least.is_some() || mtime.is_some() || !unused.is_empty() || *hole {

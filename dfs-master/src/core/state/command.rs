@@ -30,7 +30,7 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 17;
+pub const VERSION: u8 = 18;
 
 /// Returns the version of an encoded record: its first byte.
 #[must_use]
@@ -258,6 +258,10 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Ns(
+                NsCommand::Setxattr(ops::Setxattr { name, .. })
+                | NsCommand::Removexattr(ops::Removexattr { name, .. }),
+            ) if name.as_slice() == dfs_proto::meta::ALLOCATED_XATTR => 18,
             Command::Users(_) | Command::Security(SecurityCommand::AddTokenWithGroups { .. }) => 17,
             Command::KeepContentEpochs => 16,
             Command::Dirs(DirCommand::Stage { .. }) => 15,

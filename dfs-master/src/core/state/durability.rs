@@ -38,6 +38,8 @@ pub struct Durability {
     /// For each open chunk whose file has grown over unsynced data, the offset at which that data begins.
     unsynced: CowTable<u32>,
     losses: CowTable<Loss>,
+    /// The parts of `losses` that are known to have been written. The others may only have been sized.
+    lost_writes: CowTable<(u32, u32)>,
     /// The servers whose disks were restored from an older image, until all their chunks have been recovered or confirmed.
     restored: Arc<BTreeSet<ServerNum>>,
     /// The connections whose database another session has written since they were opened.
@@ -73,6 +75,7 @@ pub(super) enum Entry {
     Loss(ChunkId, Loss),
     Restored(ServerNum),
     Outdated(Ino, SessionId),
+    LostWrites(ChunkId, (u32, u32)),
 }
 
 impl Durability {
@@ -89,6 +92,12 @@ impl Durability {
     #[must_use]
     pub fn loss(&self, chunk: ChunkId) -> Option<Loss> {
         self.losses.get(chunk.0).copied()
+    }
+
+    /// Returns the range in which holes must not read as zeros.
+    #[must_use]
+    pub fn lost_writes(&self, chunk: ChunkId) -> Option<(u32, u32)> {
+        self.lost_writes.get(chunk.0).copied()
     }
 
     #[must_use]
@@ -114,7 +123,12 @@ impl Durability {
     /// Drops the entries of a chunk that was deleted, or whose data an operator has discarded.
     pub(super) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.unsynced.remove(chunk.0);
+        self.remove_loss(chunk);
+    }
+
+    fn remove_loss(&mut self, chunk: ChunkId) {
         self.losses.remove(chunk.0);
+        self.lost_writes.remove(chunk.0);
     }
 
     /// Gives a copy-on-write clone the report of its source.
@@ -122,6 +136,9 @@ impl Durability {
         self.unsynced.remove(clone.0);
         if let Some(loss) = self.loss(source) {
             self.losses.insert(clone.0, loss);
+        }
+        if let Some(range) = self.lost_writes(source) {
+            self.lost_writes.insert(clone.0, range);
         }
     }
 
@@ -151,6 +168,7 @@ impl Durability {
             .chain(losses)
             .chain(restored)
             .chain(outdated)
+            .chain(self.lost_writes.iter().map(|(chunk, range)| Entry::LostWrites(ChunkId(chunk), *range)))
     }
 
     pub(super) fn restore(&mut self, entry: Entry) {
@@ -159,6 +177,7 @@ impl Durability {
             Entry::Begun => {}
             Entry::Unsynced(chunk, from) => _ = self.unsynced.insert(chunk.0, from),
             Entry::Loss(chunk, loss) => _ = self.losses.insert(chunk.0, loss),
+            Entry::LostWrites(chunk, range) => _ = self.lost_writes.insert(chunk.0, range),
             Entry::Restored(server) => _ = Arc::make_mut(&mut self.restored).insert(server),
             Entry::Outdated(ino, session) => _ = Arc::make_mut(&mut self.outdated).insert((ino, session)),
         }
@@ -185,7 +204,7 @@ impl State {
                 self.durability.report(*chunk, Loss { from: 0, to, is_torn: true });
                 self.end_content_epoch(*chunk);
             }
-            DurabilityCommand::Acknowledge(chunk) => _ = self.durability.losses.remove(chunk.0),
+            DurabilityCommand::Acknowledge(chunk) => self.durability.remove_loss(*chunk),
             DurabilityCommand::ServerRestored(server) => {
                 Arc::make_mut(&mut self.durability.restored).insert(*server);
             }
@@ -235,6 +254,13 @@ impl State {
         // A file that was sized before it was written has no growth. An earlier loss has been reported or accepted.
         if let Some(from) = from.or((!meta.synced && meta.lossy.0 == 0).then_some(0)) {
             self.durability.report(chunk, Loss { from, to: self.extent_of(&meta), is_torn: false });
+        }
+        // A member of an earlier release must still be able to load the leader's checkpoints.
+        let may_store = !self.group.is_formed() || self.group.record_version >= 18;
+        let to = self.extent_of(&meta);
+        if let Some(from) = from.filter(|from| may_store && *from < to) {
+            let (old_from, old_to) = self.durability.lost_writes(chunk).unwrap_or((from, to));
+            self.durability.lost_writes.insert(chunk.0, (from.min(old_from), to.max(old_to)));
         }
     }
 }

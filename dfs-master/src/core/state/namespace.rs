@@ -15,6 +15,7 @@ mod depth;
 mod diff;
 mod directory;
 mod footprint;
+mod allocation;
 mod audit;
 mod block_counts;
 mod goals;

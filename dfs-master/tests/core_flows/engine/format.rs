@@ -966,3 +966,19 @@ fn hex_lines(version: u8, commands: impl IntoIterator<Item = Command>) -> String
     }
     lines
 }
+
+#[test]
+fn allocation_has_version_18() {
+    let (name, value) = (dfs_proto::meta::ALLOCATED_XATTR.into(), 8192_u64.to_le_bytes().to_vec().into());
+    let (mode, now) = (dfs_proto::meta::SetxattrMode::Any, Timespec { sec: 1, nsec: 6 });
+    let op = dfs_master::core::state::ops::Setxattr {
+        ino: Ino(3),
+        name,
+        value,
+        mode,
+        now,
+        by: Default::default(),
+    };
+    let command = Command::Ns(dfs_master::core::state::ops::NsCommand::Setxattr(op));
+    assert_eq!(include_str!("../../fixtures/record.v18"), hex_lines(18, [command]));
+}

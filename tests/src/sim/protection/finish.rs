@@ -13,7 +13,7 @@ use dfs_proto::meta::FileKind;
 use dfs_proto::protect::{Cause, DeleteSnapshot, ListSnapshots, ListTrash, PurgeTrash, TrashEntry};
 use dfs_proto::units::ChunkIndex;
 
-use super::operator::Tool;
+use super::operator::{Tool, past_losses};
 use super::{Snapshot, inspect, tree};
 use crate::model::history::Read;
 use crate::model::tree::{Observation, Observer, View};
@@ -70,14 +70,14 @@ async fn read_all(shared: &Arc<Shared>, tool: &mut Tool) -> Result<()> {
     let client = work::connect(shared, &new, false).await.ok_or(dfs_client::Error::TimedOut)?;
     for index in 0..shared.act(|world| world.protection.snapshots.len()) {
         if !shared.act(|world| world.protection.snapshots[index].is_deleted) {
-            inspect::snapshot(shared, &client, index).await?;
+            past_losses(shared, || inspect::snapshot(shared, &client, index)).await?;
         }
     }
     for index in 0..shared.act(|world| world.protection.clones.len()) {
-        inspect::clone(shared, &client, index).await?;
+        past_losses(shared, || inspect::clone(shared, &client, index)).await?;
     }
     for entry in shared.act(|world| world.protection.restored.clone()) {
-        judge_restored(shared, &client, &entry).await?;
+        past_losses(shared, || judge_restored(shared, &client, &entry)).await?;
     }
     Ok(())
 }

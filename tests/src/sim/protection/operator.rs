@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::net::NetError;
+use dfs_proto::admin::{RepairChunk, RepairWay};
 use dfs_proto::conn::Role;
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{FileKind, Name};
 use dfs_proto::protect::{
     CopyTree, CreateSnapshot, DeleteSnapshot, Limit, ListTrash, RestoreTrash, SetQuota, Subject, Undelete,
@@ -74,6 +75,31 @@ pub(in crate::sim) async fn snapshot_root(shared: &Arc<Shared>) {
 pub(in crate::sim) async fn set_limit(shared: &Arc<Shared>, subject: Subject, limit: Limit) {
     // A lost log tail may have taken the directory.
     order(shared, async move |tool| _ = tool.request(&SetQuota { subject, limit }).await).await;
+}
+
+/// Repeats `read` for as long as it fails on data that a crash has lost, and acknowledges the losses as an operator would.
+pub(in crate::sim) async fn past_losses<T, F: Future<Output = dfs_client::Result<T>>>(
+    shared: &Arc<Shared>,
+    read: impl Fn() -> F,
+) -> dfs_client::Result<T> {
+    loop {
+        let result = read().await;
+        let lost: Vec<ChunkId> = shared.act(|world| {
+            let Some(state) = world.masters.state() else { return Vec::new() };
+            let chunks = state.chunks.iter_from(ChunkId(0)).map(|(chunk, _)| chunk);
+            chunks.filter(|chunk| state.durability.lost_writes(*chunk).is_some()).collect()
+        });
+        if lost.is_empty() || !matches!(result, Err(dfs_client::Error::Io)) {
+            return result;
+        }
+        order(shared, async move |tool| {
+            for chunk in lost {
+                let (version, config) = Default::default();
+                tool.demand(&RepairChunk { chunk, version, config, way: RepairWay::Acknowledge }).await;
+            }
+        })
+        .await;
+    }
 }
 
 /// Tries to restore one of the files that were deleted below `dir`, into that directory.

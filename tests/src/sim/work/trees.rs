@@ -64,7 +64,9 @@ pub(in crate::sim) async fn judge_trees(shared: &Arc<Shared>) {
         return shared.act(|world| world.violate("alive", "no session after healing".to_owned()));
     };
     for index in 0..shared.act(|world| world.sites.len()) {
-        let copy = tree::Tree::read(&client, shared.act(|world| world.sites[index].dirs[TOP])).await;
+        let top = shared.act(|world| world.sites[index].dirs[TOP]);
+        let copy =
+            crate::sim::protection::operator::past_losses(shared, || tree::Tree::read(&client, top)).await;
         shared.act(|world| {
             let site = &world.sites[index];
             let losses = Losses {

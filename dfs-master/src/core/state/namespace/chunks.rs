@@ -66,7 +66,7 @@ impl Namespace {
 
     /// Returns the bytes allocated below the file's size, in whole blocks. A chunk without a block count is taken to
     /// have no holes.
-    pub(crate) fn allocated_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
+    pub(super) fn stored_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
         let (each, allocated) = (self.chunk_size.blocks(), self.blocks_of(ino));
         let mut blocks = self.allocated_chunks(ino, inode) * u64::from(each)
             - allocated.map_or(0, |allocated| allocated.holes(each));

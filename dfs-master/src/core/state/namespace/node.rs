@@ -53,7 +53,7 @@ impl Node {
         }
         if let Some(all) = self.xattrs.as_mut().map(Arc::make_mut) {
             all.retain(|name, value| match Space::of(name) {
-                Ok(Space::User | Space::Acl(_)) => true,
+                Ok(Space::User | Space::Acl(_) | Space::Allocation) => true,
                 Ok(Space::Flags) => {
                     InodeFlags::from_value(value).is_some_and(|it| !it.intersects(InodeFlags::PROTECTED))
                 }

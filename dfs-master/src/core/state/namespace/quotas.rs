@@ -207,6 +207,13 @@ impl Namespace {
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => Ok(self.move_growth(op)),
             NsCommand::Setattr(op) => self.new_owner_growth(op),
             NsCommand::Share(op) => self.share_growth(op),
+            NsCommand::Setxattr(op) => Ok(match self.newly_allocated(op)? {
+                0 => Growth::new(),
+                bytes => each(
+                    self.byte_quotas(op.ino).map(|(subject, _)| subject),
+                    Usage { bytes, ..Usage::default() },
+                ),
+            }),
             _ => Ok(Growth::new()),
         }
     }

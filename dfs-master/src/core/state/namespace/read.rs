@@ -182,7 +182,10 @@ impl Namespace {
     pub fn listxattr(&self, ino: Ino) -> Result<XattrNames, Status> {
         self.inode(ino)?;
         let names = self.xattrs_of(ino).into_iter().flat_map(|all| all.keys()).map(|name| &name[..]);
-        let names = names.filter(|name| *name != InodeFlags::XATTR).map(Name::from).collect();
+        let names = names
+            .filter(|name| ![InodeFlags::XATTR, dfs_proto::meta::ALLOCATED_XATTR].contains(name))
+            .map(Name::from)
+            .collect();
         Ok(XattrNames { names, summary: self.xattr_summary(ino) })
     }
 

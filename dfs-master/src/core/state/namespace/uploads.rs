@@ -57,6 +57,7 @@ impl Payer {
             tree: own,
             own_footprint: none,
             tree_footprint: none,
+            promised: 0,
         }
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Totals {
     pub(crate) parts: CowTable<Usage>,
     /// Of all inodes in the trash, including those whose directory is gone.
     pub(crate) trash: Usage,
+    /// See [`Namespace::promised_bytes`].
+    pub(crate) promised: u64,
     pub(crate) footprints: Footprints,
     /// See [`Namespace::height`].
     pub(crate) heights: CowTable<usize>,
@@ -44,6 +46,7 @@ pub(crate) struct Charge {
     pub(crate) tree: Usage,
     pub(crate) own_footprint: Footprint,
     pub(crate) tree_footprint: Footprint,
+    pub(crate) promised: u64,
 }
 
 impl Charge {
@@ -54,6 +57,7 @@ impl Charge {
             tree: difference(self.tree, old.tree),
             own_footprint: self.own_footprint.plus(old.own_footprint.negated()),
             tree_footprint: self.tree_footprint.plus(old.tree_footprint.negated()),
+            promised: self.promised.wrapping_sub(old.promised),
             ..self
         }
     }
@@ -110,6 +114,7 @@ impl Totals {
 
     /// Adds a charge to its owners and to its own directory, but not to the directories above.
     pub(crate) fn add_directly(&mut self, charge: &Charge) {
+        self.promised = self.promised.wrapping_add(charge.promised);
         if let Some(upload) = charge.dir.filter(|_| charge.is_part) {
             return add(&mut self.parts, upload.0, charge.own);
         }
@@ -183,6 +188,7 @@ impl Namespace {
             tree: combine(own, below, u64::wrapping_add),
             own_footprint,
             tree_footprint: own_footprint.plus(footprint_below),
+            promised: if inode.nlink > 0 { self.unwritten_bytes(ino, inode) } else { 0 },
         })
     }
 
@@ -234,6 +240,7 @@ impl Namespace {
             self.totals.add_directly(delta);
             return self.recharge(before, self.upload_charge(upload));
         }
+        self.totals.promised = self.totals.promised.wrapping_add(delta.promised);
         self.totals.add_owned(delta.uid, delta.gid, delta.own);
         self.totals.add_owned_footprint(delta.uid, delta.gid, delta.own_footprint);
         let mut dirs = std::mem::take(&mut self.totals.dirs);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{CAPABILITY, FileKind, InodeFlags, XattrSummary};
+use dfs_proto::meta::{ALLOCATED_XATTR, CAPABILITY, FileKind, InodeFlags, XattrSummary};
 use dfs_proto::status::Status;
 
 use super::{AclKind, Caller, Inode, Namespace, S_ISVTX, WRITE};
@@ -55,6 +55,8 @@ pub(crate) enum Space {
     Acl(AclKind),
     /// The inode flags. Restricted to the owner, and the protecting flags also need a capability.
     Flags,
+    /// The promise of fallocate(2). Restricted to the owner and to those who may write the file.
+    Allocation,
 }
 
 impl Space {
@@ -66,6 +68,7 @@ impl Space {
             acl::ACCESS => return Ok(Space::Acl(AclKind::Access)),
             acl::DEFAULT => return Ok(Space::Acl(AclKind::Default)),
             InodeFlags::XATTR => return Ok(Space::Flags),
+            ALLOCATED_XATTR => return Ok(Space::Allocation),
             _ => {}
         }
         let spaces: [(&[u8], Space); 3] =
@@ -99,7 +102,8 @@ impl Space {
             }
             Space::Acl(_) if inode.kind == FileKind::Symlink => Err(Status::NotSupported),
             Space::Acl(AclKind::Default) if inode.kind != FileKind::Dir => Err(Status::Access),
-            Space::Acl(_) | Space::Flags if by.owns(inode) => Ok(()),
+            Space::Acl(_) | Space::Flags | Space::Allocation if by.owns(inode) => Ok(()),
+            Space::Allocation => ns.may(by, ino, inode, WRITE),
             Space::Acl(_) | Space::Flags => Err(Status::NotPermitted),
         }
     }

@@ -186,7 +186,7 @@ impl Publish {
     fn check_xattr(&self, ns: &Namespace) -> Result<(), Status> {
         let Some((name, value)) = &self.xattr else { return Ok(()) };
         match Space::of(name)? {
-            Space::Acl(_) | Space::Flags => Err(Status::NotSupported),
+            Space::Acl(_) | Space::Flags | Space::Allocation => Err(Status::NotSupported),
             Space::Trusted | Space::Security if !self.by.is_capable() => Err(Status::NotPermitted),
             _ if value.len() > XATTR_VALUE_MAX => Err(Status::ValueTooBig),
             _ if !fits(ns.xattrs_of(self.ino), name, value.len()) => Err(Status::NoSpace),

@@ -105,11 +105,15 @@ impl Namespace {
     fn set_size(&mut self, ino: Ino, mut inode: Inode, size: u64, now: Timespec) -> NsOutcome {
         let mut dropped = Vec::new();
         // When a file grows, keep the chunks beyond its end. They belong to uncommitted writes.
-        if size <= inode.size {
+        let shrinks = size <= inode.size;
+        if shrinks {
             let first = ChunkIndex(self.chunk_size.chunks_for(size));
             dropped = self.take_chunks(ino, &mut inode, first);
         }
         inode.size = size;
+        if shrinks {
+            self.trim_allocation(ino, &mut inode);
+        }
         inode.modify(now);
         inode.ctime = now;
         self.take_capability(ino, &mut inode);

@@ -65,6 +65,10 @@ impl Setxattr {
                 }
                 Ok((inode, (flags.bits() != 0).then(|| Cow::from(self.value.as_slice()))))
             }
+            Space::Allocation => {
+                let length = ns.allocated_after(self)?;
+                Ok((inode, (length > 0).then(|| Cow::from(length.to_le_bytes().to_vec()))))
+            }
             Space::Acl(kind) => {
                 let (inode, value) = set_acl(kind, inode, &self.value, &self.by)?;
                 Ok((inode, value.map(Cow::from)))
