@@ -16,7 +16,7 @@ mod open;
 mod publish;
 mod upload;
 mod statfs;
-pub(crate) mod sync_all;
+mod sync_all;
 mod takeover;
 mod validity;
 mod warm;

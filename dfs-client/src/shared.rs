@@ -25,6 +25,10 @@ use crate::prefetch::Prefetch;
 use crate::rpc::{Rpc, RpcEvents};
 use crate::session::Session;
 
+/// The number of errors of each inode that one kind of caller has seen.
+#[derive(Debug, Default)]
+pub struct ReportedLosses(pub(crate) Mutex<std::collections::BTreeMap<dfs_proto::ids::Ino, u64>>);
+
 /// The folders of one client.
 pub(crate) struct Shared<N: Net> {
     pub(crate) env: Arc<Env<N>>,
@@ -46,7 +50,7 @@ pub(crate) struct Shared<N: Net> {
     /// The master's messages that have arrived without a published link.
     pub(crate) early: Mutex<Vec<(LinkId, dfs_proto::frame::Frame)>>,
     /// The inodes whose loss [`Client::sync_all`](crate::Client::sync_all) has reported.
-    pub(crate) losses_reported: crate::ReportedLosses,
+    pub(crate) losses_reported: ReportedLosses,
 }
 
 impl<N: Net> std::fmt::Debug for Shared<N> {

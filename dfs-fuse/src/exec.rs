@@ -39,25 +39,17 @@ pub(crate) fn program() -> &'static Path {
     &PROGRAM
 }
 
-/// The numbers of the descriptors that keep a mount alive.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct MountFds {
-    device: RawFd,
-    saved: RawFd,
-    #[serde(default)]
-    tripwire: Option<[RawFd; 2]>,
+/// The numbers of the descriptors that keep a mount alive: the device, the saved state and the tripwire.
+type MountFds = (RawFd, RawFd, Option<[RawFd; 2]>);
+
+/// `fds` are in the order of [`Held::fds`](crate::serve::Held::fds).
+pub(crate) fn numbers_of(fds: &[BorrowedFd<'_>]) -> MountFds {
+    let numbers: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
+    (numbers[0], numbers[1], numbers[2..].try_into().ok())
 }
 
-impl MountFds {
-    /// `fds` are in the order of [`Held::fds`](crate::serve::Held::fds).
-    pub(crate) fn of(fds: &[BorrowedFd<'_>]) -> MountFds {
-        let numbers: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
-        MountFds { device: numbers[0], saved: numbers[1], tripwire: numbers[2..].try_into().ok() }
-    }
-
-    pub(crate) fn adopt(self) -> io::Result<Vec<OwnedFd>> {
-        [self.device, self.saved].into_iter().chain(self.tripwire.into_iter().flatten()).map(adopt).collect()
-    }
+pub(crate) fn adopt_mount((device, saved, tripwire): MountFds) -> io::Result<Vec<OwnedFd>> {
+    [device, saved].into_iter().chain(tripwire.into_iter().flatten()).map(adopt).collect()
 }
 
 /// The task of the new binary.
@@ -66,13 +58,15 @@ pub(crate) enum Role {
     /// Checks that it could become the client, and exits. Its standard input is the saved state.
     Check,
     Client {
-        #[serde(flatten)]
-        fds: MountFds,
+        device: RawFd,
+        saved: RawFd,
+        tripwire: Option<[RawFd; 2]>,
         channel: Option<RawFd>,
     },
     Supervisor {
-        #[serde(flatten)]
-        fds: MountFds,
+        device: RawFd,
+        saved: RawFd,
+        tripwire: Option<[RawFd; 2]>,
         channel: RawFd,
         client: i32,
         mounted: Mounted,

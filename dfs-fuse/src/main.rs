@@ -87,14 +87,14 @@ fn continue_as((role, mut config): (Role, Config)) -> anyhow::Result<ExitCode> {
     let origin = config::reread(&mut config, exec::original_args());
     Ok(match role {
         Role::Check => serve::check(&config).map(|()| ExitCode::SUCCESS)?,
-        Role::Client { fds, channel } => {
+        Role::Client { device, saved, tripwire, channel } => {
             let channel = channel.map(exec::adopt).transpose()?.map(Channel::from);
-            let held = Held::new(fds.adopt()?, channel.is_some())?;
+            let held = Held::new(exec::adopt_mount((device, saved, tripwire))?, channel.is_some())?;
             let launch = Launch { channel, held: Some(held), is_restart: true };
             serve::run(&config, origin, Report::foreground(), launch)
         }
-        Role::Supervisor { fds, channel, client, mounted } => {
-            let held = Held::new(fds.adopt()?, true)?;
+        Role::Supervisor { device, saved, tripwire, channel, client, mounted } => {
+            let held = Held::new(exec::adopt_mount((device, saved, tripwire))?, true)?;
             supervise::resume(config, origin, held, (client, exec::adopt(channel)?.into(), mounted))
         }
     })

@@ -18,7 +18,7 @@ use crate::mount::Device;
 const XATTR_MAX: usize = 64 << 10;
 
 /// Options that only the kernel generates. mount(8) copies them from the mount table if fstab has no entry.
-const FROM_KERNEL: [&[u8]; 3] = [b"user_id=", b"group_id=", b"seclabel"];
+const FROM_KERNEL: [&[u8]; 4] = [b"user_id=", b"group_id=", b"blksize=", b"seclabel"];
 
 /// A validated request to remount.
 #[derive(Debug)]

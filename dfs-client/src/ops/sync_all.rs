@@ -6,13 +6,10 @@ use crate::client::Client;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::net::Net;
+use crate::shared::ReportedLosses;
 
 /// The most files that the log names for one call.
 const LOSSES_LOGGED: usize = 100;
-
-/// The number of errors of each inode that one kind of caller has seen.
-#[derive(Debug, Default)]
-pub struct ReportedLosses(parking_lot::Mutex<std::collections::BTreeMap<dfs_proto::ids::Ino, u64>>);
 
 impl<N: Net> Client<N> {
     /// Makes all writes and changes of this client durable, including those of closed files. Without a `limit`, it waits as long as

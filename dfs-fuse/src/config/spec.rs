@@ -96,6 +96,7 @@ mod tests {
         assert_eq!(spec.sub_names().collect::<Vec<_>>(), [b"x", b"y"]);
         assert_eq!(spec.source(), "a:1,[::1]:2:/x//y/");
         assert_eq!(Spec::parse("10.0.0.1:9000").unwrap().source(), "10.0.0.1:9000");
+        assert_eq!(Spec::parse("h:").unwrap().masters, ["h"]);
         assert_eq!(Spec::parse("h:1:/").unwrap().source(), "h:1:/");
         assert_eq!(Spec::parse("h,[::1]:/x").unwrap().masters, ["h", "[::1]"]);
     }
@@ -112,7 +113,7 @@ mod tests {
 
     #[test]
     fn refuses() {
-        for text in ["", "unix:/run/x", "a:", "a:0", "a:70000", ":1", "::1:9000", "a:1,", "[x]:1", "a b:1"] {
+        for text in ["", "unix:/run/x", "a::", "a:0", "a:70000", ":1", "::1:9000", "a:1,", "[x]:1", "a b:1"] {
             assert!(
                 matches!(Spec::parse(text), Err(SpecError::Address(_) | SpecError::NoMaster(_))),
                 "{text:?}"

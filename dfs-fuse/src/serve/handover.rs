@@ -21,7 +21,7 @@ use super::takeover::{CHECK_PASSED, mount_fds};
 use super::{Live, watch};
 use crate::adapter::Closed;
 use crate::device::stop_notifications;
-use crate::exec::{self, MountFds, Role};
+use crate::exec::{self, Role};
 
 /// The time for the installed binary to start and to reach a master.
 const CHECK_LIMIT: Duration = Duration::from_secs(15);
@@ -61,8 +61,9 @@ pub(super) async fn restart(live: &Live) -> anyhow::Error {
         log::info!("handing over to {}", program.display());
         let channel = live.channel.as_ref().map(AsFd::as_fd);
         let mut fds = mount_fds(&live.device, &live.shared.saved, live.tripwire.as_deref());
+        let (device, saved, tripwire) = exec::numbers_of(&fds);
         let role =
-            Role::Client { fds: MountFds::of(&fds), channel: channel.map(|channel| channel.as_raw_fd()) };
+            Role::Client { device, saved, tripwire, channel: channel.map(|channel| channel.as_raw_fd()) };
         fds.extend(channel);
         anyhow!(exec::replace(role, &live.config, &fds))
             .context(format!("cannot execute {}", program.display()))

@@ -140,8 +140,11 @@ impl Supervisor {
             return;
         };
         let (mut fds, channel) = (held.fds(), client.channel.as_fd());
+        let (device, saved, tripwire) = exec::numbers_of(&fds);
         let role = Role::Supervisor {
-            fds: exec::MountFds::of(&fds),
+            device,
+            saved,
+            tripwire,
             channel: std::os::fd::AsRawFd::as_raw_fd(&channel),
             client: client.pid,
             mounted,

@@ -240,9 +240,6 @@ impl Core {
         }
         self.check_log_space(&command)?;
         self.check_growth(&command)?;
-        if let Command::Ns(crate::core::state::ops::NsCommand::Setxattr(op)) = &command {
-            self.check_unpromised(self.state.ns.newly_allocated(op)?)?;
-        }
         let group = &self.state.group;
         // The only gate on record versions. A feature whose records are newer than the migration's fails here during an upgrade.
         if group.is_formed() && command.version() > group.record_version {

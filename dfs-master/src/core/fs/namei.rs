@@ -124,6 +124,9 @@ impl Core {
         remover: Option<Remover>,
     ) -> Result<(), Status> {
         self.fs_decide(|fs, cx| fs.check_change(cx, client, &command))?;
+        if let NsCommand::Setxattr(op) = &command {
+            self.check_unpromised(self.state.ns.newly_allocated(op)?)?;
+        }
         let caller = Caller { dirs: command.parents(), ..client.caller };
         let command = match remover {
             Some(remover) => Command::Remove { command, remover },
@@ -202,7 +205,7 @@ impl Core {
     }
 
     /// Refuses more than the free space that fallocate(2) has not promised yet.
-    pub(crate) fn check_unpromised(&self, bytes: u64) -> Result<(), Status> {
+    pub(super) fn check_unpromised(&self, bytes: u64) -> Result<(), Status> {
         let is_refused = bytes > 0 && self.statfs().free_bytes < bytes && !self.may_have_more_space();
         if is_refused { Err(Status::NoSpace) } else { Ok(()) }
     }

@@ -10,6 +10,8 @@ use super::harness::Group;
 
 /// The record version of release 0.3.0.
 const OLD_VERSION: u8 = 7;
+/// Newer versions wait until every member has reported that it supports them.
+const MIGRATED_VERSION: u8 = 17;
 
 /// Returns the newest record version in the member's log.
 fn newest_version(group: &Group, id: u64) -> u8 {
@@ -34,13 +36,14 @@ fn migration_does_not_wait_for_a_member_that_is_down() {
     (1..=3).for_each(|id| group.restart_unmigrated(id, OLD_VERSION, |_| {}));
     group.isolated.insert(3);
     group.run(5_000);
-    assert_eq!(group.report().record_version, VERSION);
+    assert_eq!(group.report().record_version, MIGRATED_VERSION);
     assert_eq!([1, 2, 3].map(|id| group.core(id).state().is_migrated()), [true, true, false]);
     group.session();
 
     group.isolated.clear();
     group.run(3_000);
     assert!(group.core(3).state().is_migrated());
+    assert_eq!(group.report().record_version, VERSION);
     assert_eq!(group.core(3).state().hash(), group.core(group.leader()).state().hash());
 }
 
@@ -75,7 +78,7 @@ fn no_record_is_newer_than_the_group_and_no_request_precedes_the_migration() {
         group.finish_one_sync(1);
     }
     versions.dedup();
-    assert_eq!(versions, [OLD_VERSION, VERSION]);
+    assert_eq!(versions, [OLD_VERSION, MIGRATED_VERSION]);
     assert!(group.has_reply(request));
 }
 
