@@ -112,6 +112,7 @@ pub(crate) struct FakeServer {
     /// The goals in the replicas' back-references.
     pub(crate) header_goals: BTreeMap<ChunkId, NotedGoals>,
     pub(crate) starts: u64,
+    reboots: u128,
     pub(crate) keys: Vec<IssuedKey>,
     pub(crate) scrub: ScrubReport,
     /// The extent that it reports for each finalized replica.
@@ -185,6 +186,7 @@ impl FakeServer {
             closes: 0,
             header_goals: BTreeMap::new(),
             starts: 1,
+            reboots: 0,
             keys: Vec::new(),
             scrub: ScrubReport::default(),
             extent: None,
@@ -212,6 +214,7 @@ impl FakeServer {
     pub(crate) fn restart(&mut self, reboot: bool) {
         self.boot = BootId(self.boot.0 + 1);
         self.starts += 1;
+        self.reboots += u128::from(reboot);
         self.applied = 0;
         self.lease_until_ms = 0;
         self.cut_off = false;
@@ -230,7 +233,7 @@ impl FakeServer {
             generation: self.generation,
             server: self.id,
             boot: self.boot,
-            os_boot: OsBootId(1),
+            os_boot: OsBootId(1 + self.reboots),
             hb_ctr: self.starts,
             name: self.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),

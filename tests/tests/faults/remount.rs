@@ -209,7 +209,8 @@ fn delayed_supervisor_detects_the_unmount() {
     let has_reported = || pipes(successor).is_disjoint(&own);
     within(TIMEOUT, "mount", || is_back(&at) && has_reported());
     kill_9(successor);
-    unmount(&at);
+    // Without an abort, the unmount would wait for the stopped supervisor's next client.
+    rustix::mount::unmount(&at, UnmountFlags::FORCE | UnmountFlags::DETACH).unwrap();
     drop(asleep);
     within(TIMEOUT, "end of its processes", || processes(&at).is_empty());
     assert_eq!(fs::read_dir(&at).unwrap().count(), 0);

@@ -47,7 +47,8 @@ exec 7>&- || true; umount -icfl main synced
 for _ in $(seq 100); do umount disk 2>/dev/null && break; sleep 0.1; done
 boot
 
-for dir in aged after-snapshot helper plain synced; do diff -r data main/d/$dir; done; cmp data/f5 main/d/open; cmp sparse main/d/sparse
+for dir in aged after-snapshot helper plain synced; do diff -r data main/d/$dir; done; cmp data/f5 main/d/open
+cmp sparse main/d/sparse; dfs damaged --acknowledge main/d/sparse >/dev/null
 for file in main/d/log main/d/unsynced/*; do
     not cat $file > /dev/null 2> err; grep -q 'Input/output error' err; not cp --reflink=never $file copy 2> /dev/null
 done

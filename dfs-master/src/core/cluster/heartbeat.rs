@@ -33,6 +33,8 @@ pub(crate) struct ServerProcess {
     pub(crate) is_restored: bool,
     /// See [`LiveServer::follows_clean_stop`](super::liveness::LiveServer::follows_clean_stop).
     pub(crate) follows_clean_stop: bool,
+    /// See [`LiveServer::has_kept_files`](super::liveness::LiveServer::has_kept_files).
+    pub(crate) has_kept_files: bool,
     pub(crate) disks: Vec<DiskReport>,
 }
 
@@ -140,7 +142,8 @@ impl Core {
         server: ServerNum,
         process: ServerProcess,
     ) -> bool {
-        let ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, disks } = process;
+        let ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, has_kept_files, disks } =
+            process;
         let key = self.key_of(server);
         if self.cluster.is_large() && self.cluster.servers.expect(server).incarnation.0 == 0 {
             self.cluster.servers.last_arrival = self.now.mono;
@@ -154,6 +157,7 @@ impl Core {
         live.registered(conn, boot, boot_is_new);
         if !same {
             (live.is_restored, live.follows_clean_stop) = (is_restored, follows_clean_stop);
+            live.has_kept_files = has_kept_files;
             live.boot_registered = self.now.mono;
         }
         live.heard = self.now.mono;

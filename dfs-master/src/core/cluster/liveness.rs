@@ -34,6 +34,8 @@ pub(crate) struct LiveServer {
     pub(crate) is_restored: bool,
     /// Its previous process was confirmed for all its chunks and stopped cleanly, so a bad block is corrupt and not torn (B3).
     pub(crate) follows_clean_stop: bool,
+    /// Its kernel has run since it was confirmed for all its chunks, so it still has every file that it has created.
+    pub(crate) has_kept_files: bool,
     /// Increases with each registration, and is 0 before the first. After registering, a server serves nothing until it
     /// is confirmed again.
     pub(crate) incarnation: Incarnation,
@@ -92,6 +94,7 @@ impl LiveServer {
             boot_is_new: false,
             is_restored: false,
             follows_clean_stop: false,
+            has_kept_files: false,
             incarnation: Incarnation(0),
             boot_since: Incarnation(0),
             boot_registered: elected,

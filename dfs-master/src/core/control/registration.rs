@@ -81,6 +81,11 @@ impl Core {
         // Only a process that held all its replicas, and completed its writes, leaves none that can be torn.
         let follows_clean_stop = request.stopped_cleanly
             && known.is_some_and(|server| server.reconciled && request.hb_ctr == server.info.hb_ctr + 1);
+        let has_kept_files = known.is_none_or(|server| {
+            let had_all = server.reconciled
+                || self.cluster.servers().get(server.num).is_some_and(|live| live.has_kept_files);
+            had_all && server.info.os_boot == request.os_boot
+        });
         let logged = known.map(|server| server.info.clone());
         if let Some(num) = num.filter(|_| is_restored) {
             // The evidence is gone once the new start counter is logged.
@@ -94,7 +99,14 @@ impl Core {
             request;
         let info = ServerInfo { id, boot, os_boot, hb_ctr, name, tcp, unix, labels, version };
         let is_restored = is_restored || num.is_some_and(|num| self.state.durability.is_restored(num));
-        let process = ServerProcess { boot, boot_is_new, is_restored, follows_clean_stop, disks };
+        let process = ServerProcess {
+            boot,
+            boot_is_new,
+            is_restored,
+            follows_clean_stop,
+            has_kept_files: has_kept_files && !is_restored,
+            disks,
+        };
         let registration = Registration { caller, server: id, process };
         match num.filter(|_| logged.as_ref() == Some(&info)) {
             Some(num) => self.server_logged(registration, &CommandResult::Server(num), self.state.applied),

@@ -160,6 +160,13 @@ fn write_that_missed_a_running_member_is_no_loss_after_the_other_reboots() {
 }
 
 #[test]
+fn chunk_without_replicas_is_no_loss_after_a_restart_of_all_servers() {
+    let (mut cluster, _, _, location) = cluster_with_sparse_file();
+    restart_servers(&mut cluster, location.chunk(), false);
+    assert_no_loss(&mut cluster);
+}
+
+#[test]
 fn chunk_without_replicas_is_reported_after_a_power_cut() {
     let (mut cluster, _, _, location) = cluster_with_sparse_file();
     restart_servers(&mut cluster, location.chunk(), true);

@@ -95,7 +95,12 @@ impl Context<'_> {
     fn has_nothing_to_lose(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &Tally<'_>) -> bool {
         // `meta.written` proves nothing: a client also commits the end of a buffered write that a hole punch has discarded.
         // In records that a restored log lacks, a running member may have been told to delete its file.
-        let is_unwritten = tally.untouched && chunk.generation() == self.generation();
+        let has_kept_files = |process: &Process| {
+            self.cluster.servers().get(process.server).is_some_and(|live| live.has_kept_files)
+        };
+        let was_never_created =
+            !meta.written && tally.holders.is_empty() && tally.missing.iter().any(has_kept_files);
+        let is_unwritten = (tally.untouched || was_never_created) && chunk.generation() == self.generation();
         let is_finalized_empty = meta.content_epoch().is_some()
             && tally.holders.iter().all(|(_, state)| is_of_nothing(state.digest));
         !meta.synced && (is_unwritten || is_finalized_empty)
