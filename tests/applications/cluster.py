@@ -1,6 +1,7 @@
 """A `dfs dev` cluster in the production configuration, in which each daemon has its own disk and boot ID."""
 
 import contextlib
+import json
 import os
 import signal
 import uuid
@@ -108,6 +109,15 @@ class Cluster(DevCluster):
         self.stop(CLIENT)
         self._cache_link.symlink_to(self._cache_disk.path)
         self.start(CLIENT)
+
+    @contextlib.contextmanager
+    def losses_readable(self) -> Iterator[None]:
+        """Keeps the files that a crash has damaged open for writing, so that their lost ranges read as zeros."""
+        paths = {self.mount / file["path"].lstrip("/") for file in json.loads(self.dfs("--json", "damaged", check=False).stdout)}
+        with contextlib.ExitStack() as stack:
+            for path in filter(Path.is_file, paths):
+                stack.enter_context(path.open("r+b"))
+            yield
 
     def cache_hits(self) -> int:
         return int(self.report("cache", self.mount)[0]["hits"])

@@ -55,6 +55,8 @@ def test(cluster: Cluster, scratch: Path, random: Random, minutes: int) -> None:
         workload.start()
         if number > 1 and cluster.cache_hits() == hits:
             raise Failure("the applications started without a hit in the disk cache")
+        # Only now, because the applications must recover from a power cut without an operator.
+        cluster.dfs("damaged", "--acknowledge", check=False)
         if current.starts_coded:
             coding.decode(cluster)
         for fault in current.faults:

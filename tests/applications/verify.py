@@ -25,7 +25,8 @@ def verify(cluster: Cluster, scratch: Path, trees: dict[str, Ledger], servers_at
         for tree in trees:
             source = cluster.home if tree == LIVE else cluster.home / ".snapshots" / tree
             (copies / tree).mkdir(parents=True, exist_ok=True)
-            run("cp", "--recursive", "--preserve=ownership", "--sparse=always", source, copies / tree / servers)
+            with cluster.losses_readable():
+                run("cp", "--recursive", "--preserve=ownership", "--sparse=always", source, copies / tree / servers)
     problems = [problem for tree, ledger in trees.items() for problem in _judge(sorted((copies / tree).iterdir()), scratch, ledger)]
     # The repair of a conflict would hide a stale replica from the copies.
     problems += [f"dfs found replicas that differ: {conflict}" for conflict in cluster.report("conflict", "list")]

@@ -112,7 +112,7 @@ pub(crate) struct FakeServer {
     /// The goals in the replicas' back-references.
     pub(crate) header_goals: BTreeMap<ChunkId, NotedGoals>,
     pub(crate) starts: u64,
-    reboots: u128,
+    pub(crate) reboots: u128,
     pub(crate) keys: Vec<IssuedKey>,
     pub(crate) scrub: ScrubReport,
     /// The extent that it reports for each finalized replica.
