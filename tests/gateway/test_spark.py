@@ -386,6 +386,7 @@ def test_the_calls_of_a_job_submission(hadoop, fs, account):
     assert [it.getFullPath().getParent().getName() for it in fs.getSnapshotListing(path.getParent())] == [".snapshot"]
     assert fs.getServerDefaults().getBlockSize() == status.getBlockSize()
 
+    until("the replicas are added", lambda: len(fs.getFileBlockLocations(path, 0, 6)[0].getNames()) == status.getReplication())
     # Makes the client send the request of Hadoop 3.3.
     current = list(fs.getFileBlockLocations(path, 0, 6)[0].getNames())
     is_current = fs.getClass().getDeclaredField("isServerHCFSCompatible")
