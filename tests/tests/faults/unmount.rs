@@ -20,7 +20,7 @@ boot() {
 not() { ! "$@"; }
 user() { setpriv --reuid 1 --regid 1 --clear-groups "$@"; }
 sessions() { dfs --json session list | grep -c '"session"'; }
-for n in $(seq 8); do head -c $((n * n * n * 3000)) /dev/urandom > data/f$n; done
+for n in $(seq 8); do head -c $((n * n * n * 3000)) /dev/urandom > data/f$n; done; head -c 65M /dev/urandom > big
 boot
 mkdir -m 777 main/d; setfacl -m d:u:2:rwx main/d; dfs quota set main/d --bytes 1G >/dev/null
 "#;
@@ -38,7 +38,7 @@ for _ in $(seq 200); do [ -e plain.pid ] || break; sleep 0.05; done; [ ! -e plai
 user cp -r data synced/d/synced; user dfs sync synced
 user cp data/f2 main/d/log; sync main/d/log; cat data/f1 >> main/d/log; cat data/f2 data/f1 > log
 for at in sparse main/d/sparse; do dd if=data/f2 of=$at bs=1M seek=70 conv=fsync status=none; done
-user cp -r data main/d/unsynced; sync main/d
+user cp big main/d/big; user cp -r data main/d/unsynced; sync main/d
 
 # A process that exits closes its copy of the open file, which must not happen between the loss of the disk and that of the client.
 python3 -c 'import fcntl, os, struct; fcntl.ioctl(os.open("disk", os.O_RDONLY), 0x8004587D, struct.pack("I", 2))' 7>&-
@@ -48,7 +48,10 @@ for _ in $(seq 100); do umount disk 2>/dev/null && break; sleep 0.1; done
 boot
 
 for dir in aged after-snapshot helper plain synced; do diff -r data main/d/$dir; done; cmp data/f5 main/d/open
-cmp sparse main/d/sparse; dfs damaged --acknowledge main/d/sparse >/dev/null
+cmp sparse main/d/sparse
+# A disk may have begun to store a large file.
+cmp big main/d/big 2> err || grep -q 'Input/output error' err
+for file in sparse big; do dfs damaged --acknowledge main/d/$file >/dev/null; done
 for file in main/d/log main/d/unsynced/*; do
     not cat $file > /dev/null 2> err; grep -q 'Input/output error' err; not cp --reflink=never $file copy 2> /dev/null
 done
