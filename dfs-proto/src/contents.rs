@@ -53,6 +53,12 @@ impl ContentHash {
     }
 }
 
+/// Returns whether a bitmap of blocks, lowest block first, has this one. Trailing zeros may be missing.
+#[must_use]
+pub fn has_block(bitmap: &[u8], block: u32) -> bool {
+    bitmap.get(block as usize / 8).is_some_and(|byte| byte >> (block % 8) & 1 == 1)
+}
+
 /// A set of a chunk's blocks, as a bitmap without trailing zeros. The master's log stores it too.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -67,7 +73,7 @@ impl BlockSet {
 
     #[must_use]
     pub fn contains(&self, block: u32) -> bool {
-        self.0.get(block as usize / 8).is_some_and(|byte| byte >> (block % 8) & 1 == 1)
+        has_block(&self.0, block)
     }
 
     #[must_use]

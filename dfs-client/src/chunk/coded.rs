@@ -8,6 +8,7 @@ use std::pin::pin;
 use bytes::{Bytes, BytesMut};
 use dfs_proto::chunk::{Capability, FreshLease, Member, Range, ReadRequest, zeros};
 use dfs_proto::coding::{FragmentPlace, StripePlace};
+use dfs_proto::contents::has_block;
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::meta::ChunkPlace;
@@ -201,11 +202,8 @@ impl<N: Net> ChunkOps<N> {
                     known = self.accept(&frame, (Op::DataMap, range), fresh, until).await?;
                 }
             }
-            let is_set = |bits: &Bytes, at: u32| {
-                bits.get(at as usize / 8).is_some_and(|byte| byte >> (at % 8) & 1 == 1)
-            };
             let (first, count) = stripe.shape.blocks_of(number);
-            for block in (0..count).filter(|at| known.as_ref().is_none_or(|bits| is_set(bits, *at))) {
+            for block in (0..count).filter(|at| known.as_ref().is_none_or(|bits| has_block(bits, *at))) {
                 all[(first + block) as usize / 8] |= 1 << ((first + block) % 8);
             }
         }

@@ -5,11 +5,8 @@
 
 use std::ops::Range;
 
+use dfs_proto::contents::has_block;
 use dfs_proto::units::BLOCK_SIZE;
-
-fn is_data(map: &[u8], block: u32) -> bool {
-    map.get(block as usize / 8).is_some_and(|bits| bits >> (block % 8) & 1 == 1)
-}
 
 /// Returns the blocks whose part of the `lost` range ends with a zero in `bytes`, which were read at `offset`.
 pub(super) fn ending_in_zero(lost: &Range<u32>, offset: u32, bytes: &[u8]) -> Vec<u32> {
@@ -24,7 +21,7 @@ pub(super) fn ending_in_zero(lost: &Range<u32>, offset: u32, bytes: &[u8]) -> Ve
 /// Returns whether the zeros at the end of a block may stand for lost data. `map` is the chunk's bitmap of allocated blocks.
 pub(super) fn may_be_lost(lost: &Range<u32>, map: &[u8], block: u32) -> bool {
     // Servers do not know where the data of their last block ended before the crash.
-    (block + 1) * BLOCK_SIZE >= lost.end || !is_data(map, block) || !is_data(map, block + 1)
+    (block + 1) * BLOCK_SIZE >= lost.end || !has_block(map, block) || !has_block(map, block + 1)
 }
 
 /// Marks the range as data, so that a sparse copy reads it.

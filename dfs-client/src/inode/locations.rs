@@ -36,6 +36,16 @@ pub(crate) struct Locations {
     contents: BTreeMap<ChunkIndex, ContentId>,
 }
 
+impl Mapped {
+    /// Returns the chunk if it was allocated for this client and never written.
+    fn unused(&self) -> Option<ChunkId> {
+        match self {
+            Mapped::Place(place) if place.new && place.capability.rights.write => Some(place.chunk()),
+            Mapped::Place(_) | Mapped::Hole => None,
+        }
+    }
+}
+
 impl Locations {
     pub(crate) fn get(&self, index: ChunkIndex) -> Option<&Mapped> {
         self.places.get(&index)
@@ -128,18 +138,14 @@ impl Locations {
 
     /// Returns whether this client uses later chunks, but has not written the one that the file got when it was opened.
     pub(crate) fn skips_first(&self) -> bool {
-        matches!(self.get(ChunkIndex(0)), Some(Mapped::Place(place)) if place.new && place.capability.rights.write)
+        self.get(ChunkIndex(0)).is_some_and(|first| first.unused().is_some())
             && self.places.values().skip(1).any(|mapped| matches!(mapped, Mapped::Place(_)))
     }
 
     /// Removes and returns the chunks that were allocated for this client and never written.
     pub(crate) fn take_unused(&mut self) -> Vec<(ChunkIndex, ChunkId)> {
-        let unused = |mapped: &Mapped| match mapped {
-            Mapped::Place(place) if place.new && place.capability.rights.write => Some(place.chunk()),
-            Mapped::Place(_) | Mapped::Hole => None,
-        };
-        let removed = self.places.extract_if(.., |_, mapped| unused(mapped).is_some());
-        removed.filter_map(|(index, mapped)| Some((index, unused(&mapped)?))).collect()
+        let removed = self.places.extract_if(.., |_, mapped| mapped.unused().is_some());
+        removed.filter_map(|(index, mapped)| Some((index, mapped.unused()?))).collect()
     }
 
     /// Records an acknowledged write: the replicas exist, so later writes need not name the members.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dfs_proto::chunk::Range;
+use dfs_proto::contents::has_block;
 use dfs_proto::meta::{MAP_MAX, ReadMap};
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
@@ -177,10 +178,7 @@ fn end_of(target: Seek, size: u64) -> Option<u64> {
 
 /// Returns the offset of the first data or hole in a chunk, at or after `from`.
 fn first_block(bits: &[u8], from: u64, chunk: u32, target: Seek) -> Option<u64> {
-    let is_data = |block: u64| {
-        let byte = usize::try_from(block / 8).ok().and_then(|at| bits.get(at));
-        byte.is_some_and(|byte| byte >> (block % 8) & 1 == 1)
-    };
+    let is_data = |block: u64| u32::try_from(block).is_ok_and(|block| has_block(bits, block));
     let step = u64::from(BLOCK_SIZE);
     let mut blocks = from / step..u64::from(chunk) / step;
     let block = blocks.find(|block| is_data(*block) == (target == Seek::Data))?;

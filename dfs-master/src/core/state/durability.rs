@@ -251,13 +251,13 @@ impl State {
     pub(super) fn report_unsynced(&mut self, chunk: ChunkId) {
         let from = self.durability.unsynced.remove(chunk.0);
         let Some(meta) = self.chunks.get(chunk).filter(|_| self.durability.has_begun) else { return };
+        let to = self.extent_of(&meta);
         // A file that was sized before it was written has no growth. An earlier loss has been reported or accepted.
         if let Some(from) = from.or((!meta.synced && meta.lossy.0 == 0).then_some(0)) {
-            self.durability.report(chunk, Loss { from, to: self.extent_of(&meta), is_torn: false });
+            self.durability.report(chunk, Loss { from, to, is_torn: false });
         }
         // A member of an earlier release must still be able to load the leader's checkpoints.
         let may_store = !self.group.is_formed() || self.group.record_version >= 18;
-        let to = self.extent_of(&meta);
         if let Some(from) = from.filter(|from| may_store && *from < to) {
             let (old_from, old_to) = self.durability.lost_writes(chunk).unwrap_or((from, to));
             self.durability.lost_writes.insert(chunk.0, (from.min(old_from), to.max(old_to)));

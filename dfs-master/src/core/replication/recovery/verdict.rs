@@ -93,13 +93,13 @@ impl Context<'_> {
     /// Returns whether the chunk is proven to have no acknowledged data, so that its recovery loses none (F5). A new file's
     /// first chunk is allocated before any write, and stays empty if the file begins with a hole or its writes are refused.
     fn has_nothing_to_lose(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &Tally<'_>) -> bool {
-        // `meta.written` proves nothing: a client also commits the end of a buffered write that a hole punch has discarded.
-        // In records that a restored log lacks, a running member may have been told to delete its file.
         let has_kept_files = |process: &Process| {
             self.cluster.servers().get(process.server).is_some_and(|live| live.has_kept_files)
         };
         let was_never_created =
             !meta.written && tally.holders.is_empty() && tally.missing.iter().any(has_kept_files);
+        // `meta.written` does not refute `untouched`: a client also commits the end of a buffered write that a hole punch has discarded.
+        // In records that a restored log lacks, a running member may have been told to delete its file.
         let is_unwritten = (tally.untouched || was_never_created) && chunk.generation() == self.generation();
         let is_finalized_empty = meta.content_epoch().is_some()
             && tally.holders.iter().all(|(_, state)| is_of_nothing(state.digest));

@@ -23,7 +23,10 @@ impl Namespace {
     /// Returns the part of the promise that is not written yet.
     pub(super) fn unwritten_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
         let length = self.allocated_length(ino, inode);
-        match if length == 0 { 0 } else { length.saturating_sub(self.stored_bytes(ino, inode)) } {
+        if length == 0 {
+            return 0;
+        }
+        match length.saturating_sub(self.stored_bytes(ino, inode)) {
             0 => 0,
             // The chunk that is being written counts as stored before it is full.
             rest => length.min(rest.saturating_add(self.chunk_size.bytes().into())),
