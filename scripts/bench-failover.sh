@@ -130,7 +130,7 @@ start_populated() {
 
 add_second_mount() {
   mkdir -p "$second"
-  "$bin/dfs-fuse" --foreground --master "$master" -o tcp "$second" 2>>"$work/cluster/log/second.log" &
+  "$bin/dfs-fuse" --foreground --master "$master" -o tcp,nosupervise "$second" 2>>"$work/cluster/log/second.log" &
   second_client=$!
   # The shell would report its death in the middle of the results.
   disown

@@ -54,7 +54,7 @@ pub(crate) enum Command {
         #[arg(long)]
         cold: bool,
     },
-    /// Kill one process (SIGKILL)
+    /// Kill one process (SIGKILL). For the mount, kill its supervisor too
     Kill(ProcessArgs),
     /// Stop one process (SIGTERM) and wait for it to exit
     Stop(ProcessArgs),

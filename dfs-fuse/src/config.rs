@@ -99,7 +99,7 @@ pub(crate) enum ConfigError {
     Mount(#[from] MountError),
     #[error("{0:#}")]
     Admin(anyhow::Error),
-    #[error("--fd-store needs --foreground and --supervise; add them")]
+    #[error("--fd-store needs a supervisor in the foreground; add --foreground, and remove nosupervise")]
     StoreAlone,
 }
 
@@ -143,7 +143,7 @@ pub(crate) struct DaemonArgs {
     /// Replace a stale mount that a crashed client left at MNT
     #[arg(long)]
     replace_dead: bool,
-    /// Keep the mount if the client crashes, and start another client for it. This is the default without --foreground
+    /// Keep the mount if the client crashes, and start another client for it. This is the default; -o nosupervise turns it off
     #[arg(long)]
     supervise: bool,
     /// Deposit the mount with the `dfs-csi node` that listens on this socket, and take over the mount that it holds. SIGTERM
@@ -229,8 +229,7 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
     let spec = Spec::parse(&args.master)?;
     let is_service = args.foreground && std::env::var_os("NOTIFY_SOCKET").is_some();
     // These come first, so that `nosupervise` in a configuration file overrides the unit's flag.
-    let implied = [(args.supervise || !args.foreground, "supervise"), (is_service, "nonempty")];
-    let implied = implied.into_iter().filter(|(applies, _)| *applies).map(|(_, option)| option.into());
+    let implied = ["supervise"].into_iter().chain(is_service.then_some("nonempty")).map(OsString::from);
     let lists: Vec<OsString> = implied.chain(args.options.iter().cloned()).collect();
     let options = Options::parse(&lists, &spec, Unknown::Refuse)?;
     let spec = with_subdir(spec, &options)?;
@@ -369,7 +368,7 @@ mod tests {
         let config = config("/usr/bin/dfs-fuse --master m1:9000 /mnt/a -o ro,soft -o timeo=20 --foreground");
         assert_eq!(config.spec.masters, ["m1:9000"]);
         assert_eq!(config.mount_point, Path::new("/mnt/a"));
-        assert!(config.options.flags.read_only && config.foreground && !config.options.supervise);
+        assert!(config.options.flags.read_only && config.foreground && config.options.supervise);
         assert_eq!(config.options.retry_mode, RetryMode::Soft { timeo: std::time::Duration::from_secs(2) });
     }
 
@@ -436,8 +435,8 @@ mod tests {
     #[test]
     fn descriptor_store_needs_a_supervisor_in_the_foreground() {
         let line = |more| format!("dfs-fuse --master m1 /mnt/a --fd-store /s {more}");
-        assert!(config(&line("-f --supervise")).options.supervise);
-        for wrong in ["-f", "--supervise", "-f --supervise -o nosupervise"] {
+        assert!(config(&line("-f")).options.supervise);
+        for wrong in ["--supervise", "-f --supervise -o nosupervise"] {
             assert!(matches!(parse(&line(wrong)), Err(ConfigError::StoreAlone)), "{wrong}");
         }
     }

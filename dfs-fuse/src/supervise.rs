@@ -8,8 +8,8 @@
 //! Over an automount, that client only detaches the stale mount, and the next access makes the automounter mount
 //! again. Two mounts at one path would cover each other, and systemd would then hang at shutdown.
 //!
-//! The supervisor has one thread, so that it can fork, and never accesses a mount that it holds. In the foreground it forwards
-//! signals. Killing it leaves a working but unsupervised mount.
+//! The supervisor has one thread, so that it can fork, and never accesses a mount that it holds. Killing it leaves a working
+//! but unsupervised mount, except in the foreground. There it stands for its client: it forwards signals, and the client ends with it.
 
 mod channel;
 mod store;
@@ -184,11 +184,11 @@ impl Supervisor {
         let Supervisor { config, origin, held, report: first, store, signals, .. } = self;
         // The command waits until every writer has closed its pipe, and the store until its depositor has left.
         drop((first, store, signals));
-        if config.fd_store.is_some() {
-            // The next supervisor takes over as soon as this one has gone, and two clients must never serve one mount.
-            _ = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-        }
         let report = if config.foreground {
+            // With a store, the next supervisor takes over as soon as this one has gone, and two clients must never serve one
+            // mount. Without one, the client has time to flush.
+            let signal = if config.fd_store.is_some() { Signal::KILL } else { Signal::USR1 };
+            _ = rustix::process::set_parent_process_death_signal(Some(signal));
             // Otherwise Ctrl-C would arrive twice, which skips the orderly unmount.
             _ = rustix::process::setsid();
             report.staying_attached()
@@ -203,6 +203,10 @@ impl Supervisor {
         let Some(report) = self.report.take() else { return };
         // A first attempt is not repeated here. A stored mount stays in its store.
         self.is_stopping |= matches!(outcome, Outcome::Failed(_) | Outcome::Unreachable(_));
+        if self.config.foreground && matches!(outcome, Outcome::Live(_)) {
+            // Without NotifyAccess=all, systemd ignores the client's own message.
+            _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        }
         if let Err(error) = report.forward(outcome) {
             self.log(Level::Error, &format!("cannot detach from the terminal: {error}"));
         }

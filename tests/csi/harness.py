@@ -141,7 +141,7 @@ class Mounter(Process):
         self.path = export.dir / unique("mount")
         self.path.mkdir()
         self.pid_file = self.path.with_suffix(".pid")
-        options = ["--foreground", "--replace-dead", "--pid-file", self.pid_file, "-o", "submounts", *options]
+        options = ["--foreground", "--replace-dead", "--pid-file", self.pid_file, "-o", "submounts,nosupervise", *options]
         super().__init__(export.cluster, BIN / "dfs-fuse", *export.connection, *options, self.path)
 
     def start(self):

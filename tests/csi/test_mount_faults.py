@@ -81,7 +81,7 @@ def test_open_file_survives_the_replacement_of_the_plugin_and_the_mounter(cluste
     export = Export(cluster)
     export.data("a").mkdir(parents=True)
     store = export.dir / "store.sock"
-    mounter = Mounter(export, "--supervise", "--fd-store", store)
+    mounter = Mounter(export, "-o", "supervise", "--fd-store", store)
     node = Node(export, mounter.path, "--fd-store", store, own_pids=True)
 
     def deposits():

@@ -110,6 +110,7 @@ impl Cluster {
                 if dir.join("cluster").is_symlink() {
                     signal(&dir.join("mount.pid"), Signal::KILL);
                 } else {
+                    signal(&dir.join("cluster/run/mount-supervisor.pid"), Signal::KILL);
                     signal(&dir.join("cluster/run/mount.pid"), Signal::KILL);
                     down(&bin, &dir);
                 }

@@ -77,9 +77,9 @@ impl Sandbox {
         self.start(name, &command, &format!("test -s {name}.port"));
     }
 
-    /// Mounts the cluster on the directory `name`.
+    /// Mounts the cluster on the directory `name`, without a supervisor, so that signals reach the client.
     pub fn mount(&mut self, name: &str, options: &str) {
-        let command = format!("mkdir -p {name}; exec dfs-fuse -f {options} {name}");
+        let command = format!("mkdir -p {name}; exec dfs-fuse -f -o nosupervise {options} {name}");
         self.start(name, &command, &format!("mountpoint -q {name}"));
     }
 

@@ -294,6 +294,7 @@ impl Cluster {
                 Member::Gateway => crate::programs::GATEWAY,
             },
             pid_file: self.dir.join(format!("run/{name}.pid")),
+            supervisor_file: (member == Member::Mount).then(|| self.dir.join("run/mount-supervisor.pid")),
             log_file: self.dir.join(format!("log/{name}.log")),
             state_dir: self.state_dir(member),
             name,
@@ -389,6 +390,7 @@ impl Cluster {
         clear_mount_point(at)?;
         std::fs::create_dir_all(at).with_context(|| at.display().to_string())?;
         let mut args = words(&[&"--master", &self.master_addr()?, &at, &"--foreground"]);
+        args.extend(words(&[&"--pid-file", &daemon.pid_file]));
         let mut options: Vec<String> = self.spec.mount_options.iter().cloned().collect();
         if self.spec.tcp {
             options.push("tcp".into());
@@ -397,9 +399,9 @@ impl Cluster {
             args.extend(["-o".into(), options.join(",").into()]);
         }
         args.extend(self.admin(&daemon.name, &[]));
-        let full = std::fs::canonicalize(at)?;
         let child = daemon.spawn(&args)?;
-        daemon.wait_ready(child, START_TIMEOUT, || Ok(is_mounted(&full)?.then_some(())))
+        // The client writes its pid once it has mounted.
+        daemon.wait_ready(child, START_TIMEOUT, || daemon.pid_in(&daemon.pid_file)).map(drop)
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use dfs_manage::progress::Progress;
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clock::Deadline;
 use crate::output::{shown, warn};
@@ -23,18 +23,31 @@ pub(crate) struct Daemon {
     /// The binary's file name.
     pub(crate) binary: &'static str,
     pub(crate) pid_file: PathBuf,
+    /// Set if the process that is started supervises another one, which writes `pid_file` itself.
+    pub(crate) supervisor_file: Option<PathBuf>,
     pub(crate) log_file: PathBuf,
     /// The directory of its default credential.
     pub(crate) state_dir: PathBuf,
 }
 
 impl Daemon {
-    /// Returns the daemon's pid if it is running.
+    /// Returns the daemon's pid if it is running, or that of a supervisor that is replacing it.
     pub(crate) fn pid(&self) -> anyhow::Result<Option<Pid>> {
-        let text = match std::fs::read_to_string(&self.pid_file) {
+        Ok(self.pids()?.pop())
+    }
+
+    /// Returns the running processes, the supervisor first.
+    fn pids(&self) -> anyhow::Result<Vec<Pid>> {
+        let files = self.supervisor_file.iter().chain([&self.pid_file]);
+        files.filter_map(|file| self.pid_in(file).transpose()).collect()
+    }
+
+    /// Returns the pid in a file, if that process is running.
+    pub(crate) fn pid_in(&self, file: &Path) -> anyhow::Result<Option<Pid>> {
+        let text = match std::fs::read_to_string(file) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error).context(self.pid_file.display().to_string()),
+            Err(error) => return Err(error).context(file.display().to_string()),
         };
         let Some(pid) = text.trim().parse().ok().and_then(Pid::from_raw) else { return Ok(None) };
         Ok(runs(pid, self.binary).then_some(pid))
@@ -55,7 +68,10 @@ impl Daemon {
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", binary.display()))?;
-        write_atomically(&self.pid_file, child.id().to_string().as_bytes())?;
+        write_atomically(
+            self.supervisor_file.as_ref().unwrap_or(&self.pid_file),
+            child.id().to_string().as_bytes(),
+        )?;
         Ok(child)
     }
 
@@ -79,10 +95,14 @@ impl Daemon {
         found.ok_or_else(|| self.failure(&format!("is not ready after {timeout:?}")))
     }
 
-    /// Sends a signal to the process. Fails if it is not running.
+    /// Sends a signal to the process and its supervisor. Fails if neither is running.
     pub(crate) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let pid = self.pid()?.ok_or_else(|| anyhow!("{} is not running", self.name))?;
-        rustix::process::kill_process(pid, signal).with_context(|| format!("cannot signal {}", self.name))
+        let mut pids = self.pids()?.into_iter();
+        let first = pids.next().ok_or_else(|| anyhow!("{} is not running", self.name))?;
+        kill_process(first, signal).with_context(|| format!("cannot signal {}", self.name))?;
+        // A supervisor forwards SIGTERM. Its client may have ended with it already.
+        pids.filter(|_| signal != Signal::TERM).for_each(|client| _ = kill_process(client, signal));
+        Ok(())
     }
 
     /// Waits for the process to exit, and returns whether it did.

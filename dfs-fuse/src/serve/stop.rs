@@ -32,6 +32,8 @@ const SIGNAL_SYNC_LIMIT: Duration = Duration::from_secs(8);
 const DISCONNECTED_LIMIT: Duration = Duration::from_secs(3);
 const LINK_POLL: Duration = Duration::from_millis(100);
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
+/// Signals within this time count as one. `pkill` and service managers signal both this process and its supervisor, which forwards.
+const SAME_SIGNAL: Duration = Duration::from_millis(250);
 
 /// The termination signals.
 pub(crate) struct Signals {
@@ -39,8 +41,10 @@ pub(crate) struct Signals {
     interrupt: Signal,
     /// `None` if SIGHUP reloads the configuration instead.
     hangup: Option<Signal>,
-    /// A supervisor's request to hand over and exit.
+    /// Asks to hand over and exit. A supervisor in the foreground sends it, or the kernel when that has died.
     leave: Option<Signal>,
+    /// When [`Signals::any`] last returned.
+    last: Option<Instant>,
 }
 
 /// How the mount ended.
@@ -59,20 +63,29 @@ impl Signals {
     /// Installs the handlers. From then on, these signals no longer kill the process.
     pub(crate) fn new(config: &Config) -> io::Result<Signals> {
         let hangup = signal(SignalKind::hangup())?;
+        let may_leave = config.foreground && config.options.supervise;
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: (!config.reloads).then_some(hangup),
-            leave: config.fd_store.as_ref().map(|_| signal(SignalKind::user_defined1())).transpose()?,
+            leave: may_leave.then(|| signal(SignalKind::user_defined1())).transpose()?,
+            last: None,
         })
     }
 
     /// Waits for any of the signals.
     pub(crate) async fn any(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-            () = received(&mut self.hangup) => {}
+        loop {
+            tokio::select! {
+                _ = self.terminate.recv() => {}
+                _ = self.interrupt.recv() => {}
+                () = received(&mut self.hangup) => {}
+                () = received(&mut self.leave) => {}
+            }
+            if self.last.is_none_or(|last| last.elapsed() >= SAME_SIGNAL) {
+                self.last = Some(Instant::now());
+                return;
+            }
         }
     }
 }
@@ -105,14 +118,16 @@ async fn serve(live: &mut Live, signals: &mut Signals) -> Stop {
             () = live.shared.control.requested() => false,
         };
         if leaves {
-            let exit = |(): &()| leave_mount("handed over; the next client continues");
+            let has_store = live.config.fd_store.is_some();
+            let next = if has_store { "the next client continues" } else { "exiting with the supervisor" };
+            let exit = |(): &()| leave_mount(&format!("handed over; {next}"));
             let mut error = handover::hand_over(live, live.can_resend, async { Ok(()) }, exit).await;
             if live.shared.blocked_lock(live.can_resend).is_some() {
                 // This process cannot stay, and leaving without a handover would also cost every lock that is held.
                 log::warn!("{error:#}; that call will fail");
                 error = handover::hand_over(live, true, async { Ok(()) }, exit).await;
             }
-            leave_mount(&format!("cannot hand over: {error:#}; the next client continues as after a crash"));
+            leave_mount(&format!("cannot hand over: {error:#}; {next} as after a crash"));
         }
         let error = tokio::select! {
             error = handover::restart(live) => in_words(error.as_ref()),

@@ -112,7 +112,8 @@ impl Cluster {
         let at = self.local(name);
         std::fs::create_dir(&at).expect("a new mount point");
         let mut daemon = Daemon::new(name, self.local(&format!("cluster/log/{name}.log")));
-        let options = self.mount_options(options);
+        // Signals must reach the client itself.
+        let options = self.mount_options(&format!("nosupervise,{options}"));
         let mut args =
             ["--foreground", "--master", addresses.trim(), "-o", &options, &at.display().to_string()]
                 .map(str::to_owned)

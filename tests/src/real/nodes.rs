@@ -342,6 +342,8 @@ impl Nodes {
         let at = self.at(who);
         std::fs::create_dir_all(&at)?;
         let mut args = words(&["--master", &self.master_addr(), &at.display().to_string(), "--foreground"]);
+        // Faults must strike the client itself.
+        args.extend(words(&["-o", "nosupervise"]));
         args.extend(self.credential_options(who, "client")?);
         if !self.shape.unix {
             args.extend(words(&["-o", "tcp"]));

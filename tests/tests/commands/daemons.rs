@@ -25,7 +25,7 @@ fn limited_cluster() -> Sandbox {
     done"#);
     sandbox.master(1, "--listen boss");
     sandbox.server("cs1", "--master boss");
-    sandbox.mount("mnt", "--master boss --admin boss -o nosupervise");
+    sandbox.mount("mnt", "--master boss --admin boss");
     sandbox.sh("head -c 100000 /dev/urandom > data");
     sandbox
 }

@@ -2,7 +2,10 @@
 
 use std::process::Command;
 
+use std::time::Duration;
+
 use dfs_tests::cluster::{Cluster, binaries, refusal, sh};
+use dfs_tests::real::clock;
 
 fn assert_refused(cluster: &Cluster, args: &[&str], reason: &str) {
     let mut command = Command::new(binaries().join("dfs"));
@@ -137,4 +140,24 @@ fn mount_point_is_remembered_only_once_it_has_worked() {
     );
     cluster.dev("up", &[]);
     assert_refused(&cluster, &["start", "mount"], "no mount in this cluster");
+}
+
+#[test]
+fn mount_survives_its_client_and_commands_reach_both_processes() {
+    let cluster = Cluster::up(&["--servers", "1", "--replicas", "1"]);
+    let script = r#"old=$(cat cluster/run/mount.pid); mkdir mnt/d; cd mnt/d; touch a b c d e; rm a; kill -9 $old
+        while [ -e /proc/$old ]; do sleep 0.05; done; echo *"#;
+    assert_eq!(sh(&cluster.local(""), script), "b c d e\n");
+    let client = || std::fs::read_to_string(cluster.local("cluster/run/mount.pid")).unwrap();
+    let successor = client();
+    assert!(state(&cluster, "mount").contains(successor.trim()));
+    for (action, undo, shown) in
+        [("pause", "resume", "paused"), ("kill", "start", "stopped"), ("stop", "start", "stopped")]
+    {
+        cluster.dev(action, &["mount"]);
+        clock::within(Duration::from_secs(10), shown, || state(&cluster, "mount").contains(shown));
+        cluster.dev(undo, &["mount"]);
+        assert_eq!(sh(&cluster.mount(), "echo d/*"), "d/b d/c d/d d/e\n");
+        assert_eq!(client() == successor, action == "pause");
+    }
 }

@@ -170,7 +170,7 @@ impl Rig {
     pub(crate) fn mount(&self, name: &str, state: &str, options: &str) -> Daemon {
         self.sh(&format!("rm -f cluster/log/{name}.log"));
         let (state, at) = (self.absolute(state), self.absolute(name));
-        let command = format!("-u DFS_CREDENTIAL DFS_STATE_DIR={state} dfs-fuse --foreground {options}");
+        let command = format!("-u DFS_CREDENTIAL DFS_STATE_DIR={state} dfs-fuse -f -o nosupervise {options}");
         let mut client = self.daemon(name, &format!("{command} --master $DFS_MASTER {at}"));
         client.wait_ready(|| self.cluster.log_of(name).contains("mounted").then_some(())).unwrap();
         client

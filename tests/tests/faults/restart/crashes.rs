@@ -260,7 +260,7 @@ fn crash_loop_ends_with_a_new_mount() {
 }
 
 /// Kills the client with changes queued in each directory, the first of them in flight. Returns false if one was not queued.
-fn crash_with_queued_changes(
+pub(super) fn crash_with_queued_changes(
     cluster: &Cluster,
     mount: &Installed,
     dirs: &[PathBuf],

@@ -87,32 +87,90 @@ fn watchdog_replaces_a_hung_client_and_keeps_the_mount() {
     let manager = UnixDatagram::bind(mount.dir.join("notify")).unwrap();
     manager.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The client and the supervisor send independently, so the order is open.
+    let [client_ready, supervisor_ready] = ["READY=1\nSTATUS", "READY=1\n$"];
     let await_messages = |wanted: &[&str]| {
         let (mut missing, mut message) = (wanted.to_vec(), [0; 512]);
         while !missing.is_empty() {
             let len = manager.recv(&mut message).unwrap();
-            missing.retain(|text| !message[..len].starts_with(text.as_bytes()));
+            missing
+                .retain(|text| !format!("{}$", String::from_utf8_lossy(&message[..len])).starts_with(text));
         }
     };
-    unit.args(["--foreground", "--supervise"]).env("NOTIFY_SOCKET", mount.dir.join("notify"));
+    unit.arg("--foreground").env("NOTIFY_SOCKET", mount.dir.join("notify"));
 
     // A restart replaces the supervisor too, which must not wait a whole interval for its next ping.
     let mut supervisor = Running(unit.env("WATCHDOG_USEC", "3600000000").spawn().unwrap());
-    await_messages(&["READY=1", "WATCHDOG=1"]);
+    await_messages(&[client_ready, supervisor_ready, "WATCHDOG=1"]);
     mount.restart().unwrap();
-    await_messages(&["READY=1", "WATCHDOG=1"]);
+    await_messages(&[client_ready, "WATCHDOG=1"]);
     assert!(supervisor.stop(Signal::TERM).success());
 
     supervisor = Running(unit.env("WATCHDOG_USEC", "3000000").spawn().unwrap());
-    await_messages(&["READY=1", "WATCHDOG=1"]);
+    await_messages(&[client_ready, "WATCHDOG=1"]);
 
     let file = open(&mount.path("f"));
     file.write_all_at(b"kept", 0).and_then(|()| file.sync_all()).unwrap();
     let hung = mount.client();
     signal(hung, Signal::STOP);
-    await_messages(&["READY=1"]);
+    await_messages(&[client_ready]);
     assert_ne!(mount.client(), hung);
     assert_eq!(content(&file).unwrap(), b"kept");
     drop((file, manager));
     assert!(supervisor.stop(Signal::TERM).success() && !is_mounted(&mount));
+}
+
+/// Mounts in the foreground with default options.
+fn in_foreground(cluster: &Cluster) -> (Installed, Running) {
+    let (mount, mut command) = Installed::prepare(cluster, "a");
+    let process = Running(command.arg("--foreground").spawn().unwrap());
+    mount.client();
+    (mount, process)
+}
+
+#[test]
+fn foreground_mount_keeps_queued_changes_through_a_crash() {
+    let cluster = Cluster::production(&[]);
+    let (mount, mut process) = in_foreground(&cluster);
+    let names = |attempt: u32| [mount.path(&attempt.to_string())];
+    let [dir] = (0..8)
+        .map(names)
+        .find(|dirs| super::crashes::crash_with_queued_changes(&cluster, &mount, dirs, true))
+        .unwrap();
+    let other = cluster.mount().join(dir.file_name().unwrap());
+    assert!(!other.join("0").exists() && other.join("new").exists() && dir.join("new").exists());
+    process.stop(Signal::INT);
+    assert!(!is_mounted(&mount));
+}
+
+/// pkill signals both processes. The forwarded signal is no second one, which would end the final sync.
+#[test]
+fn signal_to_client_and_supervisor_counts_once() {
+    let cluster = Cluster::production(&[]);
+    let (mount, mut process) = in_foreground(&cluster);
+    fs::write(mount.path("f"), b"unsynced").unwrap();
+    let (client, servers) = (mount.client(), ["cs1", "cs2", "cs3"]);
+    servers.iter().for_each(|server| cluster.send_signal(server, Signal::STOP));
+    for pid in [client, process.0.id()] {
+        signal(pid, Signal::TERM);
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    servers.iter().for_each(|server| cluster.resume(server));
+    assert!(process.0.wait().unwrap().success() && !is_mounted(&mount));
+}
+
+#[test]
+fn killed_foreground_process_ends_its_mount_after_a_flush() {
+    let cluster = Cluster::production(&[]);
+    let (mount, mut process) = in_foreground(&cluster);
+    // Another process writes, because the children of this one would flush the file by closing it.
+    let script = format!(
+        "import os; os.write(os.open('f', os.O_CREAT | os.O_WRONLY), b'buffered'); os.kill({}, 9); os.read(0, 1)",
+        process.0.id()
+    );
+    let mut python = Command::new("python3");
+    let _writer =
+        Running(python.args(["-c", &script]).current_dir(&mount.at).stdin(Stdio::piped()).spawn().unwrap());
+    process.0.wait().unwrap();
+    until("dead mount", || rustix::fs::statfs(&mount.at).is_err());
+    assert_eq!(fs::read(cluster.path("f")).unwrap(), b"buffered");
 }
