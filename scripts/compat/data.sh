@@ -179,7 +179,7 @@ verify_features() {
   curl -fsS --noproxy '*' --max-time 60 "$(<"$work/cluster/secrets/share-url")/api/file?path=/deeper/file" | cmp - <(seq 3000)
 }
 
-# The old data has correct totals. In a cluster of 0.2.0, the trash is off until it is turned on.
+# The old data has correct totals. A cluster of 0.2.0 gets the default retention.
 verify_protection() {
   local expected
   expected=$(find "$mnt" -printf '%i %y %s %b\n' | sort -u |
@@ -190,9 +190,10 @@ verify_protection() {
     verify_features
     return
   fi
-  echo data >"$mnt/unprotected"
-  rm "$mnt/unprotected"
-  status | jq -e '.protection | .trash_keep_s == 0 and .trash_entries == 0' >/dev/null || die "the upgrade turned the trash on"
+  echo data >"$mnt/deleted"
+  rm "$mnt/deleted"
+  sync "$mnt"
+  status | jq -e '.protection | .trash_keep_s == 86400 and .trash_entries > 0' >/dev/null || die "the upgrade left the trash off"
 }
 
 check() {

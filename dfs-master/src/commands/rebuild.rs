@@ -50,9 +50,7 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
             "metadata rebuilt in {}; start the master with `dfs-master run --data {0}`",
             dir.display()
         );
-        println!(
-            "Snapshots and quotas cannot be rebuilt, and the trash is off; turn it on with `dfs trash set`."
-        );
+        println!("Snapshots and quotas cannot be rebuilt, and the trash has its default retention.");
     }
     match provisioned {
         Some(_) if args.json => {}

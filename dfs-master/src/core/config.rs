@@ -37,7 +37,7 @@ pub struct CoreConfig {
     pub chunk_size: ChunkSize,
     /// The default goal of a new cluster. Afterwards the logged value applies.
     pub goal: u8,
-    /// The trash's retention in a new cluster, in seconds; 0 for none.
+    /// The trash's retention at the root unless an operator has set one, in seconds; 0 for none.
     pub trash_keep_s: u64,
     /// When the cluster was created, in seconds since 1970.
     pub created: i64,

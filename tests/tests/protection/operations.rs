@@ -194,7 +194,7 @@ fn rebuild_prefers_live_data_to_that_of_snapshots_and_the_trash() {
     let data = cluster.master_dir();
     fs::remove_dir_all(&data).unwrap();
     let output = cluster.offline(&["rebuild-namespace"], &servers, &["--to", data.to_str().unwrap()]);
-    assert!(String::from_utf8_lossy(&output.stdout).contains("the trash is off"), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("its default retention"), "{output:?}");
     each(&cluster, "start", &["master", "cs1", "cs2", "cs3", "mount"]);
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());
 
@@ -205,5 +205,9 @@ fn rebuild_prefers_live_data_to_that_of_snapshots_and_the_trash() {
         test ! -e dir/.snapshots; dfs snapshot create dir again",
     );
     let report = &cluster.json(&["status"])["protection"];
-    assert_eq!([&report["snapshots"], &report["quotas"], &report["trash_keep_s"]], [1, 0, 0], "{report}");
+    assert_eq!(
+        [&report["snapshots"], &report["quotas"], &report["trash_keep_s"]],
+        [1, 0, 86_400],
+        "{report}"
+    );
 }

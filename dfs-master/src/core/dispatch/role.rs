@@ -22,7 +22,6 @@ use crate::core::protect::Protection;
 use crate::core::scan::Scan;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::Command;
-use crate::core::state::protect::ProtectCommand;
 use crate::core::users::Sharing;
 use crate::wal::entry::EntryId;
 
@@ -59,7 +58,6 @@ impl Core {
             let below = Ino(self.state.ns.next_ino().0 + INOS_LOST_MAX);
             self.propose_own(Command::SkipInodes { below });
         }
-        self.enable_default_trash();
         self.reserve_ids();
         self.hold_on_hash_mismatch();
         if self.state.group.detached {
@@ -68,19 +66,6 @@ impl Core {
             );
         }
         self.resume_truncations();
-    }
-
-    /// Turns the trash on in a new cluster. The first id reservation follows this record, so a leader that finds none
-    /// repeats it.
-    fn enable_default_trash(&mut self) {
-        let is_new = self
-            .state
-            .cluster
-            .is_none_or(|cluster| cluster.ids_below == 0 && self.state.ns.counts().inodes == 1);
-        if is_new && self.config.trash_keep_s > 0 {
-            let keep_s = Some(self.config.trash_keep_s);
-            self.propose_own(Command::Protect(ProtectCommand::SetRetention { dir: Ino::ROOT, keep_s }));
-        }
     }
 
     fn step_down(&mut self) {

@@ -33,6 +33,8 @@ impl Core {
             Some(seconds) => format!("{seconds}s"),
         };
         let event = format!("trash set {} --keep {keep}", self.path_label(dir));
+        // The root inherits the default.
+        let keep_s = keep_s.or((dir == Ino::ROOT).then_some(self.config.trash_keep_s));
         self.propose_step(ProtectCommand::SetRetention { dir, keep_s }, Step::Reply(request.caller, event))
     }
 

@@ -1,12 +1,13 @@
 //! The trash over time: expiry, its bounds, and the purge that precedes ENOSPC.
 
+use dfs_proto::conn::Role;
 use dfs_proto::ids::{Ino, ServerNum};
 use dfs_proto::meta::MapWrite;
-use dfs_proto::protect::{ListTrash, SetTrash, TrashEntry};
+use dfs_proto::protect::{ListTrash, SetTrash, TRASH_KEEP_DEFAULT_S, TrashEntry};
 use dfs_proto::status::Status;
 
 use super::support::Site;
-use crate::cluster::set_size;
+use crate::cluster::{Cluster, set_size};
 use crate::replication::space::{report_no_space, set_free_percent};
 
 const KEEP_S: u64 = 60;
@@ -123,4 +124,23 @@ fn write_to_a_chunk_that_a_truncation_moved_to_the_trash_must_be_repeated() {
     let (only, since) = (Some(location.chunk()), Some(location.capability.version));
     let request = MapWrite { ino: attr.ino, index: location.index, failed: None, only, acked: None, since };
     assert_eq!(site.cluster.call(site.client.conn, &request), Err(Status::Stale));
+}
+
+#[test]
+fn upgrade_turns_the_trash_on_unless_it_was_turned_off() {
+    for (chosen, kept) in [(None, 1), (Some(Some(0)), 0), (Some(None), 1)] {
+        // Like a cluster of 0.2.0, it has logged no retention.
+        let mut cluster = Cluster::new(3, 3);
+        let (client, tool) = (cluster.client(), cluster.connect(Role::Tool));
+        let mut site = Site { cluster, client, tool };
+        site.file("f");
+        site.cluster.config.trash_keep_s = TRASH_KEEP_DEFAULT_S;
+        if let Some(keep_s) = chosen {
+            site.restart();
+            site.order(&SetTrash { dir: Ino::ROOT, keep_s }).unwrap();
+        }
+        site.restart();
+        site.unlink("f");
+        assert_eq!(entries(&mut site).len(), kept, "{chosen:?}");
+    }
 }
