@@ -141,7 +141,7 @@ impl ConnectOptions {
             is_retry: false,
             upload: None,
         };
-        Ok(Filesystem { view })
+        Ok(Filesystem::new(view))
     }
 
     fn keyring(&self) -> Result<Keyring> {

@@ -22,6 +22,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::common::to_timespec;
 use super::error::{Cause, Error, Result};
 use super::metadata::Metadata;
+use super::session::Owner;
 use super::view::{View, permission_bits};
 use crate::{FileHandle, SetAttrs};
 use handle::OpenFile;
@@ -57,6 +58,8 @@ pub struct File {
     /// Orders the operations. The task of a change holds the lock until it ends, even if its caller has left.
     cursor: Arc<Mutex<Cursor>>,
     stream: Stream,
+    /// Last, so that dropping `open` has started the flush.
+    _owner: Owner,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -72,8 +75,9 @@ type Turn = OwnedMutexGuard<Cursor>;
 impl File {
     pub(super) fn new(view: View, handle: FileHandle, path: PathBuf, append: bool) -> File {
         let (closed, staged) = (AtomicBool::new(false), AtomicBool::new(false));
+        let owner = Owner::of(&view.session);
         let open = OpenFile { view, handle, path, append, failure: OnceLock::new(), closed, staged };
-        File { open: Arc::new(open), cursor: Arc::default(), stream: Stream::default() }
+        File { open: Arc::new(open), cursor: Arc::default(), stream: Stream::default(), _owner: owner }
     }
 
     /// Wraps a file that has no name until it is published as `path`.

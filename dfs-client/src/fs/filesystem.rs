@@ -19,6 +19,7 @@ use super::error::{Cause, Result};
 use super::file::File;
 use super::metadata::Metadata;
 use super::open::OpenOptions;
+use super::session::Owner;
 use super::space::Space;
 use super::view::{Kind, View, permission_bits};
 use super::xattr::check_xattr_name;
@@ -45,9 +46,14 @@ use crate::SetAttrs;
 #[derive(Clone, Debug)]
 pub struct Filesystem {
     pub(super) view: View,
+    _owner: Owner,
 }
 
 impl Filesystem {
+    pub(super) fn new(view: View) -> Filesystem {
+        Filesystem { _owner: Owner::of(&view.session), view }
+    }
+
     /// Connects to the master at `HOST[:PORT]` with the default options. See [`ConnectOptions::connect`].
     pub async fn connect(address: &str) -> Result<Filesystem> {
         ConnectOptions::new().connect(address).await
@@ -55,8 +61,8 @@ impl Filesystem {
 
     /// Waits for running operations and dropped files, writes back all buffers, and ends the session.
     ///
-    /// Call this before the runtime shuts down. Otherwise dropped files can lose their buffered data, and other clients
-    /// may have to wait for the session to expire. Afterwards, operations on all clones and files fail with `ENOTCONN`.
+    /// Call this before the runtime shuts down. Without it, errors are only logged, and only the last handle's drop outside the
+    /// tasks of a multi-threaded runtime waits, for up to 20 s. Afterwards, operations on all clones and files fail with `ENOTCONN`.
     ///
     /// # Errors
     /// The first write error of any file that was dropped without [`File::close`], or else a failure to write back.
@@ -68,13 +74,13 @@ impl Filesystem {
     #[must_use]
     pub fn with_credentials(&self, credentials: Credentials) -> Filesystem {
         let user = Arc::new(self.view.session.groups.register(credentials));
-        Filesystem { view: View { user, ..self.view.clone() } }
+        Filesystem::new(View { user, ..self.view.clone() })
     }
 
     /// Returns a handle on the same session with another umask.
     #[must_use]
     pub fn with_umask(&self, umask: u32) -> Filesystem {
-        Filesystem { view: View { umask: permission_bits(umask & 0o777), ..self.view.clone() } }
+        Filesystem::new(View { umask: permission_bits(umask & 0o777), ..self.view.clone() })
     }
 
     /// Returns a handle on the same session whose root is the directory `path`, as after chroot(2). Absolute symlinks
@@ -83,7 +89,7 @@ impl Filesystem {
         let root = self.run(Kind::Query, "open directory", path.as_ref(), |view, path| async move {
             view.stat_dir(&path).await
         });
-        Ok(Filesystem { view: View { root: root.await?.ino, ..self.view.clone() } })
+        Ok(Filesystem::new(View { root: root.await?.ino, ..self.view.clone() }))
     }
 
     /// Opens a file for reading. [`OpenOptions`] offers the other modes.

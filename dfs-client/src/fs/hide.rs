@@ -24,7 +24,7 @@ impl Filesystem {
         });
         let dir = find.await?;
         let hidden = self.view.hidden.iter().copied().chain([dir]).collect();
-        Ok(Filesystem { view: View { hidden, ..self.view.clone() } })
+        Ok(Filesystem::new(View { hidden, ..self.view.clone() }))
     }
 }
 

@@ -45,7 +45,7 @@ impl Filesystem {
     /// With 1, `/a/link` can reach only what is below `/a`. `/a` itself may be a symlink.
     #[must_use]
     pub fn beneath(&self, components: usize) -> Filesystem {
-        Filesystem { view: View { confining: components.max(self.view.confining), ..self.view.clone() } }
+        Filesystem::new(View { confining: components.max(self.view.confining), ..self.view.clone() })
     }
 }
 

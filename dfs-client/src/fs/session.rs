@@ -7,8 +7,8 @@
 //! truncation of a cancelled `create` could empty the file that the retry has just written.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use dfs_proto::actor::Actor;
@@ -16,7 +16,7 @@ use dfs_proto::meta::Name;
 use dfs_proto::trace;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinError, JoinHandle};
 
@@ -26,7 +26,10 @@ use super::error::{Cause, Error, Result};
 use crate::Client;
 use crate::net::tcp::TcpNet;
 
-/// A client with its running operations. Dropping it ends the session in the background.
+/// The longest time for which a drop waits for the cluster.
+const DROP_WAIT: Duration = Duration::from_secs(10);
+
+/// A client with its running operations. Dropping it ends the session.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) client: Client<TcpNet>,
@@ -40,6 +43,8 @@ pub(super) struct Session {
     tasks: watch::Sender<()>,
     /// By uid: closes when every change that the user has abandoned so far has ended.
     abandoned: Mutex<HashMap<u32, watch::Receiver<()>>>,
+    /// The number of [`Owner`]s.
+    owners: AtomicUsize,
     closing: AtomicBool,
     closed: OnceCell<Result<()>>,
     /// The first write error of a file that was dropped without `close`.
@@ -57,6 +62,7 @@ impl Session {
             shutdown_limit,
             tasks: watch::Sender::new(()),
             abandoned: Mutex::default(),
+            owners: AtomicUsize::new(0),
             closing: AtomicBool::new(false),
             closed: OnceCell::new(),
             unreported: OnceLock::new(),
@@ -145,6 +151,18 @@ impl Session {
         _ = self.unreported.set(error);
     }
 
+    /// Starts the work of a drop. Outside a task, as in `main`, the runtime may end next, so it waits if other threads can do the work.
+    fn finish(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let (done, ended) = mpsc::channel();
+        self.runtime.spawn(async move {
+            work.await;
+            _ = done.send(());
+        });
+        if tokio::task::try_id().is_none() && self.runtime.runtime_flavor() == RuntimeFlavor::MultiThread {
+            _ = ended.recv_timeout(DROP_WAIT);
+        }
+    }
+
     /// Refuses new operations, waits for running ones, writes back all buffers and ends the session.
     pub(super) async fn close(self: Arc<Self>) -> Result<()> {
         let failed = |cause: Cause| {
@@ -194,11 +212,55 @@ impl Drop for Session {
         }
         // The client's own tasks would keep it and its connections alive.
         let (client, limit) = (self.client.clone(), self.shutdown_limit);
-        self.runtime.spawn(async move {
-            if let Err(error) = client.shutdown(limit).await {
-                log::error!("cannot close the filesystem: {error}");
-            }
-        });
+        let mut outcome = Shutdown(None);
+        self.finish(async move { outcome.set(client.shutdown(limit).await) });
+    }
+}
+
+/// The result of a shutdown that has no caller. Dropping it logs a failure, also if the runtime has cancelled the task.
+struct Shutdown(Option<crate::Result<()>>);
+
+impl Shutdown {
+    fn set(&mut self, result: crate::Result<()>) {
+        self.0 = Some(result);
+    }
+}
+
+impl Drop for Shutdown {
+    fn drop(&mut self) {
+        match self.0 {
+            Some(Ok(())) => {}
+            Some(Err(error)) => log::error!("cannot close the filesystem: {error}"),
+            None => log::error!(
+                "the runtime ended before Filesystem::close; the last writes of unclosed files may be lost"
+            ),
+        }
+    }
+}
+
+/// Counts a `Filesystem` or a `File` of the application. The last one waits for the writes of dropped files.
+#[derive(Debug)]
+pub(super) struct Owner(Arc<Session>);
+
+impl Owner {
+    pub(super) fn of(session: &Arc<Session>) -> Owner {
+        session.owners.fetch_add(1, Ordering::SeqCst);
+        Owner(Arc::clone(session))
+    }
+}
+
+impl Clone for Owner {
+    fn clone(&self) -> Owner {
+        Owner::of(&self.0)
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        if self.0.owners.fetch_sub(1, Ordering::SeqCst) == 1 && self.0.check_open().is_ok() {
+            let tasks = self.0.tasks.clone();
+            self.0.finish(async move { tasks.closed().await });
+        }
     }
 }
 

@@ -25,7 +25,7 @@ impl Filesystem {
             return Err(cause.at("open the upload", dir.as_ref()));
         }
         let upload = Some((keeper.with_root(dir).await?.view.root, keeper.view.caller()));
-        Ok(Filesystem { view: View { upload, ..self.view.clone() } })
+        Ok(Filesystem::new(View { upload, ..self.view.clone() }))
     }
 
     /// Counts the parts of this handle's [upload](Filesystem::with_upload) against the quotas that a file at `path` would

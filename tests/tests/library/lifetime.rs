@@ -1,11 +1,12 @@
 //! Dropped files, cancelled calls, and the end of a session.
 
+use std::cell::RefCell;
 use std::io::SeekFrom;
 
 use dfs_client::fs::OpenOptions;
 use dfs_tests::cluster::Cluster;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle};
 
 use crate::{MIB, connect, eventually, open_files, pattern, poll_once};
 
@@ -116,4 +117,43 @@ async fn retry_is_not_overtaken_by_the_cancelled_call() {
             "round {round}"
         );
     }
+}
+
+/// Runs the body of a `main` that closes nothing, and ends its runtime.
+fn write_and_exit(mut runtime: Builder, cluster: &Cluster, name: &str, data: &[u8]) {
+    runtime.enable_all().build().unwrap().block_on(async {
+        let fs = connect(cluster).await;
+        let mut file = fs.create(name).await.unwrap();
+        file.write_all(data).await.unwrap();
+    });
+}
+
+#[test]
+fn main_that_closes_nothing_keeps_its_writes() {
+    let cluster = Cluster::up(&[]);
+    for len in [1, 3 * MIB + 1] {
+        let (name, data) = (len.to_string(), pattern(len, 1));
+        write_and_exit(Builder::new_multi_thread(), &cluster, &name, &data);
+        assert_eq!(open_files(&cluster), [0; 0]);
+        assert!(std::fs::read(cluster.path(&name)).unwrap() == data, "{name}");
+    }
+}
+
+#[test]
+fn runtime_that_ends_before_the_flush_logs_the_loss() {
+    thread_local!(static ERRORS: RefCell<String> = const { RefCell::new(String::new()) });
+    struct Errors;
+    impl log::Log for Errors {
+        fn enabled(&self, _: &log::Metadata) -> bool {
+            true
+        }
+        fn log(&self, record: &log::Record) {
+            ERRORS.with_borrow_mut(|errors| errors.push_str(&record.args().to_string()));
+        }
+        fn flush(&self) {}
+    }
+    log::set_logger(&Errors).unwrap();
+    log::set_max_level(log::LevelFilter::Error);
+    write_and_exit(Builder::new_current_thread(), &Cluster::up(&[]), "f", b"data");
+    assert!(ERRORS.take().contains("may be lost"));
 }

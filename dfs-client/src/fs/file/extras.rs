@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dfs_proto::locks::LockKind;
 use dfs_proto::meta::{Name, SetxattrMode};
 use dfs_proto::units::{FILE_SIZE_MAX, IO_MAX, XATTR_VALUE_MAX};
 use tokio::sync::oneshot;
@@ -140,6 +141,18 @@ impl File {
         let open = Arc::clone(&self.open);
         let seek = async move { open.view.client().seek(&open.handle, offset, crate::Seek::Data).await };
         self.open.view.run_task(seek).await.map_err(self.error("find the data of"))
+    }
+
+    /// Waits for an exclusive flock(2) lock, which holds across the cluster until the file is closed or its session ends.
+    pub async fn lock(&self) -> Result<()> {
+        let open = Arc::clone(&self.open);
+        // Dropping the sender withdraws the request.
+        let (_waiting, cancelled) = oneshot::channel::<()>();
+        let lock = async move {
+            let interrupted = Some(async { _ = cancelled.await });
+            open.view.client().flock(&open.handle, std::process::id(), LockKind::Write, interrupted).await
+        };
+        self.open.view.run_task(lock).await.map_err(self.error("lock"))
     }
 
     /// Stops reads through this file from prefetching at or beyond `end`. Reading there still works.
