@@ -1,9 +1,11 @@
 //! The shared context of the interfaces: the connection to the cluster, the state and the limits.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::Arc;
 
 pub(crate) use dfs_accounts::Cluster;
+use dfs_client::fs::{File, OpenOptions};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -13,6 +15,12 @@ use crate::metrics::Metrics;
 use crate::password::Passwords;
 use crate::server::Peer;
 use crate::staging::Staging;
+use crate::state::{self, if_exists};
+
+/// The directory of the lock files, in the state directory.
+const LOCKS_DIR: &str = "locks";
+/// The number of lock files. An inode's number selects one.
+const LOCKS: u64 = 256;
 
 /// The running daemon.
 #[derive(Debug)]
@@ -41,6 +49,28 @@ impl Gateway {
             metrics: Metrics::default(),
             slots: Mutex::default(),
         }
+    }
+
+    /// Keeps other requests, at any gateway, from rewriting the attributes of `path` until the result is dropped. Returns `None`
+    /// if the user cannot reach `path`, which the request itself then reports.
+    ///
+    /// The lock is not on the file itself, which may be a directory, or locked by an application.
+    pub(crate) async fn lock_attributes(
+        &self,
+        user: &User,
+        path: &Path,
+    ) -> Result<Option<File>, state::Error> {
+        let Ok(target) = user.fs.metadata(path).await else { return Ok(None) };
+        let (fs, name) = (&self.cluster.state.fs, format!("{LOCKS_DIR}/{}", target.ino() % LOCKS));
+        let file = match if_exists(fs.open(&name).await)? {
+            Some(file) => file,
+            None => {
+                fs.create_dir_all(LOCKS_DIR).await?;
+                OpenOptions::new().write(true).create(true).open(fs, &name).await?
+            }
+        };
+        file.lock().await?;
+        Ok(Some(file))
     }
 
     /// Counts an authenticated request against its account's limit, until its response has been sent.

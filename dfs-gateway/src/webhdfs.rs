@@ -173,6 +173,10 @@ async fn inspect(call: Arc<Call>, op: &str) -> Result<Response> {
 }
 
 async fn change(call: &Call, op: &str, body: Body) -> Result<Response> {
+    // These rewrite the mode and the ACLs, which share their bits.
+    let rewrites = op == "SETPERMISSION" || op.contains("ACL");
+    let _lock =
+        if rewrites { call.service.gateway.lock_attributes(&call.user, &call.path).await? } else { None };
     match (call.request.method.as_str(), op) {
         ("PUT", "CREATE") => write::create(call, body).await,
         ("POST", "APPEND") => write::append(call, body).await,

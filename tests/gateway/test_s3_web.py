@@ -4,7 +4,9 @@ import base64
 import json
 import os
 import random
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import requests
@@ -290,3 +292,26 @@ def test_a_public_name_belongs_to_one_bucket(bucket, cluster):
     second.delete_object(Key="key")
     second.delete_bucket()
     assert len(os.listdir(cluster.mount / ".dfs-gateway/buckets" / bucket.name)) == 1
+
+
+def test_concurrent_changes_of_tags_and_acl_through_two_gateways_lose_none(bucket, second_gateway):
+    other, tags = Bucket(second_gateway, bucket.account, create=False, name=bucket.name), [{"Key": "k", "Value": "v"}]
+    keys = list(map(str, range(100)))
+    for key in keys:
+        bucket.put(key, b"data", ACL="public-read")
+    changes = [
+        lambda key: bucket.put_object_tagging(Key=key, Tagging={"TagSet": tags}),
+        lambda key: other.put_object_acl(Key=key, ACL="private"),
+    ]
+    # The two requests leave together, after boto3 has prepared them.
+    together = threading.Barrier(2, timeout=60)
+
+    def wait(**_):
+        together.wait()
+
+    bucket.s3.meta.events.register("before-send.s3.PutObjectTagging", wait)
+    other.s3.meta.events.register("before-send.s3.PutObjectAcl", wait)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda change: list(map(change, keys)), changes))
+    for key in keys:
+        assert (bucket.get_object_tagging(Key=key)["TagSet"], len(bucket.get_object_acl(Key=key)["Grants"])) == (tags, 1), key

@@ -5,6 +5,7 @@ import hashlib
 import os
 import pwd
 import random
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 import fsspec
@@ -105,6 +106,19 @@ def test_names_convert_in_both_directions(cluster, web, root, account):
     cluster.dfs("user", "remove", "daemon")
     for name in "no-such-name", "a\0b", "-1", 2**32 - 1:
         assert root.error("PUT", "/f", "SETOWNER", group=name) == INVALID
+
+
+def test_concurrent_acl_edits_through_two_gateways_lose_none(web, second_gateway, account):
+    clients, uids = [web, Client(second_gateway, account)], range(70_000, 70_032)
+    web.ok("PUT", "/d", "MKDIRS")
+
+    def edit(uid):
+        clients[uid % 2].ok("PUT", "/d", "MODIFYACLENTRIES", aclspec=f"user:{uid}:r--,default:user:{uid}:r--")
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(edit, uids))
+    entries = run("getfacl", "-cnE", account.home / "d").stdout.split()
+    assert {f"{scope}user:{uid}:r--" for uid in uids for scope in ("", "default:")} <= set(entries)
 
 
 def test_acls_are_those_of_a_mount(web, gateway, account, other):

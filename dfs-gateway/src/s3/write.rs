@@ -75,8 +75,9 @@ pub(super) async fn change_headers(
     change: impl FnOnce(&mut Headers),
 ) -> Result<()> {
     let location = Location::new(&call.bucket, key)?;
+    let _turn = dirs::lock(call, location.path()).await;
     // Both are in one record, so a concurrent change of the other must not be undone.
-    let _lock = dirs::lock(call, location.path()).await;
+    let _lock = call.service.gateway.lock_attributes(&call.user, location.path()).await?;
     let object = Object::open(&call.user, &call.bucket, key).await?;
     let mut headers = object.headers.clone();
     change(&mut headers);

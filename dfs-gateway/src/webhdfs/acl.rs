@@ -1,6 +1,6 @@
 //! GETACLSTATUS and the operations that edit ACLs. HDFS's ACLs are POSIX ACLs, so they are those of a mount.
 //!
-//! An edit reads, changes and writes the ACLs, as setfacl(1) does.
+//! An edit reads, changes and writes the ACLs, as setfacl(1) does. Its request holds a lock that orders it across gateways.
 
 use std::collections::BTreeMap;
 
