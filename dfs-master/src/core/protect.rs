@@ -183,7 +183,7 @@ impl Core {
     fn check_owner(&self, request: &Request, dir: Ino) -> Result<(), Refusal> {
         self.tool_confinement(request.caller, request.limits).change(&[dir])?;
         if request.user.owns(&self.state.ns.live_dir(dir)?) {
-            Ok(())
+            self.check_mirror_target(request, dir)
         } else {
             Err(refusal(Status::NotPermitted, "only the owner of the directory or root may do this"))
         }

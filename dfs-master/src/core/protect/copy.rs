@@ -223,7 +223,9 @@ impl Core {
                 Status::NotPermitted,
                 "only the owner of the directory or root may restore it; copy from .snapshots instead",
             )),
-            _ => Ok(()),
+            // A restore could remove the state that marks a target.
+            Some(ino) => self.check_mirror_target(request, ino),
+            None => Ok(()),
         }
     }
 

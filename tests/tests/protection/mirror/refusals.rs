@@ -106,3 +106,19 @@ fn export_inside_the_target_stops_only_hard_links_across_it() {
         rm team/link; snap last; mirror; agrees last"#,
     );
 }
+
+#[test]
+fn owner_of_the_source_cannot_delete_the_copies() {
+    let sites = Sites::new(&[], &[]);
+    _ = sites.target.join("users", &["--role", "client", "--squash", "none"]);
+    sites.run(
+        r#"chmod 755 "$BACKUP"; chown 5001 . "$BACKUP/users.credential"; put f one; snap one; mirror
+        owner() { as 5001 dfs --credential "$BACKUP/users.credential" "$@"; }
+        refused() { fails 'target of a mirror' owner "$@"; }
+        refused snapshot delete "$T" one; refused snapshot create "$T" two
+        refused snapshot restore "$T" one; refused trash set "$T" --keep off
+        put f two; snap two; mirror --keep 1; is two copies
+
+        dfs mirror promote "$T"; owner snapshot delete "$T" two; is '' copies"#,
+    );
+}
