@@ -103,7 +103,7 @@ struct KernelInode {
     generation: u16,
     /// The name under which the inode was last reported to the kernel.
     name: NameHash,
-    /// The inode has had several links at some time.
+    /// The inode had several links when it was last reported under a name.
     linked: bool,
     owner: Owner,
     /// Created with O_TMPFILE and not linked yet.
@@ -174,7 +174,7 @@ impl Inodes {
         let known = state.known.entry(attr.ino).or_default();
         known.lookups += 1;
         known.name = name;
-        known.linked |= attr.nlink > 1 && attr.kind != FileKind::Dir;
+        known.linked = attr.nlink > 1 && attr.kind != FileKind::Dir;
         known.record_reply(attr);
         known.generation.into()
     }
@@ -192,14 +192,14 @@ impl Inodes {
         }
     }
 
-    /// Records a rename. Returns false if the kernel has another inode under the old name. Only the last name of a file
-    /// with several links is recorded, so such a file is assumed to be the right one.
+    /// Records a rename. Returns false if the kernel may have another inode under the old name. Only the last name of a file
+    /// with several links is recorded, and the file may have lost and regained it, so such a file is always suspect.
     pub(crate) fn moved(&self, ino: Ino, from: NameHash, to: NameHash) -> bool {
         self.state
             .lock()
             .known
             .get_mut(&ino)
-            .is_some_and(|known| std::mem::replace(&mut known.name, to) == from || known.linked)
+            .is_some_and(|known| std::mem::replace(&mut known.name, to) == from && !known.linked)
     }
 
     /// Returns the name under which the inode was last reported to the kernel.

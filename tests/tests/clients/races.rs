@@ -188,11 +188,16 @@ fn rename_racing_with_a_replacement_shows_the_moved_inode() {
     let second = cluster.mount_again();
     let mounts = [cluster.mount(), second.0.clone()];
     let differ = |n: &u32| {
-        let [old, new, moved] = ["old", "new", "moved"].map(|name| format!("{n}/{name}"));
+        let [old, new, moved, link] = ["old", "new", "moved", "link"].map(|name| format!("{n}/{name}"));
         let [here, there] = &mounts;
         fs::create_dir(there.join(n.to_string())).unwrap();
         fs::write(there.join(&new), "").unwrap();
         fs::write(there.join(&old), "").unwrap();
+        if n % 2 == 1 {
+            // The kernel knows the new file by another of its links.
+            fs::hard_link(there.join(&new), there.join(&link)).unwrap();
+            fs::metadata(here.join(&link)).unwrap();
+        }
         // Keep the replaced inode alive. If it were gone, the kernel would repeat the lookup.
         let _open = File::open(here.join(&old)).unwrap();
         let together = Barrier::new(2);
