@@ -12,13 +12,16 @@ use dfs_proto::ids::{ChunkId, OsBootId, Seq};
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::io::{
-    BlockRun, DiskDone, DiskFault, DiskIx, DiskOp, FenceItem, FencedReplica, FinalizeItem, FoundReplica,
-    RepairDone, ReplicaHeader, ScrubDone, ScrubMark,
+    BlockRun, DiskDone, DiskFault, DiskIx, DiskOp, FenceItem, FencedReplica, FileCheck, FinalizeItem,
+    FoundReplica, RepairDone, ReplicaHeader, ScrubDone, ScrubMark,
 };
 use crate::store::{
     Contents, Durability, Header, HeaderChange, Mhwm, Opened, Progress, ReadBlocks, ReadMode, RepairData,
     RepairOutcome, Scrubbed, Store, StoreError, ToFinalize, Verified, Write, is_resource_exhaustion,
 };
+
+/// The most tables that one `CheckFiles` reads. A hard disk needs about 3 s for them, and the master waits for 10 s.
+const CHECKED_TABLES_MAX: usize = 128;
 
 /// The environment of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,9 +112,7 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         }
         DiskOp::Scrub { chunk, from, .. } => scrub(store, *chunk, *from),
         DiskOp::SaveScrub(mark) => done(store.save_progress(&progress_of(mark), context.now_s)),
-        DiskOp::CheckFiles { chunks } => {
-            DiskDone::FilesPresent(chunks.iter().map(|chunk| store.is_on_disk(*chunk)).collect())
-        }
+        DiskOp::CheckFiles { chunks } => check_files(store, chunks),
         DiskOp::Examine { chunk } => examine(store, *chunk),
         DiskOp::Fits { chunk, ranges, min_free } => done(fits(store, *chunk, ranges, *min_free)),
         DiskOp::Trash { chunk, at_once: false } => done(store.trash(*chunk, context.now_s)),
@@ -132,6 +133,23 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
             done(store.set_mhwm(Mhwm { generation: *generation, max_term, max_meta_index }))
         }
     }
+}
+
+fn check_files<D: Disk>(store: &Store<D>, chunks: &[ChunkId]) -> DiskDone {
+    let (mut checks, mut tables) = (Vec::new(), 0);
+    for &chunk in chunks {
+        let has_lost_write = store.has_lost_write(chunk);
+        checks.push(match has_lost_write {
+            Some(true) => FileCheck::LostWrite,
+            _ if store.is_on_disk(chunk) => FileCheck::Present,
+            _ => FileCheck::Gone,
+        });
+        tables += usize::from(has_lost_write.is_some());
+        if tables == CHECKED_TABLES_MAX {
+            break;
+        }
+    }
+    DiskDone::FilesChecked(checks)
 }
 
 fn hash<D: Disk>(store: &Store<D>, chunk: ChunkId, range: Range, past_cache: bool) -> DiskDone {
@@ -240,6 +258,9 @@ fn set_header<D: Disk>(
     header: &ReplicaHeader,
     rewinds: bool,
 ) -> Result<(), StoreError> {
+    if header.open && !header.is_recovered {
+        store.check_unaltered(header.chunk)?;
+    }
     let was_learner = store.header(header.chunk)?.learner;
     let change = HeaderChange {
         version: Some(header.version),
@@ -383,6 +404,7 @@ fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
             digest: digest.0,
             content,
             is_unchanged: digest == header.digest,
+            is_altered: store.is_altered(chunk),
             may_be_outdated: store.may_be_outdated(chunk),
             fragment: header.note.and_then(|note| note.fragment).filter(|_| !header.learner),
         })
@@ -471,6 +493,7 @@ mod tests {
             index: ChunkIndex(0),
             learner: false,
             open: true,
+            is_recovered: false,
             members: 2,
             note: None,
         }

@@ -317,6 +317,8 @@ pub struct ReplicaHeader {
     pub learner: bool,
     /// The replica is not finalized, so it may be written in this write epoch.
     pub open: bool,
+    /// A recovery has just compared the replica with the others, whatever its earlier header said.
+    pub is_recovered: bool,
     /// The number of members in the configuration, or 0 if unknown.
     pub members: u8,
     /// The back-reference to store in a new replica.
@@ -355,7 +357,7 @@ pub enum DiskOp {
     Table { chunk: ChunkId, range: Range },
     /// Resolves blocks with invalid checksums, and syncs the replica. Result: `Resolved`.
     Reconcile { chunk: ChunkId, settle: Settle },
-    /// Checks which of these chunks have their files on the disk. Result: `FilesPresent`.
+    /// Checks the files of these chunks on the disk, or of the first ones if that takes many reads. Result: `FilesChecked`.
     CheckFiles { chunks: Vec<ChunkId> },
     /// Verifies every block against its checksum. Result: `Examined`.
     Examine { chunk: ChunkId },
@@ -531,7 +533,7 @@ pub enum DiskDone {
     },
     Repaired(RepairDone),
     Scrubbed(ScrubDone),
-    FilesPresent(Vec<bool>),
+    FilesChecked(Vec<FileCheck>),
     Exported(Arc<Exported>),
     Examined {
         synced: Seq,
@@ -541,6 +543,8 @@ pub enum DiskDone {
         content: ContentHash,
         /// The table is that of the last finalization, so bad blocks are corrupt and not torn.
         is_unchanged: bool,
+        /// The replica is finalized, and its disk has lost a write.
+        is_altered: bool,
         /// A newer state of the replica may be in an unreadable pack.
         may_be_outdated: bool,
         /// The identity in a fragment's header.
@@ -615,6 +619,14 @@ pub struct FencedReplica {
     pub digest: u128,
     /// Set if all blocks were read.
     pub content: Option<ContentHash>,
+}
+
+/// The state of a replica's file on the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FileCheck {
+    Present,
+    Gone,
+    LostWrite,
 }
 
 /// Contiguous blocks, with their stored checksums.

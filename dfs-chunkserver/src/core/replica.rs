@@ -208,6 +208,7 @@ impl Replica {
             index: self.index,
             learner: self.learner,
             open: self.digest.is_none(),
+            is_recovered: false,
             members: u8::try_from(self.members.len()).unwrap_or(u8::MAX),
             note: self.note.clone(),
         }
@@ -293,6 +294,13 @@ impl Replica {
             Origin::Held => self.applied.is_gapless_after(self.committed),
             Origin::Found { .. } => self.digest.is_some(),
         }
+    }
+
+    /// Returns the last write epoch that can have been finalized on a replica that was found on the disk.
+    pub(crate) fn finalized_upto(&self) -> Option<OpenNum> {
+        let epoch = OpenNum(self.open_num.0.saturating_sub(self.digest.is_none().into()));
+        // A learner may have been promoted without ever taking part in a finalization.
+        (self.origin != Origin::Held && !self.learner).then_some(epoch)
     }
 
     /// Returns whether a fence must first verify the replica's blocks.

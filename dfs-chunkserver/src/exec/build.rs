@@ -18,7 +18,8 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 pub(super) fn combine<D: Disk>(store: &Store<D>, step: &Combine) -> Result<Vec<u32>, StoreError> {
     let wanted = wanted_pieces(step).ok_or(StoreError::Invalid)?;
     match (step.to, step.output) {
-        (None, _) => {}
+        (None, _) if matches_parity(step, &wanted) => {}
+        (None, _) => return Err(StoreError::Invalid),
         (Some(to), Output::Blocks { first, end }) => {
             for (piece, (entries, data)) in step.wanted.iter().zip(&wanted) {
                 let skip = first.saturating_sub(piece.first) as usize;
@@ -46,6 +47,18 @@ pub(super) fn combine<D: Disk>(store: &Store<D>, step: &Combine) -> Result<Vec<u
         }
     }
     Ok(wanted.into_iter().flat_map(|(entries, _)| entries).copied().collect())
+}
+
+/// Returns whether the fetched parity belongs to the data, byte for byte. Only more than k pieces can contradict each other.
+fn matches_parity(step: &Combine, wanted: &[(&[u32], Bytes)]) -> bool {
+    let is_redundant =
+        |code: &Code| step.pieces.len() > code.data.into() && wanted.len() == usize::from(code.data);
+    let Some(code) = step.code.filter(is_redundant) else { return true };
+    let data: Vec<&[u8]> = wanted.iter().map(|(_, data)| &data[..]).collect();
+    let mut parity = step.pieces.iter().filter(|piece| piece.number >= code.data);
+    parity.all(|piece| {
+        coding::encode(code, &data, piece.number).is_some_and(|bytes| piece.with_holes() == bytes)
+    })
 }
 
 /// Returns the entries and the verified data of each wanted piece.

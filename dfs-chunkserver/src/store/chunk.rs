@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dfs_disk::{Disk, DiskFile, Open};
+use dfs_proto::checksum::Digest;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, ConfigNum, OpenNum};
 use dfs_proto::units::BLOCK_SIZE;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -14,7 +15,7 @@ use super::Store;
 use super::error::StoreError;
 use super::evidence::BadPart;
 use super::file::ChunkFile;
-use super::finalized::{is_altered, read_whole_table};
+use super::finalized::{LOST_WRITE, differs, is_altered, read_whole_table};
 use super::header::{self, Header, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, small};
 use super::pack::Location;
@@ -92,6 +93,10 @@ pub(super) struct State<F> {
     pub(super) sectors_saved: bool,
     /// The table that was loaded lacks the digest of its finalized header.
     pub(super) is_altered: bool,
+    /// The digest of the table when its own file was last closed, unless that had lost entries.
+    pub(super) closed_with: Option<Digest>,
+    /// A killed process wrote it under this kernel, and may have seen a sync fail without recording that.
+    pub(super) may_be_only_cached: bool,
     /// `None` if it has its own file, or no bytes yet.
     pub(super) packed: Option<Packed>,
     /// The index has the summary of its own file.
@@ -141,6 +146,8 @@ impl<F> Chunk<F> {
             durable_version: if lifecycle == Lifecycle::Uncreated { ChunkVersion(0) } else { header.version },
             sectors_saved: false,
             is_altered: false,
+            closed_with: None,
+            may_be_only_cached: false,
             packed: None,
             indexed: false,
             unwritten: None,
@@ -195,6 +202,16 @@ impl<F> State<F> {
 
     pub(super) fn location(&self) -> Option<Location> {
         self.packed?.location
+    }
+
+    /// Returns the digest that the table of an own file must have on the disk after a sync, if this process knows it.
+    pub(super) fn known_digest(&self) -> Option<Digest> {
+        match &self.body {
+            Some(Body { table, .. }) => {
+                (self.packed.is_none() && !table.has_lost_entries()).then(|| table.digest())
+            }
+            None => self.closed_with,
+        }
     }
 
     pub(super) fn dirty(&self) -> bool {
@@ -275,7 +292,15 @@ impl<D: Disk> Store<D> {
         }
         state.is_altered = is_altered(&state.header, &table);
         state.header.extent = extent_of(&state.header, &table);
+        let has_changed = differs(&table, state.closed_with.take());
         state.body = Some(Body { file: Arc::new(ChunkFile::Own(file)), table, stream: Stream::default() });
+        if has_changed {
+            return Err(self.fail(
+                state,
+                LOST_WRITE,
+                io::Error::other("its checksums changed while its file was closed"),
+            ));
+        }
         self.counters.opened.add(1);
         self.open.add(chunk);
         Ok(())

@@ -35,6 +35,10 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the replica is missing or its table is unreadable. Corrupt blocks are not an error.
     pub fn verify(&self, id: ChunkId) -> Result<Verified, StoreError> {
+        // A failed rewrite fails the replica. After any other error, it may still be the best one that a recovery has.
+        if let Err(error) = self.rewrite_if_only_cached(id) {
+            log::warn!(chunk:% = id; "cannot compare the page cache with the disk: {error}");
+        }
         let hashes = self.block_hashes(id, 0..u32::MAX, false)?;
         let bad: Vec<u32> = (0..)
             .zip(&hashes)

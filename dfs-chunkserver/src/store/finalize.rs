@@ -72,6 +72,9 @@ impl<D: Disk> Store<D> {
         if state.dirty() || state.header.open_num > open_num {
             return Ok(None);
         }
+        if state.has_altered_table() {
+            return Err(self.fail_altered(&mut state));
+        }
         // A replica without a file holds only zeros, and has the digest of an empty table.
         let digest = state.body.as_ref().map_or_else(|| digest_of(&[]), |body| body.table.digest());
         state.is_altered = false;

@@ -12,10 +12,10 @@ use dfs_proto::units::BLOCK_SIZE;
 use parking_lot::RwLockReadGuard;
 
 use super::Store;
-use super::chunk::{Body, Shared, State, read_table};
+use super::chunk::{Body, Lifecycle, Shared, State, read_table};
 use super::error::StoreError;
 use super::header::Header;
-use super::layout::{BLOCK, SECTOR_ENTRIES, SECTORS_MAX, small};
+use super::layout::{BLOCK, SECTOR_ENTRIES, SECTORS_MAX, chunk_path, small};
 use super::migrate;
 use super::read::{ReadMode, read_unverified};
 use super::table::{HOLE, Table, UNKNOWN, entry_of};
@@ -23,6 +23,8 @@ use super::write::write_sectors;
 
 /// The header's digest while the data may differ from the finalized contents.
 const NO_DIGEST: Digest = Digest(0);
+
+pub(super) const LOST_WRITE: &str = "the disk has lost a write to a chunk";
 
 /// Returns whether a crash can have left a block and its checksum from different writes.
 pub(super) fn may_be_torn<F>(state: &State<F>) -> bool {
@@ -34,7 +36,19 @@ pub(super) fn may_be_torn<F>(state: &State<F>) -> bool {
 
 /// Returns whether the table of an own file differs from the one that was finalized, although it passes its own checksums.
 pub(super) fn is_altered(header: &Header, table: &Table) -> bool {
-    !header.open && header.digest != NO_DIGEST && !table.has_lost_entries() && table.digest() != header.digest
+    !header.open && header.digest != NO_DIGEST && differs(table, Some(header.digest))
+}
+
+/// Returns whether a table passes its own checksums, but lacks the digest that it is known to have had.
+pub(super) fn differs(table: &Table, known: Option<Digest>) -> bool {
+    known.is_some_and(|known| !table.has_lost_entries() && table.digest() != known)
+}
+
+impl<F> State<F> {
+    /// Returns whether the replica is still finalized, and was loaded with another table than it had then.
+    pub(super) fn has_altered_table(&self) -> bool {
+        self.is_altered && !self.header.open
+    }
 }
 
 /// Prepares a packed replica's header for a file of its own. In a pack, the digest outlives changes to the data. A file with that
@@ -90,15 +104,52 @@ impl<D: Disk> Store<D> {
         mode: ReadMode,
     ) -> Result<RwLockReadGuard<'a, State<D::File>>, StoreError> {
         let state = self.with_body(chunk, mode)?;
-        if !state.is_altered || state.header.open {
+        if !state.has_altered_table() {
             return Ok(state);
         }
         drop(state);
         if mode == ReadMode::CachedOnly {
             return Err(StoreError::WouldBlock);
         }
-        let cause = io::Error::other("its checksums differ from those at its finalization");
-        Err(self.fail(&mut chunk.write(), "the disk has lost a write to a chunk", cause))
+        Err(self.fail_altered(&mut chunk.write()))
+    }
+
+    pub(super) fn fail_altered(&self, state: &mut State<D::File>) -> StoreError {
+        self.fail(state, LOST_WRITE, io::Error::other("its checksums differ from those at its finalization"))
+    }
+
+    /// Fails a finalized replica whose disk has lost a write. This must precede a reopening, after which the loss would not show.
+    ///
+    /// # Errors
+    /// If the replica is missing, has failed, or its table is unreadable.
+    pub fn check_unaltered(&self, id: ChunkId) -> Result<(), StoreError> {
+        let chunk = self.find(id)?;
+        if chunk.read().header.open {
+            return Ok(());
+        }
+        self.with_unaltered_body(&chunk, ReadMode::MayBlock).map(drop)
+    }
+
+    /// Returns whether the table in memory shows that a finalized replica's disk has lost a write.
+    #[must_use]
+    pub fn is_altered(&self, id: ChunkId) -> bool {
+        self.replicas.active(id).is_some_and(|chunk| chunk.read().has_altered_table())
+    }
+
+    /// Reads a table from the device, and returns whether it shows a lost write. Changes nothing. Returns `None` without reading
+    /// if the replica is packed or unsynced, and after an error.
+    #[must_use]
+    pub fn has_lost_write(&self, id: ChunkId) -> Option<bool> {
+        // A record cannot be older than its head, which holds the table.
+        let chunk = self.location_of(id).is_none().then(|| self.peek(id))?.ok()?;
+        let state = chunk.read();
+        if state.lifecycle != Lifecycle::Present || state.dirty() {
+            return None;
+        }
+        let file = self.disk.open_past_cache(&chunk_path(id)).ok()?;
+        let (bytes, blocks) = read_whole_table(&file, &state.header, state.blocks).ok()?;
+        let (table, _) = Table::load(&bytes, id, blocks);
+        Some(is_altered(&state.header, &table) || differs(&table, state.known_digest()))
     }
 
     /// Marks the replica as open, and erases the digest of an own file durably. Costs such a file one sync for each reopening that

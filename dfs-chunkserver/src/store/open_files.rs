@@ -85,6 +85,7 @@ impl<F> OpenFiles<F> {
             let keep = match chunk.state.try_write() {
                 // A pack keeps its own descriptor until it is synced.
                 Some(mut state) if !state.dirty() || state.packed.is_some() || state.body.is_none() => {
+                    state.closed_with = state.known_digest();
                     state.body = None;
                     closed += 1;
                     false

@@ -234,7 +234,7 @@ impl<D: Disk> Store<D> {
             return Err(StoreError::Invalid);
         }
         let chunk = self.find(id)?;
-        let state = self.with_body(&chunk, ReadMode::MayBlock)?;
+        let state = self.with_unaltered_body(&chunk, ReadMode::MayBlock)?;
         let entry = |block| state.body.as_ref().map_or(HOLE, |body| body.table.get(block));
         Ok(blocks.map(entry).collect())
     }

@@ -196,6 +196,12 @@ pub(super) fn load<D: Disk>(
     };
     store.trash.bytes.store(trash_bytes(&store.disk), Ordering::Relaxed);
     store.apply_fences(&fences, &mut replicas);
+    let is_doubtful =
+        |header: &&Header| !clean && !suspect && header.open && header.os_boot == expect.os_boot;
+    for chunk in replicas.iter().filter(is_doubtful).filter_map(|header| store.replicas.active(header.chunk))
+    {
+        chunk.write().may_be_only_cached = true;
+    }
     if dir_failed {
         // The disk still serves reads, but takes no new data.
         store.mark_suspect();

@@ -238,6 +238,18 @@ impl<D: Disk> Store<D> {
         Ok(rewritten)
     }
 
+    /// Scrubs a replica once if a killed process may have hidden a failed sync of it. The kernel treats the pages of such a sync as
+    /// clean, so no later sync would write them.
+    pub(super) fn rewrite_if_only_cached(&self, id: ChunkId) -> Result<(), StoreError> {
+        if std::mem::take(&mut self.find(id)?.write().may_be_only_cached) {
+            let mut next = self.scrub_head(id)?.next;
+            while let Some(first) = next {
+                next = self.scrub_blocks(id, first)?.next;
+            }
+        }
+        Ok(())
+    }
+
     /// Opens a replica's data for reads that bypass the page cache.
     pub(super) fn data_past_cache(
         &self,

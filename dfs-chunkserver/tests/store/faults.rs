@@ -108,6 +108,40 @@ fn failed_sync_is_remembered_until_a_reboot() {
     }
 }
 
+#[test]
+fn data_of_a_failed_sync_that_was_never_recorded_is_durable_after_its_verification() {
+    for seed in 0..20 {
+        let (disk, store) = with_chunk(seed);
+        let change = HeaderChange { os_boot: Some(EXPECT.os_boot), ..HeaderChange::default() };
+        store.set_header(id(1), &change, Durability::Synced).unwrap();
+        write(&store, id(1), 0, &[8; 10_000]).unwrap();
+        // The error goes to a call whose process is then killed.
+        disk.fail(Call::Sync, "chunks/01/");
+        disk.open(&path(id(1)), Open::Existing).unwrap().sync_data().unwrap_err();
+        disk.heal();
+        let store = reopen(&disk, store);
+        let verified = store.verify(id(1)).unwrap();
+        drop(store);
+        disk.power_cut();
+        let (store, _) = open(&disk, small());
+        assert_eq!(store.verify(id(1)).unwrap(), verified, "seed {seed}");
+    }
+}
+
+#[test]
+fn open_replica_whose_disk_lost_a_write_fails_when_its_file_is_opened_again() {
+    let (disk, store) = with_chunk(1);
+    let old = disk.read_synced(&path(id(1))).unwrap();
+    write(&store, id(1), 0, &[8; 10_000]).unwrap();
+    store.sync(id(1), Seq(2)).unwrap();
+    store.close_synced_files();
+    assert_eq!(store.has_lost_write(id(1)), Some(false));
+    let file = disk.open(&path(id(1)), Open::Existing).unwrap();
+    file.write_at(&[std::io::IoSlice::new(&old[8192..])], TABLE_AT).unwrap();
+    assert_eq!(store.has_lost_write(id(1)), Some(true));
+    assert!(matches!(read(&store, id(1), 0, 10), Err(StoreError::Io { .. })));
+}
+
 /// The kernel reports an error to one call, and success to the next.
 #[test]
 fn batch_sync_fails_after_an_earlier_one_failed() {

@@ -604,5 +604,6 @@ fn held(chunk: ChunkId, replica: &Replica) -> HeldReplica {
         ino: Ino(0),
         index: ChunkIndex(0),
         state: HeldState::Present,
+        has_lost_write: false,
     }
 }

@@ -16,6 +16,9 @@ pub struct ContentProof {
     pub is_altered: bool,
     /// Set if the fence has read all blocks.
     pub content: Option<ContentHash>,
+    /// The last write epoch that can have been finalized on it. Set if its process has only found it on the disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub finalized_upto: Option<crate::ids::OpenNum>,
 }
 
 /// Master to chunk server: hash these serving replicas, as they are on the device. Writes continue meanwhile.

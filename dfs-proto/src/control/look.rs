@@ -37,6 +37,9 @@ pub struct HeldReplica {
     pub ino: Ino,
     pub index: ChunkIndex,
     pub state: HeldState,
+    /// The checksums on the device are intact, but are not those that were last synced. Only a [`Look`] checks this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_write: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

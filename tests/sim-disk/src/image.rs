@@ -106,6 +106,19 @@ impl Image {
         n
     }
 
+    /// Reads as `O_DIRECT` does: dirty pages are written back first, but those of a failed sync are not.
+    pub(super) fn read_direct(&self, buf: &mut [u8], offset: u64) -> usize {
+        let n = self.read(buf, offset);
+        let end = offset + n as u64;
+        for (page, durable) in self.lost.range(index(offset)..=index(end)) {
+            let start = *page as u64 * PAGE_U64;
+            let bytes =
+                buf[..n].iter_mut().zip(offset..).filter(|(_, at)| (start..start + PAGE_U64).contains(at));
+            bytes.for_each(|(byte, at)| *byte = durable.as_ref().map_or(0, |page| page[within(at)]));
+        }
+        n
+    }
+
     pub(super) fn read_synced(&self) -> Vec<u8> {
         let len = usize::try_from(self.durable_len).expect("simulated files fit in memory");
         let mut bytes = Vec::with_capacity(len.next_multiple_of(PAGE));

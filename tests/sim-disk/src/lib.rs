@@ -70,6 +70,7 @@ pub struct SimFile {
     /// The path at the time of opening, against which faults are matched.
     path: String,
     incarnation: u64,
+    is_direct: bool,
 }
 
 fn errno(code: i32) -> io::Error {
@@ -294,7 +295,14 @@ impl Disk for SimDisk {
             node,
             path: path.to_owned(),
             incarnation: state.incarnation,
+            is_direct: false,
         })
+    }
+
+    fn open_past_cache(&self, path: &str) -> io::Result<SimFile> {
+        let mut file = self.open(path, Open::Existing)?;
+        file.is_direct = true;
+        Ok(file)
     }
 
     fn create_dir_all(&self, path: &str) -> io::Result<()> {
@@ -458,7 +466,8 @@ impl SimFile {
 impl DiskFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let range = offset..offset + buf.len() as u64;
-        self.enter(Call::Read, range, |_, image| Ok(image.read(buf, offset)))
+        let read = if self.is_direct { Image::read_direct } else { Image::read };
+        self.enter(Call::Read, range, |_, image| Ok(read(image, buf, offset)))
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<usize>> {

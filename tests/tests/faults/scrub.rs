@@ -188,3 +188,110 @@ fn primary_whose_disk_lost_a_write_is_repaired_from_the_secondary() {
     let at = usize::try_from(DATA_AT - TABLE_AT + 7 * BLOCK).unwrap();
     assert!(bodies.len() == 2 && bodies.iter().all(|body| body[at..at + BLOCK_LEN] == block(999)));
 }
+
+/// Asserts that both members of the first chunk have the overwritten block.
+fn assert_both_are_current(cluster: &Cluster, path: &Path) {
+    let at = usize::try_from(DATA_AT - TABLE_AT + 7 * BLOCK).unwrap();
+    cluster.wait_for("two current replicas", |_| {
+        let bodies = bodies(cluster, &chunks_of(cluster, path).remove(0));
+        bodies.len() == 2 && bodies.iter().all(|body| body[at..at + BLOCK_LEN] == block(999))
+    });
+    assert_eq!(cluster.dfs(&["conflict", "list"]).trim(), "no conflicts");
+}
+
+#[track_caller]
+fn assert_fsck_finds(cluster: &Cluster, text: &str) {
+    let output = cluster.try_dfs(&["fsck"]);
+    assert!(
+        output.status.code() == Some(1) && String::from_utf8_lossy(&output.stdout).contains(text),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn fsck_reports_a_lost_write_and_the_replica_is_then_replaced() {
+    let (cluster, path) = cluster_with_a_lost_write();
+    assert_fsck_finds(&cluster, "its disk has lost a write");
+    cluster.wait_for("a clean fsck", |_| cluster.try_dfs(&["fsck"]).status.success());
+    assert_both_are_current(&cluster, &path);
+}
+
+#[test]
+fn write_to_another_block_does_not_hide_a_lost_write() {
+    let (cluster, path) = cluster_with_a_lost_write();
+    let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
+    file.write_all_at(&block(5), 200 * BLOCK).unwrap();
+    file.sync_all().unwrap();
+    drop(file);
+    assert_both_are_current(&cluster, &path);
+}
+
+#[test]
+fn recovery_does_not_continue_with_a_replica_that_lost_a_write() {
+    let (cluster, path) = cluster_with_a_lost_write();
+    let secondary = chunks_of(&cluster, &path).remove(0).holders.remove(1);
+    cluster.dev("kill", &[&secondary]);
+    cluster.wait_for("the report of the file", |_| {
+        String::from_utf8_lossy(&cluster.try_dfs(&["damaged"]).stdout).contains("/file")
+    });
+    cluster.dev("start", &[&secondary]);
+    let at = usize::try_from(7 * BLOCK).unwrap();
+    assert!(fs::read(cluster.mount_again().0.join("file")).unwrap()[at..at + BLOCK_LEN] == block(999));
+}
+
+/// Starts a cluster whose servers are all down. The packs of `cs1` lack the last synced overwrite of a small file.
+fn cluster_with_a_truncated_pack(servers: &str) -> Cluster {
+    let cluster =
+        Cluster::up(&["--servers", servers, "--replicas", servers, "--", "master", "--close-after", "1"]);
+    let write = |bytes: &[u8]| {
+        let file = fs::OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(cluster.path("file"))
+            .unwrap();
+        file.write_all_at(bytes, 0).unwrap();
+        file.sync_all().unwrap();
+        drop(file);
+        let path = cluster.path("file").display().to_string();
+        cluster.wait_for("finalization", |_| {
+            cluster.json(&["file", "info", &path])["chunks"][0]["open"] == false
+        });
+    };
+    write(b"old");
+    let pack = rot::packs::packed_on(&cluster, "cs1").pop_first().unwrap().1.data_file;
+    let len = fs::metadata(&pack).unwrap().len();
+    write(b"new");
+    (1..=servers.parse().unwrap()).for_each(|server: u8| _ = cluster.dev("kill", &[&format!("cs{server}")]));
+    fs::OpenOptions::new().write(true).open(pack).unwrap().set_len(len).unwrap();
+    cluster
+}
+
+#[test]
+fn truncated_pack_does_not_revert_a_chunk_whose_other_server_is_down() {
+    let cluster = cluster_with_a_truncated_pack("2");
+    cluster.dev("start", &["cs1"]);
+    cluster.wait_for("the report of the file", |_| {
+        String::from_utf8_lossy(&cluster.try_dfs(&["fsck"]).stdout).contains("a disk has lost writes")
+    });
+    assert!(fs::read(cluster.mount_again_with("soft,timeo=3").0.join("file")).is_err());
+    cluster.dev("start", &["cs2"]);
+    assert_eq!(fs::read(cluster.mount_again().0.join("file")).unwrap(), b"new");
+}
+
+#[test]
+fn only_an_operator_reverts_a_chunk_to_its_last_replica() {
+    let cluster = cluster_with_a_truncated_pack("1");
+    cluster.dev("start", &["cs1"]);
+    let fresh = cluster.mount_again();
+    let error = fs::read(fresh.0.join("file")).unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
+    cluster.dfs(&[
+        "discard-damaged",
+        &cluster.path("file").display().to_string(),
+        "--from-stale",
+        "cs1",
+        "--yes",
+    ]);
+    assert_eq!(fs::read(fresh.0.join("file")).unwrap(), b"old");
+}

@@ -2,7 +2,7 @@
 //!
 //! The work is divided into steps, each over one range of the source's fragments or replicas. A step fetches the data
 //! fragments that it wants. If one is unavailable, it fetches any k fragments and decodes. A step that meets too much
-//! corruption is split, because the corrupt blocks of different fragments rarely coincide.
+//! corruption is split, because the corrupt blocks of different fragments rarely coincide. A verification fetches all its sources.
 
 use std::collections::BTreeMap;
 
@@ -196,6 +196,7 @@ impl Plan {
         let Some((shape, _)) = self.stripe else { return 1 };
         let is_wanted = |number: &u8| match self.product {
             Product::Parity(_) => true,
+            Product::Blocks { .. } if self.only_verifies => true,
             Product::Blocks { first, count } => {
                 let start = u32::from(*number) * shape.span() + at;
                 start.max(first) < (start + blocks).min(first + count).min(shape.blocks)
@@ -212,6 +213,7 @@ impl Plan {
         let expected = got | step.pending;
         let is_direct = step.wanted & !(expected | left) == 0;
         let next = match stripe {
+            Some(_) if self.only_verifies => numbers(left).next(),
             // Steps take turns among the replicas.
             None if expected == 0 => {
                 numbers(left).cycle().nth((first / STEP_BLOCKS) as usize % usize::from(FRAGMENTS_MAX))

@@ -165,6 +165,13 @@ impl Core {
         if let Some(&suspect) = self.faults.rechecks.suspects.get(&chunk) {
             let replica = self.replicas.get(&chunk).filter(|replica| (replica.version, replica.config) == of);
             let next = match (replica.map(|replica| replica.state), done) {
+                (
+                    Some(MemberState::Active | MemberState::Reconfirming),
+                    DiskDone::Examined { is_altered: true, .. },
+                ) => {
+                    self.fail_replica(chunk, DiskFault::Io, out);
+                    None
+                }
                 (Some(MemberState::Active | MemberState::Reconfirming), DiskDone::Examined { bad, .. })
                     if !suspect.is_outdated =>
                 {

@@ -43,7 +43,7 @@ impl Core {
         let (term, may_be_rolled_back) = (self.node.term(), chunk.generation() < self.node.generation());
         let replica = self.replicas.get_mut(&chunk).expect("it was there or has just been added");
         let before = replica.header();
-        let follows = config.config > replica.config;
+        let (follows, is_recovered) = (config.config > replica.config, replica.state == MemberState::Fenced);
         let is_rewound = may_be_rolled_back && replica.rewind_epochs(config);
         replica.adopt(config, term);
         replica.goal = config.goal;
@@ -57,6 +57,7 @@ impl Core {
         // Skip unchanged headers: at startup, a server may confirm a million finalized replicas.
         if replica.has_file && (header.open || header != before) {
             replica.header_due = false;
+            let header = ReplicaHeader { is_recovered, ..header };
             let op = if is_rewound { DiskOp::Rewind(header) } else { DiskOp::Header(header) };
             self.work.disk(replica.disk, DiskWork::Nothing, op, out);
         }

@@ -322,6 +322,7 @@ impl Core {
                 is_altered: held.bad_blocks == 0
                     && replica.digest.is_some_and(|digest| digest != held.digest),
                 content: held.content,
+                finalized_upto: replica.finalized_upto(),
             },
         })
     }

@@ -13,12 +13,14 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
+use crate::core::io::{
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FileCheck, Reply, refuse, send_reply,
+};
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 
-/// A file that a LOOK finds missing is rechecked after this delay, so that the repair does not hide it from `dfs fsck`,
+/// A file that a LOOK finds missing or outdated is rechecked after this delay, so that the repair does not hide it from `dfs fsck`,
 /// which reports a problem only after finding it three times.
 const AFTER_LOOK_MS: u64 = 30_000;
 
@@ -116,22 +118,28 @@ impl Core {
     ) {
         let Some(job) = self.membership.holdings_jobs.get_mut(id) else { return };
         job.waits -= 1;
-        let mut gone = Vec::new();
-        for (at, chunk) in chunks.iter().enumerate() {
-            let has_moved = self.replicas.get(chunk).is_some_and(|replica| replica.disk != disk);
-            let there =
-                has_moved || matches!(done, DiskDone::FilesPresent(there) if there.get(at) == Some(&true));
-            gone.extend((!there).then_some(*chunk));
+        let all_gone = vec![FileCheck::Gone; chunks.len()];
+        let checks = if let DiskDone::FilesChecked(checks) = done { checks } else { &all_gone };
+        if let Some(&unchecked) = chunks.get(checks.len()) {
+            job.held.replicas.retain(|held| held.chunk < unchecked);
+            job.held.next = Some(job.held.next.map_or(unchecked, |next| next.min(unchecked)));
+        }
+        let mut suspects = Vec::new();
+        for (chunk, check) in chunks.iter().zip(checks) {
             // A replica that was deleted meanwhile is not missing, because the master knows of the deletion.
             let replica = self.replicas.get(chunk);
+            let has_moved = replica.as_ref().is_some_and(|replica| replica.disk != disk);
+            let check = if has_moved { FileCheck::Present } else { *check };
+            suspects.extend((check != FileCheck::Present).then_some(*chunk));
             if let Ok(at) = job.held.replicas.binary_search_by_key(chunk, |held| held.chunk) {
+                job.held.replicas[at].has_lost_write = check == FileCheck::LostWrite;
                 job.held.replicas[at].state = match replica {
-                    Some(replica) if there || !replica.has_file => state(&replica),
+                    Some(replica) if check != FileCheck::Gone || !replica.has_file => state(&replica),
                     Some(_) | None => HeldState::Gone,
                 };
             }
         }
-        gone.into_iter().for_each(|chunk| self.recheck(now.plus_ms(AFTER_LOOK_MS), chunk));
+        suspects.into_iter().for_each(|chunk| self.recheck(now.plus_ms(AFTER_LOOK_MS), chunk));
         self.complete_holdings(id, out);
     }
 
@@ -202,6 +210,7 @@ fn held(replica: &Replica) -> HeldReplica {
         ino: replica.ino,
         index: replica.index,
         state: state(replica),
+        has_lost_write: false,
     }
 }
 

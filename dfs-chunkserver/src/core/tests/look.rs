@@ -57,6 +57,23 @@ fn holdings_check_the_disk_and_need_no_lease() {
 }
 
 #[test]
+fn holdings_list_every_replica_once_although_their_tables_are_read_in_parts() {
+    let mut bench = Bench::new(1);
+    let all: Vec<ChunkId> = (1..=300).map(ChunkId).collect();
+    for &chunk in &all {
+        bench.write_new(1, Capability { chunk, ..bench.cap(1, 1) }, 1, BLOCK0, 1, bench.members(&[1]));
+    }
+    bench.restart(num(1));
+    let (mut listed, mut parts, mut from) = (Vec::new(), 0, Some(ChunkId(0)));
+    while let Some(Holdings { replicas, next }) = from.map(|from| list_holdings(&mut bench, from)) {
+        assert!(replicas.iter().all(|held| held.state == HeldState::Present && !held.has_lost_write));
+        listed.extend(replicas.iter().map(|held| held.chunk));
+        (parts, from) = (parts + 1, next);
+    }
+    assert_eq!((listed, parts), (all, 3));
+}
+
+#[test]
 fn paced_inventory_lists_each_unconfirmed_replica_once_newest_first() {
     let mut bench = Bench::new(1);
     let newest = 2 * PACED_INVENTORY_PART as u64 + 1;

@@ -86,9 +86,18 @@ impl Core {
                 replicas: replicas.clone(),
                 lost_runs: self.lost_runs(chunk, &meta),
                 conflict,
-                stale: Some(self.replication.gc().stale_holders(chunk).collect()),
+                stale: Some(self.stale_holders(chunk, &meta)),
             }));
         }
+    }
+
+    /// Returns the servers with an older replica that an operator may adopt.
+    fn stale_holders(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<ServerNum> {
+        self.replication
+            .gc()
+            .stale_holders(chunk)
+            .chain(self.replicas().reverted_members(chunk, meta))
+            .collect()
     }
 
     /// Returns the part of a loss that the file still has.
@@ -170,7 +179,9 @@ impl Core {
             RepairWay::Zeros => self.empty_members(chunk, &meta, &faults)?,
             RepairWay::Stale(server) => {
                 let gc = self.replication.gc();
-                if !gc.has_stale(server, chunk) || !self.cluster.servers().is_up(server, self.now.mono) {
+                if !self.stale_holders(chunk, &meta).contains(&server)
+                    || !self.cluster.servers().is_up(server, self.now.mono)
+                {
                     return Err(Status::NotFound);
                 }
                 if gc.is_deleting(server, chunk) {

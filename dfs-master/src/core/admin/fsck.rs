@@ -72,12 +72,29 @@ impl Core {
         Ok(())
     }
 
+    /// Lists the chunks whose replicas or fragments are known to contradict each other, or the log.
     fn check_conflicts(&self) -> impl Iterator<Item = Finding> {
-        self.state.unresolved_conflicts().take(FINDINGS_MAX).map(|(id, conflict)| Finding {
-            kind: FindingKind::Replica,
-            object: format!("chunk {}", id.chunk),
-            what: format!("the replicas of {} differ (`dfs conflict list`)", conflict.path),
-        })
+        let conflicts = self.state.unresolved_conflicts().map(|(id, conflict)| {
+            (id.chunk, format!("the replicas of {} differ (`dfs conflict list`)", conflict.path))
+        });
+        let others = self.state.differing().chain(self.replication.recovery().parked_jobs());
+        let others: BTreeSet<ChunkId> =
+            others.chain(self.replication.differing_stripes(&self.state)).collect();
+        let others = others.into_iter().filter_map(|chunk| {
+            let meta = self.state.chunks.get(chunk)?;
+            let what = if meta.is_coded() {
+                "its fragments do not match their parity"
+            } else if self.state.is_differing(chunk, &meta) {
+                "its replicas differ, and have not all voted yet"
+            } else {
+                self.replicas().reverted_members(chunk, &meta).next()?;
+                "a disk has lost writes, and no other replica is available"
+            };
+            Some((chunk, format!("{what}; inode {}, index {}", meta.ino, meta.index.0)))
+        });
+        let finding =
+            |(chunk, what)| Finding { kind: FindingKind::Replica, object: format!("chunk {chunk}"), what };
+        conflicts.chain(others).take(FINDINGS_MAX).map(finding)
     }
 
     /// Checks that the session and the inode of each open handle exist.

@@ -27,6 +27,8 @@ use crate::core::Core;
 use crate::core::cluster::REPORT_LAG_MS;
 use crate::core::placement::Candidate;
 use crate::core::policy::{COPIES_IN, COPIES_OUT};
+use crate::core::replication::comparison::Compared;
+use crate::core::replication::context;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::LearnerChange;
 
@@ -334,7 +336,9 @@ impl Core {
                 continue;
             }
             let source = meta.layout.replicas().primary().unwrap_or(step.from);
-            if !self.have_capacity(source, step.to) {
+            if self.replication.compare_before_copy(context!(self), step.chunk, &meta) != Compared::Equal
+                || !self.have_capacity(source, step.to)
+            {
                 continue;
             }
             if !self.balancing.load.try_spend(step.bytes) {

@@ -24,6 +24,7 @@ use crate::core::fs::open::OpenFlow;
 use crate::core::fs::truncate::Truncation;
 use crate::core::io::{After, CallNum};
 use crate::core::protect::Step;
+use crate::core::replication::comparison::StripeCheck;
 use crate::core::replication::context;
 use crate::core::replication::finalize::WriteEpoch;
 use crate::core::replication::promotion::Promotion;
@@ -170,6 +171,7 @@ pub(crate) enum PendingCall {
         server: ServerNum,
         number: u64,
     },
+    CheckStripe(StripeCheck),
     PauseWrites {
         chunk: ChunkId,
         since: Micros,
@@ -272,6 +274,7 @@ impl Core {
             PendingCall::HashReplicas { server, number } => {
                 self.replication.replicas_hashed(server, number, decode(result))
             }
+            PendingCall::CheckStripe(check) => self.stripe_checked(check, decode(result)),
             PendingCall::PauseWrites { chunk, since } => self.writes_paused(chunk, since, &decode(result)),
             PendingCall::Blocks(call) => self.blocks_replied(call, decode(result)),
             PendingCall::ReadConflict(caller) => self.conflict_read(caller, decode(result)),

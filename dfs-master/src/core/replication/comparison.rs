@@ -1,10 +1,11 @@
-//! Compares a chunk's replicas by content, for the [`passes`] over all chunks and before replicas are discarded.
+//! Compares a chunk's replicas by content, for the [`passes`] over all chunks and before replicas are copied or discarded.
 //!
 //! All members hash their replicas while writes continue. Equal hashes prove equal replicas even so, because each member applies
 //! every write. Different hashes may be due to a write. The primary then pauses writes, and a recovery compares the blocks.
 
 mod jobs;
 mod passes;
+mod stripes;
 
 use dfs_proto::admin::ConflictId;
 use dfs_proto::control::{BlocksAction, BlocksReply, HashReplicas, ReplicaHash, ReplicaHashes};
@@ -15,11 +16,14 @@ use dfs_proto::units::Micros;
 pub(crate) use self::jobs::{Compared, Comparisons};
 use self::jobs::{Reason, Step};
 pub(crate) use self::passes::Passes;
+pub(crate) use self::stripes::StripeCheck;
 use super::{Context, Replication, context};
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::command::Command;
+use crate::core::state::comparison::ComparisonCommand;
 
 /// A server finishes the replica that it has begun, which takes this long at 0.5 MiB/s.
 const HASH_DEADLINE_MS: u32 = 130_000;
@@ -27,6 +31,12 @@ const HASH_DEADLINE_MS: u32 = 130_000;
 const PAUSED_MAX: usize = 4;
 /// How long a pause waits for the writes in flight.
 const DRAIN_MS: u64 = 1_000;
+
+/// What a job's step needs from the core.
+enum Effect {
+    LogDifference,
+    PauseWrites,
+}
 
 impl Context<'_> {
     fn can_compare(&self, meta: &ChunkMeta) -> bool {
@@ -73,8 +83,28 @@ impl Replication {
         }
     }
 
-    /// Takes a job's next step. Returns whether the chunk's writes must be paused.
-    fn advance_comparison(&mut self, cx: &Context<'_>, chunk: ChunkId, meta: &ChunkMeta, step: Step) -> bool {
+    /// Compares the replicas of an idle chunk before one is copied. A block that contains its own CRC32C can have lost a write
+    /// unnoticed, and its copy would repeat its vote. Only the first comparison must succeed, because a lost replica is the greater risk.
+    pub(crate) fn compare_before_copy(
+        &mut self,
+        cx: &Context<'_>,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+    ) -> Compared {
+        if meta.content_epoch().is_some() && self.demand_comparison(cx, chunk, meta) == Compared::Pending {
+            return Compared::Pending;
+        }
+        self.demand_first_comparison(cx, chunk, meta)
+    }
+
+    /// Takes a job's next step.
+    fn advance_comparison(
+        &mut self,
+        cx: &Context<'_>,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        step: Step,
+    ) -> Option<Effect> {
         let (now, configuration) = (cx.now.mono, (meta.version, meta.config));
         let is_recovering = self.recovery.is_running(chunk);
         let is_ready = meta.is_active()
@@ -92,28 +122,35 @@ impl Replication {
                 jobs.set_step(chunk, Step::Hashing(configuration, hashes.collect()));
             }
             Step::Hashing(hashed, hashes) => {
-                let mut hashes = hashes.iter().map(|(_, hash)| *hash);
-                let is_corrupt = |hash| matches!(hash, ReplicaHash::Hashed { is_corrupt: true, .. });
+                let hashes = hashes.iter().map(|(_, hash)| *hash);
+                let is_corrupt =
+                    hashes.clone().any(|hash| matches!(hash, ReplicaHash::Hashed { is_corrupt: true, .. }));
                 if hashed != configuration || hashes.clone().any(|hash| hash == ReplicaHash::Unavailable) {
                     jobs.retry(chunk, Step::Waiting, now);
                 } else if hashes.clone().is_sorted_by(|left, right| left == right) {
                     self.note_compared(cx, chunk, meta);
-                } else if hashes.any(is_corrupt) && !jobs.is_last_attempt(chunk) {
+                } else if is_corrupt && !jobs.is_last_attempt(chunk) {
                     // Block repair needs no recovery.
                     jobs.retry(chunk, Step::Waiting, now);
                 } else {
                     jobs.set_step(chunk, Step::Suspect);
+                    let is_news =
+                        !cx.state.is_differing(chunk, meta) && !cx.state.comparison.is_disputed(chunk);
+                    return (is_news && !is_corrupt && meta.content_epoch().is_some())
+                        .then_some(Effect::LogDifference);
                 }
             }
             // A recovery would restart the backfills.
             Step::Suspect if is_ready && meta.learners.is_empty() => {
                 jobs.set_step(chunk, Step::Pausing);
-                return true;
+                return Some(Effect::PauseWrites);
             }
             Step::Recovering if !is_recovering => jobs.retry(chunk, Step::Waiting, now),
+            // The chunk was decoded meanwhile.
+            Step::Locating(_) | Step::Checking(_) => jobs.set_step(chunk, Step::Waiting),
             Step::Waiting | Step::Suspect | Step::Pausing | Step::Recovering => jobs.wait(chunk, now),
         }
-        false
+        None
     }
 
     pub(crate) fn replicas_hashed(
@@ -146,14 +183,23 @@ impl Core {
         let now = self.now.mono;
         self.replication.comparisons.end_calls(|server| !self.cluster.servers().is_up(server, now));
         let mut paused = self.replication.comparisons.count_paused();
+        let mut checkers = self.replication.comparisons.checkers();
         for (chunk, step) in self.replication.comparisons.due(now) {
             match self.state.chunks.get(chunk) {
-                Some(_) if step == Step::Suspect && paused >= PAUSED_MAX => {}
-                Some(meta) => {
-                    if self.replication.advance_comparison(context!(self), chunk, &meta, step) {
-                        self.pause_writes(chunk, &meta, now);
-                    }
+                // The first pass only counts coded chunks.
+                Some(meta) if meta.is_coded() && !self.state.comparison.is_uncompared(chunk) => {
+                    self.check_stripe(chunk, &meta, &step, &mut checkers);
                 }
+                Some(_) if step == Step::Suspect && paused >= PAUSED_MAX => {}
+                Some(meta) => match self.replication.advance_comparison(context!(self), chunk, &meta, step) {
+                    Some(Effect::PauseWrites) => self.pause_writes(chunk, &meta, now),
+                    // The vote does not depend on this record, which only makes it wait for absent members.
+                    Some(Effect::LogDifference) => {
+                        _ = self
+                            .propose_own(Command::Comparison(ComparisonCommand::Differ(chunk, meta.config)));
+                    }
+                    None => {}
+                },
                 None => self.replication.comparisons.finish(chunk, None, now),
             }
             paused += usize::from(self.replication.comparisons.is_pausing(chunk));

@@ -97,7 +97,7 @@ impl Core {
         false
     }
 
-    fn report_unlogged(&mut self, chunk: ChunkId, meta: &ChunkMeta, remedy: &str) {
+    pub(super) fn report_unlogged(&mut self, chunk: ChunkId, meta: &ChunkMeta, remedy: &str) {
         if !self.replication.comparisons.note_reported(chunk) {
             return;
         }
@@ -137,7 +137,7 @@ impl Core {
         result: &CommandResult,
     ) {
         match command {
-            ComparisonCommand::Begin => {}
+            ComparisonCommand::Begin | ComparisonCommand::Differ(..) => {}
             ComparisonCommand::Advance(_) => self.replication.passes.logged(),
             ComparisonCommand::Compared(_) => self.compared_logged(),
             ComparisonCommand::Found(id, conflict) => {

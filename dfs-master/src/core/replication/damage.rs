@@ -182,7 +182,9 @@ impl ReplicaView<'_> {
             Some((_, FenceAnswer::Refused(Status::DiskFailed | Status::Io | Status::NoChunk))) => {
                 return Some(ReplicaFault::Failed);
             }
-            Some((_, FenceAnswer::Holds(_))) => return None,
+            Some((_, FenceAnswer::Holds(state))) => {
+                return self.is_reverted(chunk, meta, state).then_some(ReplicaFault::Failed);
+            }
             Some((_, FenceAnswer::Refused(_))) | None => {}
         }
         if let Some(fault) = self.shelved_fault(chunk, meta, at).filter(|_| member_state != MemberState::Gone)

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use dfs_proto::admin::ConflictId;
 use dfs_proto::contents::BlockSet;
-use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
 use self::id_ranges::IdRanges;
 use super::State;
-use super::chunks::{ChunkSlot, ChunkState};
+use super::chunks::{ChunkMeta, ChunkSlot, ChunkState};
 use super::command::{Activation, CommandResult};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -33,6 +33,8 @@ pub enum ComparisonCommand {
     /// Completes a recovery whose members have all received the winning versions of these disputes.
     Repair(Activation, Vec<(ConflictId, Dispute)>),
     Release(ConflictId),
+    /// The members of this configuration have different hashes, although the chunk is not being written.
+    Differ(ChunkId, ConfigNum),
 }
 
 /// Where the passes over all chunks continue.
@@ -103,6 +105,8 @@ pub struct Comparison {
     pub unverifiable: u64,
     pub cursors: Cursors,
     pub conflicts: Arc<BTreeMap<ConflictId, Conflict>>,
+    /// See [`ComparisonCommand::Differ`]. An entry ends with its configuration, and the next such record removes it.
+    differing: Arc<BTreeMap<ChunkId, ConfigNum>>,
 }
 
 /// An entry of the checkpoint's section.
@@ -111,6 +115,7 @@ pub(super) enum Entry {
     Head { unverifiable: u64, cursors: Cursors },
     Uncompared(Range<ChunkId>),
     Conflict(ConflictId, Conflict),
+    Differing(ChunkId, ConfigNum),
 }
 
 /// Returns a wall-clock time as in [`Cursors::periodic_ms`].
@@ -177,7 +182,9 @@ impl Comparison {
         let head =
             self.has_begun.then_some(Entry::Head { unverifiable: self.unverifiable, cursors: self.cursors });
         let conflicts = self.conflicts.iter().map(|(id, conflict)| Entry::Conflict(*id, conflict.clone()));
-        head.into_iter().chain(self.uncompared_from(ChunkId(0)).map(Entry::Uncompared)).chain(conflicts)
+        let differing = self.differing.iter().map(|(chunk, config)| Entry::Differing(*chunk, *config));
+        let uncompared = self.uncompared_from(ChunkId(0)).map(Entry::Uncompared);
+        head.into_iter().chain(uncompared).chain(conflicts).chain(differing)
     }
 
     pub(super) fn restore(&mut self, entry: Entry) {
@@ -188,6 +195,7 @@ impl Comparison {
             }
             Entry::Uncompared(range) => Arc::make_mut(&mut self.uncompared).insert(range),
             Entry::Conflict(id, conflict) => _ = Arc::make_mut(&mut self.conflicts).insert(id, conflict),
+            Entry::Differing(chunk, config) => _ = Arc::make_mut(&mut self.differing).insert(chunk, config),
         }
     }
 }
@@ -201,6 +209,16 @@ impl State {
 
     pub fn unresolved_conflicts(&self) -> impl Iterator<Item = (&ConflictId, &Conflict)> {
         self.comparison.conflicts.iter().filter(|(id, conflict)| self.is_unresolved(**id, conflict))
+    }
+
+    /// Returns whether the chunk's members were found to differ, and have not voted yet.
+    pub(crate) fn is_differing(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        self.comparison.differing.get(&chunk) == Some(&meta.config)
+    }
+
+    pub(crate) fn differing(&self) -> impl Iterator<Item = ChunkId> {
+        let chunks = self.comparison.differing.keys().copied();
+        chunks.filter(|chunk| self.chunks.get(*chunk).is_some_and(|meta| self.is_differing(*chunk, &meta)))
     }
 
     pub(super) fn apply_comparison(&mut self, command: &ComparisonCommand, wall: Timespec) -> CommandResult {
@@ -247,6 +265,13 @@ impl State {
                     .and_modify(|conflict| conflict.choose(*server));
             }
             ComparisonCommand::Release(id) => _ = Arc::make_mut(&mut comparison.conflicts).remove(id),
+            ComparisonCommand::Differ(chunk, config) => {
+                let differing = Arc::make_mut(&mut comparison.differing);
+                differing.retain(|chunk, config| {
+                    self.chunks.get(*chunk).is_some_and(|meta| meta.config == *config)
+                });
+                differing.insert(*chunk, *config);
+            }
         }
         CommandResult::Done
     }

@@ -980,5 +980,6 @@ fn allocation_has_version_18() {
         by: Default::default(),
     };
     let command = Command::Ns(dfs_master::core::state::ops::NsCommand::Setxattr(op));
-    assert_eq!(include_str!("../../fixtures/record.v18"), hex_lines(18, [command]));
+    let differ = Command::Comparison(ComparisonCommand::Differ(ChunkId(7), ConfigNum(3)));
+    assert_eq!(include_str!("../../fixtures/record.v18"), hex_lines(18, [command, differ]));
 }

@@ -17,7 +17,7 @@ impl Replica {
     pub(super) fn proof(&self) -> ContentProof {
         let is_intact = self.class == ReplicaClass::Intact;
         let content = (!is_intact).then(|| ContentHash::of(&self.hashes()));
-        ContentProof { is_exact: is_intact || self.closed, is_altered: false, content }
+        ContentProof { is_exact: is_intact || self.closed, content, ..ContentProof::default() }
     }
 }
 

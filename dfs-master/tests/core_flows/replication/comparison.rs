@@ -308,6 +308,62 @@ fn member_that_is_down_for_twenty_seconds_after_its_fence_keeps_its_vote() {
 }
 
 #[test]
+fn chunk_waits_for_the_vote_of_an_absent_member_until_that_is_removed() {
+    for returns in [true, false] {
+        let mut site = Site::new(&[[9, 2, 3], [1, 2, 3]]);
+        let (chunk, server) = (site.chunk, site.servers[1]);
+        site.cluster.server_mut(server).hangs = true;
+        site.order(&ScrubNow { server: None }).unwrap();
+        site.cluster.until(5_000, |cluster| cluster.server(server).fences.contains_key(&chunk));
+        site.cluster.server_mut(server).hangs = false;
+        site.cluster.kill(server);
+        site.run(600);
+        site.restart();
+        site.run(600);
+        assert!(!site.cluster.meta(chunk).is_active());
+        assert!(site.has_event("start its absent server"));
+        if returns {
+            site.cluster.revive(server, true);
+            site.run(60);
+            site.assert_serves([None, Some(2), Some(3)]);
+        } else {
+            site.order(&RemoveServer { server, force: true }).unwrap();
+            site.run(120);
+            site.assert_serves([9, 2, 3].map(Some));
+        }
+    }
+}
+
+#[test]
+fn majority_does_not_wait_for_an_absent_member() {
+    let mut site = Site::new(&[[1, 2, 3], [1, 2, 3], [9, 2, 3]]);
+    let (chunk, server) = (site.chunk, site.servers[2]);
+    site.cluster.server_mut(server).hangs = true;
+    site.order(&ScrubNow { server: None }).unwrap();
+    site.cluster.until(5_000, |cluster| cluster.server(server).fences.contains_key(&chunk));
+    site.cluster.kill(server);
+    site.run(120);
+    site.assert_serves([1, 2, 3].map(Some));
+}
+
+#[test]
+fn repair_does_not_give_a_stale_block_the_majority() {
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3], [1, 2, 3]]);
+    site.cluster.kill(site.servers[2]);
+    site.run(120);
+    site.assert_serves([Some(1), None, Some(3)]);
+}
+
+#[test]
+fn drain_does_not_copy_a_stale_block() {
+    let mut site = Site::new(&[[1, 7, 3], [1, 2, 3], [1, 2, 3]]);
+    site.order(&DrainServer { server: site.servers[2], drain: true, force: false, disk: None }).unwrap();
+    site.run(120);
+    assert!(!site.cluster.members(site.chunk).contains(site.servers[2]));
+    site.assert_serves([1, 2, 3].map(Some));
+}
+
+#[test]
 fn member_that_missed_an_activation_keeps_its_vote() {
     let mut site = Site::new(&[[9, 2, 3], [1, 2, 3]]);
     let (chunk, server) = (site.chunk, site.servers[1]);

@@ -124,3 +124,43 @@ fn former_replica_restores_a_stripe_that_is_lost_soon_after_its_encoding() {
     assert!(effect.is_some_and(|line| line.contains("bytes 0-1048575")), "{output}");
     assert_same(&cluster, "f", "model");
 }
+
+#[test]
+fn scrub_replaces_fragments_that_contradict_the_parity() {
+    let cluster = cluster_with_file(2);
+    let before = chunks(&cluster, "f");
+    let changed = [(0, 0), (1, 4)];
+    for (index, number) in changed {
+        rot::change_keeping_crc(&fragment_file(&cluster, &before[index], number), DATA_AT + 9_000).unwrap();
+    }
+    rot::scrub(&cluster);
+    wait_until("exactly these fragments are new", || {
+        let now = chunks(&cluster, "f");
+        let id = |chunks: &[Value], (index, number): (usize, usize)| {
+            chunks[index]["stripe"]["fragments"][number]["id"].clone()
+        };
+        let all = (0..2).flat_map(|index| (0..5).map(move |number| (index, number)));
+        let new: Vec<_> = all.filter(|at| id(&now, *at) != id(&before, *at)).collect();
+        (new != changed).then(|| format!("{new:?}"))
+    });
+    wait_until_consistent(&cluster);
+    assert_same(&cluster, "f", "model");
+}
+
+#[test]
+fn scrub_reports_a_stripe_that_contradicts_its_only_parity() {
+    let cluster = start("--servers 3 --replicas 2 --chunk-size 1MiB", "");
+    run(
+        &cluster,
+        "dfs goal set mnt --cold 2+1 --cold-after 0; head -c 1000000 /dev/urandom >model; cp model mnt/f",
+    );
+    wait_until_coded(&cluster, &["f"]);
+    run(&cluster, "dfs scrub start --wait");
+    wait_until_consistent(&cluster);
+    let before = chunks(&cluster, "f").remove(0);
+    rot::change_keeping_crc(&fragment_file(&cluster, &before, 2), DATA_AT + 9_000).unwrap();
+    let report = run(&cluster, "dfs scrub start --wait; ! dfs fsck");
+    assert!(report.contains("its fragments do not match their parity"), "{report}");
+    assert_eq!(fragment_file(&cluster, &chunks(&cluster, "f")[0], 0), fragment_file(&cluster, &before, 0));
+    assert_same(&cluster, "f", "model");
+}

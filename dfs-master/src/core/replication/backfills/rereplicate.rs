@@ -137,8 +137,7 @@ impl Core {
             self.request_reports(chunk, &repair.meta);
         }
         if !repair.is_awaited {
-            // A new replica would repeat the vote of the member from which it copies a block.
-            match self.replication.demand_first_comparison(context!(self), chunk, &repair.meta) {
+            match self.replication.compare_before_copy(context!(self), chunk, &repair.meta) {
                 Compared::Pending => return Step::Later,
                 Compared::Failed if repair.is_optional => return Step::Done,
                 Compared::Failed | Compared::Equal => {}

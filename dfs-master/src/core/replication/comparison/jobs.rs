@@ -1,6 +1,6 @@
 //! The table of comparisons in progress, and their recent results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::control::{COMMAND_BATCH, ReplicaHash};
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpenNum, ServerNum};
@@ -63,6 +63,10 @@ pub(super) enum Step {
     /// The primary completes its writes in flight.
     Pausing,
     Recovering,
+    /// This server checks a stripe.
+    Checking(ServerNum),
+    /// The stripe has failed its check, and is to be checked without this fragment.
+    Locating(u8),
 }
 
 #[derive(Debug)]
@@ -189,12 +193,24 @@ impl Comparisons {
         self.jobs.values().filter(|job| matches!(job.step, Step::Pausing | Step::Recovering)).count()
     }
 
+    /// Returns the servers that are checking a stripe.
+    pub(super) fn checkers(&self) -> BTreeSet<ServerNum> {
+        self.jobs
+            .values()
+            .filter_map(|job| if let Step::Checking(server) = job.step { Some(server) } else { None })
+            .collect()
+    }
+
+    pub(super) fn suspects(&self) -> impl Iterator<Item = ChunkId> {
+        self.suspects.keys().copied()
+    }
+
     /// Returns the jobs that wait for no reply, with their steps.
     pub(super) fn due(&self, now: Micros) -> Vec<(ChunkId, Step)> {
         let is_due = |job: &Job| match &job.step {
             Step::Hashing(_, hashes) => hashes.iter().all(|(_, hash)| *hash != ReplicaHash::Postponed),
-            Step::Pausing => false,
-            Step::Waiting | Step::Suspect | Step::Recovering => now >= job.not_before,
+            Step::Pausing | Step::Checking(_) => false,
+            Step::Waiting | Step::Suspect | Step::Recovering | Step::Locating(_) => now >= job.not_before,
         };
         self.jobs
             .iter()

@@ -208,10 +208,10 @@ impl Replication {
 
     /// Retries the repairs that have failed, or that an earlier leader has left.
     fn resume_repairs(&mut self, cx: &Context<'_>) {
-        let due =
-            cx.state.unresolved_conflicts().map(|(id, _)| id.chunk).filter(|chunk| {
-                cx.awaits_repair(*chunk) && !self.comparisons.is_deferred(*chunk, cx.now.mono)
-            });
+        let decided =
+            cx.state.unresolved_conflicts().map(|(id, _)| id.chunk).filter(|chunk| cx.awaits_repair(*chunk));
+        let differing = cx.state.differing().filter(|chunk| !self.comparisons.is_known_to_differ(*chunk));
+        let due = decided.chain(differing).filter(|chunk| !self.comparisons.is_deferred(*chunk, cx.now.mono));
         for chunk in due.take(SLICE).collect::<Vec<_>>() {
             self.comparisons.repair(chunk);
         }

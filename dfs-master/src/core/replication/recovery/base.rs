@@ -23,13 +23,18 @@ pub(super) struct Base {
 }
 
 /// Ranks a replica among `holders`. Greater is better.
-fn rank(state: &ReplicaState, holders: &[&ReplicaState]) -> (ReplicaClass, bool, u32, usize, u64, u32) {
+fn rank(
+    state: &ReplicaState,
+    holders: &[&ReplicaState],
+) -> (ReplicaClass, bool, u32, usize, u64, u32, usize) {
     let class = if planted!(BaseIgnoresClass) { ReplicaClass::Rebooted } else { state.class };
     let (identical, amount) = match class {
         ReplicaClass::Intact => (identical(state, holders), state.applied.0),
         ReplicaClass::Restarted | ReplicaClass::Rebooted => (0, state.synced.0),
     };
-    (class, state.bad_blocks == 0, state.version.0, identical, amount, state.good_blocks)
+    // Nothing else shows that one disk has lost a synced overwrite of an open chunk.
+    let alike = holders.iter().filter(|other| other.digest == state.digest).count();
+    (class, state.bad_blocks == 0, state.version.0, identical, amount, state.good_blocks, alike)
 }
 
 /// Counts the intact replicas that are probably equal to `state`.
@@ -104,6 +109,14 @@ mod tests {
         ];
         for (holders, expected) in table {
             assert_eq!(best(&holders), Some(expected), "{holders:?}");
+        }
+    }
+
+    #[test]
+    fn majority_breaks_a_tie_after_a_restart_of_all_members() {
+        for class in [ReplicaClass::Restarted, ReplicaClass::Rebooted] {
+            let holders = [1, 2, 2].map(|digest| ReplicaState { digest, ..state(class, 7, 7, 1, 0) });
+            assert_eq!(best(&holders), Some((1, false)));
         }
     }
 

@@ -95,12 +95,17 @@ impl Core {
         let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else { return };
         let (verdict, version) =
             (self.replicas().verdict(chunk, &meta, fencing, self.generation()), fencing.version);
-        if !matches!(verdict, Verdict::Park) {
+        if !matches!(verdict, Verdict::Park | Verdict::AwaitVotes) {
             self.replication.recovery.parked.remove(chunk);
         }
         match verdict {
             Verdict::Wait => {}
             Verdict::Park => self.replication.park_recovery(context!(self), chunk, &meta),
+            Verdict::AwaitVotes => {
+                let remedy = "start its absent server, or accept the remaining version with `dfs server remove --force`";
+                self.report_unlogged(chunk, &meta, remedy);
+                self.replication.park_recovery(context!(self), chunk, &meta);
+            }
             Verdict::Restart => self.replication.recovery.restart(chunk),
             Verdict::Reconcile { base, settle } => self.reconcile(chunk, base, settle),
             Verdict::Dismiss(server) => self.dismiss(chunk, &meta, server),

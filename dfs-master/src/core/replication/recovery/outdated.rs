@@ -3,8 +3,10 @@
 //! If such a member is a chunk's only available holder and others are offline, a log record dismisses it. This must be
 //! logged, because the evidence that it is outdated survives neither its process nor this leader. The chunk then waits
 //! for the other members. An operator may recover from the dismissed replica, as from any stale one.
+//!
+//! A replica that lacks its chunk's logged finalization needs no such record, because every fence shows that again.
 
-use dfs_proto::control::{ReplicaClass, ReplicaState, ServerEvent};
+use dfs_proto::control::{FenceAnswer, ReplicaClass, ReplicaState, ServerEvent};
 use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 
 use super::Phase;
@@ -29,6 +31,39 @@ impl ReplicaView<'_> {
         // A read-only disk keeps its fences only in memory.
         let keeps_versions = live.disks.iter().all(|disk| disk.failed.is_none());
         !is_known && (live.is_restored || (keeps_versions && state.version < meta.version))
+    }
+
+    /// Returns whether a replica lacks data with which the chunk was finalized, because its disk has lost writes.
+    pub(in crate::core::replication) fn is_reverted(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        state: &ReplicaState,
+    ) -> bool {
+        // A conflict's repair changes blocks under a fence. So does an operator who accepts a loss, or a replica as it is.
+        let is_overridden = self.replication.recovery.zeroing.contains(&chunk) || meta.lossy > meta.version;
+        if is_overridden || !meta.synced || self.state.comparison.is_disputed(chunk) {
+            return false;
+        }
+        match meta.content_epoch() {
+            Some(epoch) => {
+                state.proof.is_altered || state.proof.finalized_upto.is_some_and(|upto| upto < epoch)
+            }
+            // Earlier releases wrote without erasing the digest first, so a power cut could leave the same mismatch.
+            None => state.proof.is_altered && state.class != ReplicaClass::Rebooted,
+        }
+    }
+
+    /// Returns the members that the chunk's running recovery has found to be reverted.
+    pub(crate) fn reverted_members(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+    ) -> impl Iterator<Item = ServerNum> {
+        meta.layout.replicas().iter().filter(move |server| {
+            let reply = self.replication.recovery.reply_of(chunk, *server);
+            matches!(reply, Some((_, FenceAnswer::Holds(state))) if self.is_reverted(chunk, meta, state))
+        })
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::admin::ReplicaFault;
 use dfs_proto::ids::ChunkId;
 
+use super::Recovery;
 use crate::core::replication::{Context, ReplicaView, Replication};
 use crate::core::state::chunks::ChunkMeta;
 
@@ -50,6 +51,12 @@ impl Parked {
         let next = rest.by_ref().take(PER_TICK).collect();
         self.cursor = rest.next().unwrap_or_default();
         next
+    }
+}
+
+impl Recovery {
+    pub(crate) fn parked_jobs(&self) -> impl Iterator<Item = ChunkId> {
+        self.parked.jobs.iter().copied()
     }
 }
 

@@ -59,6 +59,8 @@ pub(super) enum Verdict {
     Wait,
     /// No member has a usable file. The wait lasts until a server returns or an operator decides.
     Park,
+    /// Like `Park`, because the members that are present cannot outvote an absent one from which they differ.
+    AwaitVotes,
     /// Fence again with a higher version.
     Restart,
     Reconcile {
@@ -166,8 +168,24 @@ impl ReplicaView<'_> {
         self.replication.comparisons.is_known_to_differ(chunk) && meta.content_epoch().is_some()
     }
 
+    /// Returns whether the replicas were found to differ, and the holders have no majority without an absent member.
+    fn lacks_votes(&self, chunk: ChunkId, meta: &ChunkMeta, fencing: &Fencing, tally: &Tally<'_>) -> bool {
+        let members = meta.layout.replicas();
+        let is_awaited =
+            |server| !fencing.replies.contains_key(&server) && !self.state.servers.is_removed(server);
+        self.state.is_differing(chunk, meta)
+            && 2 * tally.holders.len() <= members.len()
+            && members.iter().any(is_awaited)
+    }
+
     /// Sets the holders from an older disk image apart if a current replica exists, even a torn one.
     fn separate_outdated(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &mut Tally<'_>) {
+        if tally.holders.iter().any(|(_, state)| !self.is_reverted(chunk, meta, state)) {
+            // An altered replica has applied the same writes. It stays, so that the vote repairs its blocks and keeps the evidence.
+            tally
+                .holders
+                .retain(|(_, state)| state.proof.is_altered || !self.is_reverted(chunk, meta, state));
+        }
         let (older, current): (Vec<_>, Vec<_>) = tally
             .holders
             .iter()
@@ -213,7 +231,11 @@ impl ReplicaView<'_> {
             holders = among(&self.replication.recovery.unfit(chunk));
         }
         // A suspect replica is better than none.
-        if holders.is_empty() { tally.holders.clone() } else { holders }
+        if holders.iter().all(|(_, state)| self.is_reverted(chunk, meta, state)) {
+            tally.holders.clone()
+        } else {
+            holders
+        }
     }
 
     pub(super) fn verdict(
@@ -238,6 +260,12 @@ impl ReplicaView<'_> {
         }
         if tally.outdated && meta.synced && (tally.absent > 0 || !tally.refused.is_empty()) {
             return Verdict::Dismiss(tally.holders[0].0.server);
+        }
+        if tally.holders.iter().all(|(_, state)| self.is_reverted(chunk, meta, state)) {
+            return Verdict::Park;
+        }
+        if self.lacks_votes(chunk, meta, fencing, &tally) {
+            return Verdict::AwaitVotes;
         }
         let holders = self.holders(chunk, meta, &tally);
         let states: Vec<&ReplicaState> = holders.iter().map(|(_, state)| *state).collect();

@@ -73,10 +73,11 @@ impl Inventory<'_> {
         }
         let ids = state.chunks.fragments_from(self.from).map(|(id, _)| id).take_while(|id| within(*id));
         for (chunk, meta, fragment) in ids.filter_map(|id| state.chunks.fragment(id)) {
-            let problem = match here.get(&fragment.id).map(|held| (held.state, held.learner)) {
+            let problem = match here.get(&fragment.id) {
                 _ if fragment.server != self.server => continue,
-                Some((HeldState::Present, false)) => continue,
-                Some((HeldState::Failed, _)) => "had a disk error",
+                Some(HeldReplica { has_lost_write: true, .. }) => "has lost a write on its disk",
+                Some(HeldReplica { state: HeldState::Present, learner: false, .. }) => continue,
+                Some(HeldReplica { state: HeldState::Failed, .. }) => "had a disk error",
                 _ => "is missing from the server",
             };
             find(FindingKind::Replica, chunk, format!("its fragment {} {problem}{}", fragment.id, of(&meta)));
@@ -98,6 +99,9 @@ impl Inventory<'_> {
             HeldState::Failed => Some(format!("the replica had a disk error{}", of(meta))),
             HeldState::Gone => Some(format!("its file is gone from the disk{}", of(meta))),
             HeldState::Present | HeldState::Empty if !meta.is_active() => None,
+            HeldState::Present if replica.has_lost_write => {
+                Some(format!("its disk has lost a write{}", of(meta)))
+            }
             // The replacement of a fragment raises the configuration without an event for the replicas.
             HeldState::Present if meta.is_coded() && !replica.learner => None,
             HeldState::Present | HeldState::Empty => {

@@ -17,6 +17,7 @@ fn held(counter: u64) -> HeldReplica {
         ino: Ino(5),
         index: ChunkIndex(0),
         state: HeldState::Present,
+        has_lost_write: false,
     }
 }
 
