@@ -9,12 +9,14 @@ use super::format_ranges;
 use crate::connect::Connection;
 
 pub(super) const ADVICE: &str = "Files that were being written during a crash may lack that data. Copy them again, or \
-     let their application recover them. Then run `dfs damaged --acknowledge`, after which lost data reads as zeros.";
+     let their application recover them. Then run `dfs damaged --acknowledge`, after which lost data reads as zeros or as older data.";
 pub(super) const ACKNOWLEDGED: &str =
     "The files that were being written during a crash keep their contents, and are no longer listed.";
 
 pub(super) fn describe(loss: &CrashLoss) -> String {
-    let what = if loss.is_torn {
+    let what = if loss.is_older {
+        "recovered from a copy that may lack the last writes; reads fail"
+    } else if loss.is_torn {
         "blocks that failed their checksums after a crash were kept as torn writes"
     } else {
         "not synced when its servers lost power; reads may fail"
@@ -24,7 +26,9 @@ pub(super) fn describe(loss: &CrashLoss) -> String {
 
 pub(super) fn to_json(loss: &CrashLoss) -> serde_json::Value {
     let (from, to) = loss.range;
-    serde_json::json!({ "chunk": loss.chunk, "index": loss.index, "from": from, "to": to, "torn": loss.is_torn })
+    serde_json::json!({
+        "chunk": loss.chunk, "index": loss.index, "from": from, "to": to, "torn": loss.is_torn, "older": loss.is_older,
+    })
 }
 
 pub(super) fn acknowledge(conn: &Connection, losses: &[CrashLoss]) -> anyhow::Result<()> {

@@ -7,7 +7,7 @@ use dfs_proto::chunk::{self, FreshLease, Member, Range, ReadRequest, bytes_read,
 use dfs_proto::coding::StripePlace;
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::{ChunkId, GrantId, ServerNum, SizeEpoch};
-use dfs_proto::meta::{ChunkPlace, Suspicion};
+use dfs_proto::meta::{ChunkPlace, LostKind, LostRange, Suspicion};
 use dfs_proto::planted;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -107,7 +107,7 @@ impl<N: Net> ChunkOps<N> {
         Ok(bytes)
     }
 
-    /// Fails if `bytes` has zeros in place of data that a crash has lost.
+    /// Fails if `bytes` may stand in place of lost data.
     async fn check_not_lost(
         &self,
         inode: &Arc<Inode>,
@@ -115,8 +115,8 @@ impl<N: Net> ChunkOps<N> {
         (piece, bytes): (Piece, &[u8]),
         until: Until,
     ) -> Result<(), Refused> {
-        let Some(range) = place.lost.map(|(from, to)| from..to) else { return Ok(()) };
-        let suspects = lost::ending_in_zero(&range, piece.range.offset, bytes);
+        let Some(range) = place.lost else { return Ok(()) };
+        let suspects = lost::suspects(range, piece.range.offset, bytes);
         if suspects.is_empty() {
             return Ok(());
         }
@@ -126,8 +126,8 @@ impl<N: Net> ChunkOps<N> {
         let map = self.query_members(inode, wanted, (source, &mut current), until).await?;
         if current.is_none() {
             inode.invalidate_place(place);
-        } else if suspects.into_iter().any(|block| lost::may_be_lost(&range, &map, block)) {
-            log::error!(ino:% = inode.ino; "read failed: a crash has lost unsynced data; see `dfs damaged`");
+        } else if suspects.into_iter().any(|block| lost::may_be_lost(range, &map, block)) {
+            log::error!(ino:% = inode.ino; "read failed: data that was written there may be lost; see `dfs damaged`");
             return Err(Error::Io.into());
         }
         Ok(())
@@ -149,11 +149,11 @@ impl<N: Net> ChunkOps<N> {
         let map =
             self.query_members(inode, Wanted { op: Op::DataMap, piece }, (source, &mut lost), until).await?;
         let lost = lost.and_then(|place| place.lost);
-        Ok(lost.map_or_else(|| map.clone(), |(from, to)| lost::as_data(&(from..to), &map).into()))
+        Ok(lost.map_or_else(|| map.clone(), |lost| lost::as_data(lost, &map).into()))
     }
 
-    /// Sets `lost` to the location that has answered, if it has a lost range. A file that is open for writing has none: a database
-    /// must read past the loss to recover from it.
+    /// Sets `lost` to the location that has answered, if it has a lost range. A crash's loss does not count in a file that is
+    /// open for writing: a database must read past it to recover.
     #[expect(clippy::too_many_lines, reason = "one retry loop, whose state all its branches share")]
     async fn query_members(
         &self,
@@ -177,7 +177,9 @@ impl<N: Net> ChunkOps<N> {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
             };
-            *lost = (place.lost.is_some() && !inode.lock().handles.has_writer()).then(|| Arc::clone(&place));
+            let counts =
+                |lost: &LostRange| lost.kind == LostKind::Older || !inode.lock().handles.has_writer();
+            *lost = place.lost.filter(counts).map(|_| Arc::clone(&place));
             if let Some(stripe) = &place.stripe {
                 match Box::pin(self.query_stripe(&place, stripe, wanted, until)).await? {
                     Ok(bytes) => return Ok(bytes),

@@ -65,6 +65,9 @@ pub struct CrashLoss {
     pub range: (u64, u64),
     /// Blocks that did not match their checksums were accepted as torn writes. Otherwise unsynced data may read as zeros.
     pub is_torn: bool,
+    /// The range was recovered from a copy that may lack its last writes.
+    #[serde(default)]
+    pub is_older: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -100,9 +100,28 @@ pub struct ChunkPlace {
     /// The key under which a client may cache the chunk's bytes. Absent from a write until the next finalization is durable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content: Option<crate::ids::ContentId>,
-    /// The half-open range in which a crash may have lost written data, until that is acknowledged.
+    /// Present until an operator has acknowledged the loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost: Option<(u32, u32)>,
+    pub lost: Option<LostRange>,
+}
+
+/// A half-open range of a chunk that may lack data which was written to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LostRange {
+    pub from: u32,
+    pub to: u32,
+    pub kind: LostKind,
+}
+
+/// What the servers have in place of lost data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum LostKind {
+    /// Holes, and zeros at the end of the block before one.
+    Holes,
+    /// Also sectors of zeros in blocks that were kept as torn writes.
+    Sectors,
+    /// Earlier data, which nothing tells apart from the current one.
+    Older,
 }
 
 impl ChunkPlace {

@@ -110,7 +110,8 @@ impl Core {
         let size = self.state.ns.getattr(ino).ok()?.size;
         let start = index.0.saturating_mul(self.state.ns.chunk_size().bytes().into());
         let range = (start.saturating_add(loss.from.into()), start.saturating_add(loss.to.into()).min(size));
-        (range.0 < range.1).then_some(CrashLoss { ino, index, chunk, size, range, is_torn: loss.is_torn })
+        let (is_torn, is_older) = (loss.is_torn, self.state.durability.is_older(chunk));
+        (range.0 < range.1).then_some(CrashLoss { ino, index, chunk, size, range, is_torn, is_older })
     }
 
     /// Returns the blocks in a coded chunk's data fragments that do not serve intact.

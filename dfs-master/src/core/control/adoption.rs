@@ -59,6 +59,9 @@ impl Core {
         }
         let (version, config, stripe) =
             (meta.fence(), meta.config, self.offered_stripe(chunk, &meta, request)?);
+        if self.may_lack_writes(&meta, request) {
+            self.report_older(chunk)?;
+        }
         let adopt = StorageCommand::Adopt { chunk, version, config, open_num, digest, stripe };
         self.propose(None, Command::Storage(adopt), Then::ReplyDurable(caller)).map(drop)
     }
@@ -73,10 +76,7 @@ impl Core {
         if chunk != damaged && !(is_successor && self.state.ns.chunk_at(ino, index) == Ok(Some(damaged))) {
             return Err(Status::NoSource);
         }
-        // Only a recovery in this generation lets a chunk with lost replicas be written again.
-        let restored_at = ChunkVersion(0).raised(self.generation());
-        let is_recovered_since =
-            |version| meta.version >= restored_at && version < restored_at && restored_at.0 > 1;
+        let is_recovered_since = |version| self.is_recovered_since(&meta, version);
         let (pieces, is_same, is_older) = match &request.copy {
             AdoptedCopy::Stripe(offer) => {
                 let pieces = Pieces::Stripe {
@@ -112,9 +112,36 @@ impl Core {
         if !is_same && (is_older || !meta.is_coded()) && faults.iter().any(may_return) {
             return Err(Status::Busy);
         }
+        let may_lack_writes = match &request.copy {
+            AdoptedCopy::Stripe(offer) if !is_successor => self.may_lack_writes(&meta, offer),
+            _ => is_older && !is_same,
+        };
+        if may_lack_writes {
+            self.report_older(damaged)?;
+        }
         let (slot, damaged) = (ChunkSlot { ino, index }, (damaged, meta.fence(), meta.config));
         let adopt = DurabilityCommand::Adopt(Box::new(Adoption { slot, damaged, chunk, open_num, pieces }));
         self.propose(None, Command::Durability(adopt), Then::ReplyDurable(caller)).map(drop)
+    }
+
+    /// Returns whether the chunk was recovered after a restore that `version` precedes. Only such a recovery lets a chunk with lost
+    /// replicas be written again.
+    fn is_recovered_since(&self, meta: &ChunkMeta, version: ChunkVersion) -> bool {
+        let restored_at = ChunkVersion(0).raised(self.generation());
+        meta.version >= restored_at && version < restored_at && restored_at.0 > 1
+    }
+
+    /// Returns whether the chunk may have writes that a stripe of it lacks. Epochs from before and after a restore can be equal.
+    fn may_lack_writes(&self, meta: &ChunkMeta, offer: &AdoptStripe) -> bool {
+        let differs = !meta.open && meta.open_num == offer.open_num && meta.digest != offer.digest;
+        stripe_of_same_data(meta, offer).is_none()
+            && (differs || may_be_older(meta, offer) || self.is_recovered_since(meta, ChunkVersion(0)))
+    }
+
+    /// Makes reads of the chunk fail until an operator has acknowledged that its data may be older.
+    fn report_older(&mut self, chunk: ChunkId) -> Result<(), Status> {
+        self.propose(None, Command::Durability(DurabilityCommand::ReportOlder(chunk)), Then::Nothing)
+            .map(drop)
     }
 
     /// Returns a chunk that has no usable piece, and the faults of its pieces.

@@ -134,6 +134,6 @@ pub(super) fn build_location(
         stripe: None,
         lanes: Vec::new(),
         content: None,
-        lost: cx.state.durability.lost_writes(chunk),
+        lost: cx.state.durability.lost_range(chunk),
     }
 }

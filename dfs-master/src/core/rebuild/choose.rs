@@ -48,6 +48,8 @@ pub(super) struct Chunk<'a> {
     pub(super) backrefs: Vec<(Timespec, &'a ListedFile)>,
     /// The fragments of a coded chunk, which has no members.
     pub(super) stripe: Option<Stripe>,
+    /// Pieces of a later write epoch exist, but too few.
+    pub(super) is_older: bool,
 }
 
 /// A chunk whose remaining replicas are all unusable.
@@ -157,6 +159,7 @@ fn chunk_of<'a>(
         modified: members.iter().map(|held| held.replica.modified).max().unwrap_or_default(),
         backrefs: backrefs.collect(),
         stripe: None,
+        is_older: false,
     }
 }
 

@@ -64,6 +64,9 @@ pub(super) fn build(
     }
     tree.ns.recount();
     state.ns = tree.ns;
+    for chunk in files.list.iter().flat_map(|file| &file.chunks).filter(|chunk| chunk.is_older) {
+        state.report_older(chunk.id);
+    }
     Ok(state)
 }
 

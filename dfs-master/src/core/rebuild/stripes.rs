@@ -97,7 +97,7 @@ fn newest_layout<'a>(
         return Some(current);
     }
     // An adoption can raise the epoch without a write, and a fragment that is replaced later has the new one. Headers do not
-    // distinguish that from a rewrite, so the operator gets the data and a warning.
+    // distinguish that from a rewrite, so the data can be read only after an operator has accepted it.
     let (older, _, coded) =
         complete().rfind(|(of, other, _)| *other == shape && Some(*of) >= replicated_epoch)?;
     let what = format!(
@@ -105,7 +105,7 @@ fn newest_layout<'a>(
         epoch.0, older.0
     );
     remarks.add(RemarkKind::Older, format!("chunk {id} of inode {}", coded.ino.0), what);
-    Some(coded)
+    Some(Chunk { is_older: true, ..coded })
 }
 
 fn is_complete(held: &FoundReplica<'_>) -> bool {
@@ -161,5 +161,6 @@ fn chunk_of<'a>(
             .filter_map(|replica| Some((replica.modified, replica.file.as_ref()?)))
             .collect(),
         stripe: Some(stripe),
+        is_older: false,
     })
 }

@@ -389,7 +389,9 @@ fn chosen_pieces(pieces: &[ListedReplica]) -> (Vec<u64>, bool) {
         let fragments = meta.layout.fragments().map(|fragment| fragment.id.counter());
         meta.layout.replicas().iter().map(|_| 1).chain(fragments).collect()
     });
-    (ids.unwrap_or_default(), report.remarks.iter().any(|remark| remark.kind == RemarkKind::Older))
+    let is_older = report.remarks.iter().any(|remark| remark.kind == RemarkKind::Older);
+    assert_eq!(state.durability.lost_range(chunk_id(1)).is_some(), is_older, "reads of older data fail");
+    (ids.unwrap_or_default(), is_older)
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, Ino, ServerNum, SessionId};
+use dfs_proto::meta::{LostKind, LostRange};
 use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +41,8 @@ pub struct Durability {
     losses: CowTable<Loss>,
     /// The parts of `losses` that are known to have been written. The others may only have been sized.
     lost_writes: CowTable<(u32, u32)>,
+    /// The chunks of `losses` that were recovered from a copy which may lack their last writes.
+    older: Arc<BTreeSet<ChunkId>>,
     /// The servers whose disks were restored from an older image, until all their chunks have been recovered or confirmed.
     restored: Arc<BTreeSet<ServerNum>>,
     /// The connections whose database another session has written since they were opened.
@@ -65,6 +68,8 @@ pub enum DurabilityCommand {
     ServerRestored(ServerNum),
     Adopt(Box<Adoption>),
     SetOutdated(Connections),
+    /// Reports a chunk that is about to be replaced by a copy which may lack its last writes.
+    ReportOlder(ChunkId),
 }
 
 /// An entry of the checkpoint's section.
@@ -76,6 +81,7 @@ pub(super) enum Entry {
     Restored(ServerNum),
     Outdated(Ino, SessionId),
     LostWrites(ChunkId, (u32, u32)),
+    Older(ChunkId),
 }
 
 impl Durability {
@@ -94,10 +100,20 @@ impl Durability {
         self.losses.get(chunk.0).copied()
     }
 
-    /// Returns the range in which holes must not read as zeros.
     #[must_use]
-    pub fn lost_writes(&self, chunk: ChunkId) -> Option<(u32, u32)> {
-        self.lost_writes.get(chunk.0).copied()
+    pub fn is_older(&self, chunk: ChunkId) -> bool {
+        self.older.contains(&chunk)
+    }
+
+    /// Returns the range in which clients must refuse what stands in place of lost data.
+    #[must_use]
+    pub fn lost_range(&self, chunk: ChunkId) -> Option<LostRange> {
+        let loss = self.loss(chunk)?;
+        if self.is_older(chunk) {
+            return Some(LostRange { from: loss.from, to: loss.to, kind: LostKind::Older });
+        }
+        let (from, to) = *self.lost_writes.get(chunk.0)?;
+        Some(LostRange { from, to, kind: if loss.is_torn { LostKind::Sectors } else { LostKind::Holes } })
     }
 
     #[must_use]
@@ -129,6 +145,9 @@ impl Durability {
     fn remove_loss(&mut self, chunk: ChunkId) {
         self.losses.remove(chunk.0);
         self.lost_writes.remove(chunk.0);
+        if self.is_older(chunk) {
+            Arc::make_mut(&mut self.older).remove(&chunk);
+        }
     }
 
     /// Gives a copy-on-write clone the report of its source.
@@ -137,8 +156,11 @@ impl Durability {
         if let Some(loss) = self.loss(source) {
             self.losses.insert(clone.0, loss);
         }
-        if let Some(range) = self.lost_writes(source) {
+        if let Some(range) = self.lost_writes.get(source.0).copied() {
             self.lost_writes.insert(clone.0, range);
+        }
+        if self.is_older(source) {
+            Arc::make_mut(&mut self.older).insert(clone);
         }
     }
 
@@ -169,6 +191,7 @@ impl Durability {
             .chain(restored)
             .chain(outdated)
             .chain(self.lost_writes.iter().map(|(chunk, range)| Entry::LostWrites(ChunkId(chunk), *range)))
+            .chain(self.older.iter().copied().map(Entry::Older))
     }
 
     pub(super) fn restore(&mut self, entry: Entry) {
@@ -178,6 +201,7 @@ impl Durability {
             Entry::Unsynced(chunk, from) => _ = self.unsynced.insert(chunk.0, from),
             Entry::Loss(chunk, loss) => _ = self.losses.insert(chunk.0, loss),
             Entry::LostWrites(chunk, range) => _ = self.lost_writes.insert(chunk.0, range),
+            Entry::Older(chunk) => _ = Arc::make_mut(&mut self.older).insert(chunk),
             Entry::Restored(server) => _ = Arc::make_mut(&mut self.restored).insert(server),
             Entry::Outdated(ino, session) => _ = Arc::make_mut(&mut self.outdated).insert((ino, session)),
         }
@@ -204,6 +228,7 @@ impl State {
                 self.durability.report(*chunk, Loss { from: 0, to, is_torn: true });
                 self.end_content_epoch(*chunk);
             }
+            DurabilityCommand::ReportOlder(chunk) => self.report_older(*chunk),
             DurabilityCommand::Acknowledge(chunk) => self.durability.remove_loss(*chunk),
             DurabilityCommand::ServerRestored(server) => {
                 Arc::make_mut(&mut self.durability.restored).insert(*server);
@@ -247,6 +272,17 @@ impl State {
         }
     }
 
+    /// Reports all of a chunk whose data may lack its last writes.
+    pub(crate) fn report_older(&mut self, chunk: ChunkId) {
+        let to = self.chunks.get(chunk).map_or(0, |meta| self.extent_of(&meta));
+        if to > 0 {
+            // A rebuilt state has no log in which the tracking could have begun.
+            self.durability.has_begun = true;
+            self.durability.report(chunk, Loss { from: 0, to, is_torn: false });
+            Arc::make_mut(&mut self.durability.older).insert(chunk);
+        }
+    }
+
     /// Reports the unsynced growth of a chunk that was recovered from a base that may lack it.
     pub(super) fn report_unsynced(&mut self, chunk: ChunkId) {
         let from = self.durability.unsynced.remove(chunk.0);
@@ -259,7 +295,7 @@ impl State {
         // A member of an earlier release must still be able to load the leader's checkpoints.
         let may_store = !self.group.is_formed() || self.group.record_version >= 18;
         if let Some(from) = from.filter(|from| may_store && *from < to) {
-            let (old_from, old_to) = self.durability.lost_writes(chunk).unwrap_or((from, to));
+            let (old_from, old_to) = self.durability.lost_writes.get(chunk.0).copied().unwrap_or((from, to));
             self.durability.lost_writes.insert(chunk.0, (from.min(old_from), to.max(old_to)));
         }
     }

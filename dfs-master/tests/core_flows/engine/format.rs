@@ -981,5 +981,6 @@ fn allocation_has_version_18() {
     };
     let command = Command::Ns(dfs_master::core::state::ops::NsCommand::Setxattr(op));
     let differ = Command::Comparison(ComparisonCommand::Differ(ChunkId(7), ConfigNum(3)));
-    assert_eq!(include_str!("../../fixtures/record.v18"), hex_lines(18, [command, differ]));
+    let older = Command::Durability(DurabilityCommand::ReportOlder(ChunkId(7)));
+    assert_eq!(include_str!("../../fixtures/record.v18"), hex_lines(18, [command, differ, older]));
 }

@@ -68,8 +68,8 @@ fn growth_since_the_last_sync_is_reported_after_a_power_cut() {
         assert_eq!(is_named, expected.is_some(), "{events:?}");
         cluster.restart_from_checkpoint();
         cluster.rejoin_all();
-        let lost = |cluster: &Cluster| cluster.core.state().durability.lost_writes(chunk);
-        assert_eq!(lost(&cluster).map(|(from, to)| (from.into(), to.into())), expected);
+        let lost = |cluster: &Cluster| cluster.core.state().durability.lost_range(chunk);
+        assert_eq!(lost(&cluster).map(|it| (it.from.into(), it.to.into())), expected);
         let (tool, (version, config)) = (cluster.connect(Role::Tool), Default::default());
         cluster.call(tool, &RepairChunk { chunk, version, config, way: RepairWay::Acknowledge }).unwrap();
         assert_eq!((ranges(&mut cluster), lost(&cluster)), (vec![], None));
@@ -171,7 +171,7 @@ fn chunk_without_replicas_is_reported_after_a_power_cut() {
     let (mut cluster, _, _, location) = cluster_with_sparse_file();
     restart_servers(&mut cluster, location.chunk(), true);
     assert_eq!(ranges(&mut cluster), [((0, 5_000), false)]);
-    assert_eq!(cluster.core.state().durability.lost_writes(location.chunk()), None, "it was only sized");
+    assert_eq!(cluster.core.state().durability.lost_range(location.chunk()), None, "it was only sized");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use dfs_proto::admin::{AdoptStripe, AdoptedFragment, Damaged, Recover, RepairChu
 use dfs_proto::coding::Shape;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Generation, OpenNum};
-use dfs_proto::meta::{CloseSession, Commit};
+use dfs_proto::meta::{CloseSession, Commit, LostKind};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Cluster, RW, commit};
@@ -83,6 +83,7 @@ fn unsynced_chunks_without_replicas_are_damaged_instead_of_empty() {
     assert_eq!(damaged(&mut cluster), chunks);
 
     assert_eq!(adopt(&mut cluster, &stripe), Ok(()));
+    assert_eq!(cluster.core.state().durability.lost_range(chunks[0]), None);
     let (tool, meta) = (cluster.connect(Role::Tool), cluster.meta(chunks[1]));
     let discard =
         RepairChunk { chunk: chunks[1], version: meta.fence(), config: meta.config, way: RepairWay::Zeros };
@@ -144,6 +145,11 @@ fn equal_digest_does_not_make_older_fragments_current() {
     cluster.run(60_000);
     assert_eq!(adopt(&mut cluster, &stripe), Err(Status::Busy));
     assert_eq!(adopt(&mut cluster, &allowed), Ok(()));
+    cluster.restart_from_checkpoint();
+    assert_eq!(
+        cluster.core.state().durability.lost_range(chunk).map(|lost| lost.kind),
+        Some(LostKind::Older)
+    );
 }
 
 #[test]

@@ -87,7 +87,7 @@ pub(in crate::sim) async fn past_losses<T, F: Future<Output = dfs_client::Result
         let lost: Vec<ChunkId> = shared.act(|world| {
             let Some(state) = world.masters.state() else { return Vec::new() };
             let chunks = state.chunks.iter_from(ChunkId(0)).map(|(chunk, _)| chunk);
-            chunks.filter(|chunk| state.durability.lost_writes(*chunk).is_some()).collect()
+            chunks.filter(|chunk| state.durability.lost_range(*chunk).is_some()).collect()
         });
         if lost.is_empty() || !matches!(result, Err(dfs_client::Error::Io)) {
             return result;
