@@ -26,6 +26,7 @@ const NAME_MAX: usize = 1024;
 impl Core {
     pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
         let OpenSession { mut name, os_boot, recover, promises, seen_term, seen_index, .. } = request.clone();
+        self.check_not_deposed(seen_term)?;
         name.truncate(name.floor_char_boundary(NAME_MAX));
         self.engine.set_client_options(caller.conn, recover, promises);
         if recover && self.engine.hold().is_active() {
@@ -92,6 +93,7 @@ impl Core {
         is_owner: bool,
     ) -> Result<(), Status> {
         let session = request.session;
+        self.check_not_deposed(request.seen_term)?;
         if self.may_belong_to_newer_log(session) && !request.recover {
             return Err(Status::Hold);
         }
@@ -163,6 +165,16 @@ impl Core {
         inos.dedup();
         let held = inos.into_iter().map(|ino| (ino, self.coherence.grants.held(ino, session)));
         held.filter(|(_, grant)| grant.kind != GrantKind::None).collect()
+    }
+
+    /// Refuses a client that has seen a later leader. This one still trusts its lease if its machine was paused with its clock.
+    /// A restored master, which is alone or on hold, is behind its clients for another reason.
+    fn check_not_deposed(&self, seen: Term) -> Result<(), Status> {
+        let is_alone = self.engine.raft().members().is_sole_voter(self.config.node);
+        if seen > self.term() && !is_alone && !self.engine.hold().is_active() {
+            return Err(Status::NotLeader);
+        }
+        Ok(())
     }
 
     /// Returns whether the client has seen a record that this log lacks.

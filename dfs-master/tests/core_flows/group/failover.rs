@@ -3,7 +3,7 @@
 use dfs_proto::admin::EvictSession;
 use dfs_proto::conn::Role;
 use dfs_proto::group::HandOver;
-use dfs_proto::ids::{Handle, Ino, NodeId, SessionId};
+use dfs_proto::ids::{Handle, Ino, NodeId, SessionId, Term};
 use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
     Create, Creds, GrantBack, GrantKind, KeepAlive, MapRead, Open, OpenClaim, ResumeSession, SetLock,
@@ -52,6 +52,18 @@ fn isolated_leader_stops_serving_and_answers_nothing_undecided() {
     group.run(2_000);
     assert_ne!(group.leader(), link.0);
     assert!(group.is_closed(link) && !group.has_reply(undecided) && !group.has_reply(read));
+}
+
+#[test]
+fn leader_refuses_a_client_that_has_seen_a_later_term() {
+    let mut group = Group::of(3);
+    let (_, session) = group.session();
+    let link = group.connect(group.leader(), Role::Client);
+    let term = group.call(link, &resume_of(session)).unwrap().term;
+    for (seen_term, expected) in [(term, None), (Term(term.0 + 1), Some(Status::NotLeader))] {
+        let link = group.connect(group.leader(), Role::Client);
+        assert_eq!(group.call(link, &ResumeSession { seen_term, ..resume_of(session) }).err(), expected);
+    }
 }
 
 #[test]
