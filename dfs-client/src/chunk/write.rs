@@ -1,14 +1,17 @@
 //! Writes to one chunk, and retries under the same operation id until the outcome is definite (I23).
+//!
+//! Servers keep operation ids in memory. After a restart of all members, a retry is therefore sent only if no other client can have
+//! seen the first attempt.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_proto::checksum::part_crcs;
-use dfs_proto::chunk::{Range, WriteMeta, cut_of, durable_write, is_durable, version_word};
+use dfs_proto::chunk::{Member, Range, WriteMeta, cut_of, durable_write, is_durable, version_word};
 use dfs_proto::frame::{Outgoing, Payload};
 use dfs_proto::header::Words;
 use dfs_proto::ids::{ChunkId, ChunkVersion, OpId, ServerNum, SizeEpoch};
-use dfs_proto::meta::{ChunkPlace, FailedPlace, Suspicion};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, Grant, GrantKind, Suspicion};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -43,6 +46,8 @@ pub(crate) struct Put {
     pub(crate) zeros_in: Option<ChunkId>,
     /// The only size epoch in which the offset is valid. Set for appends, which fail with `OldEpoch` after a truncation.
     pub(crate) epoch: Option<SizeEpoch>,
+    /// The data is from the write buffer. A recall waits for it, so no other client uses the file meanwhile.
+    pub(crate) is_buffered: bool,
 }
 
 impl Put {
@@ -50,7 +55,7 @@ impl Put {
     pub(crate) fn of(index: ChunkIndex, range: Range, bytes: Bytes) -> Put {
         let (parts, mut crcs) = (vec![bytes], Vec::new());
         part_crcs(range.offset, &parts, &mut crcs);
-        Put { index, ranges: vec![range], crcs, parts, zeros_in: None, epoch: None }
+        Put { index, ranges: vec![range], crcs, parts, zeros_in: None, epoch: None, is_buffered: false }
     }
 }
 
@@ -110,6 +115,24 @@ pub(crate) struct Taken<'a> {
     pub(crate) op: OpId,
     /// The operation was sent and is not acknowledged.
     pub(crate) sent: bool,
+    /// The location of the first attempt that may have been applied, and the grant that was held then.
+    first_in_doubt: Option<(Arc<ChunkPlace>, Grant)>,
+}
+
+/// Returns whether the primary of `now` may have lost the record of an operation that was sent to `then`.
+fn may_have_forgotten(then: &ChunkPlace, now: &ChunkPlace) -> bool {
+    let has_restarted = |new: &Member| then.members.iter().any(|old| old.server == new.server && old != new);
+    now.members.first().is_some_and(|primary| !then.members.contains(primary))
+        && now.members.iter().any(has_restarted)
+}
+
+/// Returns whether the primary may have applied an attempt that has failed. It reports that as `Disconnected`.
+fn may_be_applied(error: &NetError) -> bool {
+    match error {
+        NetError::Status(status, _) => matches!(status, Status::Disconnected | Status::Deadline),
+        NetError::Unreachable { .. } => false,
+        NetError::Closed | NetError::Deadline | NetError::Malformed => true,
+    }
 }
 
 impl Taken<'_> {
@@ -159,7 +182,14 @@ impl<N: Net> ChunkOps<N> {
     ) -> Result<Taken<'a>, Refused> {
         let (index, chunk) = (place.index, place.chunk());
         let op = until.bound(inode.take_op(index, self.session.op_floor())).await?;
-        Ok(Taken { inode, index, chunk, op: op.ok_or(Refused::SessionLost)?, sent: false })
+        Ok(Taken {
+            inode,
+            index,
+            chunk,
+            op: op.ok_or(Refused::SessionLost)?,
+            sent: false,
+            first_in_doubt: None,
+        })
     }
 
     /// Writes to all members, under the id in `taken` if the operation was tried before. Returns the location that acknowledged the
@@ -198,6 +228,13 @@ impl<N: Net> ChunkOps<N> {
             };
             let op = taken.insert(op);
             let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
+            let grant = inode.lock().grant();
+            if let Some((first, held)) =
+                op.first_in_doubt.as_ref().filter(|it| may_have_forgotten(&it.0, &place))
+                && !(put.is_buffered || (grant.kind == GrantKind::Write && *held == grant))
+            {
+                Box::pin(self.check_unseen(inode, put, first, until)).await?;
+            }
             let in_doubt = op.begin_attempt(chunk);
             let request = message(&place, primary.server, put, op, since);
             let call = self.rpc.call_server(primary.server, request, until.transfer(limit));
@@ -213,8 +250,14 @@ impl<N: Net> ChunkOps<N> {
                 }
                 Some(Err(error)) => error,
                 // The new members recognise the operation if one of the old ones applied it.
-                None => continue,
+                None => {
+                    op.first_in_doubt.get_or_insert((place, grant));
+                    continue;
+                }
             };
+            if may_be_applied(&error) {
+                op.first_in_doubt.get_or_insert_with(|| (Arc::clone(&place), grant));
+            }
             // A server that refuses the capability, as for a finalized chunk, has not applied this attempt.
             op.sent = in_doubt
                 || !matches!(
@@ -254,6 +297,27 @@ impl<N: Net> ChunkOps<N> {
                 self.rpc.pause(&mut backoff, until).await?;
             }
         }
+    }
+
+    /// Checks that a write lies beyond the end of its file, where no reader can have seen its attempt at `first`.
+    async fn check_unseen(
+        &self,
+        inode: &Arc<Inode>,
+        put: &Put,
+        first: &ChunkPlace,
+        until: Until,
+    ) -> Result<(), Refused> {
+        let map = self.fetch_map(inode, put.index, 1, until).await?;
+        let offset = put.ranges.first().map_or(0, |range| range.offset);
+        let start = self.session.facts().chunk_size.start_of(put.index) + u64::from(offset);
+        if map.size <= start && map.size_epoch == first.capability.size_epoch {
+            return Ok(());
+        }
+        log::error!(
+            ino:% = inode.ino;
+            "write failed: its chunk servers restarted before they replied, and repeating it could undo another client's write"
+        );
+        Err(Error::Io.into())
     }
 
     fn after_write(&self, inode: &Inode, place: &ChunkPlace, error: &NetError) -> ChunkNext {

@@ -56,6 +56,7 @@ impl<N: Net> Files<N> {
             };
             let known = known.as_ref().filter(|known| std::ptr::eq(&*known.inode, inode));
             let mut state = inode.lock();
+            state.attrs.note_mtime(mtime);
             let is_undisturbed = state.writeback.writes() == known.map_or(0, |known| known.writes);
             if (mtime.is_some() || size.is_some()) && is_undisturbed {
                 // This mtime wins, even if earlier buffered writes are sent after it.

@@ -45,6 +45,8 @@ pub(crate) struct AttrState {
     as_of: LogIndex,
     /// The file was written since the master last set its mtime.
     touched: bool,
+    /// This client has set the mtime, so the master would keep that after its death.
+    has_set_mtime: bool,
     /// An application created the file through this client and has not closed it.
     newly_created: bool,
     /// Changes that wait for that close.
@@ -94,9 +96,19 @@ impl AttrState {
         self.cached = None;
     }
 
-    pub(super) fn note_write(&mut self) {
+    pub(crate) fn note_write(&mut self) {
         self.touched = true;
         self.drop_pending_mtime();
+    }
+
+    /// Returns whether a new mtime must be committed before the file is written.
+    pub(crate) fn has_set_mtime(&self) -> bool {
+        self.has_set_mtime
+    }
+
+    /// Records an mtime that was queued or applied.
+    pub(crate) fn note_mtime(&mut self, mtime: Option<SetTime>) {
+        self.has_set_mtime = mtime.map_or(self.has_set_mtime, |mtime| mtime != SetTime::Now);
     }
 
     /// Cancels the mtime update that earlier writes asked for.
@@ -138,6 +150,7 @@ impl AttrState {
 
     /// Drops the deferred change if it still equals `sent`. Returns whether there was one to drop.
     pub(crate) fn resolve_pending(&mut self, sent: Option<Pending>) -> bool {
+        self.note_mtime(sent.and_then(|sent| sent.set.mtime));
         self.pending.take_if(|pending| Some(*pending) == sent).is_some()
     }
 

@@ -123,6 +123,7 @@ impl<N: Net> Io<N> {
             Some(inode.lock()).filter(|state| state.attrs.pending().is_none() && !hides_writes(state))?;
         let attr = self.dirs.setattr(ino, set, caller)?;
         state.attrs.drop_cached();
+        state.attrs.note_mtime(set.mtime);
         if set.mtime.is_some() {
             state.note_queued_mtime();
         }

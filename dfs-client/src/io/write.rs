@@ -15,7 +15,7 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Inode, OpenFile, Span};
 use crate::io::Io;
-use crate::io::writeback::SCATTERED_MAX;
+use crate::io::writeback::{Extra, SCATTERED_MAX};
 use crate::net::Net;
 use crate::rpc::Refused;
 use crate::split::pieces;
@@ -35,6 +35,8 @@ enum Buffered {
     Admit,
     /// The session's lease may have expired. The grant is valid again after a renewal.
     Renew,
+    /// An application has set the mtime, and a new one must be committed first.
+    Touch,
     /// There is no write grant.
     Through,
 }
@@ -128,6 +130,9 @@ impl<N: Net> Io<N> {
         }
         if !span.append && span.offset > state.visible_size() {
             state.errors.at_gap(&mut open.seen.lock())?;
+        }
+        if state.attrs.has_set_mtime() {
+            return Ok(Buffered::Touch);
         }
         let must_admit = state.budget.is_limited() && !is_admitted;
         if !state.may_buffer() {
@@ -344,6 +349,11 @@ impl<N: Net> Io<N> {
             match buffered {
                 Buffered::Done => return Ok(data.len()),
                 Buffered::Renew => self.rpc.renew(until).await?,
+                Buffered::Touch => {
+                    inode.lock().attrs.note_write();
+                    Box::pin(self.commit(inode, Extra::default(), until)).await?;
+                    inode.lock().attrs.note_mtime(Some(SetTime::Now));
+                }
                 Buffered::Admit => {
                     let admitted = debit.insert(Box::pin(self.admit(inode, span, until)).await?);
                     if inode.lock().may_buffer() {
@@ -385,7 +395,9 @@ impl<N: Net> Io<N> {
         let checked = self.check_writer(&open, offset, span.len, append);
         match checked.and_then(|()| self.buffer(&open, span, data, false, BACKLOG_MAX)) {
             Ok(Buffered::Done) => Some(Ok(data.len())),
-            Ok(Buffered::Wait | Buffered::Admit | Buffered::Renew | Buffered::Through) => None,
+            Ok(Buffered::Wait | Buffered::Admit | Buffered::Renew | Buffered::Touch | Buffered::Through) => {
+                None
+            }
             Err(error) if open.inode.ended_with(error) && !handle.is_stale() => None,
             Err(error) => Some(Err(error)),
         }

@@ -111,7 +111,15 @@ impl<N: Net> Io<N> {
         let since = durable.map(|sync| sync.earlier.map_or(ChunkVersion(u32::MAX), |earlier| earlier.since));
         let Batch { id, index, bytes, start, end, .. } = batch;
         let crcs = batch.crcs();
-        let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
+        let put = Put {
+            index,
+            ranges: batch.ranges,
+            crcs,
+            parts: batch.parts,
+            zeros_in: None,
+            epoch: None,
+            is_buffered: true,
+        };
         let started = inode.lock().writeback.pipeline.start(self.env.now());
         // Buffered data is retried indefinitely, or on a soft mount until its timeout.
         let reply = tokio::select! {

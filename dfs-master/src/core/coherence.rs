@@ -9,6 +9,7 @@ mod dir_leases;
 mod reader_callbacks;
 mod restore_callbacks;
 pub(crate) mod abandoned_writes;
+pub(crate) mod tails;
 mod locks;
 mod sessions;
 mod replies;
@@ -153,6 +154,10 @@ impl Coherence {
         if let Some(live) = self.sessions.get_mut(session) {
             live.evicted = true;
         }
+    }
+
+    pub(crate) fn tails(&mut self) -> &mut tails::Tails {
+        &mut self.abandoned.tails
     }
 
     /// Records that no abandoned write can reach the chunk any more.

@@ -50,8 +50,6 @@ pub struct Write {
     pub returned: Option<Returned>,
     /// It was on the servers when it returned, so it survives its actor's death.
     pub through: bool,
-    /// Its client's session ended during the call, so it may have been applied once in each session.
-    pub spans_sessions: bool,
 }
 
 /// The guarantee of a flush.
@@ -131,8 +129,6 @@ pub struct History {
     pub opens: Vec<Opened>,
     pub reads: Vec<Read>,
     pub losses: Vec<Loss>,
-    /// The times at which a chunk server was the only member of a config.
-    pub alone: Vec<(u16, Tick)>,
 }
 
 impl History {
@@ -214,18 +210,7 @@ impl History {
     ) -> WriteRef {
         let invoke = self.tick();
         let (returned, through) = (None, false);
-        self.writes.push(Write {
-            kind,
-            actor,
-            file,
-            stamp,
-            first,
-            end,
-            invoke,
-            returned,
-            through,
-            spans_sessions: false,
-        });
+        self.writes.push(Write { kind, actor, file, stamp, first, end, invoke, returned, through });
         WriteRef(self.writes.len() - 1)
     }
 
@@ -234,10 +219,6 @@ impl History {
         let write = &mut self.writes[which.0];
         write.returned = Some(Returned { at, outcome });
         write.through = through;
-    }
-
-    pub fn write_spans_sessions(&mut self, which: WriteRef) {
-        self.writes[which.0].spans_sessions = true;
     }
 
     pub fn opened(&mut self, actor: Actor, file: FileNum) {
@@ -359,9 +340,10 @@ impl History {
         self.losses.push(Loss::Process { server, at });
     }
 
-    pub fn server_is_alone(&mut self, server: u16) {
-        let at = self.tick();
-        self.alone.push((server, at));
+    /// Returns whether a chunk server has lost its memory.
+    #[must_use]
+    pub fn has_restarted_server(&self) -> bool {
+        self.losses.iter().any(|loss| matches!(loss, Loss::Process { .. } | Loss::Server { .. }))
     }
 
     pub fn tail_lost(&mut self, since: Tick) {

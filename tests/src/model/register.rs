@@ -34,9 +34,6 @@ struct Judged<'a> {
     synced: Option<Tick>,
     /// The losses that may have undone it, in order.
     losses: Vec<Tick>,
-    /// The latest time at which it may have been applied a second time. That is its return, if all members of a config
-    /// may have lost their record of it meanwhile (the documented limit of I23).
-    reapplied_until: Option<Tick>,
 }
 
 /// Checks every read of the history. `min_write` is how many servers have every acknowledged write.
@@ -78,10 +75,9 @@ fn judge<'a>(history: &'a History, file: FileNum, min_write: usize) -> Vec<Judge
     let judged = writes.map(|write| {
         let (effective_at, confirmed_at) = effective_at(history, write);
         let losses = losses(&history.losses, write, confirmed_at, min_write);
-        let reapplied_until = reapplied_until(history, write, min_write);
         let by_others = effective_at.and_then(|_| synced_by_others(history, write, confirmed_at, &losses));
         let synced = synced(history, write).into_iter().chain(by_others).min();
-        Judged { write, effective_at, confirmed_at, synced, losses, reapplied_until }
+        Judged { write, effective_at, confirmed_at, synced, losses }
     });
     judged.collect()
 }
@@ -185,21 +181,6 @@ fn losses(losses: &[Loss], write: &Write, confirmed_at: Tick, min_write: usize) 
         }
     }
     ticks
-}
-
-/// Returns the end of a write that may have been applied twice: it spans sessions, or every server that had recorded it
-/// may have restarted meanwhile. A recovery can leave a single member, and then one restart is enough.
-fn reapplied_until(history: &History, write: &Write, min_write: usize) -> Option<Tick> {
-    let end = write.returned.map_or(Tick(u64::MAX), |end| end.at);
-    let during_write = |at: &Tick| write.invoke < *at && *at < end;
-    let ended = history.losses.iter().filter_map(|loss| match loss {
-        Loss::Process { server, at } if during_write(at) => Some(*server),
-        Loss::Process { .. } | Loss::Server { .. } | Loss::Tail { .. } => None,
-    });
-    let ended: BTreeSet<u16> = ended.collect();
-    let was_alone =
-        |server: &u16| history.alone.iter().any(|(alone, at)| alone == server && during_write(at));
-    (write.spans_sessions || ended.len() >= min_write || ended.iter().any(was_alone)).then_some(end)
 }
 
 /// Returns whether `truncation` is a truncation that overlapped `write`, and `at` is before the write's return.
@@ -311,10 +292,6 @@ impl<'a> Register<'a> {
         if let Some(w) = candidates.iter().find(is_current) {
             return self.check_reappearance(w, read);
         }
-        if candidates.iter().filter_map(|w| w.reapplied_until).any(|end| self.overwriter(read, end).is_none())
-        {
-            return None;
-        }
         let last = candidates.iter().map(|w| self.certain_since(w, read)).max().unwrap_or(Tick(0));
         let newer = self.overwriter(read, last)?;
         let kind = if newer.synced.is_some_and(|at| at < read.invoke) { "fsynced" } else { "acknowledged" };
@@ -333,9 +310,7 @@ impl<'a> Register<'a> {
     /// Describes a violation if `w` reappears: an earlier read that began when `w` was in effect found another value.
     /// That value is ordered after `w`, even if the two writes were concurrent.
     fn check_reappearance(&self, w: &Judged<'_>, read: &Read) -> Option<String> {
-        if only_source(&self.writes, w.write.stamp).is_none() || w.reapplied_until.is_some() {
-            return None;
-        }
+        only_source(&self.writes, w.write.stamp)?;
         let from = self.certain_since(w, read);
         let lost = |other: &Judged<'_>| other.losses.iter().any(|loss| *loss < read.at);
         // A client sees its own buffered writes before they take effect, and they may be lost with it.
@@ -345,7 +320,7 @@ impl<'a> Register<'a> {
                 let mut writes = self.writes.iter().filter(|other| other.write.stamp == stamp);
                 writes.all(|other| {
                     let own = other.write.actor.client == by.actor.client && other.write.kind == Kind::Bytes;
-                    !own && !lost(other) && other.reapplied_until.is_none()
+                    !own && !lost(other)
                 })
             }
         };

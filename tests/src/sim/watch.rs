@@ -48,25 +48,8 @@ impl World {
         };
         self.watched = state.applied;
         self.chunk_map.update(&state.chunks);
-        self.record_sole_members();
         self.track_mirrors();
         true
-    }
-
-    /// Records the servers that are the only member of a config. No other server has their record of completed writes.
-    fn record_sole_members(&mut self) {
-        for (_, meta) in self
-            .chunk_map
-            .all
-            .iter()
-            .filter(|(_, meta)| meta.layout.replicas().len() == 1 && !meta.is_coded())
-        {
-            let only =
-                self.servers.iter().find(|server| server.server_num() == meta.layout.replicas().primary());
-            if let Some(Node::Server(num)) = only.map(Server::node) {
-                self.history.server_is_alone(num);
-            }
-        }
     }
 
     /// Finds a server that may serve a chunk at a version older than the log's active one, or without being a member.

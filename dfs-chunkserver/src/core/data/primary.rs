@@ -91,7 +91,7 @@ impl Core {
             let syncs = durable && members.contains(&member);
             let token =
                 send(&mut self.work, primary, member, syncs, &meta, &payload, &members, committed, out);
-            acks.push(Ack { member, token: Some(token), state: AckState::Sent { tries: 1 }, synced: false });
+            acks.push(Ack::new(member, Some(token), AckState::Sent { tries: 1 }));
         }
         primary.sent_commit = committed;
         let sync = if durable { LocalSync::Due } else { LocalSync::None };
@@ -161,6 +161,7 @@ impl Core {
             panic!("I4: two replies to one FORWARD of {id:?}: {ack:?}")
         };
         ack.synced = *reply == PeerReply::Durable;
+        ack.is_in_doubt |= *reply == PeerReply::Unresponsive;
         ack.state = match reply {
             PeerReply::Ok
             | PeerReply::Durable
@@ -268,7 +269,7 @@ impl Core {
             (true, true) => Reply::Done,
             (true, false) if synced => Reply::WrittenDurably { chunk, seq },
             (true, false) => Reply::Written { chunk, seq, truncated: None },
-            (false, _) => Reply::Failed(Status::NotServing),
+            (false, _) => Reply::Failed(write.status_in_doubt(Status::NotServing)),
         };
         if needs_notice && replica.members.len() > 1 {
             if synced {
@@ -351,8 +352,7 @@ impl Core {
             // The client that created the chunk can have omitted a member. The write then waits for a recovery.
             for &member in members.iter().skip(1) {
                 if write.acks.iter().all(|ack| ack.member.server != member.server) {
-                    let state = AckState::Refused(Status::NoChunk);
-                    write.acks.push(Ack { member, token: None, state, synced: false });
+                    write.acks.push(Ack::new(member, None, AckState::Refused(Status::NoChunk)));
                 }
             }
         }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use dfs_proto::chunk::{ForwardMeta, Member, Range, WriteMeta};
+use dfs_proto::chunk::{ForwardKind, ForwardMeta, Member, Range, WriteMeta};
 use dfs_proto::ids::{OpId, Seq, ServerNum, SessionId, SizeEpoch};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -87,6 +87,8 @@ pub(crate) struct Ack {
     pub(crate) state: AckState,
     /// The acknowledgement confirmed a sync.
     pub(crate) synced: bool,
+    /// An attempt has timed out, and may still reach the member.
+    pub(crate) is_in_doubt: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -228,9 +230,14 @@ impl PrimaryState {
 }
 
 impl Ack {
-    /// Returns the member's last reply, if it was an error.
+    pub(crate) fn new(member: Member, token: Option<PeerToken>, state: AckState) -> Ack {
+        Ack { member, token, state, synced: false, is_in_doubt: false }
+    }
+
+    /// Returns the member's last reply, if it was an error and no earlier attempt can still take effect. Only a recovery ends that doubt.
     pub(crate) fn refused(&self) -> Option<Status> {
         match self.state {
+            _ if self.is_in_doubt => None,
             AckState::Refused(status) => Some(status),
             AckState::Retry { why, .. } => why,
             AckState::Sent { .. } | AckState::Acked => None,
@@ -244,6 +251,11 @@ impl InFlightWrite {
         let missing = self.acks.iter().filter(|ack| ack.state != AckState::Acked).count();
         let is_syncing = matches!(self.sync, LocalSync::Due | LocalSync::Running);
         self.local == Local::Applied && !is_syncing && missing <= usize::from(planted!(AckOneShort))
+    }
+
+    /// Returns the status for calls that end while the write may have taken effect. A client must tell that from a refusal (I23).
+    pub(crate) fn status_in_doubt(&self, refusal: Status) -> Status {
+        if self.meta.kind == ForwardKind::Zero { refusal } else { Status::Disconnected }
     }
 
     pub(crate) fn is_synced_by(&self, server: ServerNum) -> bool {

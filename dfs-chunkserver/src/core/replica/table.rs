@@ -272,7 +272,11 @@ impl Replicas {
             return;
         };
         let PrimaryState { in_flight, queue, parked, .. } = *primary;
-        let mut calls: Vec<CallToken> = in_flight.into_values().flat_map(|write| write.calls).collect();
+        for write in in_flight.into_values() {
+            let status = write.status_in_doubt(status);
+            write.calls.into_iter().for_each(|call| refuse(call, status, out));
+        }
+        let mut calls: Vec<CallToken> = Vec::new();
         for waiting in queue {
             match waiting {
                 Waiting::Write { calls: waited, .. } => calls.extend(waited),

@@ -152,7 +152,7 @@ fn sole_member_with_full_disk_drops_the_learner_instead_of_failing() {
 
 #[test]
 fn write_applied_only_by_a_reported_learner_waits_for_the_master() {
-    for (accepted, status) in [(false, Status::NoSpace), (true, Status::NotServing)] {
+    for (accepted, status) in [(false, Status::NoSpace), (true, Status::Disconnected)] {
         let (mut bench, call) = refused_beside_a_learner(|_| false);
         assert!(!bench.replies.contains_key(&call));
         if accepted {

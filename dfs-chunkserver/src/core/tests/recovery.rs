@@ -101,7 +101,7 @@ fn stalled_write_completes_after_the_lost_secondary_is_excluded() {
     let call = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
     let state = holds(bench.fence(1, 2));
     assert_eq!(state.applied, Seq(2));
-    assert_eq!(bench.replies[&call], Reply::Failed(Status::Recovering), "so that the client retries");
+    assert_eq!(bench.replies[&call], Reply::Failed(Status::Disconnected), "it may have taken effect");
     let other = holds(bench.fence(2, 2));
     assert_eq!(other.digest, state.digest);
     let members = bench.members(&[1, 2]);
@@ -210,6 +210,20 @@ fn restarted_member_reports_its_state_on_disk() {
     members[1].boot.0 -= 1;
     bench.active(&[2], 2, 2, members);
     assert_eq!(bench.read(2, bench.cap(2, 2), 0), Err(Status::WrongChunkVersion));
+}
+
+/// The restart makes the fence's version the replica's own, beside a configuration that the restored log has lost.
+#[test]
+fn replica_that_restarts_during_its_recovery_takes_the_configuration_of_a_restored_log() {
+    let mut bench = Bench::new(1);
+    bench.create(&[1]);
+    holds(bench.fence(1, 2));
+    bench.active(&[1], 2, 5, bench.members(&[1]));
+    holds(bench.fence(1, 9));
+    bench.restart(num(1));
+    holds(bench.fence(1, 9));
+    bench.active(&[1], 9, 2, bench.members(&[1]));
+    assert_eq!(bench.read(1, bench.cap(9, 2), 0), Ok(1));
 }
 
 #[test]

@@ -382,6 +382,21 @@ fn write_is_refused_without_effect_when_all_disks_are_full() {
 }
 
 #[test]
+fn write_is_not_refused_while_a_timed_out_forward_can_still_arrive() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    fill_up(&bench, &[1, 2]);
+    bench.partitioned.push(num(2));
+    let call = bench.write(1, bench.cap(1, 1), 2, Range { offset: 1 << 15, len: 4096 }, 2);
+    bench.partitioned.clear();
+    (0..20).for_each(|_| bench.pass(100, &[1, 2]));
+    assert!(!bench.replies.contains_key(&call), "{:?}", bench.replies[&call]);
+    assert!(bench.troubles.iter().flat_map(|(_, trouble)| &trouble.reports).any(|it| it.server == num(2)));
+    bench.fence(1, 2);
+    assert_eq!(failed(&bench, call), Status::Disconnected);
+}
+
+#[test]
 fn full_secondary_is_reported_and_full_primary_fails_its_replica() {
     let mut bench = Bench::new(2);
     let create = bench.members(&[1, 2]);
@@ -399,7 +414,7 @@ fn full_secondary_is_reported_and_full_primary_fails_its_replica() {
     assert!(matches!(bench.replies[&call], Reply::Written { .. }));
     fill_up(&bench, &[1]);
     let call = bench.write(1, bench.cap(1, 1), 3, Range { offset: 40960, len: 4096 }, 3);
-    assert_eq!(failed(&bench, call), Status::NotServing, "the other has it: this one is behind");
+    assert_eq!(failed(&bench, call), Status::Disconnected, "the other has it: this one is behind");
     assert!(bench.troubles.iter().any(|(_, report)| report.failed == [CHUNK]));
 }
 

@@ -9,18 +9,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::ids::{ChunkId, Ino, OpenNum, SessionId};
+use dfs_proto::ids::{ChunkId, Ino, SessionId};
 use dfs_proto::meta::SetTime;
 use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
+use super::tails::Tails;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
-use crate::core::state::command::Command;
+use crate::core::state::command::{Command, Record};
+use crate::core::state::dir_grants::{DirCommand, Step};
 use crate::core::state::ops::{Commit, NsCommand};
-
-/// The age in seconds up to which a file counts as new when its writer's session ends.
-const NEW_FILE_S: i64 = 300;
 
 /// How long an open waits for chunks to be finalized.
 const WAIT_MS: u64 = 1_000;
@@ -44,6 +43,8 @@ pub(crate) struct AbandonedWrites {
     chunks: BTreeMap<ChunkId, Ino>,
     /// The files of dead sessions that still need a new mtime.
     to_touch: BTreeSet<Ino>,
+    /// A chunk stays here after its doubt has ended, until its data is known to end with its file.
+    pub(super) tails: Tails,
 }
 
 impl AbandonedWrites {
@@ -53,7 +54,9 @@ impl AbandonedWrites {
         file.since = now;
         file.is_presumed &= is_presumed;
         file.chunks.insert(chunk);
-        self.chunks.insert(chunk, ino);
+        if self.chunks.insert(chunk, ino).is_none() || !is_presumed {
+            self.tails.insert(((ino, chunk), None));
+        }
     }
 
     /// Records that no earlier write can reach the chunk any more.
@@ -97,11 +100,39 @@ impl Core {
     pub(super) fn mark_session_writes_in_doubt(&mut self, session: SessionId) {
         for ino in self.coherence.grants.written_by(session) {
             self.mark_writes_in_doubt(ino);
-            if self.coherence.abandoned.inodes.contains_key(&ino) {
+            if self.coherence.abandoned.inodes.contains_key(&ino)
+                && !self.coherence.grants.keeps_mtime(ino, session)
+            {
                 self.coherence.abandoned.to_touch.insert(ino);
             }
         }
         self.touch_files_of_dead_writers();
+    }
+
+    /// Notes the mtimes that an applied record has set for its session. A time that an application has chosen must survive its
+    /// client, although the close may not have reached the master.
+    pub(crate) fn note_mtimes(&mut self, record: &Record) {
+        let grants = &mut self.coherence.grants;
+        let mut note = |session, ino, mtime: Option<SetTime>| {
+            mtime.iter().for_each(|mtime| grants.note_mtime(ino, session, *mtime != SetTime::Now));
+        };
+        match (&record.command, record.origin) {
+            (Command::Ns(NsCommand::Setattr(set)), Some(origin)) => note(origin.session, set.ino, set.mtime),
+            (Command::Commit(file), Some(origin)) => {
+                let mtime = file.set.as_ref().and_then(|set| set.mtime).or(file.commit.mtime);
+                note(origin.session, file.commit.ino, mtime);
+            }
+            (Command::Dirs(DirCommand::Batch { session, steps }), _) => {
+                for step in steps {
+                    match step {
+                        Step::Setattr(set) => note(*session, set.ino, set.mtime),
+                        Step::Commit(commit) => note(*session, commit.ino, commit.mtime),
+                        _ => {}
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 
     /// Gives a new mtime, ctime and data version to the files that a dead session may have overwritten without a commit. Otherwise
@@ -109,15 +140,6 @@ impl Core {
     pub(crate) fn touch_files_of_dead_writers(&mut self) {
         while let Some(ino) = self.coherence.abandoned.to_touch.pop_first() {
             let Some(inode) = self.state.ns.inode(ino).ok().filter(|inode| inode.size > 0) else { continue };
-            // `cp -p` sets the mtime of a new file, and its close may not have reached the master. That time must stay.
-            let is_first_open =
-                |chunk| self.state.chunks.get(chunk).is_none_or(|meta| meta.open_num == OpenNum(1));
-            let is_new_copy = inode.data_version != 0
-                && self.now.wall.sec.saturating_sub(inode.btime.sec) < NEW_FILE_S
-                && self.coherence.abandoned.chunks_of(ino).all(is_first_open);
-            if is_new_copy {
-                continue;
-            }
             let commit = Commit::of_size(ino, inode.size_epoch, None, self.now.wall);
             let command = NsCommand::Commit(Commit { mtime: Some(SetTime::Now), ..commit });
             // The check fails during a truncation, which sets the times itself.

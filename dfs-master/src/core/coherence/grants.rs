@@ -36,6 +36,8 @@ struct OpenFile {
     /// `None` once the session has read since.
     refresh: Option<Refresh>,
     following: Following,
+    /// The session has set the mtime after its last write. It commits another before it writes again.
+    keeps_mtime: bool,
 }
 
 /// A callback that makes a client's kernel drop its cached pages of a file and update the size.
@@ -293,6 +295,21 @@ impl Grants {
         opens.iter_mut().filter(|open| open.session == session).for_each(|open| open.refresh = refresh);
     }
 
+    /// Records that a session has changed the inode's mtime, to a time of its own or by a write.
+    pub(super) fn note_mtime(&mut self, ino: Ino, session: SessionId, is_explicit: bool) {
+        let opens = self.inodes.get_mut(&ino).map_or(&mut [][..], |inode| &mut inode.opens);
+        opens
+            .iter_mut()
+            .filter(|open| open.session == session)
+            .for_each(|open| open.keeps_mtime = is_explicit);
+    }
+
+    /// Returns whether the session has set the inode's mtime after its last write, as `cp -p` does.
+    pub(super) fn keeps_mtime(&self, ino: Ino, session: SessionId) -> bool {
+        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
+        opens.iter().filter(|open| open.session == session && open.write).all(|open| open.keeps_mtime)
+    }
+
     /// Returns the session's grant on the inode, or [`NO_GRANT`].
     #[must_use]
     pub(crate) fn held(&self, ino: Ino, session: SessionId) -> Grant {
@@ -335,7 +352,15 @@ impl Grants {
         let Access { read, write } = access;
         assert!(self.conflicts(ino, session, write).is_empty(), "{ino} opened against a grant");
         self.stop_following(ino, session);
-        let open = OpenFile { session, handle, read, write, refresh: None, following: Following::No };
+        let open = OpenFile {
+            session,
+            handle,
+            read,
+            write,
+            refresh: None,
+            following: Following::No,
+            keeps_mtime: false,
+        };
         let held = self.note_open(ino, open).held_by(session);
         let best = if cache { self.best_for(ino, session, write) } else { GrantKind::None };
         match held {
@@ -395,7 +420,18 @@ impl Grants {
     pub(super) fn claim(&mut self, session: SessionId, claim: OpenClaim, is_logged: bool) -> Grant {
         let OpenClaim { ino, handle, write, write_only, follows, grant: kind } = claim;
         let following = if follows && !write { Following::Yes } else { Following::No };
-        self.note_open(ino, OpenFile { session, handle, read: !write_only, write, refresh: None, following });
+        self.note_open(
+            ino,
+            OpenFile {
+                session,
+                handle,
+                read: !write_only,
+                write,
+                refresh: None,
+                following,
+                keeps_mtime: false,
+            },
+        );
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);

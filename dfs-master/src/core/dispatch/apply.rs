@@ -195,6 +195,7 @@ impl Core {
     #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
         self.replication.finalizer_mut().note_finalized(&record.command, index);
+        self.note_mtimes(record);
         self.replication.learn_name(&self.state, &record.command, &outcome.result);
         self.fs_decide(|fs, cx| fs.follow_quotas(cx, &record.command, &outcome.result));
         if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {

@@ -271,6 +271,9 @@ impl Core {
             self.check_not_running(ino, flow.session, writes, flow.handle.executes())?;
         }
         // The truncation removes the chunks that an abandoned write could reach.
+        if flow.access.write && !flow.truncate && !flow.created {
+            self.await_trim(ino)?;
+        }
         let cache = flow.truncate || self.may_cache(ino, flow.session, flow.access.write)?;
         if flow.truncate {
             let by = TruncateBy { caller: flow.by.clone(), by_handle: false };

@@ -193,8 +193,10 @@ impl Core {
         {
             return Err(self.unshare(ChunkSlot { ino, index }, chunk, &meta));
         }
-        self.await_trim(ino, size)?;
         self.clear_grants(ino, client.session, true)?;
+        if size > self.state.ns.inode(ino)?.size {
+            self.await_trim(ino)?;
+        }
         self.check_not_running(ino, client.session, !by_handle, false)?;
         self.coherence.end_grant_wait(ino, client.session, true);
         self.rewind_future_mtime(ino)?;
@@ -285,8 +287,9 @@ impl Core {
                     self.fail(caller, status);
                 }
             }
-            (_, Some(caller)) => self.reply_with_result(caller, answer, index, false),
-            (_, None) => {}
+            (Some(rest), None) => _ = self.propose_own(Command::Ns(NsCommand::Setattr(rest))),
+            (None, Some(caller)) => self.reply_with_result(caller, answer, index, false),
+            (None, None) => {}
         }
     }
 
@@ -381,6 +384,7 @@ impl Core {
         self.fs.truncations.expire_turns(self.now.mono);
         self.refuse_overdue(Reason::Truncation);
         self.full_disks_tick();
+        self.tails_tick();
         let now = self.now.mono;
         for (ino, phase) in self.fs.truncations.phases() {
             match phase {

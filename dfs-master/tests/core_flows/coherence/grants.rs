@@ -1,7 +1,7 @@
 //! Grants: which client may cache a file, and when its grant is recalled.
 
 use dfs_proto::ids::{ChunkId, Handle, Ino};
-use dfs_proto::meta::{Creds, GrantBack, GrantKind, Recall, Release, Setattr, Unlink};
+use dfs_proto::meta::{CloseSession, Creds, GrantBack, GrantKind, Recall, Release, Setattr, Unlink};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
@@ -214,6 +214,23 @@ fn data_that_a_dead_session_left_beyond_the_end_is_zeroed() {
         assert_eq!(primary.zeroed.map(|(from, _)| from), zeroed_from);
         assert_eq!(cluster.core.state().ns.getattr(attr.ino).unwrap().size, 4_000);
     }
+}
+
+#[test]
+fn next_writer_waits_for_the_zeroing_if_a_dead_sessions_chunk_was_recovered_first() {
+    let mut cluster = Cluster::new(3, 2);
+    let (a, b) = (cluster.client(), cluster.client());
+    let (attr, location) = cluster.written_file(a, "f");
+    cluster.commit_synced(a, &attr, &location, 4_000);
+    cluster.call(a.conn, &CloseSession { settled: false }).unwrap();
+    cluster.clients.retain(|client| client.session != a.session);
+    cluster.kill(location.members[1].server);
+    let mtime = cluster.core.state().ns.getattr(attr.ino).unwrap().mtime;
+    cluster.until(60_000, |cluster| cluster.open(b, attr.ino, 1, RW).is_ok());
+    let primary = &cluster.server(location.members[0].server).replicas[&location.chunk()];
+    assert_eq!(primary.zeroed.map(|(from, _)| from), Some(4_000));
+    let after = cluster.core.state().ns.getattr(attr.ino).unwrap();
+    assert_eq!((after.size, after.mtime), (4_000, mtime));
 }
 
 #[test]

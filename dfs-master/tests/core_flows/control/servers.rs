@@ -11,12 +11,12 @@ use dfs_proto::ids::{
 };
 use dfs_proto::meta::{
     Access, Attr, Commit, Creds, GetServers, Getattr, GrantKind, KeepAlive, MapRead, MapWrite, Mkdir, Open,
-    OpenSession,
+    OpenClaim, OpenSession,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Micros};
 
-use crate::cluster::{Cluster, RW, commit, set_size};
+use crate::cluster::{Cluster, commit, set_size};
 
 #[test]
 fn restarted_server_keeps_its_number_and_updates_its_address() {
@@ -483,8 +483,15 @@ fn missing_disk_blocks_only_chunks_that_may_be_on_it() {
     let new = cluster.map_write(client, ino, 0).unwrap();
     cluster.restart(0);
     cluster.rejoin_all();
-    let client = cluster.resume(client, Vec::new());
-    cluster.open(client, ino, 3, RW).unwrap();
+    let claim = |(ino, handle)| OpenClaim {
+        ino,
+        handle: Handle(handle),
+        write: true,
+        write_only: false,
+        follows: false,
+        grant: GrantKind::None,
+    };
+    let client = cluster.resume(client, [(old.capability.ino, 1), (ino, 2)].map(claim).into());
     let request =
         MapWrite { ino, index: new.index, failed: None, only: None, acked: Some(ChunkId(0)), since: None };
     cluster.until(20_000, |cluster| cluster.call(client.conn, &request).is_ok());
@@ -493,7 +500,6 @@ fn missing_disk_blocks_only_chunks_that_may_be_on_it() {
     cluster.server_mut(server).replicas.insert(old.chunk(), replica);
     cluster.server_mut(server).lacks_a_disk = false;
     cluster.revive(server, false);
-    cluster.open(client, old.capability.ino, 4, RW).unwrap();
     let mut again = None;
     cluster.until(60_000, |cluster| {
         again = cluster.map_write(client, old.capability.ino, 0).ok();

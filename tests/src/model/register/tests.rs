@@ -234,43 +234,16 @@ fn cached_read_after_a_power_cut_does_not_prove_survival() {
 }
 
 #[test]
-fn write_may_be_reapplied_after_all_members_restart() {
+fn write_must_not_be_reapplied_after_all_members_restart() {
     let mut run = run();
-    let slow = run.0.stamp();
-    let write = run.0.write(A, F, slow, 0, 1);
-    run.read(B, slow);
-    let other = run.wrote(B, true);
-    run.read(B, slow);
-    assert_eq!(run.violations(), 1);
-    run.0.server_ended(1);
-    run.0.server_ended(2);
-    assert_eq!(run.violations(), 0);
-    run.0.write_returned(write, Outcome::Done, true);
-    run.wrote(B, true);
-    run.read(A, other);
-    assert_eq!(run.violations(), 1, "that write was overwritten");
-    run.read(A, slow);
-    assert_eq!(run.violations(), 2, "the slow write has returned, so it cannot be reapplied");
-}
-
-#[test]
-fn write_may_be_reapplied_after_the_only_member_restarts() {
-    let mut run = run();
-    run.0.server_is_alone(1);
     let slow = run.0.stamp();
     run.0.write(A, F, slow, 0, 1);
     run.read(B, slow);
     run.wrote(B, true);
-    run.read(B, slow);
     run.0.server_ended(1);
-    run.0.server_is_alone(2);
-    assert_eq!(
-        run.violations(),
-        1,
-        "server 1 was alone only before the write, and server 2 has not restarted"
-    );
-    run.0.server_is_alone(1);
-    assert_eq!(run.violations(), 0);
+    run.0.server_ended(2);
+    run.read(B, slow);
+    assert_eq!(run.violations(), 1);
 }
 
 #[test]

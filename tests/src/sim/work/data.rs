@@ -8,7 +8,7 @@ use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::units::ChunkIndex;
 
 use super::{BOTH, Program, READ, ROOT};
-use crate::model::history::{FlushKind, Outcome, WriteRef};
+use crate::model::history::{FlushKind, Outcome};
 use crate::model::stamp::{Found, SECTOR, Stamp, fill, parse_sector};
 use crate::model::{FileNum, Tick};
 use crate::sim::geometry::BLOCK_SECTORS;
@@ -231,11 +231,9 @@ async fn write(program: &mut Program, open: &Open) -> Next {
     let bytes = fill(stamp, file, first, len);
     let count = bytes.len();
     open.unflushed.store(true, Ordering::Relaxed);
-    let session = program.client.session();
     let wrote = program.client.write(&open.handle, first * SECTOR_U64, bytes.into(), false).await;
     let through = before == CacheState::Shared && program.client.cache_state(open.ino) == CacheState::Shared;
     let outcome = open.outcome_of(program, "write", &wrote);
-    note_repeat(program, record, session);
     program.shared.act(|world| {
         world.operations += 1;
         world.history.write_returned(record, outcome, through);
@@ -247,13 +245,6 @@ async fn write(program: &mut Program, open: &Open) -> Next {
         }
     });
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
-}
-
-/// Records that the client may have repeated a write, because the session in which it began has ended.
-fn note_repeat(program: &Program, write: WriteRef, began_in: SessionId) {
-    if program.client.session() != began_in {
-        program.shared.act(|world| world.history.write_spans_sessions(write));
-    }
 }
 
 async fn truncate(program: &mut Program, open: &Open) -> Next {
@@ -299,13 +290,11 @@ async fn punch(program: &mut Program, open: &Open) -> Next {
     });
     let (offset, bytes) = (first * SECTOR_U64, len * SECTOR_U64);
     open.unflushed.store(true, Ordering::Relaxed);
-    let session = program.client.session();
     let mut done = program.client.punch(&open.handle, offset, bytes).await;
     if grows && done.is_ok() {
         done = program.client.extend(&open.handle, offset + bytes).await;
     }
     let outcome = open.outcome_of(program, "punch", &done);
-    note_repeat(program, record, session);
     program.shared.act(|world| {
         world.operations += 1;
         // Zeros are not buffered.

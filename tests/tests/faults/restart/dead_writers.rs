@@ -48,6 +48,98 @@ fn overwrite_by_a_dead_writer_changes_the_times() {
 }
 
 #[test]
+fn mtime_that_was_set_survives_its_client_unless_a_write_has_followed() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    let past = std::time::UNIX_EPOCH + Duration::from_secs(1 << 30);
+    let [kept, written, reopened] =
+        ["kept", "written", "reopened"].map(|name| synced_file(&mount, name, 4 * MIB));
+    [&kept, &written, &reopened].iter().for_each(|file| file.set_modified(past).unwrap());
+    drop(reopened);
+    let reopened = open(&mount.path("reopened"));
+    reopened.write_all_at(&vec![b'N'; 2 * MIB], 0).unwrap();
+    write_and_crash(&mount, &written, 0);
+    for (name, is_changed) in [("kept", false), ("written", true), ("reopened", true)] {
+        assert_eq!(fs::read(cluster.path(name)).unwrap().contains(&b'N'), is_changed, "{name}");
+        assert_eq!(cluster.path(name).metadata().unwrap().modified().unwrap() != past, is_changed, "{name}");
+    }
+}
+
+#[test]
+fn gap_hides_the_data_of_a_dead_writer_beside_a_dead_replica_and_a_reader() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    let file = synced_file(&mount, "f", 2 * MIB + 5);
+    let (client, holder) = (mount.client(), cluster.holders(&cluster.path("f")).remove(1));
+    file.write_all_at(&vec![b'N'; 2 * MIB], 2 * MIB as u64 + 5).unwrap();
+    std::thread::sleep(Duration::from_millis(400));
+    cluster.send_signal(&holder, Signal::STOP);
+    signal(client, Signal::KILL);
+    until("other client", || mount.client() != client);
+    drop(file);
+    assert_stored(&cluster, "f", b'N');
+    let _reader = File::open(mount.path("f")).unwrap();
+    let writer = open(&cluster.path("f"));
+    let size = usize::try_from(writer.metadata().unwrap().len()).unwrap();
+    writer.write_all_at(b"end", 8 << 20).unwrap();
+    assert!(fs::read(cluster.path("f")).unwrap()[size..8 << 20].iter().all(|byte| *byte == 0));
+    cluster.resume(&holder);
+}
+
+/// Writes "first" over "ready", or behind it. Both replicas apply that, and restart before the frozen client has a reply. Another
+/// mount then overwrites "ready". Returns the result of the write, and the file's contents.
+fn write_across_a_restart_of_all_servers(at: u64) -> (io::Result<()>, Vec<u8>) {
+    let cluster = Cluster::production(&[]);
+    let mut mount = Installed::mount(&cluster, "a", "supervise");
+    let dev = |verb| {
+        let (dfs, dir) = (binaries().join("dfs"), cluster.local("cluster"));
+        SERVERS
+            .map(|server| format!("{} dev {verb} --dir {} {server}", dfs.display(), dir.display()))
+            .join("; ")
+    };
+    let restart = format!("{}; {}", dev("kill"), dev("start"));
+    // With both files open, each write goes straight to the servers.
+    let (other, file) = (open(&cluster.path("f")), open(&mount.path("f")));
+    file.write_all_at(b"start", 0).unwrap();
+    mount.shell.run(&restart).unwrap();
+    file.write_all_at(b"ready", 0).expect("a refusal by a restarted server leaves no doubt");
+
+    let (client, holders) = (mount.client(), cluster.holders(&cluster.path("f")));
+    cluster.send_signal(&holders[1], Signal::STOP);
+    let writer = std::thread::spawn(move || (file.write_all_at(b"first", at), file));
+    std::thread::sleep(Duration::from_millis(500));
+    signal(client, Signal::STOP);
+    cluster.send_signal(&holders[0], Signal::KILL);
+    cluster.resume(&holders[1]);
+    std::thread::sleep(Duration::from_millis(300));
+    // Starting a program from this process would flush the frozen mount's file.
+    let restarted = mount.shell.run(&restart);
+    let seen = content(&other);
+    let overwritten = other.write_all_at(b"later", 0).and_then(|()| other.sync_all());
+    signal(client, Signal::CONT);
+    let (written, file) = writer.join().unwrap();
+    assert_eq!(seen.unwrap(), if at == 0 { b"first" } else { b"ready" }, "{restarted:?}");
+    overwritten.unwrap();
+    let contents = content(&other).unwrap();
+    file.write_all_at(b"again", 0).unwrap();
+    (written, contents)
+}
+
+#[test]
+fn overwrite_is_not_repeated_after_a_restart_of_all_servers() {
+    let (written, contents) = write_across_a_restart_of_all_servers(0);
+    assert_eq!(contents, b"later");
+    assert_eq!(written.unwrap_err().raw_os_error(), Some(libc::EIO));
+}
+
+#[test]
+fn write_beyond_the_end_succeeds_across_a_restart_of_all_servers() {
+    let (written, contents) = write_across_a_restart_of_all_servers(5);
+    written.unwrap();
+    assert_eq!(contents, b"laterfirst");
+}
+
+#[test]
 fn extension_by_path_hides_the_data_of_a_dead_writer() {
     let cluster = Cluster::production(&[]);
     let mount = Installed::mount(&cluster, "a", "supervise");
