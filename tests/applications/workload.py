@@ -82,7 +82,8 @@ class Workload:
         for writer in self._writers:
             run(*AS_USER, "mkdir", writer.application.directory)
             writer.application.create()
-        run("xargs", "-0", "--max-procs=8", "--max-args=100", "sync", stdin=run("find", self._home, "-print0"))
+        # The power cut of the first round may come before anything else has synced these files.
+        run("sync", "--file-system", self._home)
 
     def start(self) -> None:
         for writer in self._writers:

@@ -129,6 +129,8 @@ pub struct Successors {
     pub handovers: u64,
     /// Crashed clients that got a successor.
     pub takeovers: u64,
+    /// Crashed clients whose queue a successor has sent.
+    pub queues_sent: u64,
 }
 
 /// The world, and the signal that wakes the event pump when a task changes it.

@@ -16,6 +16,7 @@ use dfs_proto::meta::SessionResumed;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -159,17 +160,27 @@ fn result_of(end: CallEnd) -> CallResult {
 pub struct SimNet {
     shared: Arc<Shared>,
     node: Node,
+    /// The master links that this process has made, or `None` once it has crashed.
+    links: Arc<Mutex<Option<Vec<LinkId>>>>,
 }
 
 impl SimNet {
     #[must_use]
     pub fn new(shared: Arc<Shared>, node: Node) -> SimNet {
-        SimNet { shared, node }
+        SimNet { shared, node, links: Arc::new(Mutex::new(Some(Vec::new()))) }
     }
 
     /// Runs `act` on this client's state. Returns `None` once the client was killed.
     fn act<R>(&self, act: impl FnOnce(&mut ClientNode, &mut Fabric) -> R) -> Option<R> {
+        self.links.lock().as_ref()?;
         self.shared.act(|world| world.with_client(self.node, act))
+    }
+
+    /// Ends this process alone. Others on its node continue.
+    pub(super) fn crash(&self) {
+        let links = self.links.lock().clone();
+        links.into_iter().flatten().for_each(|link| self.hang_up(link));
+        *self.links.lock() = None;
     }
 
     pub(super) fn wall_clock(&self) -> Micros {
@@ -250,6 +261,7 @@ impl Net for SimNet {
         let Some(result) = dialled else { return pending().await };
         let Ok(link) = result.await else { return pending().await };
         let link = link?;
+        self.links.lock().iter_mut().for_each(|links| links.push(link));
         let is_single = self.shared.act(|world| world.shape.masters == 1);
         if is_single || self.request(link, &FindLeader {}).await.is_ok_and(|view| view.serving) {
             return Ok(link);

@@ -5,6 +5,7 @@
 
 pub(super) mod appends;
 mod copies;
+mod crashes;
 pub(super) mod data;
 mod inspect;
 mod journal;
@@ -121,6 +122,10 @@ impl Program {
                 // A soft mount abandons the writes that it could not flush before a recall. No call waits for a removed server.
                 Error::Io if self.soft || world.needs_removed_server() => true,
                 Error::Io if world.refused_for_removal.contains(&Node::Client(self.actor.client)) => true,
+                // A write in doubt is not repeated on servers that have lost their record of it.
+                Error::Io if matches!(call, "write" | "punch") && world.history.has_restarted_server() => {
+                    true
+                }
                 Error::Io | Error::Stale => ended || world.may_have_lost(),
                 Error::NotFound => world.tails_lost > 0,
                 _ => false,
@@ -529,6 +534,8 @@ async fn run_programs(shared: &Arc<Shared>, slot: Slot, new: &NewClient) {
         Slot::Restarted => {
             let config = config_of(new, soft, shared.act(|world| world.shape.geometry));
             users::spawn(&net, &mut programs, restarts::run(program(0, &mut rng), new.node, config));
+            let config = config_of(new, false, shared.act(|world| world.shape.geometry));
+            users::spawn(&net, &mut programs, crashes::run(program(47, &mut rng), config));
         }
     }
     drop(closed);

@@ -68,7 +68,7 @@ fn seeds_violate_no_guarantee() {
     let (mut conversions, mut mirroring, mut large_paths) =
         (Conversions::default(), Mirroring::default(), [false; 5]);
     let (mut unpackings, mut beats_during_inventory, mut handovers, mut takeovers) = (0, 0, 0, 0);
-    let mut disk_moves = 0;
+    let (mut disk_moves, mut queues_sent) = (0, 0);
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
         let replay = format!("cargo run --release -p dfs-tests --bin simulate -- --seed {seed}");
@@ -81,6 +81,7 @@ fn seeds_violate_no_guarantee() {
         large_paths = std::array::from_fn(|path| large_paths[path] || outcome.large_paths[path]);
         handovers += outcome.successors.handovers;
         takeovers += outcome.successors.takeovers;
+        queues_sent += outcome.successors.queues_sent;
         unpackings += outcome.unpackings;
         disk_moves += outcome.disk_moves;
         beats_during_inventory += outcome.beats_during_inventory;
@@ -112,6 +113,7 @@ fn seeds_violate_no_guarantee() {
     assert_eq!(large_paths, [true; 5], "a path for large clusters was not taken");
     assert!(handovers > 0, "no seed restarted a client");
     assert!(takeovers > 0, "no seed replaced a crashed client");
+    assert!(queues_sent > 0, "no seed sent the queue of a crashed client");
     assert!(disk_moves > 0, "no seed moved a replica between two disks");
     assert!(unpackings > 0, "no seed changed a packed replica");
     assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");
