@@ -107,25 +107,33 @@ def test_an_account_has_settings_on_a_bounded_number_of_buckets(bucket, cluster)
     bucket.s3.put_bucket_tagging(Bucket="more", **tagging)
 
 
-def test_rules_delete_exactly_what_they_select(bucket):
+@pytest.fixture
+def fast_bucket(cluster, account):
+    """A bucket on a gateway whose day has one second."""
+    gateway = cluster.gateway("--lifecycle-day", "1s")
+    yield Bucket(gateway, account)
+    gateway.stop()
+
+
+def test_rules_delete_exactly_what_they_select(fast_bucket):
+    bucket = fast_bucket
     objects = {
-        # Key: size, tags, age in days.
-        "logs/2026/old": (0, "", 4.01),
-        "logs/new": (0, "", 2.99),
-        "logs2": (0, "", 9),
-        "tagged": (0, "a=1&b=2&c=3", 9),
-        "half-tagged": (0, "a=1&b=3", 9),
-        **{f"sized/{size}": (size, "", 9) for size in (2, 3, 4)},
-        "dated": (0, "", 0),
-        "future": (0, "", 9),
-        "disabled": (0, "", 9),
+        # Key: size, tags.
+        "logs/2026/old": (0, ""),
+        "logs/new": (0, ""),
+        "logs2": (0, ""),
+        "tagged": (0, "a=1&b=2&c=3"),
+        "half-tagged": (0, "a=1&b=3"),
+        **{f"sized/{size}": (size, "") for size in (2, 3, 4)},
+        "dated": (0, ""),
+        "future": (0, ""),
+        "disabled": (0, ""),
     }
-    for key, (size, tags, days) in objects.items():
+    for key, (size, tags) in objects.items():
         bucket.put(key, bytes(size), Tagging=tags)
-        age(bucket.dir / key, days)
+    age(bucket.dir / "logs/new", -1)
     bucket.s3.create_bucket(Bucket="outside")
     bucket.s3.put_object(Bucket="outside", Key="old")
-    age(bucket.account.home / "outside/old", 9)
     (bucket.dir / "logs/link").symlink_to("../../outside")
     day, both = {"Expiration": {"Days": 1}}, tag_set({"a": "1", "b": "2"})["TagSet"]
     set_rules(
@@ -149,6 +157,25 @@ def test_rules_delete_exactly_what_they_select(bucket):
     head = bucket.head_object(Key="logs/today")
     midnight = (head["LastModified"] + datetime.timedelta(days=4)).strftime("%a, %d %b %Y 00:00:00 GMT")
     assert reply["Expiration"] == head["Expiration"] == f'expiry-date="{midnight}", rule-id="logs"'
+
+
+def test_age_counts_from_the_arrival(fast_bucket):
+    bucket, days = fast_bucket, 4
+    old = ["busy/old", "../away/file", "../away/tree/sub/file", "kept/file"]
+    on_mount(bucket, f"mkdir -p busy kept ../away/tree/sub && ln -s nowhere busy/stays && touch -d 2020-01-01 {' '.join(old)}")
+    set_rules(bucket, {"Prefix": "busy/", "Expiration": {"Days": days}})
+
+    def add_entry():
+        (bucket.dir / "busy/passing").touch()
+        (bucket.dir / "busy/passing").unlink()
+
+    until("the busy directory's file has expired", lambda: add_entry() or "busy/old" not in bucket.keys(), 30)
+    arrival = time.time()
+    on_mount(bucket, "cp -p ../away/file busy/copy && mv ../away/file ../away/tree kept busy && touch busy/tree/new busy/kept/new")
+    left = {"busy/copy", "busy/file", "busy/tree/sub/file", "busy/kept/file"}
+    until("an arrival has expired", lambda: not left <= set(bucket.keys()), 30)
+    assert time.time() - arrival >= days
+    until("all have expired", lambda: not left & set(bucket.keys()), 30)
 
 
 def test_rules_that_cannot_be_enforced_are_refused_whole(bucket):
@@ -315,14 +342,37 @@ def test_deleting_the_key_of_a_symlink_to_an_empty_directory_spares_the_director
     script = "ln -s ../other/empty ../other/foreign ../other/full . && touch file"
     on_mount(bucket, script)
     assert bucket.keys() == ["empty/", "file", "foreign/", "full/", "full/file"]
-    for key in ["empty/", "file/", "foreign/", "full/"]:
+    for key in ["empty/", "file/", "foreign/"]:
         bucket.delete_object(Key=key)
-    assert (bucket.keys(), other.keys()) == (["file", "full/file"], ["empty/", "foreign/", "full/file"])
+    assert bucket.keys() == ["file", "full/", "full/file"]
     assert os.listxattr(bucket.dir / "file") == []
-    for key in list(bucket.keys()):
-        bucket.delete_object(Key=key)
-    bucket.delete_bucket()
-    assert other.keys() == ["empty/", "foreign/"]
+    assert other.keys() == ["empty/", "foreign/", "full/", "full/file"]
+
+
+def test_no_request_destroys_anything_outside_its_bucket(bucket):
+    other = Bucket(bucket.gateway, bucket.account, name="other")
+    tag = other.put("dir/file", b"precious", Tagging="k=v")["ETag"]
+    other.put("dir/empty/")
+    on_mount(bucket, "ln -s ../other/dir up && ln -s /other/dir absolute && ln -s ../other/dir/file link")
+    for key in ["up/file", "absolute/file", "link"]:
+        for call in [
+            lambda key=key: bucket.delete_object(Key=key, IfMatch=tag),
+            lambda key=key: bucket.put(key, b"new"),
+            lambda key=key: bucket.complete_multipart_upload(**bucket.upload(key, [b"new"])),
+            lambda key=key: bucket.delete_object_tagging(Key=key),
+        ]:
+            with refused("AccessDenied", 403):
+                call()
+    bucket.put("up/new/file", b"new")
+    reply = bucket.delete_objects(Delete={"Objects": [{"Key": key} for key in bucket.keys()]})
+    assert reply["Deleted"] == [{"Key": "link"}]
+    assert ["out of the bucket" in error["Message"] for error in reply["Errors"]] == [True] * 6
+    assert other.keys() == ["dir/empty/", "dir/file", "dir/new/file"]
+    assert (other.get("dir/file"), tags_of(other, "dir/file")) == (b"precious", {"k": "v"})
+    # The bucket itself may be a symlink.
+    (bucket.account.home / "alias").symlink_to("other/dir")
+    bucket.s3.delete_object(Bucket="alias", Key="new/file")
+    assert other.keys() == ["dir/empty/", "dir/file"]
 
 
 def test_deleting_the_unlisted_key_of_a_symlink_needs_no_right_on_its_target(bucket):
@@ -335,12 +385,9 @@ def test_deleting_the_unlisted_key_of_a_symlink_needs_no_right_on_its_target(buc
     for name in ["foreign", "own"]:
         bucket.delete_object(Key=f"{name}/")
     assert bucket.keys() == ["foreign/file", "own/file"]
-    assert os.listxattr(other.dir / "foreign") == []
-    with refused("404"):
-        bucket.head_object(Key="own/")
+    assert os.listxattr(other.dir / "foreign") == os.listxattr(other.dir / "own") == []
     # A listed key must not outlast a successful deletion.
     other.put("own/")
-    os.chown(other.dir / "own", 0, 0)
     with refused("AccessDenied"):
         bucket.delete_object(Key="own/")
     assert bucket.keys() == ["foreign/file", "own/", "own/file"]

@@ -34,8 +34,14 @@ def test_version_2_in_headers_and_urls(gateway, account):
 
     reply = requests.get(url("get_object", Key="a b+ü", ResponseContentDisposition='attachment; filename="a b"'))
     assert (reply.content, reply.headers["Content-Disposition"]) == (b"data", 'attachment; filename="a b"')
-    assert b"<Key>parts</Key>" in requests.get(url("list_objects_v2")).content
-    assert requests.get(url("get_object", -1, Key="parts")).status_code == 403
+    for listing in ["list_objects", "list_objects_v2", "list_object_versions", "list_multipart_uploads"]:
+        assert "must name an object" in requests.get(url(listing, Prefix="a")).text
+    week = 7 * 86400
+    assert [requests.get(url("get_object", it, Key="parts")).status_code for it in (-1, week, week + 60)] == [403, 200, 403]
+    for suffix in ["&attributes", "&retention", f"&Expires={2 * 10**9}"]:
+        assert requests.get(url("get_object", Key="parts") + suffix).status_code in (400, 403), suffix
+    upload = {"Key": "parts", "UploadId": bucket.create_multipart_upload(Key="parts")["UploadId"]}
+    assert requests.put(url("upload_part", PartNumber=1, **upload), b"part").status_code == 200
     put = url("put_object", Key="new", ContentType="a/b", Metadata={"k": "v"})
     assert "AWSAccessKeyId" in put
     assert requests.put(put, b"new", headers={"Content-Type": "a/b"}).status_code == 200
@@ -141,7 +147,8 @@ def test_a_read_only_key_changes_nothing(bucket, cluster):
     assert (bucket.keys(), bucket.get("key")) == (["key"], b"old")
     # A gateway of 0.3.0 refuses this version. It would ignore the scope.
     versions = [json.loads((cluster.mount / ".dfs-gateway/keys" / it.account.key).read_text())["version"] for it in (bucket, reader)]
-    assert versions == [1, 2]
+    # Sealed records have version 3.
+    assert versions in ([1, 2], [3, 3])
 
 
 def test_a_key_for_one_bucket_reaches_no_other(gateway, account, cluster):

@@ -168,7 +168,15 @@ def test_canned_acls(bucket, cluster):
     paths = ["public", "parts", "plain", "copy", "page.html", "private", "missing", ""]
     assert statuses(bucket, *paths) == [200, 200, 403, 403, 403, 403, 403, 403]
     bucket.put_bucket_acl(ACL="public-read")
-    assert statuses(bucket, *paths) == [200, 200, 200, 200, 200, 403, 404, 200]
+    assert statuses(bucket, *paths) == [200, 200, 403, 403, 403, 403, 404, 200]
+    assert [len(bucket.get_object_acl(Key=key)["Grants"]) for key in ["public", "plain"]] == [2, 1]
+    # An ACL that is copied on a mount opens nothing, also after the gateway has rewritten the attribute.
+    os.setxattr(bucket.dir / "plain", "user.dfs.s3", os.getxattr(bucket.dir / "public", "user.dfs.s3"))
+    for key in ["plain", "public"]:
+        bucket.put_object_tagging(Key=key, Tagging={"TagSet": [{"Key": "k", "Value": "v"}]})
+    assert (statuses(bucket, "plain", "public"), len(bucket.get_object_acl(Key="plain")["Grants"])) == ([403, 200], 1)
+    os.chown(bucket.dir / "page.html", bucket.account.uid, -1)
+    bucket.put_object_acl(Key="page.html", ACL="public-read")
     bucket.copy_object(Key="moved", CopySource=f"{bucket.name}/private")
     cluster.dfs("snapshot", "create", bucket.dir, "old")
     assert statuses(bucket, "moved", ".snapshots/old/public", ".snapshots/old/plain") == [403] * 3
@@ -187,7 +195,7 @@ def test_canned_acls(bucket, cluster):
     bucket.put_object_acl(Key="private", AccessControlPolicy={"Grants": acl["Grants"], "Owner": acl["Owner"]})
     bucket.put_object_acl(Key="parts", ACL="private")
     bucket.put("public", b"replaced")
-    assert statuses(bucket, *paths) == [403, 403, 403, 403, 403, 200, 403, 403]
+    assert statuses(bucket, *paths) == [403, 403, 403, 403, 200, 200, 403, 403]
     for arguments in [
         {"ACL": "public-read-write"},
         {"GrantRead": "id=other"},
@@ -263,7 +271,7 @@ def test_a_public_access_block_overrides_acls_and_policies(bucket):
 
 
 def test_a_public_name_belongs_to_one_bucket(bucket, cluster):
-    bucket.put("key", b"first")
+    bucket.put("key", b"first", ACL="public-read")
     bucket.put_bucket_acl(ACL="public-read")
     bucket.put_bucket_tagging(Tagging={"TagSet": [{"Key": "k", "Value": "v"}]})
     second = Bucket(bucket.gateway, cluster.account("--allow-public"), name=bucket.name)
@@ -287,7 +295,7 @@ def test_a_public_name_belongs_to_one_bucket(bucket, cluster):
     assert statuses(bucket, "key") == [403]
     with refused("NoSuchTagSet"):
         bucket.get_bucket_tagging()
-    second.put_bucket_acl(ACL="public-read")
+    second.put_object_acl(Key="key", ACL="public-read")
     assert bucket.anonymous("key").content == b"second"
     second.delete_object(Key="key")
     second.delete_bucket()

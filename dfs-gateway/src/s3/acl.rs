@@ -1,15 +1,44 @@
 //! The ACLs of buckets and objects. Each is private or `public-read`; file permissions decide everything else.
 
 use axum::http::HeaderMap;
+use ring::hmac;
 use s3s::dto::{self, Permission, Type};
+use serde::{Deserialize, Serialize};
 
 use super::error::{Result, ensure, error};
 use super::guard::header;
 use super::object::Object;
+use super::public::Publication;
 use super::service::Call;
 use super::{buckets, document, public, write};
+use crate::secret;
 
 const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
+
+pub(super) type Mac = [u8; 32];
+
+/// A bucket's secret, which ties the ACL `public-read` to one inode. Users can write or copy that ACL on a mount.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Key([u8; 32]);
+
+impl Key {
+    pub(super) fn mac(self, ino: u64) -> Mac {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), &ino.to_le_bytes());
+        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+}
+
+pub(super) async fn key(call: &Call<'_>) -> Result<Option<Key>> {
+    Ok(call.service.settings.publication(&call.bucket).await?.and_then(|publication| publication.acl_key))
+}
+
+/// Returns whether an object has the ACL `public-read`. A marker has no data to protect, and so needs no MAC.
+pub(super) fn is_public(object: &Object, key: Option<Key>) -> bool {
+    let is_genuine = |key: Key| {
+        object.headers.acl_mac.is_some_and(|mac| secret::equal(&mac, &key.mac(object.metadata.ino())))
+    };
+    object.headers.is_public == Some(true) && (object.file.is_none() || key.is_none_or(is_genuine))
+}
 
 /// Returns whether the header `x-amz-acl` asks for public reading, or `None` without one.
 pub(super) fn of_request(headers: &HeaderMap) -> Result<Option<bool>> {
@@ -55,7 +84,12 @@ fn requested(call: &Call<'_>, has_document: bool) -> Result<bool> {
 
 /// Prepares the bucket for an object with the ACL `public-read`, or refuses it.
 pub(super) async fn publish_object(call: &Call<'_>) -> Result<()> {
-    public::publish(call, |block| block.new_acls, |publication| publication.has_object_acls = true).await
+    let allow = |publication: &mut Publication| {
+        if !publication.has_object_acls {
+            (publication.has_object_acls, publication.acl_key) = (true, Some(Key(secret::random())));
+        }
+    };
+    public::publish(call, |block| block.new_acls, allow).await
 }
 
 pub(super) async fn publish_bucket(call: &Call<'_>) -> Result<()> {
@@ -103,10 +137,11 @@ pub(super) async fn put_of_bucket(
 }
 
 pub(super) async fn get(call: &Call<'_>, input: dto::GetObjectAclInput) -> Result<dto::GetObjectAclOutput> {
-    let is_public = match Object::open(&call.user, &input.bucket, &input.key).await?.headers.is_public {
-        Some(is_public) => is_public,
-        None => public::read(call).await?.is_some_and(|publication| publication.has_acl),
-    };
+    let object = Object::open(&call.user, &input.bucket, &input.key).await?;
+    let is_public = object.headers.is_public == Some(true)
+        && public::read(call)
+            .await?
+            .is_some_and(|found| found.has_object_acls && is_public(&object, found.acl_key));
     let (grants, owner) = (Some(grants(call, is_public)), Some(buckets::owner(&call.user)));
     Ok(dto::GetObjectAclOutput { grants, owner, request_charged: None })
 }
@@ -116,6 +151,10 @@ pub(super) async fn put(call: &Call<'_>, input: dto::PutObjectAclInput) -> Resul
     if is_public {
         publish_object(call).await?;
     }
-    write::change_headers(call, &input.key, |headers| headers.is_public = Some(is_public)).await?;
+    let key = if is_public { key(call).await? } else { None };
+    write::change_headers(call, &input.key, |headers, ino| {
+        (headers.is_public, headers.acl_mac) = (Some(is_public), key.map(|key| key.mac(ino)));
+    })
+    .await?;
     Ok(dto::PutObjectAclOutput::default())
 }

@@ -38,9 +38,8 @@ pub(super) async fn object(call: &Call<'_>, input: dto::CopyObjectInput) -> Resu
             return Err(error!(InvalidArgument, "the metadata directive {other:?} is not COPY or REPLACE"));
         }
     };
-    // A copy is not public unless the request says so, and must not become so through its bucket's ACL.
-    headers.is_public =
-        acl::of_request(&call.headers)?.or(source.headers.is_public.filter(|is_public| !is_public));
+    // A copy is not public unless the request says so.
+    (headers.is_public, headers.acl_mac) = (acl::of_request(&call.headers)?, None);
     headers.tags = match input.tagging_directive.as_ref().map_or("COPY", |directive| directive.as_str()) {
         "REPLACE" => tagging::of_request(&call.headers)?,
         "COPY" => source.headers.tags.clone(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::{FutureExt, StreamExt, stream};
-use s3s::dto;
+use s3s::{S3ErrorCode, dto};
 
 use super::error::{Error, Result, ensure, if_present};
 use super::guard::header;
@@ -89,16 +89,27 @@ async fn remove<'a>(
     expected: Expected<'_>,
 ) -> Result<Option<Location<'a>>> {
     let Ok(location) = Location::new(&call.bucket, key) else { return Ok(None) };
+    match remove_at(call, &location, expected).await {
+        Err(error)
+            if *error.code() == S3ErrorCode::AccessDenied && dirs::leads_out(call, &location).await =>
+        {
+            Err(dirs::outside(&location))
+        }
+        existed => Ok(existed?.then_some(location)),
+    }
+}
+
+async fn remove_at(call: &Call<'_>, location: &Location<'_>, expected: Expected<'_>) -> Result<bool> {
     let (fs, path) = (&call.user.fs, location.path());
     if expected != Expected::default() {
-        let Some(object) = find_expected(call, &location, expected).await? else { return Ok(None) };
-        if !remove_unchanged(call, &location, object).await?
-            && find_expected(call, &location, expected).await?.is_some()
+        let Some(object) = find_expected(call, location, expected).await? else { return Ok(false) };
+        if !remove_unchanged(call, location, object).await?
+            && find_expected(call, location, expected).await?.is_some()
         {
             return Err(Error::replaced_meanwhile());
         }
     } else if location.is_marker() {
-        dirs::remove_marker(call, &location).await?;
+        dirs::remove_marker(call, location).await?;
     } else {
         // FIFOs and symlinks to directories are not this key. A dangling symlink is, if its target was deleted first.
         let is_key = match if_present(fs.metadata(path).await)? {
@@ -106,11 +117,11 @@ async fn remove<'a>(
             None => if_present(fs.symlink_metadata(path).await)?.is_some_and(|found| found.is_symlink()),
         };
         if !is_key {
-            return Ok(None);
+            return Ok(false);
         }
-        if_present(fs.remove_file(path).await)?;
+        if_present(dirs::confined(call).remove_file(path).await)?;
     }
-    Ok(Some(location))
+    Ok(true)
 }
 
 /// Opens an object, or fails if it exists and is not the expected one.
@@ -140,5 +151,5 @@ pub(super) async fn remove_unchanged(
         // A marker has no contents that could change.
         return dirs::remove_marker(call, location).await.map(|()| true);
     }
-    dirs::unlink_unchanged(&call.user.fs, location.path(), &object.metadata).await
+    dirs::unlink_unchanged(&dirs::confined(call), location.path(), &object.metadata).await
 }

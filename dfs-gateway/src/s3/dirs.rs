@@ -48,6 +48,26 @@ pub(super) async fn lock<'a>(call: &Call<'a>, dir: &Path) -> MutexGuard<'a, ()> 
     locks.stripes[stripe].lock().await
 }
 
+/// Returns the user's handle for destructive steps. On it, a symlink that leads out of the bucket gives `EACCES`.
+pub(super) fn confined(call: &Call<'_>) -> Filesystem {
+    call.user.fs.beneath(1)
+}
+
+/// Returns whether a symlink leads a key out of its bucket.
+pub(super) async fn leads_out(call: &Call<'_>, location: &Location<'_>) -> bool {
+    let is_denied = |found: fs::Result<Metadata>| found.is_err_and(|error| error.errno() == libc::EACCES);
+    is_denied(confined(call).metadata(location.path()).await)
+        && !is_denied(call.user.fs.metadata(location.path()).await)
+}
+
+pub(super) fn outside(location: &Location<'_>) -> Error {
+    error!(
+        AccessDenied,
+        "cannot change or delete {:?}: a symlink leads it out of the bucket; use the file's own path, or remove the symlink on a mount",
+        location.key
+    )
+}
+
 /// Creates the missing directories above a key. One may be pruned at any time, so the caller must be ready to retry.
 pub(super) async fn create_parents(call: &Call<'_>, location: &Location<'_>) -> Result<()> {
     buckets::check(&call.user, location.bucket).await?;
@@ -104,27 +124,27 @@ pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers
 /// Removes a marker. A directory that still has keys stays, without being a key. A symlink to a directory without keys is
 /// removed in its place.
 pub(super) async fn remove_marker(call: &Call<'_>, location: &Location<'_>) -> Result<()> {
-    let (fs, dir) = (&call.user.fs, location.path());
+    let (fs, dir) = (&confined(call), location.path());
     let _lock = lock(call, dir).await;
     let is_occupied =
         |result: &fs::Result<()>| result.as_ref().is_err_and(|error| error.errno() == libc::ENOTEMPTY);
     let mut result = fs.remove_dir(dir).await;
     let is_no_dir = result.as_ref().is_err_and(|error| error.errno() == libc::ENOTDIR);
-    let link = if is_no_dir { if_present(link_to_dir(fs, dir).await)?.flatten() } else { None };
+    let link = if is_no_dir { if_present(link_to_dir(&call.user.fs, dir).await)?.flatten() } else { None };
     if let Some(link) = &link
         && !Box::pin(has_keys(call, location.key)).await?
     {
         return unlink_unchanged(fs, dir, link).await.map(drop);
     }
     if is_occupied(&result) || link.is_some() {
-        let record = if_present(fs.xattr(dir, XATTR).await)?.flatten();
+        let record = if_present(call.user.fs.xattr(dir, XATTR).await)?.flatten();
         let is_listed = matches!(Record::decode(record.as_deref()), Some(Record::Marker(_)));
         let is_from_mount = record.is_none_or(|record| record == RETAINED);
         let record = if is_from_mount { RETAINED.to_vec() } else { Record::Implicit.encode() };
         let recorded = fs.set_xattr(dir, XATTR, &record).await;
         let is_denied = |error: &fs::Error| matches!(error.errno(), libc::EACCES | libc::EPERM);
         if link.is_some() && !is_listed && recorded.as_ref().is_err_and(is_denied) {
-            // The symlink leads to another user's directory, and no listing shows the key.
+            // The symlink leads out of the bucket or to another user's directory, and no listing shows the key.
             return Ok(());
         }
         if_present(recorded)?;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use dfs_client::fs::{DirEntry, ReadDir};
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::{Error, Result, if_present};
-use super::lifecycle::Candidate;
+use super::lifecycle::{self, Candidate};
 use super::location::{KEY_MAX, Location};
 use super::object::{Object, size};
 use super::record::{Record, XATTR};
@@ -27,6 +27,8 @@ use crate::clock;
 const PASSES_PER_DAY: u32 = 24;
 /// The shortest pause between two passes.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The attribute of a directory that records since when it has had its place: `SECONDS INODE PARENT KEY`.
+const ARRIVAL_XATTR: &str = "user.dfs.s3.arrival";
 
 /// The names of the buckets whose rules were set since their last pass.
 #[derive(Debug, Default)]
@@ -123,8 +125,10 @@ struct Sweep<'a> {
 struct Dir {
     key: String,
     entries: ReadDir,
-    /// It is a marker that expires once its keys have been visited.
-    is_due: bool,
+    /// No key below it is older than this.
+    arrived: SystemTime,
+    /// Its inode number, if it is a marker that expires once its keys have been visited.
+    due: Option<u64>,
 }
 
 impl Sweep<'_> {
@@ -138,20 +142,21 @@ impl Sweep<'_> {
         service.settings.get(bucket, self.ino).await
     }
 
-    fn is_due(&self, rules: &Lifecycle, object: Candidate<'_>) -> bool {
+    fn is_due(&self, rules: &Lifecycle, dir: &Dir, object: Candidate<'_>) -> bool {
+        let object = Candidate { arrived: object.arrived.max(dir.arrived), ..object };
         let expiry = rules.expiry(object, self.call.service.gateway.config.lifecycle_day);
         expiry.is_some_and(|(time, _)| time <= clock::unix_now())
     }
 
     /// Walks the bucket depth first. [`KEY_MAX`] bounds the depth.
     async fn run(&mut self, rules: &Lifecycle) -> Result<()> {
-        let mut stack = Vec::from_iter(self.open(String::new(), false).await?);
+        let mut stack = Vec::from_iter(self.open(String::new(), SystemTime::UNIX_EPOCH, None).await?);
         while let Some(dir) = stack.last_mut() {
             let visited = match dir.entries.next_entry().await {
-                Ok(Some(entry)) => self.entry(&dir.key, &entry, rules).await.map(|below| stack.extend(below)),
+                Ok(Some(entry)) => self.entry(dir, &entry, rules).await.map(|below| stack.extend(below)),
                 end => match (stack.pop(), end) {
                     (_, Err(error)) => Err(error.into()),
-                    (Some(dir), _) if dir.is_due => self.expire(&dir.key).await,
+                    (Some(dir @ Dir { due: Some(ino), .. }), _) => self.expire(&dir, &dir.key, ino).await,
                     _ => Ok(()),
                 },
             };
@@ -165,16 +170,39 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    async fn open(&self, key: String, is_due: bool) -> Result<Option<Dir>> {
+    async fn open(&self, key: String, arrived: SystemTime, due: Option<u64>) -> Result<Option<Dir>> {
         let entries =
             self.call.user.fs.read_dir_with_xattr(format!("/{}/{key}", self.call.bucket), XATTR).await;
-        Ok(if_present(entries)?.map(|entries| Dir { key, entries, is_due }))
+        Ok(if_present(entries)?.map(|entries| Dir { key, entries, arrived, due }))
+    }
+
+    /// Returns the latest time at which a directory can have got its key. Moving it changes no time of its files.
+    ///
+    /// A move sets the ctime of the directory and of its new parent. So does each new entry, and the files of a busy directory
+    /// would never expire. The first pass that finds it in this place therefore records the time.
+    async fn arrival(&self, key: &str) -> Result<Option<SystemTime>> {
+        let location = Location::new(&self.call.bucket, key)?;
+        let (fs, path) = (&self.call.user.fs, location.path());
+        let found = async {
+            let (own, parent) = (fs.metadata(path).await?, fs.metadata(path.parent().unwrap_or(path)).await?);
+            let place = format!(" {} {} {key}", own.ino(), parent.ino());
+            let recorded = String::from_utf8(fs.xattr(path, ARRIVAL_XATTR).await?.unwrap_or_default());
+            let recorded: Option<u32> =
+                recorded.ok().and_then(|text| text.strip_suffix(&place)?.parse().ok());
+            let seconds = recorded.map_or(clock::unix(own.changed().min(parent.changed())), u64::from);
+            if recorded.is_none() {
+                // After a failure, the next pass finds the same time or a later one.
+                drop(fs.set_xattr(path, ARRIVAL_XATTR, format!("{seconds}{place}").as_bytes()).await);
+            }
+            Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
+        };
+        Ok(if_present(found.await)?)
     }
 
     /// Deletes a file that is due, or returns a directory to walk.
-    async fn entry(&self, dir: &str, entry: &DirEntry, rules: &Lifecycle) -> Result<Option<Dir>> {
+    async fn entry(&self, dir: &Dir, entry: &DirEntry, rules: &Lifecycle) -> Result<Option<Dir>> {
         let (Ok(name), kind) = (entry.file_name().into_string(), entry.file_type()) else { return Ok(None) };
-        let key = format!("{dir}{name}{}", if kind.is_dir() { "/" } else { "" });
+        let key = format!("{}{name}{}", dir.key, if kind.is_dir() { "/" } else { "" });
         if key.len() > KEY_MAX || !(kind.is_file() || (kind.is_dir() && rules.reaches(&key))) {
             return Ok(None);
         }
@@ -184,28 +212,36 @@ impl Sweep<'_> {
             Some(Record::File { headers, .. }) => (kind.is_file(), headers.tags),
             _ => (kind.is_file(), Vec::new()),
         };
-        let object =
-            Candidate { key: &key, size: size(&metadata), modified: metadata.modified(), tags: &tags };
-        let is_due = is_key && self.is_due(rules, object);
+        let object = Candidate {
+            key: &key,
+            size: size(&metadata),
+            arrived: lifecycle::arrival(&metadata),
+            tags: &tags,
+        };
+        let due = (is_key && self.is_due(rules, dir, object)).then_some(metadata.ino());
         if kind.is_dir() {
-            return self.open(key, is_due).await;
+            let Some(arrived) = self.arrival(&key).await? else { return Ok(None) };
+            return self.open(key, arrived.max(dir.arrived), due).await;
         }
-        if is_due {
-            self.expire(&key).await?;
+        if let Some(ino) = due {
+            self.expire(dir, &key, ino).await?;
         }
         Ok(None)
     }
 
     /// Deletes an object if it is still due, by its current state and the current rules.
-    async fn expire(&self, key: &str) -> Result<()> {
+    async fn expire(&self, dir: &Dir, key: &str, ino: u64) -> Result<()> {
         let location = Location::new(&self.call.bucket, key)?;
-        let Some(object) = Object::find(&self.call.user, &location).await? else { return Ok(()) };
+        // Another directory may have been moved here since the walk entered this one.
+        let object =
+            Object::find(&self.call.user, &location).await?.filter(|found| found.metadata.ino() == ino);
+        let Some(object) = object else { return Ok(()) };
         if self
             .settings()
             .await?
             .lifecycle
             .as_ref()
-            .is_some_and(|rules| self.is_due(rules, object.candidate(key)))
+            .is_some_and(|rules| self.is_due(rules, dir, object.candidate(key)))
             && delete::remove_unchanged(&self.call, &location, object).await?
         {
             self.call.service.gateway.metrics.expired_objects.add(1);

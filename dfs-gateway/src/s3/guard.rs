@@ -14,7 +14,7 @@ use super::supported::SUBRESOURCES;
 use crate::clock;
 
 const SKEW_SECONDS_MAX: u64 = 15 * 60;
-const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
+pub(super) const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
 /// The most parameters in a query string.
 const PARAMETERS_MAX: usize = 256;
 /// The parameters of a presigned URL that belong to its signature.
@@ -229,7 +229,7 @@ fn check_v2(headers: &HeaderMap, query: &Query, is_refused: bool) -> Result<()> 
             InvalidArgument,
             "the parameter {name:?} is repeated"
         );
-        // The holder of a URL for a bucket could add it.
+        // Whoever replays a request for a bucket could add it.
         ensure!(
             name != "publicAccessBlock",
             InvalidRequest,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use dfs_client::fs::Metadata;
 use s3s::dto::{self, ExpirationStatus, LifecycleRule, Timestamp, TimestampFormat};
 
 use super::document;
@@ -194,8 +195,14 @@ impl<'a> Filter<'a> {
 pub(super) struct Candidate<'a> {
     pub(super) key: &'a str,
     pub(super) size: u64,
-    pub(super) modified: SystemTime,
+    /// The time from which its age counts.
+    pub(super) arrived: SystemTime,
     pub(super) tags: &'a Tags,
+}
+
+/// Returns the latest time at which a file can have got its contents and its name. `cp -p` and `mv` keep only the mtime.
+pub(super) fn arrival(file: &Metadata) -> SystemTime {
+    printable(file.modified().max(file.changed()))
 }
 
 /// Returns the first midnight after `days` have passed, in seconds since 1970.
@@ -213,7 +220,7 @@ impl Lifecycle {
     pub(super) fn expiry(&self, object: Candidate<'_>, day: Duration) -> Option<(u64, &str)> {
         let times = self.enabled().filter_map(|rule| {
             let time = match rule.expiration.as_ref()? {
-                dto::LifecycleExpiration { days: Some(days), .. } => after(object.modified, *days, day)?,
+                dto::LifecycleExpiration { days: Some(days), .. } => after(object.arrived, *days, day)?,
                 expiration => seconds(expiration.date.as_ref()?)?,
             };
             Filter::of(rule)

@@ -11,14 +11,13 @@ use dfs_proto::ids::Ino;
 use s3s::{S3ErrorCode, dto};
 use serde::{Deserialize, Serialize};
 
-use super::buckets;
-use super::document;
 use super::error::{Error, Result, ensure, error};
 use super::guard::Query;
 use super::object::Object;
 use super::policy::{self, Policy};
 use super::service::{Call, Service};
 use super::settings::{self, ATTEMPTS_MAX, PUBLICATION};
+use super::{acl, buckets, document};
 use crate::accounts::{Account, Owner, User};
 
 /// The record `buckets/NAME/public`. It outlasts the public access, so that old URLs do not pass to another account.
@@ -27,10 +26,13 @@ pub(super) struct Publication {
     owner: Owner,
     /// The bucket's directory.
     pub(super) ino: u64,
-    /// The bucket has the ACL `public-read`.
+    /// The bucket has the ACL `public-read`, which opens its listing and no object.
     pub(super) has_acl: bool,
     /// An object was given that ACL. Until then records are not trusted with it, because users can write them on a mount.
     pub(super) has_object_acls: bool,
+    /// Absent if release 0.5.0 or an earlier one made the first object public. Its ACLs have no MAC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) acl_key: Option<acl::Key>,
     policy: Option<Policy>,
 }
 
@@ -50,8 +52,8 @@ pub(super) struct Block {
 pub(super) struct Visitor {
     /// The policy allows the key, whatever its ACL.
     by_policy: bool,
-    by_bucket_acl: bool,
     by_object_acl: bool,
+    acl_key: Option<acl::Key>,
     may_list: bool,
 }
 
@@ -96,7 +98,7 @@ pub(super) async fn admit(
         |prefix| if by_bucket_acl { Some(0) } else { policy::depth(&policy.listable, prefix) };
     let visitor = Visitor {
         by_policy: policy::depth(&policy.readable, key).is_some(),
-        by_bucket_acl,
+        acl_key: publication.acl_key,
         by_object_acl: publication.has_object_acls && !block.acls,
         may_list: listing_depth(key).is_some(),
     };
@@ -128,10 +130,7 @@ pub(super) async fn open(call: &Call<'_>, key: &str) -> Result<Object> {
         // A snapshot still has what was deleted or made private since.
         Ok(object) if Ino(object.metadata.ino()).is_in_snapshot() => false,
         _ if visitor.by_policy => true,
-        Ok(object) => match object.headers.is_public {
-            Some(is_public) => is_public && (visitor.by_object_acl || visitor.by_bucket_acl),
-            None => visitor.by_bucket_acl,
-        },
+        Ok(object) => visitor.by_object_acl && acl::is_public(object, visitor.acl_key),
         Err(error) => match error.code() {
             S3ErrorCode::NoSuchKey => visitor.may_list,
             code => *code == S3ErrorCode::ServiceUnavailable,
@@ -183,6 +182,7 @@ pub(super) async fn publish(
                     ino,
                     has_acl: false,
                     has_object_acls: false,
+                    acl_key: None,
                     policy: None,
                 }
             }
@@ -312,7 +312,8 @@ mod tests {
         });
         let (owner, policy) =
             (Owner { name: "n".into(), id: "i".into() }, Policy::parse("b", text.into()).ok());
-        let publication = Publication { owner, ino: 7, has_acl: true, has_object_acls: false, policy };
+        let publication =
+            Publication { owner, ino: 7, has_acl: true, has_object_acls: false, acl_key: None, policy };
         assert_eq!(serde_json::to_value(&publication).unwrap(), stored);
         assert_eq!(serde_json::from_value::<Publication>(stored).unwrap(), publication);
     }

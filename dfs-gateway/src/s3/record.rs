@@ -1,7 +1,7 @@
 //! The extended attribute that holds the S3-only metadata of a file or directory.
 //!
 //! Its value is a version byte and a [`Record`] in postcard's format, so fields and variants must keep their order.
-//! The tags and the public flag follow the record unless both are unset.
+//! The tags and the public flag follow the record unless both are unset. The MAC of that flag follows them if there is one.
 //! Users can set it on a mount. It is therefore untrusted, and an unreadable one counts as absent.
 
 use std::time::{Duration, SystemTime};
@@ -69,6 +69,9 @@ mod inline_headers {
 impl Record {
     pub(super) fn encode(&self) -> Vec<u8> {
         let encoded = match self {
+            Record::File { headers: Headers { tags, is_public, acl_mac: Some(mac), .. }, .. } => {
+                postcard::to_vec(&(VERSION, self, tags, is_public, mac))
+            }
             Record::File { headers, .. } | Record::Marker(headers)
                 if headers.is_public.is_some() || !headers.tags.is_empty() =>
             {
@@ -83,7 +86,9 @@ impl Record {
         let (mut record, rest) =
             postcard::take_from_bytes::<Record>(bytes?.strip_prefix(&[VERSION])?).ok()?;
         if let Record::File { headers, .. } | Record::Marker(headers) = &mut record {
-            (headers.tags, headers.is_public) = postcard::from_bytes(rest).unwrap_or_default();
+            let mac: &[u8];
+            ((headers.tags, headers.is_public), mac) = postcard::take_from_bytes(rest).unwrap_or_default();
+            headers.acl_mac = mac.try_into().ok();
         }
         Some(record)
     }
@@ -156,9 +161,12 @@ pub(super) struct Headers {
     metadata: Vec<(String, String)>,
     #[serde(default)]
     pub(super) tags: Vec<(String, String)>,
-    /// Whether the object's ACL is `public-read` or `private`. Without an ACL, that of its bucket applies.
+    /// Whether the object's ACL is `public-read` or `private`. Without an ACL, it is private.
     #[serde(default)]
     pub(super) is_public: Option<bool>,
+    /// Proves that a gateway gave this file the ACL `public-read`.
+    #[serde(skip)]
+    pub(super) acl_mac: Option<acl::Mac>,
 }
 
 impl Headers {
@@ -177,7 +185,7 @@ impl Headers {
             Some((name.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
         });
         let (tags, is_public) = (tagging::of_request(request)?, acl::of_request(request)?);
-        let headers = Headers { content, metadata: metadata.collect(), tags, is_public };
+        let headers = Headers { content, metadata: metadata.collect(), tags, is_public, acl_mac: None };
         ensure!(
             headers.metadata.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
                 <= METADATA_MAX,
@@ -241,6 +249,16 @@ mod tests {
             assert_eq!(Record::decode(Some(&bytes)), Some(record));
             assert!((0..bytes.len()).all(|len| Record::decode(Some(&bytes[..len])).is_none()));
         }
+    }
+
+    #[test]
+    fn mac_follows_the_public_flag() {
+        let headers = Headers { is_public: Some(true), acl_mac: Some([0xcc; 32]), ..Headers::default() };
+        let record = Record::File { size: 6, modified: 7, content: Content::default(), headers };
+        let bytes = format!("01 00 06 0e 000000 000000000000 00 00 0101 {}", "cc".repeat(32));
+        let bytes = hex::decode(bytes.replace(' ', "")).unwrap();
+        assert_eq!(record.encode(), bytes);
+        assert_eq!(Record::decode(Some(&bytes)), Some(record));
     }
 
     #[test]

@@ -84,7 +84,7 @@ pub(super) async fn put(
     input: dto::PutObjectTaggingInput,
 ) -> Result<dto::PutObjectTaggingOutput> {
     let tags = of_document(document::of_request(call)?, OBJECT_TAGS_MAX)?;
-    write::change_headers(call, &input.key, |headers| headers.tags = tags).await?;
+    write::change_headers(call, &input.key, |headers, _| headers.tags = tags).await?;
     Ok(dto::PutObjectTaggingOutput::default())
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn delete(
     call: &Call<'_>,
     input: dto::DeleteObjectTaggingInput,
 ) -> Result<dto::DeleteObjectTaggingOutput> {
-    write::change_headers(call, &input.key, |headers| headers.tags.clear()).await?;
+    write::change_headers(call, &input.key, |headers, _| headers.tags.clear()).await?;
     Ok(dto::DeleteObjectTaggingOutput::default())
 }
 

@@ -12,7 +12,7 @@ use super::object::Object;
 use super::payload::Payload;
 use super::record::{Content, Headers, Record, XATTR};
 use super::service::Call;
-use super::{buckets, dirs};
+use super::{acl, buckets, dirs};
 use crate::{clock, conditions, transfer};
 
 /// The mode of a new file, before the umask or a default ACL applies.
@@ -63,24 +63,27 @@ pub(super) async fn store(
     let published = draft.publish(size, content.clone(), headers).await?;
     let expiration = lifecycle::header(
         call,
-        Candidate { key: location.key, size, modified: published.modified(), tags: &tags },
+        Candidate { key: location.key, size, arrived: lifecycle::arrival(&published), tags: &tags },
     );
     Ok(Stored { etag: content.etag(&published), content, expiration })
 }
 
-/// Changes the tags or the ACL of an object in place.
+/// Changes the tags or the ACL of an object in place. `change` also gets its inode number.
 pub(super) async fn change_headers(
     call: &Call<'_>,
     key: &str,
-    change: impl FnOnce(&mut Headers),
+    change: impl FnOnce(&mut Headers, u64),
 ) -> Result<()> {
     let location = Location::new(&call.bucket, key)?;
     let _turn = dirs::lock(call, location.path()).await;
     // Both are in one record, so a concurrent change of the other must not be undone.
     let _lock = call.service.gateway.lock_attributes(&call.user, location.path()).await?;
     let object = Object::open(&call.user, &call.bucket, key).await?;
+    if dirs::leads_out(call, &location).await {
+        return Err(dirs::outside(&location));
+    }
     let mut headers = object.headers.clone();
-    change(&mut headers);
+    change(&mut headers, object.metadata.ino());
     object.set_headers(&call.user, &location, headers).await
 }
 
@@ -159,10 +162,22 @@ impl<'a> Draft<'a> {
         call: &'a Call<'a>,
         location: &'a Location<'a>,
     ) -> Result<Draft<'a>> {
-        let condition = condition(call, location).await?;
+        let (mut condition, mut handle, mut is_outside) =
+            (condition(call, location).await?, fs.beneath(1), false);
         for _ in 0..dirs::ATTEMPTS_MAX {
-            match fs.create_atomic(location.path(), MODE).await {
+            match handle.create_atomic(location.path(), MODE).await {
                 Ok(file) => return Ok(Draft { call, location, condition, file }),
+                // Outside the bucket, a file can be created and not replaced.
+                Err(error)
+                    if error.errno() == libc::EACCES
+                        && !is_outside
+                        && dirs::leads_out(call, location).await =>
+                {
+                    if fs.metadata(location.path()).await.is_ok() {
+                        return Err(dirs::outside(location));
+                    }
+                    (condition, handle, is_outside) = (Condition::Absent, fs.clone(), true);
+                }
                 // The nearest directory was pruned just now.
                 Err(error) if error.errno() == libc::ENOENT => {}
                 Err(error)
@@ -177,8 +192,12 @@ impl<'a> Draft<'a> {
     }
 
     /// Makes the object visible and durable, if the request's conditions still hold.
-    pub(super) async fn publish(self, size: u64, content: Content, headers: Headers) -> Result<Metadata> {
+    pub(super) async fn publish(self, size: u64, content: Content, mut headers: Headers) -> Result<Metadata> {
         let Draft { call, location, condition: expected, file } = self;
+        if headers.is_public == Some(true) {
+            let ino = file.metadata().await?.ino();
+            headers.acl_mac = acl::key(call).await?.map(|key| key.mac(ino));
+        }
         let options = recorded(size, content, headers, expected);
         let mut made_parents = false;
         let published = async {
