@@ -366,6 +366,7 @@ impl Replica {
         if self.open_num > config.open_num {
             (self.open_num, self.finalized, self.digest) = (config.open_num, false, None);
         }
+        self.config = self.config.min(config.config);
         self.size_epoch = self.size_epoch.min(config.size_epoch);
         true
     }

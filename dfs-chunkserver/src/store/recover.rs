@@ -196,12 +196,7 @@ pub(super) fn load<D: Disk>(
     };
     store.trash.bytes.store(trash_bytes(&store.disk), Ordering::Relaxed);
     store.apply_fences(&fences, &mut replicas);
-    let is_doubtful =
-        |header: &&Header| !clean && !suspect && header.open && header.os_boot == expect.os_boot;
-    for chunk in replicas.iter().filter(is_doubtful).filter_map(|header| store.replicas.active(header.chunk))
-    {
-        chunk.write().may_be_only_cached = true;
-    }
+    store.note_cached_writes(&replicas);
     if dir_failed {
         // The disk still serves reads, but takes no new data.
         store.mark_suspect();
@@ -343,6 +338,16 @@ pub(super) fn make_strays<D: Disk>(disk: &D) -> io::Result<()> {
 }
 
 impl<D: Disk> Store<D> {
+    /// Marks the replicas that a killed process was writing under this kernel.
+    fn note_cached_writes(&self, replicas: &[Header]) {
+        let was_killed = !self.was_clean && !self.suspect_at_start;
+        let open =
+            replicas.iter().filter(|header| was_killed && header.open && header.os_boot == self.os_boot);
+        for chunk in open.filter_map(|header| self.replicas.active(header.chunk)) {
+            chunk.write().may_be_only_cached = true;
+        }
+    }
+
     /// Applies the fence log to the headers in memory. Each header slot catches up with its chunk's next sync.
     fn apply_fences(&self, fences: &BTreeMap<ChunkId, ChunkVersion>, replicas: &mut [Header]) {
         for header in replicas {

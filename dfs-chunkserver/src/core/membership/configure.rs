@@ -29,7 +29,12 @@ impl Core {
         let known = self.replicas.get(&chunk).map(|replica| replica.disk);
         let disk = known.unwrap_or_else(|| self.disks.choose_anyway());
         let replica = self.replicas.get_or_insert_empty(chunk, disk);
-        let older = (config.version, config.config) < (replica.version, replica.config)
+        let (term, may_be_rolled_back) = (self.node.term(), chunk.generation() < self.node.generation());
+        // A restart makes the fence's version the replica's own, while its configuration may be from a log that is lost.
+        let is_refenced =
+            may_be_rolled_back && replica.state == MemberState::Fenced && replica.verified().is_some();
+        let own_config = if is_refenced { ConfigNum(0) } else { replica.config };
+        let older = (config.version, config.config) < (replica.version, own_config)
             || (config.version == replica.version && config.config < replica.withdrawn);
         if older || replica.state == MemberState::Failed {
             return false;
@@ -40,7 +45,6 @@ impl Core {
         }
         self.replicas.stop_pulling(chunk, Status::WrongRole, out);
         self.replicas.unindex_sessions(chunk);
-        let (term, may_be_rolled_back) = (self.node.term(), chunk.generation() < self.node.generation());
         let replica = self.replicas.get_mut(&chunk).expect("it was there or has just been added");
         let before = replica.header();
         let (follows, is_recovered) = (config.config > replica.config, replica.state == MemberState::Fenced);
