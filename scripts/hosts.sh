@@ -128,8 +128,10 @@ ctl() { on master "$bin/dfs" --master $master_ip:9400 "$@"; }
 status() { ctl --json status; }
 
 up_dfs() {
-  local i
-  "$bin/dfs-master" init --data "$work/disks/master" --replicas $goal --chunk-size $((64 << 20)) >/dev/null
+  local i mode=()
+  # Releases up to 0.5.0 have no --open, and need none.
+  [[ $("$bin/dfs-master" init --help) != *--open* ]] || mode=(--open)
+  "$bin/dfs-master" init "${mode[@]}" --data "$work/disks/master" --replicas $goal --chunk-size $((64 << 20)) >/dev/null
   start master master "$bin/dfs-master" run --data "$work/disks/master" --listen $master_ip:9400 \
     --port-file "$work/disks/port" ${master_options---close-after 1}
   poll "master" 30 test -s "$work/disks/port"

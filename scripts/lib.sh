@@ -139,7 +139,7 @@ build_test_programs() {
 }
 build_for_tests() { build_test_programs --bins; }
 
-# start_cluster [dfs dev up arguments...]: sets $work, $mnt and $master; goes down with the script.
+# start_cluster [dfs dev up arguments...]: sets $work, $mnt and $master; goes down with the script. It is open without --secure.
 # The state is on a disk (TMPDIR, else /var/tmp): the chunk store wants real fdatasync and fallocate.
 start_cluster() {
   work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs.XXXXXX")
@@ -148,7 +148,7 @@ start_cluster() {
   mnt=$work/mnt
   trap 'stop_cluster' EXIT
   trap 'exit 130' INT TERM
-  "$bin/dfs" dev up --dir "$work/cluster" --mount "$mnt" "$@" >/dev/null
+  dev up --mount "$mnt" "$@" >/dev/null
   master=$("$bin/dfs" dev addr --dir "$work/cluster")
 }
 
@@ -200,7 +200,12 @@ stop_cluster_apart() {
   exit $code
 }
 
-dev() { "$bin/dfs" dev "$1" --dir "$work/cluster" "${@:2}"; }
+# A new cluster is open without --secure. Releases up to 0.5.0 have no --open, and need none.
+dev() {
+  local mode=()
+  if [[ $1 == up && ! -e $work/cluster/dev.json && " $* " != *" --secure "* && $("$bin/dfs" dev up --help) == *--open* ]]; then mode=(--open); fi
+  "$bin/dfs" dev "$1" --dir "$work/cluster" "${mode[@]}" "${@:2}"
+}
 now_ms() { echo $(($(date +%s%N) / 1000000)); }
 # Of the cluster that was started.
 status() { "$bin/dfs" --json --master "$master" status; }

@@ -24,8 +24,10 @@ cat "$mnt/docs/README.md" | head -n 3
 ls -l "$mnt/docs"
 diff -r "$root/docs" "$mnt/docs"
 dfs file info "$mnt/docs/README.md"
-dfs --master "$(dfs dev addr --dir "$dir/cluster")" status
+master=$(dfs dev addr --dir "$dir/cluster")
+dfs --master "$master" status
 { set +x; } 2>/dev/null
+page=$(dfs --master "$master" page 2>/dev/null)
 
 cat <<T
 
@@ -43,6 +45,7 @@ For S3, WebHDFS and the file browser, build the gateway and restart with it:
 
   $root/scripts/quickstart.sh --gateway $dir
 
-Status page: http://$(dfs dev admin --dir "$dir/cluster" master)/
+Status page: $page
+A login link works once, within 5 minutes. Run dfs page for another.
 This build is only partly optimised. Use the packages or cargo build --release for production and benchmarks.
 T

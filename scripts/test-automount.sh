@@ -72,7 +72,7 @@ if [ -e /root/rebooted ]; then
   exec systemctl poweroff
 fi
 dpkg -i "$root"/target/packages/dfs-[!g]*.deb >/dev/null
-runuser -u dfs-master -- dfs-master init --data /var/lib/dfs-master --replicas 1
+runuser -u dfs-master -- dfs-master init --open --data /var/lib/dfs-master --replicas 1
 install -d -o dfs-chunkserver /srv/dfs/disk1
 printf '%s\n' 'master = "127.0.0.1:9400"' 'listen = "127.0.0.1:9720"' 'disk = ["/srv/dfs/disk1"]' >/etc/dfs/chunkserver-a.toml
 systemctl enable --now --quiet dfs-master dfs-chunkserver@a

@@ -190,7 +190,8 @@ test_growth() {
   local number host followers term pid code
   step "an open cluster with one master"
   install_on m1 /packages dfs-master
-  on m1 runuser -u dfs-master -- dfs-master init --data /var/lib/dfs-master --replicas 2
+  on m1 runuser -u dfs-master -- dfs-master init --open --data /var/lib/dfs-master --replicas 2
+  on m1 rm /var/lib/dfs-master/listen
   on m1 systemctl enable --now --quiet dfs-master
   for number in 1 2 3; do
     install_on "m$number" /packages dfs-chunkserver

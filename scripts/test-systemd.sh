@@ -48,7 +48,10 @@ start_machines master "${servers[@]}" client
 step "install"
 master=$net.1:9400
 on master sh -ec 'dpkg -i $0/dfs-master_*.deb $0/dfs-tools_*.deb >/dev/null
-  runuser -u dfs-master -- dfs-master init --data /var/lib/dfs-master --replicas 2
+  # Releases up to 0.5.0 have no --open, and their open clusters listen on all addresses.
+  mode=; if dfs-master init --help | grep -q -e --open; then mode=--open; fi
+  runuser -u dfs-master -- dfs-master init $mode --data /var/lib/dfs-master --replicas 2
+  rm -f /var/lib/dfs-master/listen
   systemctl enable --now --quiet dfs-master' $from
 number=1
 for server in "${servers[@]}"; do

@@ -33,6 +33,10 @@ impl CredentialFile {
         }
     }
 
+    pub(crate) fn at_default(path: &Path) -> CredentialFile {
+        CredentialFile { is_default: true, ..CredentialFile::new(path) }
+    }
+
     fn target(&self) -> PathBuf {
         // A renewal must replace the file, not a symbolic link to it.
         self.path.canonicalize().unwrap_or_else(|_| self.path.clone())
@@ -58,7 +62,7 @@ pub fn keyring(option: Option<&Path>, default: &Path) -> io::Result<Keyring> {
                 .map(|_| keyring)
                 .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, missing))
         }
-        None => Keyring::open(CredentialFile { is_default: true, ..CredentialFile::new(default) }),
+        None => Keyring::open(CredentialFile::at_default(default)),
     }
 }
 

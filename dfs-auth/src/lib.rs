@@ -4,6 +4,7 @@
 
 mod authority;
 mod credential_file;
+pub mod dev_cluster;
 mod join;
 mod master_files;
 pub mod paths;

@@ -35,7 +35,8 @@ pub struct Args {
     /// /var/lib/dfs-chunkserver/security/chunkserver.credential, if that exists
     #[arg(long, value_name = "FILE")]
     pub credential: Option<PathBuf>,
-    /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port
+    /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port. A server without
+    /// a credential defaults to loopback if the rest of its cluster listens only there
     #[arg(long, value_name = "HOST[:PORT]", default_value = "0.0.0.0:9720")]
     pub listen: String,
     /// Address that clients and other servers connect to, or `auto`. Defaults to --listen or, if that is a wildcard, to
@@ -99,6 +100,8 @@ pub struct Config {
     /// The value of `--credential`.
     pub credential: Option<PathBuf>,
     pub listen: Endpoint,
+    /// Nothing has set `listen`, so an open cluster on loopback overrides it.
+    pub is_default_listen: bool,
     /// Port 0 stands for the bound port. A wildcard is replaced at startup by the detected address.
     pub advertise: Endpoint,
     pub unix: Option<PathBuf>,
@@ -171,6 +174,7 @@ impl Args {
             master,
             credential: self.credential,
             listen,
+            is_default_listen: false,
             advertise,
             unix: self.unix,
             disks: self.disks,

@@ -32,7 +32,7 @@ fn main() -> ExitCode {
         Err(wrong) => return wrong.report("dfs-chunkserver"),
     };
     let config = match read.args.clone().check() {
-        Ok(config) => config,
+        Ok(config) => Config { is_default_listen: !read.settings.is_given("listen"), ..config },
         Err(error) => return complain(&error),
     };
     if let Some(printed) = read.printed {

@@ -49,10 +49,10 @@ pub async fn run(config: Config, paths: watch::Receiver<Vec<PathBuf>>) -> anyhow
     dfs_daemon::heap::configure(heap::SPARE_BYTES);
     let startup = Startup::begin("starting")?;
     let keyring = open_keyring(&config)?;
-    let listeners = Listener::bind_all(&config.listen)?;
+    let mut listeners = Listener::bind_all(&config.listen)?;
     let admin_port = config.admin.bind(Some(admin::USUAL))?;
+    let ready = open_disks(&config, &keyring, &mut listeners, &startup).await?;
     let addr = listeners[0].local_addr().clone();
-    let ready = open_disks(&config, &keyring, &addr, &startup).await?;
     // Bind only now. A socket without a listener proves to peers that the previous process is dead, and opening the
     // disks can take long after a crash.
     let unix = bind_unix(&config).await?;

@@ -133,10 +133,13 @@ pub(crate) struct UpArgs {
     /// Mount options, as for dfs-fuse -o
     #[arg(short = 'o')]
     mount_options: Option<String>,
-    /// Create a secure cluster, and join its processes. The admin credential is DIR/admin.credential, which `dfs` finds
-    /// for the cluster's owner. Fixed at creation
+    /// Create a secure cluster, which is the default. Programs of the cluster's owner find its credentials. The admin
+    /// credential is DIR/admin.credential
     #[arg(long)]
     secure: bool,
+    /// Create a cluster without authentication and encryption, which every local user can administer. Fixed at creation
+    #[arg(long, conflicts_with = "secure")]
+    open: bool,
     /// Also run dfs-gateway (S3, WebHDFS and the file browser), with an account that acts as root on all files
     #[arg(long)]
     gateway: bool,
@@ -215,12 +218,15 @@ impl ProcessArgs {
 
 fn up(args: &UpArgs) -> anyhow::Result<()> {
     let before = Cluster::stored_spec(&args.dir.dir)?;
-    anyhow::ensure!(
-        !args.secure
-            || before.as_ref().is_none_or(|old| old.secure)
-            || admin_credential(&args.dir.dir).is_some(),
-        "--secure: this cluster was created open; start it without the flag and convert it with `dfs secure begin`"
-    );
+    match before.as_ref().map(|old| old.secure || admin_credential(&args.dir.dir).is_some()) {
+        Some(false) if args.secure => anyhow::bail!(
+            "--secure: this cluster was created open; start it without the flag and convert it with `dfs secure begin`"
+        ),
+        Some(true) if args.open => anyhow::bail!(
+            "--open: this cluster is secure and cannot be opened; start it without the flag, or use another --dir"
+        ),
+        Some(_) | None => {}
+    }
     let spec = spec(args, before.clone())?;
     if spec.gateway {
         crate::programs::find_gateway()?;
@@ -276,7 +282,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         mount: None,
         base_port: None,
         mount_options: None,
-        secure: args.secure,
+        secure: !args.open,
         gateway: false,
         tcp: false,
         master_options: Vec::new(),

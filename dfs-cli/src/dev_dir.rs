@@ -2,13 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+pub(crate) use dfs_auth::dev_cluster::{ADMIN, SPEC};
 use dfs_proto::security::Blob;
 
 use crate::master_dir::{MasterDir, authority_of};
-
-/// The options of `dfs dev up`.
-pub(crate) const SPEC: &str = "dev.json";
-pub(crate) const ADMIN: &str = "admin.credential";
 
 /// Returns all directories under `dir` that a master may have.
 pub(crate) fn master_dirs(dir: &Path) -> impl Iterator<Item = MasterDir> {

@@ -83,7 +83,7 @@ pub(crate) fn listing(
     Ok(lines)
 }
 
-pub(crate) fn cluster_of(lines: &[Line]) -> Option<ClusterId> {
+fn cluster_of(lines: &[Line]) -> Option<ClusterId> {
     lines.iter().find_map(|line| match line {
         Line::Disk(disk) => Some(disk.cluster),
         _ => None,

@@ -89,11 +89,18 @@ pub struct RebuildOptions {
     /// Chunk size, such as 64MiB, if no chunk header records it. A bare number is bytes
     #[arg(long, value_name = "SIZE", value_parser = chunk_size)]
     pub chunk_size: Option<ChunkSize>,
+    /// Make the rebuilt cluster secure, with a new CA. This is the default
+    #[arg(long)]
+    secure: bool,
+    /// Make the rebuilt cluster open: without authentication and encryption, and by default on loopback only
+    #[arg(long, conflicts_with = "secure")]
+    pub open: bool,
 }
 
 impl RebuildOptions {
     pub fn pass_to(&self, master: &mut Command) {
         master.args(self.accept_missing_replicas.then_some("--accept-missing-replicas"));
+        master.args(self.secure.then_some("--secure")).args(self.open.then_some("--open"));
         pass(master, "replicas", self.replicas);
         pass(master, "chunk-size", self.chunk_size.map(ChunkSize::bytes));
     }

@@ -76,6 +76,8 @@ pub struct Settings<T> {
     sub: Option<&'static str>,
     path: Option<PathBuf>,
     in_effect: BTreeMap<String, String>,
+    /// The keys of the options that were set at startup.
+    given: Vec<String>,
     of: PhantomData<fn() -> T>,
 }
 
@@ -86,6 +88,7 @@ impl<T> Clone for Settings<T> {
             argv: self.argv.clone(),
             path: self.path.clone(),
             in_effect: self.in_effect.clone(),
+            given: self.given.clone(),
             ..*self
         }
     }
@@ -133,6 +136,12 @@ impl<T: Parser> Settings<T> {
         self.path.as_deref()
     }
 
+    /// Returns whether the command line, the environment or the file has set an option.
+    #[must_use]
+    pub fn is_given(&self, key: &str) -> bool {
+        self.given.iter().any(|given| given == key)
+    }
+
     /// Rereads the file. Returns the resulting options, and their differences from those in effect.
     ///
     /// # Errors
@@ -171,15 +180,16 @@ fn parse<T: Parser>(
         command.clone().try_get_matches_from(full).map_err(|wrong| attribute(wrong, from.as_ref()))?;
     let args = T::from_arg_matches(&matches).map_err(|wrong| attribute(wrong, from.as_ref()))?;
     let path = from.as_ref().map(|(path, _)| path.clone());
-    let (mut in_effect, mut printed) = (BTreeMap::new(), None);
+    let (mut in_effect, mut given, mut printed) = (BTreeMap::new(), Vec::new(), None);
     if let Some(chosen) = chosen(&matches, sub) {
         let target = target(&command, sub);
         in_effect = print::in_effect(&target, chosen);
+        given = known(&target).filter(|arg| is_given(chosen, arg.get_id().as_str())).map(key_of).collect();
         if chosen.try_get_one::<bool>("print_config").ok().flatten() == Some(&true) {
             printed = Some(print::toml(&target, chosen, from.as_ref().map(|(_, entries)| &entries[..])));
         }
     }
-    Ok(Read { args, settings: Settings { argv, sub, path, in_effect, of: PhantomData }, printed })
+    Ok(Read { args, settings: Settings { argv, sub, path, in_effect, given, of: PhantomData }, printed })
 }
 
 /// Returns the matches of the subcommand, if it is the one that was typed.

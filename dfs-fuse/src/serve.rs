@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use dfs_client::Client;
-use dfs_client::net::tcp::{TcpNet, open_keyring};
+use dfs_client::net::tcp::{TcpNet, open_keyring_for};
 use dfs_daemon::{heap, logging, memory, notify as manager, profile, reload};
 use dfs_proto::ids::Ino;
 use dfs_proto::words::{in_words, printable};
@@ -143,7 +143,7 @@ fn start(
 ) -> anyhow::Result<(Runtime, Signals, Option<Live>)> {
     let Some(Held { device, saved, tripwire }) = held else {
         mount::check_device()?;
-        let keyring = open_keyring(config.credential.as_deref())?;
+        let keyring = open_keyring_for(config.credential.as_deref(), &config.spec.masters)?;
         let checked = mounting::check(config)?;
         start_logging(config)?;
         dfs_daemon::kernel::Kernel::running().admit(&[])?;
@@ -155,7 +155,7 @@ fn start(
     };
     // The mount matters more than its log file.
     start_logging(config).or_else(|_| start_logging(&Config { log_file: None, ..config.clone() }))?;
-    let keyring = open_keyring(config.credential.as_deref())?;
+    let keyring = open_keyring_for(config.credential.as_deref(), &config.spec.masters)?;
     let (runtime, signals) = start_runtime(config, origin)?;
     let base = Base::new(runtime.handle(), saved, channel);
     let live = runtime

@@ -23,7 +23,7 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Create a cluster in an empty data directory
     ///
-    /// Without --secure the cluster is open: it has no authentication and no encryption.
+    /// The cluster is secure unless --open is given. Its CA and an admin credential are in DIR/security.
     Init(Init),
     /// Add a master to a running cluster, and create its data directory
     ///
@@ -156,9 +156,6 @@ pub(crate) struct Rebuild {
     pub(crate) data: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) options: RebuildOptions,
-    /// Make the rebuilt cluster secure, with a new CA
-    #[arg(long)]
-    pub(crate) secure: bool,
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
@@ -175,15 +172,17 @@ pub(crate) struct Check {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_arg("advertise", |arg| arg.requires("secure")))]
 pub(crate) struct Init {
     #[command(flatten)]
     cluster: NewCluster,
-    /// Create a secure cluster, with a CA and an admin credential in DIR/security (used by `dfs cluster create`)
+    /// Create a secure cluster. This is the default
     #[arg(long)]
-    pub(crate) secure: bool,
+    secure: bool,
+    /// Create a cluster without authentication and encryption. Its master listens on loopback unless it is given --listen
+    #[arg(long, conflicts_with_all = ["secure", "advertise", "json"])]
+    pub(crate) open: bool,
     /// Print JSON
-    #[arg(long, requires = "secure")]
+    #[arg(long)]
     pub(crate) json: bool,
 }
 
@@ -201,7 +200,8 @@ pub(crate) struct Run {
     /// Data directory, created by `dfs cluster create`, `dfs join`, `dfs-master init` or `dfs-master join`
     #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
-    /// Address to listen on. A host name binds all its local addresses; port 0 picks a free port
+    /// Address to listen on. A host name binds all its local addresses; port 0 picks a free port. A cluster that was
+    /// created with --open defaults to loopback
     #[arg(long, value_name = "HOST[:PORT]", default_value = "0.0.0.0:9400")]
     pub(crate) listen: String,
     /// In a group, the address at which others reach this master. Defaults to --listen, or with a wildcard there, to

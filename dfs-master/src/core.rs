@@ -80,7 +80,7 @@ use self::users::Sharing;
 use crate::wal::entry::ConfState;
 
 pub use self::config::{CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint, StartError};
-pub use self::group::Copyable;
+pub use self::group::{Copyable, is_loopback};
 pub use self::io::{After, CallNum, ConnId, DiskSpace, Effect, Input, Memory, Now, Peer, ReqId};
 pub use self::policy::{ChunkSeen, LoadSecond, Rest};
 pub use self::security::{Redeem, Redeemed, Reissue};

@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         print!("{printed}");
         return ExitCode::SUCCESS;
     }
-    let cli = read.args;
+    let mut cli = read.args;
     let level = match &cli.command {
         Command::Init(_) => "info",
         Command::Join(_) | Command::Secure(_) | Command::ForceNewCluster(_) => "warn",
@@ -74,7 +74,7 @@ fn main() -> ExitCode {
         return complain(&error);
     }
     abort_on_panic();
-    let result = match &cli.command {
+    let result = match &mut cli.command {
         Command::Init(args) => init::run(args),
         Command::Secure(args) => secure::run(args),
         Command::Join(args) => join::run(args),
@@ -107,8 +107,11 @@ fn abort_on_panic() {
     }));
 }
 
-fn serve(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
+fn serve(run: &mut Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     Kernel::running().admit(&[Feature::FsyncErrors])?;
+    if !settings.is_given("listen") {
+        start::apply_default_listen(run)?;
+    }
     dfs_daemon::descriptors::init();
     dfs_proto::conn::favour_connections();
     // One thread suffices: a step takes microseconds, which is less than waking another thread.

@@ -29,14 +29,16 @@ class Account:
 
 
 class Cluster(DevCluster):
-    """A `dfs dev` cluster with a mount. `options` go to `dfs dev up`."""
+    """A `dfs dev` cluster with a mount. `options` go to `dfs dev up`. It is open unless they include --secure."""
 
     def __init__(self, *options):
         super().__init__(new_directory("dfs-gateway-test."))
         self.mount = self.dir / "mnt"
         self.gateways = []
         try:
-            self.up("--mount", self.mount, *options)
+            # Releases up to 0.5.0 have no --open, and need none.
+            is_open = "--secure" not in options and "--open" in self.dev("up", "--help")
+            self.up("--mount", self.mount, *(["--open"] if is_open else []), *options)
         except BaseException:
             self.close()
             raise

@@ -72,7 +72,7 @@ def test_ordinary_user_runs_a_gateway_that_others_cannot_manage():
             return as_user(uid, "dfs", "dev", command, "--dir", top / "it's $here", *args, **options)
 
         try:
-            dev("up", "--servers", 1, "--replicas", 1)
+            dev("up", "--open", "--servers", 1, "--replicas", 1)
             assert "dfs dev up --gateway" in dev("env", check=False).stderr
             dev("down")
             summary = dev("up", "--gateway").stdout

@@ -48,6 +48,16 @@ pub fn binaries() -> PathBuf {
     std::env::var_os("DFS_BIN").map_or_else(|| BUILT.clone(), PathBuf::from)
 }
 
+/// Returns the options that create an open cluster. Releases up to 0.5.0 have no `--open`, and need none.
+#[must_use]
+pub fn open_options() -> &'static [&'static str] {
+    static HAS_OPTION: LazyLock<bool> = LazyLock::new(|| {
+        let help = Command::new(binaries().join("dfs")).args(["dev", "up", "--help"]).output();
+        text(help.expect("dfs runs"), "dev up --help").contains("--open")
+    });
+    if *HAS_OPTION { &["--open"] } else { &[] }
+}
+
 /// Builds the programs as `scripts/test.sh` does, because `cargo test` does not rebuild those of other packages.
 fn build_programs() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -66,7 +76,7 @@ fn build_programs() -> PathBuf {
 }
 
 impl Cluster {
-    /// Starts a cluster with a mount; `args` go to `dfs dev up`.
+    /// Starts a cluster with a mount; `args` go to `dfs dev up`. It is open unless they include `--secure`.
     #[must_use]
     pub fn up(args: &[&str]) -> Cluster {
         Cluster::start(args, None, LIMIT)
@@ -89,7 +99,8 @@ impl Cluster {
             volume
         });
         let mount = cluster.mount().display().to_string();
-        cluster.dev("up", &[&["--mount", &mount], args].concat());
+        let mode = if args.contains(&"--secure") { &[] } else { open_options() };
+        cluster.dev("up", &[&["--mount", &mount], mode, args].concat());
         cluster
     }
 

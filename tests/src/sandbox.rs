@@ -54,9 +54,11 @@ impl Sandbox {
         self.sh(&format!("echo '{hosts}' > hosts"));
     }
 
-    /// Starts the master, after creating the cluster if there is none.
+    /// Starts the master, after creating an open cluster if there is none. It listens on all addresses by default, like the
+    /// open clusters of earlier releases.
     pub fn master(&mut self, replicas: u8, options: &str) {
-        self.sh(&format!("[ -d master ] || dfs-master init --data master --replicas {replicas}"));
+        let open = crate::cluster::open_options().concat();
+        self.sh(&format!("[ -d master ] || {{ dfs-master init {open} --data master --replicas {replicas}; rm -f master/listen; }}"));
         let command = format!("exec dfs-master run --data master --port-file master.port {options}");
         self.start("master", &command, "test -s master.port");
     }

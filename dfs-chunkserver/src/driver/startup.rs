@@ -7,14 +7,17 @@ mod credential;
 mod disks;
 mod mounts;
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_daemon::notify::Startup;
 use dfs_disk::real::RealDisk;
+use dfs_proto::admin::ClusterStatus;
 use dfs_proto::conn::{
-    CallError, Conn, ConnError, DialError, Endpoint, Hello, Keyring, LeaderDial, Masters, PeerAddr, Role,
+    CallError, Conn, ConnError, DialError, Endpoint, Hello, Keyring, LeaderDial, Listener, Masters, PeerAddr,
+    Role, port,
 };
 use dfs_proto::control::{DiskReport, DiskState, Register, Registered};
 use dfs_proto::ids::{BootId, ClusterId, DiskId, Generation, LogIndex, OsBootId, ServerId, Term};
@@ -90,6 +93,8 @@ pub(crate) enum StartError {
     Denied { credential: String, reason: String },
     #[error("cannot detect the address to advertise: {0}; set --advertise HOST, and --listen [::] for IPv6")]
     NoAddress(std::io::Error),
+    #[error("{0}; choose another address with --listen")]
+    Bind(std::io::Error),
     #[error("cannot read {OS_BOOT_FILE}: {0}")]
     OsBoot(std::io::Error),
     #[error("cannot get random numbers: {0}")]
@@ -117,6 +122,7 @@ impl StartError {
             | StartError::BadCredential(_)
             | StartError::Denied { .. }
             | StartError::NoAddress(_)
+            | StartError::Bind(_)
             | StartError::OsBoot(_)
             | StartError::Random(_) => false,
         }
@@ -164,13 +170,14 @@ fn os_boot() -> Result<OsBootId, StartError> {
 }
 
 /// Opens all disks. Empty ones join the cluster of the master that `config` names. Waits indefinitely for the master.
+/// In an open cluster on loopback, it replaces the default `listeners`, which have accepted nothing yet.
 ///
 /// # Errors
 /// Any problem that needs an operator.
 pub(crate) async fn open_disks(
     config: &Config,
     keyring: &Keyring,
-    addr: &PeerAddr,
+    listeners: &mut Vec<Listener>,
     startup: &Startup,
 ) -> Result<Ready, StartError> {
     let mut disks = check_directories(config, startup).await?;
@@ -181,7 +188,18 @@ pub(crate) async fn open_disks(
     }
     let search = Search { config, keyring, masters: &masters, startup, is_member: disks.has_label() };
     let (mut conn, cluster) = search.reach_master(saved.map(|saved| saved.cluster)).await?;
-    let advertise = advertise::resolve(&config.advertise, &conn).map_err(StartError::NoAddress)?;
+    let mut advertise = config.advertise.clone();
+    if config.is_default_listen && keyring.identity().is_none() && search.is_on_loopback(cluster).await {
+        let loopback = Endpoint::from(SocketAddr::from((Ipv4Addr::LOCALHOST, port::CHUNK_SERVER)));
+        log::info!(
+            "listening only at {loopback}, because the cluster is open and on loopback; override with --listen"
+        );
+        listeners.clear();
+        *listeners = Listener::bind_all(&loopback).map_err(StartError::Bind)?;
+        advertise = if advertise.is_wildcard() { loopback } else { advertise };
+    }
+    let addr = listeners[0].local_addr();
+    let advertise = advertise::resolve(&advertise, &conn).map_err(StartError::NoAddress)?;
     let config = &Config { advertise: advertise.clone(), ..config.clone() };
     let os_boot = os_boot()?;
     let boot = BootId(u64::try_from(random()? & u128::from(u64::MAX)).unwrap_or(1));
@@ -235,6 +253,24 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
+    /// Returns whether the leader and all known chunk servers listen only on loopback. Waits indefinitely for the reply.
+    async fn is_on_loopback(&self, cluster: ClusterId) -> bool {
+        let hello = Hello::new(Role::Tool, self.config.name.clone(), Some(cluster));
+        let dial = LeaderDial::calls_only(hello.with_keyring(self.keyring), CONNECT_LIMIT);
+        loop {
+            if let Ok((conn, _)) = self.masters.connect(&dial).await {
+                let status = conn.call(&ClusterStatus {}, REGISTER_LIMIT).await;
+                conn.close();
+                match status {
+                    Ok(status) => return !status.body.security.beyond_loopback,
+                    Err(error) => log::warn!("cannot learn where the cluster listens: {error}; retrying"),
+                }
+            }
+            self.startup.step();
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
     /// Connects to the leader, and returns its cluster.
     ///
     /// If the cluster is `known`, addresses have been learned from it. One of them may belong to another cluster or program

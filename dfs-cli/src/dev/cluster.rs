@@ -4,7 +4,7 @@
 //! DIR/dev.json   the specification (Spec)
 //! DIR/master     the master's log and checkpoints      DIR/csN/disk, disk2, ...  a chunk server's disks
 //! DIR/run        pid files, port files, Unix sockets   DIR/log       the processes' logs
-//! DIR/admin.credential   with --secure                 DIR/credentials/NAME      the credential of a process
+//! DIR/admin.credential   unless --open                 DIR/credentials/NAME      the credential of a process
 //! DIR/gateway    the password, key and token file of the gateway's account
 //! ```
 //!
@@ -126,10 +126,10 @@ impl Cluster {
     pub(crate) fn prepare(dir: &Path, spec: Spec) -> anyhow::Result<Cluster> {
         let dir = std::path::absolute(dir)?;
         let cluster = Cluster { dir, spec };
-        for sub in ["run", "log"] {
-            let path = cluster.dir.join(sub);
-            std::fs::create_dir_all(&path).with_context(|| path.display().to_string())?;
-        }
+        let (run, log) = (cluster.dir.join("run"), cluster.dir.join("log"));
+        std::fs::create_dir_all(&run).with_context(|| run.display().to_string())?;
+        // Logs can name files, so only the owner may read them.
+        dfs_auth::secret_file::create_dir(&log).with_context(|| log.display().to_string())?;
         // A cluster that is to become a group may still run its single master.
         let mut members = std::iter::once(Member::Master).chain(cluster.members());
         if let Some(member) = members.find(|m| matches!(cluster.daemon(*m).pid(), Ok(Some(_)))) {
@@ -153,6 +153,10 @@ impl Cluster {
         let mut has_mounted = false;
         let mut others = self.members().into_iter().filter(|member| !member.is_master());
         let started = self.start_masters().and_then(|()| {
+            // The owner's other clients share the mount's credential.
+            if self.spec.secure {
+                self.enrol(Member::Mount)?;
+            }
             others.try_for_each(|member| {
                 self.start(member).inspect(|()| has_mounted |= member == Member::Mount)
             })

@@ -15,7 +15,7 @@ use super::session::{Session, joined};
 use super::view::View;
 use crate::client::ConnectError;
 use crate::net::NetError;
-use crate::net::tcp::open_keyring;
+use crate::net::tcp::open_keyring_for;
 use crate::{Client, Patience};
 
 /// Longer timeouts are reduced to this, so that adding one to the current time cannot overflow.
@@ -119,8 +119,9 @@ impl ConnectOptions {
         };
         let credentials =
             Credentials::of_process().map_err(|error| local("the groups of this process", error))?;
-        let (mut config, net) = client_setup(masters.to_vec(), &process_label(), true, self.keyring()?)
-            .map_err(|error| local("the kernel's boot id", error))?;
+        let (mut config, net) =
+            client_setup(masters.to_vec(), &process_label(), true, self.keyring(masters)?)
+                .map_err(|error| local("the kernel's boot id", error))?;
         config.connect_timeout = self.connect_timeout;
         config.patience = self.timeout.map_or(Patience::Hard, Patience::Soft);
         config.memory_bytes = self.cache_size.unwrap_or(config.memory_bytes);
@@ -144,8 +145,9 @@ impl ConnectOptions {
         Ok(Filesystem::new(view))
     }
 
-    fn keyring(&self) -> Result<Keyring> {
-        open_keyring(self.credential.as_deref()).map_err(|error| cannot_connect(libc::EACCES, error))
+    fn keyring(&self, masters: &[String]) -> Result<Keyring> {
+        open_keyring_for(self.credential.as_deref(), masters)
+            .map_err(|error| cannot_connect(libc::EACCES, error))
     }
 }
 

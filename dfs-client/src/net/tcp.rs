@@ -19,7 +19,7 @@ use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, OsBootId, PrincipalId, ServerNum};
 use dfs_proto::meta::ServerAddr;
 use dfs_proto::request::Op;
-use dfs_proto::security::{Export, PrincipalRole, SquashGroups};
+use dfs_proto::security::{Export, SquashGroups};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
@@ -84,7 +84,7 @@ impl TcpNet {
     /// are made on demand, and fail if that file is damaged.
     #[must_use]
     pub fn new(config: TcpConfig) -> TcpNet {
-        match open_keyring(None) {
+        match open_keyring_for(None, &config.masters) {
             Ok(keyring) => TcpNet::with_keyring(config, keyring),
             Err(error) => TcpNet::build(config, Keyring::default(), Some(error.to_string())),
         }
@@ -133,7 +133,16 @@ impl TcpNet {
 /// # Errors
 /// If the file cannot be read or is damaged, or `file` does not exist.
 pub fn open_keyring(file: Option<&Path>) -> io::Result<Keyring> {
-    dfs_auth::keyring(file, &dfs_auth::paths::default_credential(PrincipalRole::Client))
+    open_keyring_for(file, &[])
+}
+
+/// Works like [`open_keyring`]. Without `file`, it also finds the credential of a `dfs dev` cluster at `masters` that this
+/// user has started.
+///
+/// # Errors
+/// As [`open_keyring`].
+pub fn open_keyring_for(file: Option<&Path>, masters: &[String]) -> io::Result<Keyring> {
+    dfs_auth::dev_cluster::client_keyring(file, masters)
         .map_err(|error| io::Error::new(error.kind(), format!("cannot read the credential {error}")))
 }
 

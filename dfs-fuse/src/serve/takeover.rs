@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use dfs_client::fs::common::{explain, successor_setup};
 use dfs_client::net::Net;
-use dfs_client::net::tcp::{Identity, open_keyring};
+use dfs_client::net::tcp::{Identity, open_keyring_for};
 use dfs_client::{Client, Successor, client::ConnectError};
 use dfs_proto::conn::Keyring;
 use dfs_proto::ids::Ino;
@@ -85,7 +85,7 @@ pub(crate) fn mount_fds<'a>(
 /// Checks that this binary could take over the mount whose saved state is the standard input.
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     let setup: Setup = Saved::open(crate::exec::adopt(libc::STDIN_FILENO)?, false)?.setup()?;
-    let keyring = open_keyring(config.credential.as_deref())?;
+    let keyring = open_keyring_for(config.credential.as_deref(), &config.spec.masters)?;
     // This shows the running client whether any file that a successor opens is on its mount.
     let files = [&config.log_file, &config.pid_file, &config.admin.admin_port_file];
     files.into_iter().flatten().for_each(|file| _ = file.metadata());

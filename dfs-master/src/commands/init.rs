@@ -1,6 +1,6 @@
 //! `dfs-master init`: creates the directory of a new cluster's first master.
 //!
-//! The CA is stored before `cluster.json`, so an interrupted `init --secure` cannot leave an open cluster.
+//! The CA is stored before `cluster.json`, so an interrupted `init` cannot leave an open cluster.
 
 use anyhow::{Context, ensure};
 use dfs_auth::{Authority, MasterFiles};
@@ -33,7 +33,10 @@ pub(crate) fn run(args: &Init) -> anyhow::Result<()> {
              `dfs cluster create` or `dfs join` left it",
             MasterFiles::DIR
         );
-        let created = args.secure.then(|| provision(args, identity.cluster)).transpose().and_then(|done| {
+        let created = (!args.open).then(|| provision(args, identity.cluster)).transpose().and_then(|done| {
+            if args.open {
+                start::confine(&disk, start::LOOPBACK).context(at.clone())?;
+            }
             wal::complete(&disk, &identity, crate::config::log_config(), EntryId::default())
                 .context(at.clone())?;
             Ok(done)
@@ -72,8 +75,8 @@ fn show_secure(at: &str, provisioned: &Provisioned) {
 fn show_open(at: &str, cluster: ClusterId) {
     println!("cluster {cluster} created in {at}; start the master with `dfs-master run --data {at}`");
     eprintln!(
-        "dfs-master: warning: this cluster is open, and its master listens beyond loopback by default \
-         (0.0.0.0:9400): anyone who can reach it can read and change all files; use `dfs cluster create` for a \
-         secure cluster, or convert this one with `dfs secure begin`"
+        "dfs-master: warning: this cluster is open: anyone who can reach it can read and change all files. Its master \
+         listens on loopback unless it is given --listen. Omit --open for a secure cluster, or convert this one with \
+         `dfs secure begin`"
     );
 }

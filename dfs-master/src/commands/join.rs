@@ -8,6 +8,7 @@ use anyhow::{Context, anyhow, bail};
 use dfs_auth::MasterFiles;
 use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
+use dfs_master::core::is_loopback;
 use dfs_master::core::state::command::VERSION;
 use dfs_master::wal::member::Member;
 use dfs_master::wal::{self, EntryId, Identity};
@@ -51,6 +52,9 @@ fn join(args: &Join, disk: &RealDisk) -> anyhow::Result<()> {
     };
     let JoinMaster { name, address, .. } = request;
     let create = || {
+        if is_loopback(&address) && !MasterFiles::new(&args.data).credential().exists() {
+            start::confine(disk, &address)?;
+        }
         Member::joined(id, group, name, address.clone(), masters).store(disk)?;
         anyhow::Ok(wal::complete(disk, &identity, crate::config::log_config(), EntryId::default())?)
     };

@@ -4,7 +4,7 @@
 //! `cluster.json` is written only once the directory is complete and verified, so no master can use an unfinished one.
 //!
 //! Headers record neither credentials nor the security mode. A saved CA would therefore keep no machine joined, and
-//! `--secure` creates a new one.
+//! the rebuild creates a new one.
 
 use std::path::Path;
 
@@ -15,14 +15,13 @@ use dfs_disk::real::RealDisk;
 use dfs_master::core::rebuild::{Disk, Options, Rebuilt, RemarkKind, Report, rebuild};
 use dfs_master::wal::{self, CheckpointStore, Identity};
 use dfs_proto::listing::{Line, ListedDisk};
-use dfs_proto::words::printable;
 
 use super::header_dump::{self, DiskListing};
 use super::output::print_escaped;
 use super::secure::{self, Provisioned};
 use super::{fsck, owner};
 use crate::config::Rebuild;
-use crate::driver::clock;
+use crate::driver::{clock, start};
 
 /// The most remarks that are printed per kind. `--json` lists all.
 const SHOWN: usize = 20;
@@ -43,7 +42,7 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
              all disks of all servers, or pass --accept-missing-replicas if the others are lost"
         );
     }
-    let written = owner::preserve(dir, || write(dir, &rebuilt, args.secure));
+    let written = owner::preserve(dir, || write(dir, &rebuilt, !args.options.open));
     let provisioned = written.with_context(|| format!("{}", dir.display()))?;
     if !args.json {
         print_escaped!(
@@ -62,9 +61,7 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
             println!("{}", secure::REJOIN);
         }
         None => eprintln!(
-            "dfs-master: warning: the rebuilt cluster is open; if it was secure, run `dfs secure reset --data {} --yes` \
-             before you start the master",
-            printable(&dir.to_string_lossy())
+            "dfs-master: warning: the rebuilt cluster is open, and its master listens on loopback unless it is given --listen"
         ),
     }
     Ok(())
@@ -148,6 +145,9 @@ fn write(dir: &Path, rebuilt: &Rebuilt, is_secure: bool) -> anyhow::Result<Optio
     std::fs::create_dir_all(dir)?;
     let disk = RealDisk::new(dir)?;
     wal::prepare(&disk)?;
+    if !is_secure {
+        start::confine(&disk, start::LOOPBACK)?;
+    }
     let store = CheckpointStore::new(disk.clone(), &identity);
     let mut writer = store.begin(*at, image.conf(), image.sections())?;
     image.write(&mut |section, block| writer.block(section, block))?;

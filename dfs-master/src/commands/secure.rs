@@ -69,7 +69,12 @@ fn begin(dir: &Directory<'_>, json: bool) -> anyhow::Result<()> {
         !files.credential().exists(),
         "{at} already has a CA; `dfs status` shows the mode, and `dfs secure finish` ends a conversion"
     );
-    let logged = dir.logged.unwrap_or(Logged { cluster: dir.cluster, authority: None, masters: 1 });
+    let logged = dir.logged.unwrap_or(Logged {
+        cluster: dir.cluster,
+        authority: None,
+        masters: 1,
+        is_on_loopback: false,
+    });
     ensure!(
         logged.authority.is_none(),
         "this cluster already has a CA, but {at} lacks it; use `dfs join` with a master token if another master has \

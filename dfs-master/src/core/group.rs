@@ -20,7 +20,7 @@ mod report;
 use dfs_proto::ids::{LogIndex, NodeId, PrincipalId, Term};
 use dfs_proto::units::Micros;
 
-pub(crate) use self::orders::is_loopback;
+pub use self::orders::is_loopback;
 pub use self::report::Copyable;
 
 use self::discovery::Published;

@@ -24,6 +24,29 @@ use crate::config::{Run, Sync};
 /// thousands of starts.
 const TERM_SKIP: u64 = 1024;
 
+/// The file that replaces the default of `--listen`. It keeps a new open cluster on loopback. The open clusters of earlier
+/// releases lack it, and so stay reachable.
+pub(crate) const LISTEN_FILE: &str = "listen";
+pub(crate) const LOOPBACK: &str = "127.0.0.1:9400";
+
+/// Makes the master of a new directory listen at `address` by default. This must precede `cluster.json`.
+pub(crate) fn confine(disk: &RealDisk, address: &str) -> std::io::Result<()> {
+    dfs_disk::replace_file(disk, LISTEN_FILE, format!("{address}\n").as_bytes())
+}
+
+/// Replaces the default of `--listen` with the directory's own, if it has one.
+pub(crate) fn apply_default_listen(run: &mut Run) -> anyhow::Result<()> {
+    let path = run.data.join(LISTEN_FILE);
+    if path.exists() {
+        std::fs::read_to_string(&path).with_context(|| shell_word(&path))?.trim().clone_into(&mut run.listen);
+        log::info!(
+            "listening only at {}, because the cluster was created open; override with --listen",
+            run.listen
+        );
+    }
+    Ok(())
+}
+
 /// The recovered components of a master.
 pub(crate) struct Started {
     pub(crate) core: Core,
@@ -67,17 +90,27 @@ pub(crate) fn prepare(data: &Path) -> anyhow::Result<RealDisk> {
         Err(IdentityError::Exists) => bail!("{at} is already initialised; choose an empty directory"),
         Err(error) => return Err(error).context(at),
     }
-    // An interrupted join leaves this file.
-    if disk.exists(member::PATH).with_context(|| at.clone())? {
-        disk.remove(member::PATH).context(at)?;
+    // An interrupted command leaves these files.
+    for name in [member::PATH, LISTEN_FILE] {
+        if disk.exists(name).with_context(|| at.clone())? {
+            disk.remove(name).with_context(|| at.clone())?;
+        }
     }
     Ok(disk)
 }
 
 /// Returns an entry of the directory that no `init`, even an interrupted one, would have left there.
 fn foreign_entry(dir: &std::path::Path) -> std::io::Result<Option<String>> {
-    const OURS: [&str; 7] =
-        [".lock", MasterFiles::DIR, "cluster.json", member::PATH, "log", "snapshot", "lost+found"];
+    const OURS: [&str; 8] = [
+        ".lock",
+        MasterFiles::DIR,
+        "cluster.json",
+        member::PATH,
+        LISTEN_FILE,
+        "log",
+        "snapshot",
+        "lost+found",
+    ];
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if !OURS.contains(&name.as_str()) && !name.ends_with(".tmp") {

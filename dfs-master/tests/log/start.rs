@@ -75,7 +75,7 @@ fn corrupt_log_starts_once_the_loss_is_accepted() {
     fs::create_dir(&data).unwrap();
     let empty = start(dir.path(), &[]).unwrap_err();
     assert!(empty.contains("`dfs-master init`"), "{empty}");
-    let made = master().args(["init", "--data"]).arg(&data).output();
+    let made = master().args(["init", "--open", "--data"]).arg(&data).output();
     assert!(made.unwrap().status.success());
     let log = File::options().read(true).write(true).open(data.join("log/0000000000000001.seg")).unwrap();
     // Each start that ends before the first command would put one more entry in front of it.

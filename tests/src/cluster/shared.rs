@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::secure::PRODUCTION;
-use super::{Cluster, LIMIT, MountProcess, binaries, down, scratch_dir, text};
+use super::{Cluster, LIMIT, MountProcess, binaries, down, open_options, scratch_dir, text};
 
 /// One test's part of a shared cluster.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl Cluster {
     /// that belongs to the whole cluster.
     #[must_use]
     pub fn shared() -> Cluster {
-        Cluster::share("open", &[])
+        Cluster::share("open", open_options())
     }
 
     /// Works like [`Cluster::shared`], in the production configuration.

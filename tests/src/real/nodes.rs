@@ -288,7 +288,9 @@ impl Nodes {
         let (replicas, size) = (self.shape.replicas.to_string(), self.shape.chunk_size.to_string());
         let options = ["--data", data, "--replicas", &replicas, "--chunk-size", &size];
         if !self.is_secure {
-            return self.run_on(Who::Master, "dfs-master", &[&["init"], &options[..]].concat()).map(drop);
+            return self
+                .run_on(Who::Master, "dfs-master", &[&["init", "--open"], &options[..]].concat())
+                .map(drop);
         }
         let own = self.node(Who::Master)?.place.listen.clone();
         self.run_on(

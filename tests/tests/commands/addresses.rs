@@ -128,7 +128,7 @@ fn doctor_reports_a_server_that_cannot_reach_its_peer() {
 #[test]
 fn bad_addresses_fail_with_one_clear_line() {
     let sandbox = Sandbox::enter(HOSTS);
-    sandbox.sh("dfs-master init --data master; mkdir disk");
+    sandbox.sh("dfs-master init --open --data master; mkdir disk");
     for (command, reason) in [
         ("dfs --master unknown status", "cannot resolve unknown"),
         ("dfs --master boss status", "127.0.0.2:9400: connection refused"),

@@ -54,7 +54,7 @@ fn mounts_lead_to_the_cluster_unless_they_disagree() {
     let mut sandbox = mounted();
     sandbox.mount("second", "--master localhost");
     sandbox.sh("dfs status");
-    let script = "trap 'dfs dev down --dir other' EXIT; dfs dev up --dir other --mount third";
+    let script = "trap 'dfs dev down --dir other' EXIT; dfs dev up --open --dir other --mount third";
     assert_fails(&sandbox, &format!("{script}; dfs goal show mnt/../third/; dfs status"), "several masters");
     assert_fails(
         &sandbox,
@@ -120,7 +120,7 @@ fn any_file_name_is_accepted_and_escaped() {
 fn dev_cluster_runs_under_any_path_and_links_to_the_status_page() {
     let output = sandbox().sh(&format!(
         r#"{ODD}; trap 'dfs dev down --dir "$odd"' EXIT
-        dfs dev up --dir "$odd/" --mount "mnt$odd/" --chunk-size 1M | tee up
+        dfs dev up --open --dir "$odd/" --mount "mnt$odd/" --chunk-size 1M | tee up
         curl -fsS --noproxy '*' -o page "$(sed -n 's/^status *//p' up)"; grep -qi '<html' page
         dfs dev kill --dir "$odd" mount; dfs dev start --dir "$odd" mount
         echo data > "mnt$odd/file"; dfs file info "mnt$odd/file"

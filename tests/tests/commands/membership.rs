@@ -21,7 +21,7 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let sandbox = Sandbox::enter(HOSTS);
-        sandbox.sh("umount --all --lazy --no-canonicalize --types fuseblk.dfs,fuse.dfs || true; dfs-master init --data m1 --replicas 1");
+        sandbox.sh("umount --all --lazy --no-canonicalize --types fuseblk.dfs,fuse.dfs || true; dfs-master init --open --data m1 --replicas 1");
         let mut site = Site { masters: BTreeMap::new(), dir: sandbox.sh("pwd").trim().into(), sandbox };
         site.run("m1");
         site.sandbox.server("cs1", "--master m1 --listen localhost");
@@ -165,7 +165,7 @@ fn group_is_found_by_name_by_mount_and_by_local_masters() {
 #[test]
 fn first_address_that_responds_decides_the_cluster() {
     let mut site = Site::new();
-    site.sandbox.sh("dfs-master init --data m2");
+    site.sandbox.sh("dfs-master init --open --data m2");
     site.run("m2");
     for (list, first) in [("m1,m2", "m1"), ("m2,m1", "m2"), ("m3,m2,m1", "m2")] {
         let cluster =

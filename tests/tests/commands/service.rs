@@ -124,7 +124,7 @@ fn directory() -> TempDir {
 fn master(dir: &Path) -> (Service, String) {
     let data = dir.join("master");
     let mut init = Command::new(binaries().join("dfs-master"));
-    init.args(["init", "--replicas", "1", "--data"]).arg(&data);
+    init.args(["init", "--open", "--replicas", "1", "--data"]).arg(&data);
     assert!(init.output().unwrap().status.success());
     let file = dir.join("master.toml");
     let port = dir.join("port");

@@ -47,7 +47,7 @@ fn group_survives_cuts_of_its_leader_and_of_everything() {
 fn power_cut_of_a_single_master_undoes_no_change_of_a_running_client() {
     let mut sandbox = Sandbox::enter("127.0.0.1 localhost");
     sandbox.disk("disk", 600);
-    sandbox.sh("dfs-master init --data disk/master --replicas 1; ln -s disk/master master");
+    sandbox.sh("dfs-master init --open --data disk/master --replicas 1; ln -s disk/master master");
     sandbox.master(1, "");
     sandbox.mount("mnt", "--master localhost:9400");
     // The cut must follow within the 10 ms of `--metadata-sync interval`.

@@ -193,7 +193,8 @@ fn rebuild_prefers_live_data_to_that_of_snapshots_and_the_trash() {
     each(&cluster, "stop", &["mount", "cs1", "cs2", "cs3", "master"]);
     let data = cluster.master_dir();
     fs::remove_dir_all(&data).unwrap();
-    let output = cluster.offline(&["rebuild-namespace"], &servers, &["--to", data.to_str().unwrap()]);
+    let output =
+        cluster.offline(&["rebuild-namespace", "--open"], &servers, &["--to", data.to_str().unwrap()]);
     assert!(String::from_utf8_lossy(&output.stdout).contains("its default retention"), "{output:?}");
     each(&cluster, "start", &["master", "cs1", "cs2", "cs3", "mount"]);
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());

@@ -147,7 +147,7 @@ fn reinitialized_master_deletes_nothing_and_its_old_directory_still_works() {
     let files = chunk_files(&cluster);
     sh(&dir, "mv cluster/master newest");
     let init = Command::new(binaries().join("dfs-master"))
-        .args(["init", "--data"])
+        .args(["init", "--open", "--data"])
         .arg(dir.join("cluster/master"))
         .output()
         .unwrap();

@@ -65,7 +65,7 @@ fn assert_same(found: &Tree, expected: &Tree) {
 
 /// Runs `dfs rebuild-namespace` on these servers' disks.
 fn rebuild(cluster: &Cluster, servers: &[&str], args: &[&str]) -> Output {
-    cluster.offline(&["rebuild-namespace"], servers, args)
+    cluster.offline(&["rebuild-namespace", "--open"], servers, args)
 }
 
 /// Deletes the master's directory, rebuilds it, and returns the report.
@@ -276,8 +276,9 @@ fn namespace_is_rebuilt_from_running_servers_without_a_master() {
     tree.retain(|name, content| !(name.starts_with("few") && content.is_empty()));
     let addrs = cluster.server_addrs();
     assert_eq!(addrs.len(), 3);
-    let query_servers =
-        |addrs: &[String], args: &[&str]| cluster.query_servers(&["rebuild-namespace"], addrs, args);
+    let query_servers = |addrs: &[String], args: &[&str]| {
+        cluster.query_servers(&["rebuild-namespace", "--open"], addrs, args)
+    };
     let message = refusal(&query_servers(&addrs, &[]));
     assert!(message.contains("has a master"), "{message}");
     cluster.dev("stop", &["mount"]);

@@ -5,6 +5,7 @@
 
 mod cli;
 mod data;
+mod defaults;
 mod exports;
 mod log_mirrors;
 mod ops;

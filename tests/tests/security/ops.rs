@@ -199,13 +199,14 @@ fn rebuilt_namespace_stays_secure() {
 
     // Disks do not show that their cluster was secure.
     SERVERS.iter().for_each(|server| _ = cluster.dev("kill", &[server]));
-    for (name, flags) in [("open", &[][..]), ("secure", &["--secure"])] {
+    for (name, flags) in [("default", &[][..]), ("secure", &["--secure"]), ("open", &["--open"])] {
         let to = cluster.local(name);
         let args = [&["--credential", "none", "--to", text(&to)], flags].concat();
         let output = cluster.offline(&["rebuild-namespace"], &SERVERS, &args);
         assert!(stdout(&output).contains("metadata rebuilt"));
-        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("cluster is open"), flags.is_empty());
-        assert_eq!(to.join("security/master.credential").exists(), !flags.is_empty());
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("cluster is open"), name == "open");
+        assert_eq!(to.join("security/master.credential").exists(), name != "open");
+        assert_eq!(to.join("listen").exists(), name == "open");
     }
 
     start_and_rejoin(&cluster);
@@ -219,23 +220,23 @@ fn init_keeps_the_owner_and_never_turns_a_secure_directory_into_an_open_one() {
     let data = base.path().join("master");
     fs::create_dir(&data).unwrap();
     chown(&data, Some(4321), Some(4322)).expect("this test needs root");
-    assert!(stdout(&master(&["init", "--secure", "--data", text(&data)])).contains("Back up the CA key"));
+    assert!(stdout(&master(&["init", "--data", text(&data)])).contains("Back up the CA key"));
     assert_eq!(sh(&data, "find . ! -uid 4321 -o ! -gid 4322; find security -perm /077"), "");
     assert!(refusal(&master(&["secure", "begin", "--data", text(&data)])).contains("already has a CA"));
 
     // This is the state after an interruption just before the last step.
     fs::remove_file(data.join("cluster.json")).unwrap();
     let key = read_json(&data.join("security/ca.key"));
-    for flags in [&[][..], &["--secure"]] {
+    for flags in [&[][..], &["--secure"], &["--open"]] {
         let output = master(&[&["init", "--data", text(&data)], flags].concat());
         assert!(refusal(&output).contains("contains security"));
     }
     assert_eq!(read_json(&data.join("security/ca.key")), key);
 
     fs::remove_dir_all(data.join("security")).unwrap();
-    let open = master(&["init", "--data", text(&data)]);
+    let open = master(&["init", "--open", "--data", text(&data)]);
     assert!(stdout(&open).starts_with("cluster "));
-    assert!(String::from_utf8_lossy(&open.stderr).contains("dfs cluster create"));
+    assert!(String::from_utf8_lossy(&open.stderr).contains("this cluster is open"));
 }
 
 fn files_in(dir: &Path) -> Vec<PathBuf> {

@@ -116,9 +116,10 @@ impl Cluster {
         } else {
             args.extend(words(&[&"--replicas", &self.spec.replicas.to_string()]));
             if self.spec.secure {
-                args.push("--secure".into());
                 // Port 0 is left if no free one was found.
                 args.extend((!listen.ends_with(":0")).then(|| format!("--advertise={listen}").into()));
+            } else {
+                args.push("--open".into());
             }
             if let Some(size) = self.spec.chunk_size {
                 args.extend(words(&[&"--chunk-size", &size.to_string()]));

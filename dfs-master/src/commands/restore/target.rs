@@ -16,7 +16,7 @@ use dfs_master::wal::{self, Options, files};
 use super::{Found, verify};
 use crate::commands::rebuild::check_empty;
 use crate::commands::{backup, force_new, secure};
-use crate::driver::start::read_from;
+use crate::driver::start::{self, read_from};
 
 const MARKER: &str = "restore-incomplete";
 
@@ -44,7 +44,7 @@ pub(super) fn write(dir: &Path, source: &Found, authority: Option<&Authority>) -
         files::recover_mirror(&disk, identity).context(UNVERIFIED)?;
     }
     let recover = || wal::recover_as(&ReadOnly(disk.clone()), identity, Options::default());
-    verify(recover()?, source.last().unwrap_or_default().index).context(UNVERIFIED)?;
+    let (logged, _) = verify(recover()?, source.last().unwrap_or_default().index).context(UNVERIFIED)?;
     let is_detached = force_new::detach(&disk, read_from(recover()?, &Startup::silent())?)?;
     if is_detached {
         let log = recover()?;
@@ -53,6 +53,10 @@ pub(super) fn write(dir: &Path, source: &Found, authority: Option<&Authority>) -
     }
     if let Some(authority) = authority {
         secure::provision(dir, authority, secure::options())?;
+    }
+    // An open cluster that was on loopback must not reappear on the network.
+    if authority.is_none() && logged.authority.is_none() && logged.is_on_loopback {
+        start::confine(&disk, start::LOOPBACK)?;
     }
     identity.store(&disk)?;
     disk.remove(MARKER)?;

@@ -24,6 +24,8 @@ pub(crate) struct Logged {
     /// `None` for an open cluster, and for a secure one whose master has never run.
     pub(crate) authority: Option<Fingerprint>,
     pub(crate) masters: usize,
+    /// It has chunk servers, and no other machine can reach any of them.
+    pub(crate) is_on_loopback: bool,
 }
 
 impl Logged {
@@ -38,6 +40,8 @@ impl Logged {
             cluster,
             authority: state.security.settings.authority,
             masters: state.group.masters.len().max(1),
+            is_on_loopback: state.servers.iter().next().is_some()
+                && state.servers.iter().all(|server| dfs_master::core::is_loopback(&server.info.tcp)),
         }
     }
 

@@ -24,7 +24,9 @@ pub(super) fn is_dialable(address: &str) -> bool {
     address.len() <= TEXT_MAX && Endpoint::parse(address, port::MASTER).is_ok_and(is_tcp)
 }
 
-pub(crate) fn is_loopback(address: &str) -> bool {
+/// Returns whether the address always means the local machine.
+#[must_use]
+pub fn is_loopback(address: &str) -> bool {
     match Endpoint::parse(address, port::MASTER) {
         Ok(Endpoint::Literal(PeerAddr::Tcp(addr))) => addr.ip().is_loopback(),
         Ok(Endpoint::Name(host, _)) => host == "localhost",

@@ -62,7 +62,7 @@ fn three_commands_set_up_a_secure_cluster() {
     // This machine's credentials do not affect an open dev cluster.
     sh(
         &sandbox,
-        "trap 'dfs dev down --dir dev' EXIT; dfs dev up --dir dev --servers 1 --replicas 1 --mount open
+        "trap 'dfs dev down --dir dev' EXIT; dfs dev up --open --dir dev --servers 1 --replicas 1 --mount open
          dfs goal show open; dfs --master $(dfs dev addr --dir dev) status | grep 'open, on loopback only'",
     );
 }
