@@ -89,7 +89,7 @@ fn deposed_primary_acknowledges_nothing() {
     bench.pass(3_000, &[1, 2, 3]);
     assert!(!bench.replies.contains_key(&call));
     bench.event(1, ServerEvent::NotMember { chunk: CHUNK, version: ChunkVersion(2), config: ConfigNum(2) });
-    assert_eq!(bench.replies[&call], Reply::Failed(Status::WrongChunkVersion));
+    assert_eq!(bench.replies[&call], Reply::Failed(Status::Disconnected));
     assert_eq!(bench.read(1, bench.cap(1, 1), 1), Err(Status::WrongChunkVersion));
 }
 
@@ -147,7 +147,7 @@ fn member_serves_no_older_version_after_a_timed_out_fence() {
     let members = bench.members(&[1, 2]);
     bench.active_with(&[1, 2], 2, 2, members, state.ops, state.applied);
     bench.release();
-    assert_eq!(bench.replies[&write], Reply::Failed(Status::Recovering));
+    assert_eq!(bench.replies[&write], Reply::Failed(Status::Disconnected));
     assert_eq!(bench.read(3, bench.cap(1, 1), 1), Err(Status::Recovering));
     bench.restart(num(3));
     assert_eq!(bench.read(3, bench.cap(1, 1), 1), Err(Status::NotServing));

@@ -144,7 +144,7 @@ fn first_write_with_a_wrong_member_list_is_not_acknowledged() {
     bench.release();
     assert!(!bench.replies.contains_key(&omitted), "the second member lacks the write");
     bench.fence(1, 2);
-    assert_eq!(failed(&bench, omitted), Status::Recovering);
+    assert_eq!(failed(&bench, omitted), Status::Disconnected);
 }
 
 #[test]
@@ -384,10 +384,10 @@ fn write_is_refused_without_effect_when_all_disks_are_full() {
 #[test]
 fn write_is_not_refused_while_a_timed_out_forward_can_still_arrive() {
     let mut bench = Bench::new(2);
-    bench.create(&[1, 2]);
+    bench.write_new(1, bench.cap(1, 1), 1, BLOCK0, 1, bench.members(&[1, 2]));
     fill_up(&bench, &[1, 2]);
     bench.partitioned.push(num(2));
-    let call = bench.write(1, bench.cap(1, 1), 2, Range { offset: 1 << 15, len: 4096 }, 2);
+    let call = bench.write(1, bench.cap(1, 1), 2, Range { offset: 4096, len: 4096 }, 2);
     bench.partitioned.clear();
     (0..20).for_each(|_| bench.pass(100, &[1, 2]));
     assert!(!bench.replies.contains_key(&call), "{:?}", bench.replies[&call]);
