@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::seal::{Sealer, is_sealed};
 use crate::state::{self, Collection, State};
 
 /// How long a gateway uses an account or key without reading it again. This bounds the delay of a revocation.
@@ -59,6 +60,7 @@ pub struct Owner {
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Key {
     pub owner: Owner,
+    /// Sealed in the record, and in clear in the result of [`Accounts::key`].
     pub secret: String,
     pub created: u64,
     #[serde(default)]
@@ -104,6 +106,7 @@ pub struct Accounts {
     pub keys: Collection<Key>,
     /// Acts as root, but cannot see the state directory.
     files: Filesystem,
+    sealer: Arc<Sealer>,
     cached_users: Cache<User>,
     cached_keys: Cache<Key>,
 }
@@ -112,7 +115,12 @@ impl Accounts {
     pub fn new(state: &State, files: Filesystem) -> Accounts {
         Accounts {
             users: state.collection("users"),
-            keys: state.collection("keys").with_restrictions(|key: &Key| key.scope != KeyScope::default()),
+            keys: state.collection("keys").with_versions(|key: &Key| match key {
+                _ if is_sealed(&key.secret) => state::SEALED_VERSION,
+                _ if key.scope != KeyScope::default() => state::RESTRICTED_VERSION,
+                _ => state::VERSION,
+            }),
+            sealer: Arc::clone(&state.sealer),
             files,
             cached_users: Cache::default(),
             cached_keys: Cache::default(),
@@ -135,7 +143,15 @@ impl Accounts {
 
     /// Returns an access key. The caller must check the secret, and then get the account with [`Accounts::owner`].
     pub async fn key(&self, id: &str) -> Result<Option<Arc<Key>>, Error> {
-        self.cached_keys.get(id, async { Ok(self.keys.get(id).await?) }).await
+        let load = async {
+            let Some(key) = self.keys.get(id).await? else { return Ok(None) };
+            let secret = self.sealer.open(id, &key.secret).await?;
+            if secret.is_none() {
+                log::warn!("access key {id} was sealed under another CA; revoke it, and create a new one");
+            }
+            Ok(secret.map(|secret| Key { secret, ..key }))
+        };
+        self.cached_keys.get(id, load).await
     }
 
     /// Opens an account's root directory as its user.

@@ -57,7 +57,16 @@ impl Cluster {
     /// Deletes expired login sessions and share links, and those of removed accounts.
     pub async fn expire(&self) -> anyhow::Result<()> {
         logins::expire(self).await?;
-        Ok(Shares::new(&self.state).expire(&self.accounts, &self.tools).await?)
+        Ok(Shares::new(&self.state).expire(&self.accounts).await?)
+    }
+
+    /// Seals the secrets that are in clear or have the key of a replaced CA. Returns `false` if that must wait.
+    pub async fn seal(&self) -> anyhow::Result<bool> {
+        let (sealer, links) = (&self.state.sealer, Shares::new(&self.state).links);
+        let Some(key) = sealer.current_key().await? else { return Ok(false) };
+        sealer.reseal(&key, &self.accounts.keys, |it| vec![&mut it.secret]).await?;
+        sealer.reseal(&key, &links, |it| it.token.iter_mut().chain(&mut it.password).collect()).await?;
+        Ok(true)
     }
 
     async fn open(root: &Filesystem, args: &ClusterArgs) -> anyhow::Result<Cluster> {

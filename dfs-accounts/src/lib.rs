@@ -8,6 +8,7 @@ pub mod commands;
 pub mod hadoop_token;
 pub mod logins;
 pub mod password;
+mod seal;
 pub mod secret;
 pub mod shares;
 pub mod state;

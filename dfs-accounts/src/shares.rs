@@ -2,30 +2,31 @@
 //!
 //! A link is the record `links/DIGEST`, where `DIGEST` is the SHA-256 of its token. The marker
 //! `links-by-account/ACCOUNT_ID/DIGEST` lists it for its owner. The marker is written first and removed last, so no
-//! working link is missing from that list. It also holds the place of a shared file, which changes. The link itself is
-//! never rewritten, so an update cannot undo a concurrent revocation.
+//! working link is missing from that list. A link is rewritten only on condition that it is unchanged, so no update can
+//! undo a revocation.
+//!
+//! A link to a folder stays with its inode. A link to a file passes only along the replacements that the master records.
 
-mod target;
-
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dfs_client::fs;
 use dfs_proto::ids::Ino;
+use dfs_proto::protect::TrackFile;
 use serde::{Deserialize, Serialize};
 
-use self::target::Place;
-pub use self::target::Target;
-use crate::accounts::{self, Accounts, Owner, User};
+use crate::accounts::{Accounts, Owner, User};
+use crate::seal::is_sealed;
 use crate::state::{self, Collection, State, if_exists, names};
-use crate::tools::{self, Tools};
-use crate::{clock, secret};
+use crate::{clock, secret, tools};
 
 /// The most links of one account.
 const LINKS_MAX: usize = 1000;
 const LIFETIME_MAX: Duration = Duration::from_secs(3650 * 86_400);
 /// The digits of a digest that identify a link in listings.
 const ID_LEN: usize = 12;
+/// How often a file is looked for if it is replaced during the search.
+const LOCATE_ATTEMPTS_MAX: usize = 8;
 const INDEX: &str = "links-by-account";
 /// A marker without a link is left alone for this long, because its link may be about to be written.
 const MARKER_GRACE: Duration = Duration::from_secs(3600);
@@ -33,17 +34,20 @@ const MARKER_GRACE: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Link {
     pub owner: Owner,
-    /// For showing the link again. Release 0.3.0 did not store it.
+    /// Sealed; see [`Shares::token`]. Release 0.3.0 did not store it.
     #[serde(default)]
     pub token: Option<String>,
     /// The item at the time of creation. [`Shares::locate`] returns the current one.
     pub ino: u64,
     pub is_dir: bool,
+    /// The directory at the time of creation, which tells the shared name from other hard links.
+    #[serde(default)]
+    pub dir: Option<u64>,
     /// The name at the time of creation, for listing a link whose target is gone.
     pub name: String,
     /// Visitors may add files and directories.
     pub upload: bool,
-    /// An Argon2 hash.
+    /// An Argon2 hash, which also keys the visitors' cookies. Only [`Shares::find`] unseals it.
     pub password: Option<String>,
     pub created: u64,
     pub expires: u64,
@@ -78,8 +82,6 @@ pub enum Error {
     State(#[from] state::Error),
     #[error(transparent)]
     Target(#[from] fs::Error),
-    #[error(transparent)]
-    Trash(#[from] tools::Error),
     #[error("cannot create the link: {0}")]
     Invalid(&'static str),
     #[error("cannot create the link: the account has {LINKS_MAX} links; revoke some")]
@@ -88,14 +90,26 @@ pub enum Error {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Marker {
-    /// Absent for a folder, and until a link of release 0.3.0 is first located.
+    /// Only releases 0.4.0 and 0.5.0 write it.
     #[serde(default)]
     place: Option<Place>,
 }
 
-/// The links to one file.
-#[derive(Debug, Default)]
-pub struct Affected(Vec<(Stored, Place)>);
+/// The file that an earlier release last served.
+#[derive(Debug, Serialize, Deserialize)]
+struct Place {
+    ino: u64,
+}
+
+/// The current item of a link.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// In the owner's root.
+    pub path: PathBuf,
+    pub ino: u64,
+    /// The shared directory, or the one that holds the shared file.
+    pub dir: u64,
+}
 
 /// The record `settings/site`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -106,12 +120,16 @@ struct Site {
 #[derive(Debug)]
 pub struct Shares {
     state: State,
-    links: Collection<Link>,
+    pub links: Collection<Link>,
 }
 
 impl Shares {
     pub fn new(state: &State) -> Shares {
-        Shares { state: state.clone(), links: state.collection("links") }
+        let version = |link: &Link| {
+            let has_sealed = link.token.iter().chain(&link.password).any(|value| is_sealed(value));
+            if has_sealed { state::SEALED_VERSION } else { state::VERSION }
+        };
+        Shares { state: state.clone(), links: state.collection("links").with_versions(version) }
     }
 
     /// Creates a link to `path`, and returns it with its token.
@@ -129,12 +147,9 @@ impl Shares {
         }
         let (search, write) = (u16::from(target.is_dir()), if upload { 2 } else { 0 });
         user.fs.access(path, 4 | write | search).await?;
-        // Of several hard links, the link follows the given one.
-        let mut place = Place::at(&user.fs, path).await?;
-        let path = if place.is_some() { path.to_owned() } else { user.fs.path_of(target.ino()).await? };
-        if place.is_none() {
-            place = Place::at(&user.fs, &path).await?;
-        }
+        let is_own_name = user.fs.symlink_metadata(path).await?.is_file();
+        let path = if is_own_name { path.to_owned() } else { user.fs.path_of(target.ino()).await? };
+        let dir = Some(user.fs.metadata(path.parent().unwrap_or(&path)).await?.ino());
         let owner = user.account.owner();
         // Listing removes the expired links.
         if self.digests(&owner).await?.len() >= LINKS_MAX && self.list(&owner).await?.len() >= LINKS_MAX {
@@ -143,85 +158,72 @@ impl Shares {
         let (token, created) = (secret::token(), clock::unix_now());
         let (digest, expires) = (secret::digest(&token), created + lifetime.as_secs());
         let name = path.file_name().map_or(owner.name.clone(), |name| name.to_string_lossy().into_owned());
-        self.markers(&owner).put(&digest, &Marker { place }).await?;
+        let sealed = Some(self.state.sealer.seal(&digest, &token).await?);
+        let password = match password {
+            Some(hash) => Some(self.state.sealer.seal(&digest, &hash).await?),
+            None => None,
+        };
+        self.markers(&owner).put(&digest, &Marker { place: None }).await?;
         let (ino, is_dir) = (target.ino(), target.is_dir());
-        let link =
-            Link { owner, token: Some(token.clone()), ino, is_dir, name, upload, password, created, expires };
+        let link = Link { owner, token: sealed, ino, is_dir, dir, name, upload, password, created, expires };
         self.links.put(&digest, &link).await?;
-        Ok((token, Stored { digest, link }))
+        let stored = Stored { digest, link };
+        self.current_inode(&stored).await?;
+        Ok((token, stored))
     }
 
-    /// Returns the link of a token, unless it has expired or was revoked.
+    /// Returns the link of a token, unless it has expired or was revoked, or its password cannot be checked.
     pub async fn find(&self, token: &str) -> Result<Option<Stored>, state::Error> {
         let digest = secret::digest(token);
         let link = self.links.get(&digest).await?.filter(|link| clock::unix_now() < link.expires);
-        Ok(link.map(|link| Stored { digest, link }))
+        let Some(mut link) = link else { return Ok(None) };
+        if let Some(sealed) = &mut link.password {
+            let Some(hash) = self.state.sealer.open(&digest, sealed).await? else { return Ok(None) };
+            *sealed = hash;
+        }
+        Ok(Some(Stored { digest, link }))
     }
 
-    /// Returns a link's current item, or `None` if the owner cannot reach it now. Records where a shared file is.
-    pub async fn locate(
-        &self,
-        tools: &Tools,
-        owner: &User,
-        stored: &Stored,
-    ) -> Result<Option<Target>, Error> {
-        if stored.link.is_dir {
-            return Ok(target::find_folder(&owner.fs, stored.link.ino).await?);
-        }
-        let Some(known) = self.place(stored).await? else {
-            let Some((place, path)) = target::find_file(&owner.fs, stored.link.ino).await? else {
-                return Ok(None);
-            };
-            let target = place.target(path);
-            self.set_place(stored, place).await;
-            return Ok(Some(target));
-        };
-        let (place, target) = known.follow(&owner.fs, tools).await?;
-        if place != known {
-            self.set_place(stored, place).await;
-        }
-        Ok(target)
+    /// Returns the token for showing a link again, if it is known.
+    pub async fn token(&self, stored: &Stored) -> Result<Option<String>, state::Error> {
+        let Some(sealed) = &stored.link.token else { return Ok(None) };
+        self.state.sealer.open(&stored.digest, sealed).await
     }
 
-    /// Locates the user's links to the file at `path`, and returns them. Pass them to [`Shares::left`] after moving or deleting it.
-    pub async fn links_to(&self, tools: &Tools, user: &User, path: &Path) -> Result<Affected, Error> {
-        let (owner, mut affected) = (user.account.owner(), Vec::new());
-        let Some(file) = Place::at(&user.fs, path).await? else { return Ok(Affected::default()) };
-        for digest in self.digests(&owner).await? {
-            let place = self.markers(&owner).get(&digest).await?.and_then(|marker| marker.place);
-            if place.is_some_and(|place| place.overlaps(&file))
-                && let Some(link) = self.links.get(&digest).await?
-            {
-                let stored = Stored { digest, link };
-                if self.locate(tools, user, &stored).await?.is_some_and(|target| file.is_of(&target)) {
-                    affected.push((stored, file.clone()));
-                }
+    /// Returns the inode that a link shares now. The first call for a file makes the master track its replacements.
+    pub async fn current_inode(&self, Stored { digest, link }: &Stored) -> Result<u64, state::Error> {
+        if link.is_dir {
+            return Ok(link.ino);
+        }
+        let place = self.markers(&link.owner).get(digest).await?.and_then(|marker| marker.place);
+        let first = place.map_or(link.ino, |place| place.ino);
+        Ok(self.track(digest, Some(Ino(first))).await?.map_or(first, |ino| ino.0))
+    }
+
+    /// Returns `None` if the master refuses, for example because the file is gone. The link then stays with its inode.
+    async fn track(&self, digest: &str, ino: Option<Ino>) -> Result<Option<Ino>, state::Error> {
+        // Listings show only the digits before these.
+        let key = digest.get(ID_LEN..ID_LEN + 16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        let Some(key) = key else { return Ok(None) };
+        match self.state.tools.call(None, &TrackFile { key, ino }).await {
+            Err(tools::Error::Refused(..)) => Ok(None),
+            reply => Ok(reply?),
+        }
+    }
+
+    /// Returns a link's current item, or `None` if the owner cannot reach it now.
+    pub async fn locate(&self, owner: &User, stored: &Stored) -> Result<Option<Target>, Error> {
+        let mut missing = None;
+        for _ in 0..LOCATE_ATTEMPTS_MAX {
+            let ino = self.current_inode(stored).await?;
+            if missing.replace(ino) == Some(ino) {
+                break;
+            }
+            if let Some(target) = if_reachable(find_item(&owner.fs, &stored.link, ino).await)?.flatten() {
+                return Ok(Some(target));
             }
         }
-        Ok(Affected(affected))
-    }
-
-    /// Records that a file was moved `to` another path, or deleted. Its links do not pass to the next file of its name.
-    pub async fn left(&self, user: &User, Affected(links): Affected, to: Option<&Path>) {
-        for (stored, place) in links {
-            let moved = match to {
-                Some(to) => Place::at(&user.fs, to).await.ok().flatten(),
-                None => None,
-            };
-            self.set_place(&stored, moved.unwrap_or_else(|| place.abandoned())).await;
-        }
-    }
-
-    async fn place(&self, stored: &Stored) -> Result<Option<Place>, state::Error> {
-        Ok(self.markers(&stored.link.owner).get(&stored.digest).await?.and_then(|marker| marker.place))
-    }
-
-    /// Only logs a failure, so that links work in a full cluster. The next request tries again.
-    async fn set_place(&self, stored: &Stored, place: Place) {
-        let marker = Marker { place: Some(place) };
-        if let Err(error) = self.markers(&stored.link.owner).put(&stored.digest, &marker).await {
-            log::warn!("cannot record where the file of link {} is: {error}", stored.id());
-        }
+        Ok(None)
     }
 
     /// Returns an account's links, newest first, and removes its expired ones.
@@ -248,25 +250,16 @@ impl Shares {
         }
     }
 
-    /// Deletes expired links, those of removed accounts, and the markers that a crash has left. Locates the other
-    /// links' files, to notice renames and deletions while nobody visits.
-    pub async fn expire(&self, accounts: &Accounts, tools: &Tools) -> Result<(), state::Error> {
+    /// Deletes expired links, those of removed accounts, and the markers that a crash has left. Has the master track
+    /// the files of earlier releases' links.
+    pub async fn expire(&self, accounts: &Accounts) -> Result<(), state::Error> {
         for (digest, link) in self.links.list().await? {
             let account = accounts.users.get(&link.owner.name).await?;
             if link.expires <= clock::unix_now() || account.is_none_or(|account| account.id != link.owner.id)
             {
                 self.remove(&link.owner, &digest).await?;
-            } else if !link.is_dir {
-                let stored = Stored { digest, link };
-                match accounts.owner(&stored.link.owner).await {
-                    Err(accounts::Error::State(error)) => return Err(error),
-                    Err(_) | Ok(None) => {}
-                    Ok(Some(owner)) => {
-                        if let Err(error) = self.locate(tools, &owner, &stored).await {
-                            log::warn!("cannot find the file of link {}: {error}", stored.id());
-                        }
-                    }
-                }
+            } else {
+                self.current_inode(&Stored { digest, link }).await?;
             }
         }
         let fs = &self.state.fs;
@@ -299,6 +292,7 @@ impl Shares {
 
     async fn remove(&self, owner: &Owner, digest: &str) -> Result<bool, state::Error> {
         let existed = self.links.remove(digest).await?;
+        self.track(digest, None).await?;
         self.markers(owner).remove(digest).await?;
         Ok(existed)
     }
@@ -310,6 +304,30 @@ impl Shares {
     async fn digests(&self, owner: &Owner) -> Result<Vec<String>, state::Error> {
         Ok(names(&self.state.fs, &Path::new(INDEX).join(&owner.id)).await?)
     }
+}
+
+/// Maps the errors of an item that the owner cannot reach to `None`.
+fn if_reachable<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.errno(), libc::ENOTDIR | libc::EACCES | libc::ESTALE) => Ok(None),
+        result => if_exists(result),
+    }
+}
+
+async fn find_item(fs: &fs::Filesystem, link: &Link, ino: u64) -> fs::Result<Option<Target>> {
+    if link.is_dir {
+        return Ok(Some(Target { path: fs.path_of(ino).await?, ino, dir: ino }));
+    }
+    let is_shared = |found: fs::Metadata| found.is_file() && found.ino() == ino;
+    if let Some(dir) = link.dir
+        && let Some(path) = if_reachable(fs.path_of(dir).await)?.map(|dir| dir.join(&link.name))
+        && fs.symlink_metadata(&path).await.is_ok_and(is_shared)
+    {
+        return Ok(Some(Target { path, ino, dir }));
+    }
+    let path = fs.path_of(ino).await?;
+    let dir = fs.metadata(path.parent().unwrap_or(&path)).await?.ino();
+    Ok(is_shared(fs.symlink_metadata(&path).await?).then_some(Target { path, ino, dir }))
 }
 
 /// Returns the address of a link on the file browser at `site`.

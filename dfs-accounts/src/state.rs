@@ -3,6 +3,7 @@
 //! A record is the file `COLLECTION/ID`. It is replaced atomically and durably, so a reader never needs a lock.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use dfs_client::fs::{self, Condition, DirBuilder, Filesystem, Metadata, PublishOptions};
@@ -11,12 +12,15 @@ use dfs_proto::protect::{ListTrash, SetTrash};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::seal::Sealer;
 use crate::tools::{self, Tools};
 
 /// The format of the records. Fields may be added without changing it.
-const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 /// The format of a record with restrictions. Gateways of 0.3.0 would ignore those, and refuse this version instead.
-const RESTRICTED_VERSION: u32 = 2;
+pub(crate) const RESTRICTED_VERSION: u32 = 2;
+/// The format of a record with sealed secrets. Gateways of 0.5.0 would take the ciphertext for the secret.
+pub(crate) const SEALED_VERSION: u32 = 3;
 const ID_MAX: usize = 128;
 
 /// Why a record cannot be read or written. Requests report it as a temporary failure of the server.
@@ -24,6 +28,8 @@ const ID_MAX: usize = 128;
 pub enum Error {
     #[error("gateway state: {0}")]
     Cluster(#[from] fs::Error),
+    #[error("gateway state: {0}")]
+    Master(#[from] tools::Error),
     #[error("gateway state: cannot read the record {path}: {reason}; restore or remove it")]
     Unreadable { path: String, reason: String },
 }
@@ -39,6 +45,8 @@ struct Versioned<T> {
 #[derive(Clone, Debug)]
 pub struct State {
     pub fs: Filesystem,
+    pub(crate) tools: Tools,
+    pub(crate) sealer: Arc<Sealer>,
 }
 
 impl State {
@@ -70,12 +78,13 @@ impl State {
         turn_trash_off(tools, Ino(dir.ino()))
             .await
             .context("cannot turn the trash off in the state directory")?;
-        Ok(State { fs })
+        let parent = Ino(cluster.metadata(path.join("..")).await?.ino());
+        Ok(State { fs, tools: tools.clone(), sealer: Arc::new(Sealer::new(tools.clone(), parent)) })
     }
 
     /// Returns the records in the subdirectory `dir`, which is created on the first write.
     pub fn collection<T>(&self, dir: impl Into<PathBuf>) -> Collection<T> {
-        Collection { fs: self.fs.clone(), dir: dir.into(), is_restricted: |_| false }
+        Collection { fs: self.fs.clone(), dir: dir.into(), version_of: |_| VERSION }
     }
 }
 
@@ -83,7 +92,13 @@ impl State {
 async fn turn_trash_off(tools: &Tools, dir: Ino) -> Result<(), tools::Error> {
     let trash = tools.call(None, &ListTrash { dir, rest: Vec::new(), from: u64::MAX }).await?;
     if trash.is_inherited || trash.keep_s != 0 {
-        tools.call(None, &SetTrash { dir, keep_s: Some(0) }).await?;
+        match tools.call(None, &SetTrash { dir, keep_s: Some(0) }).await {
+            // An administrator's retention applies. Only root can reach the entries.
+            Err(error) if error.errno() == libc::EPERM => {
+                log::warn!("the trash stays on in the state directory: {error}")
+            }
+            result => _ = result?,
+        }
     }
     Ok(())
 }
@@ -108,14 +123,14 @@ pub fn if_exists<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
 pub struct Collection<T> {
     fs: Filesystem,
     dir: PathBuf,
-    is_restricted: fn(&T) -> bool,
+    version_of: fn(&T) -> u32,
 }
 
 impl<T: Serialize + DeserializeOwned> Collection<T> {
-    /// Names the records that an older gateway must not accept.
+    /// Gives a later format to the records that an older gateway must not accept.
     #[must_use]
-    pub(crate) fn with_restrictions(self, is_restricted: fn(&T) -> bool) -> Collection<T> {
-        Collection { is_restricted, ..self }
+    pub(crate) fn with_versions(self, version_of: fn(&T) -> u32) -> Collection<T> {
+        Collection { version_of, ..self }
     }
 
     pub async fn get(&self, id: &str) -> Result<Option<T>, Error> {
@@ -126,7 +141,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         let Some(bytes) = if_exists(self.fs.read(&path).await)? else { return Ok(None) };
         let unreadable = |reason| Error::Unreadable { path: path.display().to_string(), reason };
         match serde_json::from_slice::<Versioned<T>>(&bytes) {
-            Ok(Versioned { version: VERSION | RESTRICTED_VERSION, record }) => Ok(Some(record)),
+            Ok(Versioned { version: VERSION..=SEALED_VERSION, record }) => Ok(Some(record)),
             Ok(Versioned { version, .. }) => {
                 Err(unreadable(format!("version {version} needs a newer gateway")))
             }
@@ -163,7 +178,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
 
     async fn write(&self, id: &str, record: &T, condition: Condition) -> fs::Result<()> {
         assert!(is_id(id), "a record's ID is validated or generated before it is written");
-        let version = if (self.is_restricted)(record) { RESTRICTED_VERSION } else { VERSION };
+        let version = (self.version_of)(record);
         let bytes =
             serde_json::to_vec(&Versioned { version, record }).expect("records have only string keys");
         self.fs.create_dir_all(&self.dir).await?;

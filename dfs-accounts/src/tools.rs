@@ -2,6 +2,7 @@
 //!
 //! The requests name inodes, and know nothing of account roots: callers get inode numbers from `User::fs`, and filter the replies.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::fs::Filesystem;
@@ -52,10 +53,10 @@ impl From<leader::Error> for Error {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Tools {
     /// The error is that of an unparsable address.
-    leader: Result<Leader, String>,
+    leader: Result<Arc<Leader>, String>,
 }
 
 impl Tools {
@@ -63,7 +64,7 @@ impl Tools {
     pub fn new(fs: &Filesystem) -> Tools {
         let leader =
             Leader::new(&fs.masters(), fs.keyring(), |uid| format!("uid {uid} via gateway"), RETRY_MAX);
-        Tools { leader: leader.map_err(|error| error.to_string()) }
+        Tools { leader: leader.map(Arc::new).map_err(|error| error.to_string()) }
     }
 
     /// Sends an idempotent request as the account's user, or for `None` as root.

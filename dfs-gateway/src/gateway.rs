@@ -13,7 +13,7 @@ use crate::accounts::User;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::password::Passwords;
-use crate::server::Peer;
+use crate::server::{Basis, Peer};
 use crate::staging::Staging;
 use crate::state::{self, if_exists};
 
@@ -75,6 +75,10 @@ impl Gateway {
 
     /// Counts an authenticated request against its account's limit, until its response has been sent.
     pub(crate) fn admit(&self, user: &User, peer: &Peer) -> Result<(), Busy> {
+        let mut owner = user.account.owner();
+        // Visitors have the account's ID with a suffix.
+        owner.id.truncate(owner.id.find('.').unwrap_or(owner.id.len()));
+        peer.depend_on(Basis::Account(owner, None));
         let mut all = self.slots.lock();
         if !all.contains_key(&user.account.id) {
             // A permit holds a reference, so this drops exactly the idle accounts.

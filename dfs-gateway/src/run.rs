@@ -24,6 +24,8 @@ const DRAIN_MAX: Duration = Duration::from_secs(10);
 const CLOSE_MAX: Duration = Duration::from_secs(5);
 /// The longest pause between two searches for expired uploads, sessions and links.
 const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
+/// The pause while secrets cannot be sealed, as in an open cluster or beside a gateway of the previous release.
+const SEAL_RETRY: Duration = Duration::from_secs(10);
 const CHECK_STATE_EVERY: Duration = Duration::from_secs(2);
 
 /// Serves until SIGTERM or SIGINT.
@@ -82,6 +84,7 @@ async fn serve(gateway: &Arc<Gateway>, server: &Server, listeners: Vec<Listeners
         _ = interrupt.recv() => Ok(()),
         error = watch_state(gateway) => Err(error),
         () = expire(gateway) => Ok(()),
+        () = seal(gateway) => Ok(()),
         () = ping_watchdog() => Ok(()),
     }
 }
@@ -116,6 +119,14 @@ async fn expire(gateway: &Gateway) {
             log::warn!("cannot delete expired sessions and links: {error}");
         }
         sleep((expiry / 2).clamp(Duration::from_secs(1), EXPIRE_EVERY)).await;
+    }
+}
+
+async fn seal(gateway: &Gateway) {
+    loop {
+        let sealed = gateway.cluster.seal().await;
+        let sealed = sealed.inspect_err(|error| log::warn!("cannot seal the keys and links: {error}"));
+        sleep(if matches!(sealed, Ok(true)) { EXPIRE_EVERY } else { SEAL_RETRY }).await;
     }
 }
 

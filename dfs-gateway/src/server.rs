@@ -2,6 +2,7 @@
 
 mod body;
 mod exchange;
+mod revocation;
 mod stream;
 mod tls;
 
@@ -25,6 +26,7 @@ use crate::gateway::Gateway;
 use body::{DISCARD_MAX, DISCARD_TIME_MAX};
 use exchange::Connection;
 pub(crate) use exchange::Peer;
+pub(crate) use revocation::Basis;
 use stream::{Guarded, MayPause};
 pub(crate) use tls::Tls;
 
@@ -128,13 +130,32 @@ impl Server {
     ) -> anyhow::Result<()> {
         let (gateway, local, is_tls) = (Arc::clone(&self.gateway), stream.local_addr()?, self.tls.is_some());
         let may_pause = MayPause::default();
-        let stream = Guarded::new(stream, &may_pause)?;
-        let connection =
-            Arc::new(Connection { gateway, interface, routes, activity, addr, local, is_tls, may_pause });
-        match &self.tls {
-            Some(tls) => self.converse(timeout(HANDSHAKE_MAX, tls.accept(stream)).await??, connection).await,
-            None => self.converse(stream, connection).await,
+        let (mut stream, bases) = (Guarded::new(stream, &may_pause)?, Arc::default());
+        let connection = Arc::new(Connection {
+            gateway,
+            interface,
+            routes,
+            activity,
+            addr,
+            local,
+            is_tls,
+            may_pause,
+            bases: Arc::clone(&bases),
+        });
+        let serve = async {
+            match &self.tls {
+                Some(tls) => {
+                    self.converse(timeout(HANDSHAKE_MAX, tls.accept(&mut stream)).await??, connection).await
+                }
+                None => self.converse(&mut stream, connection).await,
+            }
+        };
+        tokio::select! {
+            result = serve => return result,
+            () = revocation::revoked(&self.gateway.cluster, &bases) => {}
         }
+        log::info!("ended a request from {addr}: its account, key or link is no longer valid");
+        Ok(stream.reset()?)
     }
 
     async fn converse(

@@ -72,6 +72,12 @@ pub(crate) const UNNAMED: &str = "0.4.0 or earlier";
 const VERSION: &str = "0.5.0";
 const RECORD_VERSION: u8 = 17;
 
+/// Returns whether a session may be that of a gateway of 0.5.0, which cannot read sealed records.
+#[must_use]
+pub fn is_gateway(session_name: &str, version: Option<&str>) -> bool {
+    session_name.contains("dfs-gateway[") && version.is_none_or(|version| version == VERSION)
+}
+
 /// Returns whether a listener without a level is older than 0.5.0. It is sent an operation of 0.5.0 in place of HELLO, on a new
 /// connection. Both refuse that, but only the older one calls it unknown.
 pub(crate) async fn is_too_old(mut channel: Channel) -> Result<bool, Failure> {

@@ -1,11 +1,14 @@
 """Share links, through the API and through `dfs share`."""
 
+import hashlib
+import itertools
 import json
 import os
 import time
 
 import pytest
-from harness import until
+import requests
+from harness import Cluster, until
 from web_client import Web, create
 
 
@@ -96,14 +99,10 @@ def test_link_follows_a_replaced_file(cluster, gateway, second_gateway, account,
     create(account, {"top/new": b"rename"})
     (account.home / "top/new").replace(file)
     assert visitor.read("a.txt") == b"rename"
-    for text in (b"backup", b"another backup"):
-        file.replace(file.with_name("a.txt~"))
-        create(account, {"top/shared/a.txt": text})
-        assert visitor.read("a.txt") == text
-    file.unlink()
-    create(account, {"top/shared/a.txt": b"checkout"})
+    mate = Web.login(gateway, cluster.account(uid=0, root=f"/home/{account.name}/top"))
+    mate.put("shared/a.txt", b"mate", conflict="replace")
     (account.home / "top").rename(account.home / "moved")
-    assert visitor.read("a.txt") == b"checkout"
+    assert visitor.read("a.txt") == b"mate"
 
     web.put("moved/shared/a.txt", b"last", conflict="replace")
     web.post("move", **{"from": "moved/shared/a.txt", "to": "b.txt"})
@@ -120,38 +119,71 @@ def test_link_follows_a_replaced_file(cluster, gateway, second_gateway, account,
     assert is_gone(visitor)
 
 
-def test_link_does_not_pass_to_a_later_file_of_its_name(cluster, account, web):
-    names = ["deleted", "chain", "renamed", "touched", "elsewhere", "off/visited", "off/swept"]
-    create(account, dict.fromkeys(names, b"shared"))
-    cluster.dfs("trash", "set", account.home / "off", "--keep", "off")
-    links = {name: web.share(name)[0] for name in names}
-    visitors = {name: Web(link["url"]) for name, link in links.items()}
-    web.put("chain", b"second", conflict="replace")
-    for name in ("deleted", "chain", "off/visited", "off/swept"):
+@pytest.mark.parametrize("keep", ["1h", "off"])
+def test_link_does_not_pass_to_a_later_file_of_its_name(cluster, gateway, account, web, keep):
+    cluster.dfs("trash", "set", account.home, "--keep", keep)
+    ended, moved = ["deleted", "chain", "mate", "folder/file"], ["renamed", "replaced", "swapped", "linked"]
+    create(account, dict.fromkeys([*ended, *moved, "folder/other"], b"shared"))
+    os.link(account.home / "linked", account.home / "second-name")
+    visitors = {name: web.share(name)[1] for name in ended + moved}
+
+    mate = Web.login(gateway, cluster.account(uid=account.uid, root=f"/home/{account.name}"))
+    mate.post("move", **{"from": "mate", "to": "other"})
+    mate.post("delete", path="other")
+    web.post("delete", path="folder")
+    if keep != "off":
+        (folder,) = [it["id"] for it in web.get("trash")["entries"] if it["path"] == "/folder"]
+        (entry,) = [it for it in web.get("trash", within=folder)["entries"] if it["path"] == "/folder/other"]
+        web.post("trash/restore", path=entry["path"], id=entry["id"])
+        web.delete("trash")
+    for name in ("chain", "replaced"):
+        web.put(name, b"second", conflict="replace")
+    for name in ("deleted", "chain"):
         (account.home / name).unlink()
-    for name in ("renamed", "touched", "elsewhere"):
+    for name in ("renamed", "replaced"):
         (account.home / name).rename(account.home / f"top/{name}")
-    web.put("top/elsewhere", b"replaced", conflict="replace")
-    # The name may be vacant for 3 s.
-    time.sleep(3.1)
-    assert is_gone(visitors["off/visited"])
-    # A gateway checks all links when it starts, and then every hour.
-    markers = cluster.mount / ".dfs-gateway/links-by-account"
-    (marker,) = markers.glob(f"*/{links['off/swept']['id']}*")
-    before = marker.read_text()
-    create(account, dict.fromkeys(["deleted", "chain", "renamed", "touched"], b"unrelated"))
-    web.put("chain", b"unrelated again", conflict="replace")
-    # Changing the moved file later does not make the unrelated one its successor.
-    time.sleep(3.1)
-    (account.home / "top/touched").chmod(0o640)
-    assert visitors.pop("touched").read("touched") == b"shared"
-    checker = cluster.gateway()
-    until("the gateway has checked the link", lambda: marker.read_text() != before)
-    checker.stop()
-    create(account, dict.fromkeys(["off/visited", "off/swept"], b"unrelated"))
-    assert visitors.pop("renamed").read("renamed") == b"shared"
-    assert visitors.pop("elsewhere").read("elsewhere") == b"replaced"
-    assert [name for name, visitor in visitors.items() if not is_gone(visitor)] == []
+    (account.home / "swapped").rename(account.home / "top/swapped")
+    (account.home / "top/secret").rename(account.home / "swapped")
+    for name in [*ended, "renamed", "replaced", "second-name"]:
+        web.put(name, b"unrelated", conflict="replace")
+
+    assert [name for name in ended if not is_gone(visitors[name])] == []
+    assert [visitors[name].read(name) for name in moved] == [b"shared", b"second", b"shared", b"shared"]
+
+
+@pytest.mark.parametrize("revoked", ["link", "account", "key"])
+def test_revocation_ends_running_downloads(cluster, gateway, second_gateway, account, web, revoked):
+    (account.home / "top/shared/big").touch()
+    os.truncate(account.home / "top/shared/big", 1 << 30)
+    link, visitor = web.share("top/shared")
+    api = visitor.through(second_gateway).url + "/api"
+    by_link = [(f"{api}/file?path=big", None), (f"{api}/zip?path=/", None)]
+    by_key = [
+        (gateway.s3(account).generate_presigned_url("get_object", {"Bucket": "top", "Key": "shared/big"}), None),
+        (f"{gateway.webhdfs_url}/webhdfs/v1/top/shared/big?op=OPEN&delegation={account.key}:{account.secret}", None),
+    ]
+    urls = [*by_link, *by_key, (f"{web.url}/api/zip?path=/top", web.http.cookies)]
+    responses = [requests.get(url, cookies=cookies, stream=True, timeout=60) for url, cookies in urls]
+    assert [it.status_code for it in responses] == [200] * 5
+    command, expected = {
+        "link": (["share", "revoke", link["id"]], [True, True, False, False, False]),
+        "key": (["key", "revoke", account.key], [False, False, True, True, False]),
+        "account": (["user", "remove", account.name], [True] * 5),
+    }[revoked]
+    cluster.dfs(*command)
+    time.sleep(1)
+
+    def has_ended(response):
+        """Reads more than the sockets can hold."""
+        with response:
+            try:
+                sizes = itertools.accumulate(len(piece) for piece in response.iter_content(1 << 20))
+                assert any(size > 32 << 20 for size in sizes)
+            except (requests.ConnectionError, requests.exceptions.ChunkedEncodingError):
+                return True
+        return False
+
+    assert [has_ended(it) for it in responses] == expected
 
 
 def test_link_of_release_0_3_0(cluster, account, web):
@@ -164,6 +196,51 @@ def test_link_of_release_0_3_0(cluster, account, web):
     assert "only its hash" in cluster.dfs("share", "show", link["id"], check=False).stderr
     web.put("top/secret", b"new", conflict="replace")
     assert visitor.read("secret") == b"new"
+
+
+def test_link_of_release_0_5_0_continues_with_its_last_file(cluster, account, web):
+    link, _ = web.share("top/secret")
+    (marker,) = (cluster.mount / ".dfs-gateway/links-by-account").glob(f"*/{link['id']}*")
+    record, token = json.loads((cluster.mount / ".dfs-gateway/links" / marker.name).read_text()), os.urandom(16).hex()
+    del record["dir"]
+    digest, place = hashlib.sha256(token.encode()).hexdigest(), {"ino": (account.home / "top/shared/a.txt").stat().st_ino}
+    marker.with_name(digest).write_text(json.dumps({"version": 1, "place": place}))
+    (cluster.mount / ".dfs-gateway/links" / digest).write_text(json.dumps({**record, "version": 1, "token": token}))
+    visitor = Web(f"{web.url}/s/{token}")
+    assert visitor.read("a.txt") == b"a"
+    web.put("top/shared/a.txt", b"new", conflict="replace")
+    assert visitor.read("a.txt") == b"new"
+
+
+def test_secrets_are_sealed_also_those_of_earlier_releases():
+    with Cluster("--secure", "--servers", "1", "--replicas", "1") as cluster:
+        state, account, first = cluster.mount / ".dfs-gateway", cluster.account(), cluster.gateway(*cluster.credential())
+        create(account, {"bucket/file": b"data"})
+        link, visitor = Web.login(first, account).share("bucket/file", password="12345678")
+        secrets = [account.secret, link["url"].split("/")[-1], "$argon2"]
+        (key_file,), (link_file,) = (state / "keys").iterdir(), (state / "links").iterdir()
+
+        def is_sealed():
+            return not any(secret in key_file.read_text() + link_file.read_text() for secret in secrets)
+
+        def assert_work(gateway):
+            web, guest = Web.login(gateway, account), visitor.through(gateway)
+            assert gateway.s3(account).get_object(Bucket="bucket", Key="file")["Body"].read() == b"data"
+            assert web.get("links")["links"][0]["url"].endswith(secrets[1])
+            return guest
+
+        assert is_sealed()
+        assert_work(first).post("session", password="12345678")
+        first.stop()
+        # These are the records of release 0.5.0.
+        password = json.loads((state / "users" / account.name).read_text())["password"]
+        for file, clear in ((key_file, {"secret": secrets[0]}), (link_file, {"token": secrets[1], "password": password})):
+            file.write_text(json.dumps({**json.loads(file.read_text()), "version": 1, **clear}))
+        second = cluster.gateway(*cluster.credential())
+        until("the old records are sealed", is_sealed)
+        guest = assert_work(second)
+        guest.post("session", password=account.password)
+        assert guest.read("file") == b"data"
 
 
 def test_link_has_only_the_present_rights_of_its_owner(cluster, account, web):

@@ -86,7 +86,8 @@ async fn create(
     let id = format!("DK{}", hex::encode_upper(secret::random::<9>()));
     let secret = hex::encode(secret::random::<20>());
     let key = Key { owner: account.owner(), secret, created: clock::unix_now(), scope };
-    ensure!(cluster.accounts.keys.insert(&id, &key).await?, "access key {id} already exists; try again");
+    let sealed = Key { secret: cluster.state.sealer.seal(&id, &key.secret).await?, ..key.clone() };
+    ensure!(cluster.accounts.keys.insert(&id, &sealed).await?, "access key {id} already exists; try again");
     let delivered = deliver(&id, &key, hadoop, json);
     if delivered.is_err() && cluster.accounts.keys.remove(&id).await.is_err() {
         note(&format!("the unused key remains; run `dfs key revoke {id}`"));

@@ -94,10 +94,10 @@ async fn show(
 ) -> anyhow::Result<()> {
     for account in accounts(cluster, None).await? {
         if let Some(stored) = shares.list(&account.owner()).await?.iter().find(|stored| stored.id() == id) {
-            let token = stored.link.token.as_deref().with_context(|| {
-                format!("cannot show link {id}: release 0.3.0 stored only its hash; it still works, or create a new one")
+            let token = shares.token(stored).await?.with_context(|| {
+                format!("cannot show link {id}: release 0.3.0 stored only its hash, or the CA that sealed it is lost; create a new one")
             })?;
-            return print_link(stored, &shares::url(&site(shares, url).await?, token), json);
+            return print_link(stored, &shares::url(&site(shares, url).await?, &token), json);
         }
     }
     bail!("there is no link {id}; see `dfs share list`")
@@ -106,12 +106,15 @@ async fn show(
 /// Returns the path of a link's item in the cluster, or `None` if it was deleted.
 async fn path_of(cluster: &Cluster, shares: &Shares, stored: &Stored) -> anyhow::Result<Option<String>> {
     let target = match cluster.accounts.owner(&stored.link.owner).await {
-        Ok(Some(owner)) => shares.locate(&cluster.tools, &owner, stored).await?,
+        Ok(Some(owner)) => shares.locate(&owner, stored).await?,
         Ok(None) | Err(accounts::Error::Root { .. }) => None,
         Err(error) => return Err(error.into()),
     };
     // An item that its owner cannot reach still has a path.
-    let ino = target.map_or(stored.link.ino, |target| target.ino);
+    let ino = match target {
+        Some(target) => target.ino,
+        None => shares.current_inode(stored).await?,
+    };
     let path = crate::state::if_exists(cluster.files.path_of(ino).await)?;
     Ok(path.map(|path| path.to_string_lossy().into_owned()))
 }

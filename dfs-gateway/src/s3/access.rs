@@ -18,7 +18,7 @@ use super::service::{Call, Service};
 use super::settings::Settings;
 use super::{acl, copy, supported};
 use crate::accounts::{Key, KeyScope, User};
-use crate::server::Peer;
+use crate::server::{Basis, Peer};
 
 pub(super) struct Access(pub(super) Arc<Service>);
 
@@ -93,6 +93,9 @@ pub(super) async fn admit(
     };
     let peer = extensions.get::<Peer>().expect("the server adds the peer").clone();
     service.gateway.admit(&user, &peer)?;
+    if let Some(id) = key_id {
+        peer.depend_on(Basis::Key(id.to_owned()));
+    }
     let settings =
         if bucket.is_empty() { Arc::default() } else { service.settings.of(&user, bucket).await? };
     let progress = extensions.get::<Arc<Progress>>().expect("the handler adds the progress");

@@ -14,6 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tower_service::Service;
 
+use super::Basis;
 use super::body::{Received, Sent};
 use super::stream::MayPause;
 use crate::config::Interface;
@@ -30,6 +31,7 @@ pub(crate) struct Peer {
     pub(crate) is_tls: bool,
     may_pause: MayPause,
     slot: Arc<OnceLock<OwnedSemaphorePermit>>,
+    bases: Arc<parking_lot::Mutex<Vec<Basis>>>,
 }
 
 impl Peer {
@@ -37,6 +39,11 @@ impl Peer {
     /// their account's limit.
     pub(crate) fn allow_pauses(&self) {
         self.may_pause.set(true);
+    }
+
+    /// Ends the request if `basis` is revoked before the response has been sent.
+    pub(crate) fn depend_on(&self, basis: Basis) {
+        self.bases.lock().push(basis);
     }
 
     /// Keeps a permit until the response has been sent.
@@ -54,6 +61,8 @@ pub(super) struct Connection {
     pub(super) local: SocketAddr,
     pub(super) is_tls: bool,
     pub(super) may_pause: MayPause,
+    /// Those of the current request.
+    pub(super) bases: Arc<parking_lot::Mutex<Vec<Basis>>>,
 }
 
 /// A request in progress. It protects its connection from eviction.
@@ -65,6 +74,7 @@ pub(super) struct Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         self.connection.activity.end_request();
+        self.connection.bases.lock().clear();
     }
 }
 
@@ -85,6 +95,7 @@ impl Connection {
             is_tls: self.is_tls,
             may_pause: self.may_pause.clone(),
             slot: Arc::default(),
+            bases: Arc::clone(&self.bases),
         };
         let exchange = Exchange { connection: Arc::clone(&self), peer };
         let (start, method) = (Instant::now(), request.method().clone());

@@ -76,6 +76,11 @@ impl Guarded {
         sockopt::set_tcp_keepintvl(&socket, PROBE_EVERY)?;
         Ok(Guarded { socket, stall: Stall::new(may_pause) })
     }
+
+    /// Closes the socket, and discards the data that the kernel has yet to send.
+    pub(super) fn reset(self) -> io::Result<()> {
+        Ok(sockopt::set_socket_linger(&self.socket, Some(Duration::ZERO))?)
+    }
 }
 
 impl AsyncRead for Guarded {

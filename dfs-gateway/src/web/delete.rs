@@ -21,7 +21,7 @@ use super::listing::unless_refused;
 use super::names::{self, At, WebPath, encode};
 use super::progress::{Progress, Reporter};
 use super::scope::Scope;
-use super::{links, trash, tree};
+use super::{trash, tree};
 use crate::state::if_exists;
 
 /// Deletes a file, a symlink, or a folder with its contents. Ends at the first entry that cannot be deleted.
@@ -53,10 +53,8 @@ async fn delete_path(scope: Scope, path: WebPath, progress: Progress) -> Result<
         deletion.progress.expect(tree::usage(fs, &path).await.unwrap_or_default().inodes, 0);
         deletion.remove_tree(&path, found.clone(), is_kept).await?;
     } else {
-        let affected = links::to_file(&scope, &path).await;
         fs.remove_file(&*path).await?;
         deletion.count(&found, is_kept);
-        scope.web.shares.left(&scope.user, affected, None).await;
     }
     fs.sync_dir(dir).await?;
     let Deletion { deleted, kept, undo, .. } = deletion;
@@ -195,7 +193,6 @@ async fn restore(scope: Scope, Undo { path, since, until }: Undo, progress: Prog
         refusal = refusal.or(results.into_iter().find(|status| *status != Status::Ok));
         progress.advance(batch.len() as u64, 0);
     }
-    links::to_file(&scope, &to).await;
     match refusal {
         Some(status) if restored == 0 => Err(trash::restore_error(&path, status)),
         None if restored == 0 => {

@@ -5,7 +5,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::error::{Error, Result};
-use super::links;
 use super::names::{self, WebPath, encode};
 use super::scope::Scope;
 use crate::state::if_exists;
@@ -50,9 +49,7 @@ pub(super) async fn rename(
     if keep_both && if_exists(fs.symlink_metadata(&target).await)?.is_some() {
         target = names::free_variant(fs, &to, None).await?;
     }
-    let affected = links::to_file(&scope, &from).await;
     fs.rename_noreplace(&*from, &target).await?;
-    scope.web.shares.left(&scope.user, affected, Some(&target)).await;
     fs.sync_dir(to_dir).await?;
     if from_dir != to_dir {
         fs.sync_dir(from_dir).await?;

@@ -162,7 +162,6 @@ impl From<shares::Error> for Error {
         match error {
             shares::Error::State(error) => error.into(),
             shares::Error::Target(error) => error.into(),
-            shares::Error::Trash(error) => error.into(),
             shares::Error::Invalid(_) => Error::invalid(error),
             shares::Error::TooMany => Error::conflict(error),
         }

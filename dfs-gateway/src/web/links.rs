@@ -21,7 +21,7 @@ use super::scope::Scope;
 use super::{Web, session};
 use crate::accounts::User;
 use crate::server::Peer;
-use crate::shares::{self, Affected, Stored, Target, Terms};
+use crate::shares::{self, Stored, Target, Terms};
 use crate::{clock, secret};
 
 const COOKIE: &str = "dfs_link";
@@ -51,15 +51,9 @@ pub(super) async fn open(web: &Web, token: &str) -> Result<(Stored, Arc<User>, T
     let stored = web.shares.find(token).await?.ok_or_else(gone)?;
     let owner = web.gateway.cluster.accounts.owner(&stored.link.owner).await;
     let owner = owner.map_err(|error| hide(error.into()))?.ok_or_else(gone)?;
-    let target = web.shares.locate(&web.gateway.cluster.tools, &owner, &stored).await;
+    let target = web.shares.locate(&owner, &stored).await;
     let target = target.map_err(|error| hide(error.into()))?.ok_or_else(gone)?;
     Ok((stored, owner, target))
-}
-
-/// Brings the links to a file up to date, and returns them. A failure must not prevent the user's own action.
-pub(super) async fn to_file(scope: &Scope, path: &std::path::Path) -> Affected {
-    let found = scope.web.shares.links_to(&scope.gateway().cluster.tools, &scope.user, path).await;
-    found.inspect_err(|error| log::warn!("cannot update the links to a file: {error}")).unwrap_or_default()
 }
 
 fn pass(stored: &Stored, hash: &str, expires: u64) -> String {
@@ -119,10 +113,10 @@ pub(super) async fn unlock(
 
 async fn describe(scope: &Scope, site: &Site, stored: &Stored) -> Result<Value> {
     let link = &stored.link;
-    let target = scope.web.shares.locate(&scope.gateway().cluster.tools, &scope.user, stored).await?;
+    let target = scope.web.shares.locate(&scope.user, stored).await?;
     Ok(json!({
         "id": stored.id(), "path": target.map(|target| encode(target.path)), "name": link.name,
-        "url": link.token.as_ref().map(|token| shares::url(&site.origin, token)),
+        "url": scope.web.shares.token(stored).await?.map(|token| shares::url(&site.origin, &token)),
         "folder": link.is_dir, "upload": link.upload, "password": link.password.is_some(),
         "created": link.created, "expires": link.expires,
     }))

@@ -17,7 +17,7 @@ use super::guard::Site;
 use super::{Web, links, names, session};
 use crate::accounts::{Account, User};
 use crate::gateway::Gateway;
-use crate::server::Peer;
+use crate::server::{Basis, Peer};
 use crate::shares::{Stored, Target};
 
 /// An authenticated request: that of a session, or that of a link's visitor.
@@ -54,6 +54,14 @@ impl FromRequestParts<Arc<Web>> for Scope {
             }
         };
         web.gateway.admit(&scope.user, parts.extensions.get::<Peer>().expect("the server adds the peer"))?;
+        if let Some(peer) = parts.extensions.get::<Peer>().filter(|_| parts.uri.path() != "/api/password") {
+            peer.depend_on(match scope.visit.as_ref().map(|visit| &visit.stored) {
+                Some(Stored { digest, link }) => {
+                    Basis::Link { digest: digest.clone(), expires: link.expires }
+                }
+                None => Basis::Account(scope.user.account.owner(), scope.user.account.password.clone()),
+            });
+        }
         Ok(scope)
     }
 }
@@ -131,10 +139,10 @@ impl Scope {
 
     async fn check_inode(&self, path: &Path, found: Metadata) -> Result<Metadata> {
         let Some(visit) = &self.visit else { return Ok(found) };
-        // The shared file may have been replaced during the request, but a symlink in its place must not be followed.
+        // The shared file may have been replaced during the request, but no other file at its name is shared.
         let is_other_file = visit.only.is_some()
             && found.ino() != visit.ino
-            && !(found.is_file() && found.ino() == self.fs().symlink_metadata(path).await?.ino());
+            && found.ino() != self.web.shares.current_inode(&visit.stored).await?;
         if is_other_file || Ino(found.ino()).is_in_snapshot() { Err(not_shared(path)) } else { Ok(found) }
     }
 

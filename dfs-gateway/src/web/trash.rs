@@ -226,7 +226,6 @@ async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progre
             restore.skipped.first().map_or(Status::NotFound, |(_, status)| *status),
         ));
     }
-    super::links::to_file(&scope, &to).await;
     Ok(json!({ "path": encode(to), "skipped": failed, "left_out": plan.left_out.len() }))
 }
 

@@ -52,6 +52,9 @@ pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Que
     let key = accounts.key(&id).await?.filter(|key| secret::equal(key.secret.as_bytes(), &given));
     let key = key.ok_or_else(unknown)?;
     let user = accounts.owner(&key.owner).await?.ok_or_else(unknown)?;
+    if let Some(peer) = request.extensions.get::<crate::server::Peer>() {
+        peer.depend_on(crate::server::Basis::Key(id.clone()));
+    }
     check_scope(&key.scope, &request.method).map(|()| user)
 }
 

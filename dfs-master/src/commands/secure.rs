@@ -138,7 +138,13 @@ fn reset(dir: &Directory<'_>, yes: bool, json: bool) -> anyhow::Result<()> {
          changed; repeat with --yes, or use `dfs secure restore` if you have the CA's key",
         dir.cluster
     );
-    let authority = Authority::create(dir.cluster).context("cannot create the CA")?;
+    let mut authority = Authority::create(dir.cluster).context("cannot create the CA")?;
+    match MasterFiles::new(dir.path).load_authority() {
+        Ok(Some(old)) => authority.0.former_seeds = old.0.sealing_seeds().collect(),
+        Ok(None) | Err(_) => eprintln!(
+            "The old CA's key is missing, so the gateways' access keys and links with a password stop working; create new ones."
+        ),
+    }
     let provisioned = provision(dir.path, &authority, Provision { replace: true, ..options() })?;
     if json {
         return provisioned.print_json();

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{CopyProgress, ProtectionReport, SnapshotCharges, Subject, Undelete};
+use dfs_proto::protect::{CopyProgress, ProtectionReport, SnapshotCharges, Subject, TrackFile, Undelete};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -74,6 +74,8 @@ pub(crate) enum Step {
     /// With the ids that are left for further records.
     Purged(Request, Vec<u64>),
     Limited(Caller, u32),
+    /// With the key of the file.
+    Tracked(Caller, u64),
     Snapshot,
     Copied(Request, u64, CopyProgress),
 }
@@ -82,7 +84,7 @@ impl Step {
     pub(crate) fn caller_mut(&mut self) -> Option<&mut Caller> {
         match self {
             Step::Background | Step::Snapshot => None,
-            Step::Reply(caller, _) | Step::Limited(caller, _) => Some(caller),
+            Step::Reply(caller, _) | Step::Limited(caller, _) | Step::Tracked(caller, _) => Some(caller),
             Step::Restored(request, _) | Step::Purged(request, _) | Step::Copied(request, ..) => {
                 Some(&mut request.caller)
             }
@@ -164,8 +166,26 @@ impl Core {
             Op::SetSchedule => self.set_schedule(&request, decode(body)?),
             Op::CopyTree => self.copy_tree(request, &decode(body)?),
             Op::SnapshotLimit => self.snapshot_limit(&request, decode(body)?),
+            Op::TrackFile => self.track_file(&request, decode(body)?),
             _ => Err(Status::UnknownOp.into()),
         }
+    }
+
+    fn track_file(&mut self, request: &Request, TrackFile { key, ino }: TrackFile) -> Result<(), Refusal> {
+        self.tool_confinement(request.caller, request.limits).writable()?;
+        if !request.user.is_root() {
+            return Err(Status::NotPermitted.into());
+        }
+        let current = self.state.ns.tracked_files.by_key.get(&key).copied();
+        if current.is_some() == ino.is_some() {
+            self.reply(request.caller, &current);
+            return Ok(());
+        }
+        if let Some(ino) = ino {
+            self.check_visible(request, ino)?;
+            self.state.ns.tracked_files.check_space()?;
+        }
+        self.propose_step(ProtectCommand::TrackFile { key, ino }, Step::Tracked(request.caller, key))
     }
 
     /// Returns the highest directory that the request may name.
@@ -244,6 +264,10 @@ impl Core {
             (Step::Limited(caller, per_user), _) => {
                 self.command_event(caller, &format!("snapshot limit {per_user}"));
                 self.reply_when_durable(caller, &SnapshotCharges { per_user, users: Vec::new() });
+            }
+            (Step::Tracked(caller, key), _) => {
+                let current = self.state.ns.tracked_files.by_key.get(&key).copied();
+                self.reply_when_durable(caller, &current);
             }
             (Step::Snapshot, _) => self.snapshot_logged(result),
             (Step::Copied(request, token, progress), _) => {

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_auth::Authority;
-use dfs_master::core::{Input, Redeem, Redeemed, Reissue};
+use dfs_master::core::{ConnId, Input, Redeem, Redeemed, Reissue};
 use dfs_proto::conn::{Conn, Keyring, Responder};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::PrincipalId;
 use dfs_proto::request::Op;
-use dfs_proto::security::{Fingerprint, Identity, Issued, Join, KeyProof, Mode, PrincipalRole, Renew};
+use dfs_proto::security::{
+    Authn, Fingerprint, GetSealingKeys, Identity, Issued, Join, KeyProof, Mode, PrincipalRole, Renew,
+    SealingKeys,
+};
 use dfs_proto::status::Status;
 
 use crate::driver::start::Keys;
@@ -143,6 +146,9 @@ impl Driver {
                 (Op::Renew, Some(caller)) => {
                     driver.renew(&frame, caller).await.map(|issued| Outgoing::reply(header, &issued))
                 }
+                (Op::GetSealingKeys, _) => {
+                    driver.sealing_keys(&conn, &frame).map(|keys| Outgoing::reply(header, &keys))
+                }
                 (Op::ExportAuthority, _) => {
                     driver.export_authority(&conn).map(|key| Outgoing::reply(header, &key))
                 }
@@ -168,6 +174,16 @@ impl Driver {
         let Renew { key } = frame.decode().map_err(|_| (Status::Malformed, String::new()))?;
         let authority = self.checked_signer(&key, identity.to_uri().as_bytes())?;
         issue(&authority, self.call_core(&Reissue { identity }).await?, &key)
+    }
+
+    fn sealing_keys(&self, conn: &Conn, frame: &Frame) -> Result<SealingKeys, Refusal> {
+        let GetSealingKeys { dir } = frame.decode().map_err(|_| (Status::Malformed, String::new()))?;
+        if conn.peer().authn == Authn::Plaintext {
+            return Ok(SealingKeys::default());
+        }
+        let may_seal = self.lock().core.admit_sealer(ConnId(conn.id()), dir)?;
+        let authority = self.signer().map_err(|error| (Status::Io, error.to_string()))?;
+        Ok(SealingKeys { keys: authority.0.sealing_keys(dir), may_seal })
     }
 
     fn checked_signer(&self, key: &KeyProof, purpose: &[u8]) -> Result<Authority, Refusal> {

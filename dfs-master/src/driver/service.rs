@@ -46,7 +46,9 @@ impl Handler for Service {
             return reply.fail(Status::Io, "the master cannot write its metadata log");
         }
         match frame.header.op {
-            Op::Join | Op::Renew | Op::ExportAuthority => return self.driver.key_request(conn, frame, reply),
+            Op::Join | Op::Renew | Op::GetSealingKeys | Op::ExportAuthority => {
+                return self.driver.key_request(conn, frame, reply);
+            }
             Op::IssueTicket => return self.driver.ticket_request(conn, &frame, reply),
             _ => {}
         }

@@ -93,6 +93,16 @@ pub struct ListTrash {
 }
 request!(ListTrash => TrashList);
 
+/// Follows a file through its replacements, for a share link. Only root may call it. The reply is the current inode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TrackFile {
+    /// Random, and known only to the caller.
+    pub key: u64,
+    /// The file to start with, if the key is new. `None` removes the key.
+    pub ino: Option<Ino>,
+}
+request!(TrackFile => Option<Ino>);
+
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TrashList {
     /// The retention that applies in `dir`; 0 if the trash is off.

@@ -126,8 +126,8 @@ impl Row {
         let names_inode = matches!(self.retry, Retry::Mutation) || !matches!(self.subject, Subject::No);
         assert!(!(is_client && names_inode && is_unconfined), "a request on an inode must be confined");
 
-        // These two are routine upkeep of the caller's own credential.
-        if is_tool && !matches!(op, Op::Renew | Op::WatchTrust) {
+        // These are routine upkeep of the caller's own credential or links.
+        if is_tool && !matches!(op, Op::Renew | Op::WatchTrust | Op::TrackFile) {
             let changes = !matches!(self.retry, Retry::Reads);
             assert!(!(changes && matches!(self.audit, Audit::No)), "a tool's change must be audited");
             assert!(

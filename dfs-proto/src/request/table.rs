@@ -221,6 +221,12 @@ ops! {
     SetRateLimit = 253:     Tool   Safe     Command Serve    No     No      No      ADMIN | OPEN;
     ListRateLimits = 254:   Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
 
+    // Gateways to master.
+    //                      route  retry    audit   hold     freeze export  subject callers
+    TrackFile = 190:        Tool   Safe     No      Serve    No     Handler No      CLIENT | ADMIN | OPEN;
+    // A plaintext caller gets no key.
+    GetSealingKeys = 191:   Other  Reads    No      Serve    No     Handler No      CLIENT | ADMIN | OPEN;
+
     // Tools to chunk servers.
     //                      route  retry    audit   hold     freeze export  subject callers
     ListHeaders = 208:      Other  Reads    No      Serve    No     No      No      ADMIN | OPEN;

@@ -5,6 +5,7 @@ use std::fmt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
+use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair, UnparsedPublicKey,
@@ -157,6 +158,26 @@ pub struct AuthorityKey {
     /// The CA's certificate, in DER.
     pub root: Blob,
     pub key: PrivateKey,
+    /// The [`AuthorityKey::sealing_seeds`] of the CA that this one replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_seeds: Vec<Blob>,
+}
+
+impl AuthorityKey {
+    /// Returns the secrets behind the gateways' sealing keys, newest first. They do not reveal a CA's key.
+    pub fn sealing_seeds(&self) -> impl Iterator<Item = Blob> {
+        std::iter::once(derive(self.key.pkcs8(), b"dfs sealing seed")).chain(self.former_seeds.clone())
+    }
+
+    /// Returns the sealing keys of a directory, newest first.
+    #[must_use]
+    pub fn sealing_keys(&self, dir: crate::ids::Ino) -> Vec<Blob> {
+        self.sealing_seeds().map(|seed| derive(&seed.0, &dir.0.to_le_bytes())).collect()
+    }
+}
+
+fn derive(secret: &[u8], purpose: &[u8]) -> Blob {
+    Blob(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), purpose).as_ref().to_vec())
 }
 
 #[cfg(test)]

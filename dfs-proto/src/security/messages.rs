@@ -199,6 +199,22 @@ pub struct SecurityReport {
 pub struct ExportAuthority {}
 request!(ExportAuthority => Option<AuthorityKey>);
 
+/// Asks for the keys that seal the secrets of the gateways' state directories in `dir`. The caller's credential must have
+/// root's full rights there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct GetSealingKeys {
+    pub dir: crate::ids::Ino,
+}
+request!(GetSealingKeys => SealingKeys);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SealingKeys {
+    /// The current CA's key, and then those of the CAs that it replaced. Each has 32 bytes.
+    pub keys: Vec<Blob>,
+    /// Every running gateway can read sealed records.
+    pub may_seal: bool,
+}
+
 /// The purpose of a ticket for the admin ports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TicketKind {

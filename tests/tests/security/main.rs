@@ -12,5 +12,6 @@ mod ops;
 mod protocol;
 mod renewal;
 mod roles;
+mod sealing;
 mod web;
 mod wire;

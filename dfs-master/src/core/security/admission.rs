@@ -1,10 +1,10 @@
 //! Checks each request's sender against the log, and ties sessions and chunk servers to their principals.
 
 use dfs_proto::control::ReportTrouble;
-use dfs_proto::ids::{PrincipalId, ServerId, ServerNum, SessionId};
+use dfs_proto::ids::{Ino, PrincipalId, ServerId, ServerNum, SessionId};
 use dfs_proto::meta::{SuspectReport, Suspicion};
 use dfs_proto::planted;
-use dfs_proto::security::{Authn, Mode, PrincipalRole};
+use dfs_proto::security::{Authn, Mode, PrincipalRole, Squash};
 use dfs_proto::status::Status;
 
 use super::Denial;
@@ -52,6 +52,27 @@ impl Core {
         } else {
             self.admit_peer(conn).map(drop)
         }
+    }
+
+    /// Checks a request for the sealing keys of `dir`, and returns whether every running gateway can read sealed records.
+    ///
+    /// # Errors
+    /// Unless the caller could write any key or link into a state directory there anyway.
+    pub fn admit_sealer(&self, conn: ConnId, dir: Ino) -> Result<bool, (Status, String)> {
+        let limits = self.admit_peer(conn)?;
+        if limits.read_only
+            || limits.squash != Squash::None
+            || !self.state.ns.is_in_subtree(limits.subtree, dir)
+        {
+            let why = "sealed secrets need a writable credential with --squash none for their directory";
+            return Err((Status::Access, why.to_owned()));
+        }
+        let links = self.engine.links().filter_map(|(_, it)| Some((it.session?, it.peer.version.as_deref())));
+        let mut sessions = links.chain(self.coherence.sessions().unresumed().map(|id| (id, None)));
+        let has_old_gateway = sessions.any(|(id, version)| {
+            self.state.sessions.get(id).is_some_and(|it| dfs_proto::previous::is_gateway(&it.name, version))
+        });
+        Ok(self.security().settings.mode == Mode::Secure && !has_old_gateway)
     }
 
     /// Returns whether a peer whose role may read the log is not a chunk server, or is a chosen log mirror (S7).

@@ -265,6 +265,7 @@ impl Command {
             Command::Comparison(ComparisonCommand::Differ(..)) => 18,
             Command::Durability(DurabilityCommand::ReportOlder(_)) => 18,
             Command::Users(_) | Command::Security(SecurityCommand::AddTokenWithGroups { .. }) => 17,
+            Command::Protect(ProtectCommand::TrackFile { .. }) => 18,
             Command::KeepContentEpochs => 16,
             Command::Dirs(DirCommand::Stage { .. }) => 15,
             Command::Dirs(DirCommand::Batch { steps, .. })

@@ -36,6 +36,7 @@ mod squash;
 mod subtrees;
 mod sweep;
 mod time;
+mod tracked_files;
 mod tracking;
 mod trash;
 mod unchanged;
@@ -140,6 +141,7 @@ pub struct Namespace {
     pub(crate) history: History,
     pub(crate) creators: Creators,
     pub(crate) uploads: Uploads,
+    pub(crate) tracked_files: tracked_files::TrackedFiles,
 }
 
 /// The attributes of a new namespace's root directory.
@@ -210,6 +212,7 @@ impl Namespace {
             history: History::default(),
             creators: Creators::default(),
             uploads: Uploads::default(),
+            tracked_files: tracked_files::TrackedFiles::default(),
         }
     }
 

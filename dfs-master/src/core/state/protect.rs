@@ -67,6 +67,10 @@ pub enum ProtectCommand {
     },
     /// From this record on, a file keeps its data version when its mtime is set.
     KeepDataVersions,
+    TrackFile {
+        key: u64,
+        ino: Option<Ino>,
+    },
 }
 
 impl ProtectCommand {
@@ -138,6 +142,7 @@ impl State {
                 self.set_schedule(dir, schedule, uid)?
             }
             ProtectCommand::LimitUserSnapshots { per_user } => self.ns.creators.limit = Some(per_user),
+            ProtectCommand::TrackFile { key, ino } => self.ns.tracked_files.set(key, ino),
             ProtectCommand::KeepDataVersions => self.ns.keeps_data_versions = true,
             ProtectCommand::Copy { ref steps, uid } => {
                 steps.iter().try_for_each(|step| self.copy(step, uid, now))?

@@ -656,6 +656,28 @@ fn upload_records_and_checkpoints_match_their_fixtures() {
 }
 
 #[test]
+fn tracked_file_follows_a_replacement_into_the_checkpoint() {
+    let (mut state, now, parent) = (directory_state(), Timespec { sec: 1, nsec: 5 }, Ino::ROOT);
+    let create = |name: &str| {
+        let create =
+            ops::Create { parent, name: name.into(), mode: 0o644.into(), now, by: Caller::default() };
+        Command::Ns(ops::NsCommand::Create(create))
+    };
+    let track = |ino| Command::Protect(ProtectCommand::TrackFile { key: 7, ino });
+    let (name, new_name, mode, by) = ("new".into(), "old".into(), RenameMode::Replace, Caller::default());
+    let rename = ops::Rename { parent, name, new_parent: parent, new_name, mode, now, by };
+    apply_all(&mut state, [create("old"), create("new"), track(Some(Ino(8)))]);
+    apply_all(&mut state, [Command::Ns(ops::NsCommand::Rename(rename)), track(Some(Ino(8)))]);
+    assert_eq!(hex_lines(18, [track(Some(Ino(8)))]), "120002062a0e070108\n");
+    let has_entry = |state: &State| {
+        checkpoint_lines(state).lines().any(|it| it.starts_with("19 ") && it.ends_with("130709"))
+    };
+    assert!(has_entry(&state));
+    apply_all(&mut state, [track(None)]);
+    assert!(!has_entry(&state));
+}
+
+#[test]
 fn log_mirror_record_and_checkpoint_match_their_fixtures() {
     let (mut state, servers) = (directory_state(), vec![ServerNum(1), ServerNum(300)]);
     let samples = [Command::SetLogMirrors { servers }];

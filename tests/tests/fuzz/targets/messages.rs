@@ -61,9 +61,9 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         ListKeys UnlinkIf RecallDirs RenewDirs ChargeUpload JoinUpload FinalizeWritten;
     protect: CopyTree CreateSnapshot DeleteSnapshot ListQuotas ListSnapshots ListTrash Pause Paused PurgeTrash
         DiffSnapshots QuotaNotice ReturnAllowances
-        Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage SnapshotLimit StatfsAt Unpause;
+        Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage SnapshotLimit StatfsAt TrackFile Unpause;
     security: CreateToken ExportAuthority IssueTicket Join ListCredentials Renew Revoke SetSecurity TrustChanged
-        WatchTrust;
+        GetSealingKeys WatchTrust;
     users: ListRateLimits ReportActivity SetRateLimit ShowActivity;
 };
 

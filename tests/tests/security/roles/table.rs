@@ -70,6 +70,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         | TellSize | ShareChunk | StatfsAt | Reserve | ReturnAllowances | Paused | CreateStaged | Publish | PathOf
         | ChargeUpload | JoinUpload | FinalizeWritten | ReportActivity
         | ListKeys | UnlinkIf | ReaddirXattr | RenewDirs | LeaseDir | GrantDir | ApplyChanges => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
+        TrackFile | GetSealingKeys => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         // A listing of the trash shows the names of users' files.
         SetGoal | SetStorage | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
         | SetSchedule | CopyTree | DiffSnapshots | SnapshotLimit => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),

@@ -221,6 +221,7 @@ impl Publish {
         let removal =
             Removal { parent: self.parent, cause: Cause::Replaced, now: self.now, uid: self.by.uid };
         let replaced = old.map(|old| lose_name(ns, old, &self.name, removal));
+        ns.tracked_files.pass_on(replaced, self.ino);
         Ok(Renamed { ino: self.ino, replaced })
     }
 

@@ -139,6 +139,7 @@ impl Rename {
         let removal =
             Removal { parent: self.new_parent, cause: Cause::Replaced, now: self.now, uid: self.by.uid };
         let replaced = target.map(|target| lose_name(ns, target, &self.new_name, removal));
+        ns.tracked_files.pass_on(replaced, ino);
         Renamed { ino, replaced }
     }
 

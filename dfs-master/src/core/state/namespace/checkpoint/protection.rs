@@ -62,6 +62,8 @@ enum Kind {
     Draft(Ino, Ino),
     /// A client and some of its trash entries. It arrived in format 17.
     Client(Arc<str>, Vec<u64>),
+    /// A share link's key and its file. It arrived in format 18.
+    TrackedFile(u64, Ino),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -130,6 +132,7 @@ impl Namespace {
                     ids.chunks(CHANGES_MAX).map(|ids| Kind::Client(Arc::clone(client), ids.to_vec())),
                 )
             }))
+            .chain(self.tracked_files.by_key.iter().map(|(key, ino)| Kind::TrackedFile(*key, *ino)))
             .map(Entry)
     }
 
@@ -204,6 +207,7 @@ impl Namespace {
                 require(dirs.all(|dir| self.live_dir(dir).is_ok()))?;
                 self.uploads.set(dir, Some(upload));
             }
+            Kind::TrackedFile(key, ino) => self.tracked_files.set(key, Some(ino)),
             Kind::Draft(draft, dir) => {
                 require(self.inodes.contains(draft))?;
                 self.uploads.drafts.insert(draft.0, dir);
