@@ -187,7 +187,8 @@ impl Writer {
             }
         }
         if is_due && self.failure.is_none() {
-            let synced = self.report_loss(now).and_then(|()| self.files.sync(self.received));
+            let reported = self.files.check_current().and_then(|()| self.report_loss(now));
+            let synced = reported.and_then(|()| self.files.sync(self.received));
             self.note_result(synced);
         }
         self.last_sync = if is_due { now } else { self.last_sync };
@@ -220,6 +221,10 @@ impl Writer {
 
     /// Writes the `start` or `gap` line that is due.
     fn report_loss(&mut self, now: Micros) -> io::Result<()> {
+        if let Some((after, how)) = self.files.destroyed.take() {
+            self.written = Some(self.written.map_or(after, |written| written.min(after)));
+            self.lost = Some(how.to_owned());
+        }
         let Some(reason) = &self.lost else { return Ok(()) };
         let (time, to) = (clock::now().wall, self.received);
         // A new member of a group starts at record 0, and always gets a checkpoint first.

@@ -1,7 +1,7 @@
 //! A file of lines that is only appended to.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::fs::{File, Metadata, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -17,13 +17,8 @@ pub(super) struct LineFile {
 impl LineFile {
     /// Opens or creates the file, and removes a partial last line left by a crash or a full disk.
     pub(super) fn open(dir: &Path, name: &str, mode: u32) -> io::Result<LineFile> {
-        let mut file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(mode)
-            .open(dir.join(name))?;
+        let mut file =
+            OpenOptions::new().read(true).append(true).create(true).mode(mode).open(dir.join(name))?;
         let len = file.metadata()?.len();
         let mut last = *b"\n";
         file.read_at(&mut last, len.saturating_sub(1))?;
@@ -44,9 +39,13 @@ impl LineFile {
 
     /// Appends whole lines. A failed write leaves no fragment, which would make the file unreadable to a JSON parser.
     pub(super) fn append(&mut self, lines: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(lines, self.bytes).inspect_err(|_| _ = self.file.set_len(self.bytes))?;
+        self.file.write_all(lines).inspect_err(|_| _ = self.file.set_len(self.bytes))?;
         self.bytes += lines.len() as u64;
         Ok(())
+    }
+
+    pub(super) fn metadata(&self) -> io::Result<Metadata> {
+        self.file.metadata()
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {

@@ -4,7 +4,7 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -40,6 +40,10 @@ pub(super) struct Files {
     buffer: Vec<u8>,
     is_synced: bool,
     position: Option<LogIndex>,
+    /// The position at which `current` was opened.
+    opened_at: Option<LogIndex>,
+    /// Another program may have destroyed the lines after this record, in this way.
+    pub(super) destroyed: Option<(LogIndex, &'static str)>,
 }
 
 fn new_name() -> String {
@@ -59,6 +63,8 @@ impl Files {
             buffer: Vec::new(),
             is_synced: true,
             position: None,
+            opened_at: None,
+            destroyed: None,
         }
     }
 
@@ -85,7 +91,8 @@ impl Files {
         let lock = File::open(&self.dir)?;
         lock.try_lock().map_err(|_| io::Error::other("another master uses this directory"))?;
         if let Some(name) = self.review()?.pop() {
-            self.current = Some((name.clone(), LineFile::open(&self.dir, &name, 0o600)?));
+            // logrotate may have created it for another user.
+            self.current = LineFile::open(&self.dir, &name, 0o600).ok().map(|file| (name, file));
         }
         self.position = match fs::read(self.dir.join(POSITION)) {
             Ok(bytes) => {
@@ -100,7 +107,7 @@ impl Files {
             }
             Err(error) => return Err(error),
         };
-        self.lock = Some(lock);
+        (self.lock, self.opened_at) = (Some(lock), self.position);
         Ok(self.position)
     }
 
@@ -137,10 +144,29 @@ impl Files {
         if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
+    /// Leaves the current file if another program, such as logrotate, has moved, removed or truncated it.
+    pub(super) fn check_current(&mut self) -> io::Result<()> {
+        let Some((name, file)) = &self.current else { return Ok(()) };
+        let own = file.metadata()?;
+        let destroyed = if own.len() != file.bytes() {
+            // Nothing tells when it was copied, if at all.
+            Some((self.opened_at, "another program truncated or wrote the newest file"))
+        } else if own.nlink() == 0 && !self.is_synced {
+            Some((self.position, "the newest file was removed while it was being written"))
+        } else if fs::metadata(self.dir.join(name)).is_ok_and(|named| named.ino() == own.ino()) {
+            return Ok(());
+        } else {
+            None
+        };
+        self.destroyed = self.destroyed.or(destroyed.map(|(after, how)| (after.unwrap_or_default(), how)));
+        self.current.take().map_or(Ok(()), |(_, file)| file.sync())
+    }
+
     fn flush(&mut self) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
+        self.check_current()?;
         let name = new_name();
         let is_done = |(current, file): &mut (String, LineFile)| {
             file.bytes() >= self.limit_bytes / FILES || current.get(..DAY_LEN) != name.get(..DAY_LEN)
@@ -148,7 +174,10 @@ impl Files {
         self.current.take_if(is_done).map_or(Ok(()), |(_, file)| file.sync())?;
         let (_, file) = match &mut self.current {
             Some(current) => current,
-            none => none.insert((name.clone(), LineFile::open(&self.dir, &name, 0o600)?)),
+            none => {
+                self.opened_at = self.position;
+                none.insert((name.clone(), LineFile::open(&self.dir, &name, 0o600)?))
+            }
         };
         file.append(&self.buffer)?;
         (self.used_bytes, self.is_synced) = (self.used_bytes + self.buffer.len() as u64, false);
@@ -162,13 +191,9 @@ impl Files {
         if let Some((_, file)) = self.current.as_ref().filter(|_| !self.is_synced) {
             file.sync()?;
         }
+        self.check_current()?;
         self.is_synced = true;
-        let names = self.review()?;
-        if self.current.take_if(|(name, _)| !names.contains(name)).is_some()
-            && self.position != Some(position)
-        {
-            return Err(io::Error::other("the newest file was removed while it was being written"));
-        }
+        self.review()?;
         if self.position != Some(position) {
             replace_file_at(
                 &self.dir.join(POSITION),
