@@ -52,6 +52,8 @@ mod write;
 use std::sync::Arc;
 
 use axum::Router;
+use dfs_proto::actor::Via;
+use dfs_proto::trace::carry;
 use s3s::service::S3ServiceBuilder;
 
 use crate::gateway::Gateway;
@@ -71,7 +73,11 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
     builder.set_config(Arc::new(config::Provider));
     builder.set_auth(Access(Arc::clone(&service)));
     builder.set_access(Access(Arc::clone(&service)));
-    tokio::spawn(expiry::run(Arc::clone(&service)));
+    let expiry = Box::pin(expiry::run(Arc::clone(&service)));
+    tokio::spawn(carry(async {
+        Via::assume("lifecycle");
+        expiry.await;
+    }));
     let handler = Handler { service, s3s: builder.build(), domain };
     Ok(Router::new().fallback(request::handle).with_state(Arc::new(handler)))
 }

@@ -35,6 +35,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::response::Response;
 use axum::{Extension, Router};
+use dfs_proto::trace::carry;
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -137,7 +138,7 @@ async fn serve(service: Arc<Service>, peer: Peer, request: Request) -> Result<Re
     }
     let has_data = call.is_redirected()?;
     // A task of its own finishes the change even if the client disconnects.
-    let task = tokio::spawn(async move { Box::pin(change(&call, &op, body)).await });
+    let task = tokio::spawn(carry(async move { Box::pin(change(&call, &op, body)).await }));
     let result = task.await.map_err(|error| Kind::Failed.because(error))?;
     // A client cannot send its data again, and a part of it may have been appended.
     if has_data { result } else { result.map_err(|error| failover.explain(error)) }

@@ -38,6 +38,49 @@ pub struct Actor {
 
 thread_local! {
     static CURRENT: Cell<Actor> = const { Cell::new(Actor { uid: None, job: JobTag(0) }) };
+    /// `None` outside [`crate::trace::carry`].
+    static VIA: Cell<Option<Via>> = const { Cell::new(None) };
+}
+
+/// What a gateway's caller has authenticated with, such as `key:ID`. Only the audit log and events use it. The default is empty.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Via([u8; 32]);
+
+impl Via {
+    /// Keeps as much of the name as fits.
+    #[must_use]
+    pub fn new(name: &[u8]) -> Via {
+        Via(std::array::from_fn(|at| name.get(at).copied().unwrap_or(0)))
+    }
+
+    #[must_use]
+    pub fn current() -> Via {
+        VIA.get().unwrap_or_default()
+    }
+
+    /// Names the later requests of the future that [`crate::trace::carry`] is polling, and of those that it carries in turn.
+    /// Does nothing in any other future.
+    pub fn assume(name: &str) {
+        VIA.set(VIA.get().map(|_| Via::new(name.as_bytes())));
+    }
+
+    /// Runs `poll` under this name, and keeps the one that it assumes.
+    pub(crate) fn during<T>(&mut self, poll: impl FnOnce() -> T) -> T {
+        struct Restore(Option<Via>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                VIA.set(self.0);
+            }
+        }
+        let (_outer, result) = (Restore(VIA.replace(Some(*self))), poll());
+        *self = Via::current();
+        result
+    }
+
+    #[must_use]
+    pub fn name(&self) -> Option<std::borrow::Cow<'_, str>> {
+        self.0.split(|byte| *byte == 0).next().filter(|name| !name.is_empty()).map(String::from_utf8_lossy)
+    }
 }
 
 /// A guard that restores the thread's previous actor when it is dropped.
@@ -148,6 +191,20 @@ mod tests {
             }
         }
         assert_eq!(Sender::from_words(&Words::default()), Sender::default());
+    }
+
+    #[tokio::test]
+    async fn assumed_name_stays_with_its_future() {
+        let request = |name: &'static str| {
+            crate::trace::carry(async move {
+                Via::assume(name);
+                tokio::task::yield_now().await;
+                tokio::spawn(crate::trace::carry(async { Via::current() })).await.unwrap()
+            })
+        };
+        assert_eq!(tokio::join!(request("a"), request("b")), (Via::new(b"a"), Via::new(b"b")));
+        Via::assume("c");
+        assert_eq!(Via::current().name(), None);
     }
 
     #[test]

@@ -14,7 +14,9 @@ use serde::{Deserialize, Serialize};
 pub use decoder::Decoder;
 pub use message::decode_message;
 
+use crate::actor::Via;
 use crate::header::{Flags, Header, Load, META_MAX, PAYLOAD_MAX, Words};
+use crate::request::columns::Audit;
 use crate::request::{Op, Request};
 use crate::status::Status;
 
@@ -147,10 +149,12 @@ impl Outgoing {
         }
     }
 
-    /// Encodes a MessagePack request.
+    /// Encodes a MessagePack request. The payload of a change at the master is the current [`Via`].
     pub fn request<R: Request>(request: &R) -> Result<Outgoing, EncodeError> {
         let meta = encode(R::OP, request)?;
-        Ok(Outgoing { meta, ..Outgoing::new(R::OP) })
+        let via = if R::MUTATION || R::OP.row().audit != Audit::No { Via::current() } else { Via::default() };
+        let payload = via.name().map(|name| Bytes::from(name.into_owned())).unwrap_or_default().into();
+        Ok(Outgoing { meta, payload, ..Outgoing::new(R::OP) })
     }
 
     /// Returns a successful reply to `request`, with empty metadata and payload.

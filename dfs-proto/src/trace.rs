@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::actor::Actor;
+use crate::actor::{Actor, Via};
 
 /// The ID of an application request. Each client starts at a random value, so that collisions are rare.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -97,14 +97,14 @@ impl Drop for Entered {
     }
 }
 
-/// Attaches this thread's current trace and [`Actor`] to `future`, on whichever thread it is polled.
+/// Attaches this thread's current trace, [`Actor`] and [`Via`] to `future`, on whichever thread it is polled.
 pub fn carry<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let (trace, actor) = (current(), Actor::current());
+    let (trace, actor, mut via) = (current(), Actor::current(), Via::current());
     async move {
         let mut future = pin!(future);
         std::future::poll_fn(|context| {
             let _guards = (enter(trace), actor.enter());
-            future.as_mut().poll(context)
+            via.during(|| future.as_mut().poll(context))
         })
         .await
     }

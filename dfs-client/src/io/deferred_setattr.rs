@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use dfs_proto::acl::{self, Acl};
+use dfs_proto::actor::Via;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, SetTime};
 
@@ -84,7 +85,10 @@ impl<N: Net> Io<N> {
         caller: Caller,
     ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
         let now = self.env.now();
-        if set.size.is_some() || !self.session.lease_is_valid(self.env.now()) {
+        // The commit could belong to another request of a gateway, and the audit log would name that one's key.
+        let is_attributed =
+            Via::current().name().is_some() && (set.mode, set.uid, set.gid) != (None, None, None);
+        if set.size.is_some() || is_attributed || !self.session.lease_is_valid(self.env.now()) {
             return None;
         }
         let caller = self.env.mapped(caller);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Extensions, HeaderMap, Method};
+use dfs_proto::actor::Via;
 use s3s::S3Result;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
@@ -83,6 +84,7 @@ pub(super) async fn admit(
 ) -> Result<Admission> {
     let Request { operation, bucket, headers, .. } = request;
     let (user, scope, visitor) = if let Some(id) = key_id {
+        Via::assume(&format!("key:{id}"));
         let key = key(service, id).await?;
         let user = service.gateway.cluster.accounts.owner(&key.owner).await?.ok_or_else(unknown_key)?;
         (restrict(user, &key.scope, request)?, key.scope.clone(), None)

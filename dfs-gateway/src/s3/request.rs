@@ -8,6 +8,7 @@ use axum::http::header::{CONNECTION, CONTENT_RANGE, CONTENT_SECURITY_POLICY, EXP
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::Response;
+use dfs_proto::trace::carry;
 use s3s::service::S3Service;
 
 use super::cors::{self, CrossOrigin};
@@ -50,8 +51,11 @@ pub(super) async fn handle(State(handler): State<Arc<Handler>>, request: Request
     let is_safe = head.method.is_safe();
     let respond = Arc::clone(&handler).respond(head, body, id.clone());
     // A task of its own finishes a mutation even if the client disconnects.
-    let mut response =
-        if is_safe { respond.await } else { progress.keep_alive.wait_for(tokio::spawn(respond)).await };
+    let mut response = if is_safe {
+        respond.await
+    } else {
+        progress.keep_alive.wait_for(tokio::spawn(carry(respond))).await
+    };
 
     let settings = progress.settings.get();
     if let Some((request, target)) = cross_origin {

@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::http::header::{EXPECT, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Request, Response};
 use dfs_proto::conn::Activity;
+use dfs_proto::trace::carry;
 use hyper::body::Incoming;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -103,7 +104,8 @@ impl Connection {
         let mut request =
             request.map(|body| Body::new(Received::new(body, Arc::clone(&self), awaits_continue)));
         request.extensions_mut().insert(exchange.peer.clone());
-        let mut response = self.routes.clone().call(request).await?;
+        // Authentication then names the request for the audit log. Tasks that make changes must be carried too.
+        let mut response = carry(self.routes.clone().call(request)).await?;
         response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         self.traffic().record(&method, response.status(), start.elapsed());
         // Without the URL, which can hold a token.

@@ -12,6 +12,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use dfs_client::fs::{self, Condition, DirBuilder, Filesystem, Metadata, PublishOptions, ReadDir};
 use dfs_proto::ids::Ino;
+use dfs_proto::trace::carry;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -238,7 +239,7 @@ impl TreeCopy {
                 stack.extend(self.unless_skipped(Level::create(item).await)?);
             } else {
                 self.wait_for_files(CONCURRENT_MAX - 1).await?;
-                self.files.spawn(copy_leaf(item, self.progress.clone()));
+                self.files.spawn(carry(copy_leaf(item, self.progress.clone())));
             }
         }
         Ok(())

@@ -7,6 +7,7 @@ use axum::http::header::{CONTENT_TYPE, COOKIE, HOST, ORIGIN};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use dfs_proto::trace::carry;
 
 use super::Web;
 use super::error::Error;
@@ -81,7 +82,7 @@ pub(super) async fn guard(State(web): State<Arc<Web>>, mut request: Request, nex
         // As a task, a change runs to its end even if the client disconnects.
         let failed =
             |_| Error::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", "the request failed unexpectedly");
-        tokio::spawn(next.run(request)).await.map_err(failed).into_response()
+        tokio::spawn(carry(next.run(request))).await.map_err(failed).into_response()
     } else {
         let message = format!(
             "the request's Origin header must be {}; behind a reverse proxy, the gateway needs --public-url",

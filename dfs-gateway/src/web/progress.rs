@@ -14,6 +14,7 @@ use axum::http::StatusCode;
 use axum::http::header::ACCEPT;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use dfs_proto::trace::carry;
 use futures_util::stream;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -88,7 +89,7 @@ impl Reporter {
         if !self.wants_lines {
             return action.await.map(Json).into_response();
         }
-        let running = Running { progress, task: tokio::spawn(action) };
+        let running = Running { progress, task: tokio::spawn(carry(action)) };
         let lines = stream::unfold(Some(running), |running| async {
             let (text, running) = running?.next().await;
             Some((Ok::<_, Infallible>(text), running))

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use dfs_client::fs::{File, Filesystem, Metadata};
+use dfs_proto::actor::Via;
 use dfs_proto::ids::Ino;
 use dfs_proto::request::Request;
 
@@ -45,6 +46,7 @@ impl FromRequestParts<Arc<Web>> for Scope {
         let scope = match parts.uri.path().strip_prefix("/s/").and_then(|rest| rest.split('/').next()) {
             Some(token) => {
                 let (stored, owner, target) = links::open(web, token).await?;
+                Via::assume(&format!("link:{}", stored.id()));
                 links::require_unlocked(&stored, &parts.headers)?;
                 Scope::of_visitor(web, stored, &owner, &target).await?
             }

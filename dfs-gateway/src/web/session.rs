@@ -23,6 +23,7 @@ use crate::server::Peer;
 use crate::state::{Collection, is_id};
 use crate::{password, secret};
 use dfs_accounts::logins::{self, LIFETIME_S, Session, sessions};
+use dfs_proto::actor::Via;
 
 const PASSWORD_MIN: usize = 8;
 
@@ -50,7 +51,9 @@ async fn find(web: &Web, site: &Site, headers: &HeaderMap) -> Result<Option<Arc<
 /// Returns the user of the request's session.
 pub(super) async fn require(web: &Web, site: &Site, headers: &HeaderMap) -> Result<Arc<User>> {
     let ended = || Error::new(StatusCode::UNAUTHORIZED, "login", "you are not logged in");
-    find(web, site, headers).await?.ok_or_else(ended)
+    let user = find(web, site, headers).await?.ok_or_else(ended)?;
+    Via::assume(&format!("user:{}", user.account.name));
+    Ok(user)
 }
 
 /// Opens a session, and returns the response that sets its cookie.

@@ -14,6 +14,7 @@ use crate::accounts::{KeyScope, User};
 use crate::gateway::Gateway;
 use crate::secret;
 use dfs_accounts::hadoop_token;
+use dfs_proto::actor::Via;
 
 const HOW: &str = "pass delegation=ACCESS_KEY_ID:SECRET or use HTTP Basic. Hadoop needs HADOOP_TOKEN_FILE_LOCATION to \
                    name a file from `dfs key create NAME --hadoop FILE --service HOST:PORT`, with the HOST:PORT of its URL";
@@ -36,6 +37,7 @@ pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Que
         (None, None, Some(name)) if gateway.config.webhdfs_trust_user_name => {
             let unknown =
                 || Kind::Denied.because(format_args!("there is no account {name:?}; see `dfs user list`"));
+            Via::assume(&format!("user:{name}"));
             return accounts.user(name).await?.ok_or_else(unknown);
         }
         // Hadoop sends this if it finds no token. It would not show the message of a 401.
@@ -52,6 +54,7 @@ pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Que
     let key = accounts.key(&id).await?.filter(|key| secret::equal(key.secret.as_bytes(), &given));
     let key = key.ok_or_else(unknown)?;
     let user = accounts.owner(&key.owner).await?.ok_or_else(unknown)?;
+    Via::assume(&format!("key:{id}"));
     if let Some(peer) = request.extensions.get::<crate::server::Peer>() {
         peer.depend_on(crate::server::Basis::Key(id.clone()));
     }

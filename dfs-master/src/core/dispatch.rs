@@ -50,8 +50,9 @@ impl Core {
         match input {
             Input::Connected { conn, peer } => self.engine.add_link(conn, peer),
             Input::Disconnected { conn } => self.disconnected(conn),
-            Input::Request { conn, req, op, rid, done, sender, body } => {
-                self.admit(Deferred { caller: Caller::new(conn, req, op, rid), rid, done, body }, sender);
+            Input::Request { conn, req, op, rid, done, sender, via, body } => {
+                let caller = Caller { via, ..Caller::new(conn, req, op, rid) };
+                self.admit(Deferred { caller, rid, done, body }, sender);
             }
             Input::CallResult { call, result } => self.call_completed(call, result),
             Input::Persisted { number } => self.persisted(number),

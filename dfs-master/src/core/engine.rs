@@ -203,8 +203,8 @@ impl Engine {
     }
 
     /// Handles an applied `LogEvents` record.
-    pub(crate) fn events_logged(&mut self) {
-        self.events.applied();
+    pub(crate) fn events_logged(&mut self, count: usize) {
+        self.events.applied(count);
     }
 }
 

@@ -6,7 +6,7 @@
 //! themselves and with later effects.
 
 use bytes::Bytes;
-use dfs_proto::actor::Sender;
+use dfs_proto::actor::{Sender, Via};
 use dfs_proto::conn::Role;
 use dfs_proto::group::AuditHealth;
 use dfs_proto::header::Words;
@@ -96,7 +96,7 @@ pub enum Input {
     Disconnected {
         conn: ConnId,
     },
-    /// A request; `rid` and `done` are the header's first two words, and `sender` the others.
+    /// A request; `rid` and `done` are the header's first two words, and `sender` the others. `via` is its payload.
     Request {
         conn: ConnId,
         req: ReqId,
@@ -104,6 +104,7 @@ pub enum Input {
         rid: RequestId,
         done: RequestId,
         sender: Sender,
+        via: Via,
         body: Bytes,
     },
     /// The result of a call. A call that timed out or lost its connection also gets one.

@@ -68,7 +68,7 @@ pub(crate) struct Protection {
 #[derive(Debug)]
 pub(crate) enum Step {
     Background,
-    /// With the event to record if the command succeeds.
+    /// With the event to record when the command is proposed.
     Reply(Caller, String),
     Restored(Request, Vec<Undelete>),
     /// With the ids that are left for further records.
@@ -228,14 +228,14 @@ impl Core {
             }
             _ => caller.and_then(|caller| self.requester_of(caller)),
         };
+        let event = match &step {
+            Step::Reply(caller, event) => Some((*caller, event.clone())),
+            Step::Limited(caller, per_user) => Some((*caller, format!("snapshot limit {per_user}"))),
+            _ => None,
+        };
         self.propose_for(None, requester, Command::Protect(command), Then::Protect(Box::new(step)))?;
+        event.into_iter().for_each(|(caller, event)| self.command_event(caller, &event));
         Ok(())
-    }
-
-    fn requester_of(&self, caller: Caller) -> Option<Requester> {
-        let peer = &self.engine.link(caller.conn)?.peer;
-        let uid = self.tool_user(caller, self.admit_peer(caller.conn).ok()?).uid;
-        Some(Requester { uid, client: peer.name.as_str().into(), credential: peer.authn.principal() })
     }
 
     /// Proposes background work. Returns whether it was accepted.
@@ -250,8 +250,7 @@ impl Core {
         let result = if let CommandResult::Failed(status) = answer { Err(*status) } else { Ok(()) };
         match (step, result) {
             (Step::Background, _) => self.protection.in_flight -= 1,
-            (Step::Reply(caller, event), Ok(())) => {
-                self.command_event(caller, &event);
+            (Step::Reply(caller, _), Ok(())) => {
                 self.reply_with_result(caller, answer, self.state.applied, true);
             }
             (Step::Reply(caller, _), Err(status)) => self.fail(caller, status),
@@ -262,7 +261,6 @@ impl Core {
                 }
             }
             (Step::Limited(caller, per_user), _) => {
-                self.command_event(caller, &format!("snapshot limit {per_user}"));
                 self.reply_when_durable(caller, &SnapshotCharges { per_user, users: Vec::new() });
             }
             (Step::Tracked(caller, key), _) => {

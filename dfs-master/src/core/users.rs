@@ -9,7 +9,7 @@ mod turns;
 use dfs_proto::actor::{Actor, Sender};
 use dfs_proto::ids::{PrincipalId, SessionId};
 use dfs_proto::meta::Creds;
-use dfs_proto::request::columns::Confine;
+use dfs_proto::request::columns::{Audit, Confine};
 use dfs_proto::request::{InodeOp, Op};
 use dfs_proto::security::Squash;
 
@@ -46,7 +46,7 @@ enum Class {
     Operation(Kind),
     /// It waits only for its turn: it prepares changes, or carries some that the client has already limited.
     Preparation,
-    /// An operator's command on a path. It waits for its turn, and some also while an audit log is nearly full.
+    /// An operator's command on a path. It waits for its turn, and a change also while an audit log is nearly full.
     Command,
     /// It never waits, because written data, a lock or a recall may depend on it.
     Support,
@@ -57,8 +57,8 @@ impl Class {
     fn of(op: Op) -> Option<Class> {
         use InodeOp as O;
         let Some(op) = InodeOp::of(op) else {
-            return (dfs_proto::relay::is_relayed(op) && op.row().export == Confine::Handler)
-                .then_some(Class::Command);
+            let is_scheduled = op.row().export == Confine::Handler || op.row().audit != Audit::No;
+            return (dfs_proto::relay::is_relayed(op) && is_scheduled).then_some(Class::Command);
         };
         Some(match op {
             O::Lookup | O::Getattr | O::Readlink | O::Getxattr | O::Listxattr | O::PathOf => {

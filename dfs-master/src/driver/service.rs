@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_master::core::{ConnId, Input, Peer};
-use dfs_proto::actor::Sender;
+use dfs_proto::actor::{Sender, Via};
 use dfs_proto::conn::{Conn, Handler, PeerAddr, PeerSaid, Responder, Role};
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::RequestId;
@@ -71,6 +71,7 @@ impl Handler for Service {
             rid: RequestId(words.word0),
             done: RequestId(words.word1),
             sender: Sender::from_words(&words),
+            via: Via::new(&frame.payload),
             body: frame.meta,
         });
     }

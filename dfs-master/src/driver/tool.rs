@@ -79,7 +79,16 @@ impl Driver {
             let req = inner.number();
             inner.pending.insert((CONN, req), PendingReply::Local(Tool(sender)));
             let (rid, done, sender) = (RequestId(0), RequestId(0), Sender::default());
-            inner.inputs.push_back(Input::Request { conn: CONN, req, op: R::OP, rid, done, sender, body });
+            inner.inputs.push_back(Input::Request {
+                conn: CONN,
+                req,
+                op: R::OP,
+                rid,
+                done,
+                sender,
+                via: Default::default(),
+                body,
+            });
             self.drive(&mut inner);
         }
         match receiver.await {

@@ -370,6 +370,7 @@ impl Cluster {
             rid: RequestId(rid),
             done: RequestId(done),
             sender: self.sender,
+            via: Default::default(),
             body,
         });
         req
@@ -392,7 +393,16 @@ impl Cluster {
     /// Queues a request that names no user, and is its session's lowest without a reply.
     fn queue<R: Request>(&mut self, conn: ConnId, request: &R, rid: RequestId) -> ReqId {
         let (op, req, body, sender) = (R::OP, ReqId(self.number()), encode(request), Default::default());
-        self.inputs.push_back(Input::Request { conn, req, op, rid, done: rid, sender, body });
+        self.inputs.push_back(Input::Request {
+            conn,
+            req,
+            op,
+            rid,
+            done: rid,
+            sender,
+            via: Default::default(),
+            body,
+        });
         req
     }
 

@@ -390,6 +390,7 @@ impl Running {
             rid: RequestId(header.words.word0),
             done: RequestId(header.words.word1),
             sender: Sender::from_words(&header.words),
+            via: Default::default(),
             body: frame.meta,
         });
     }

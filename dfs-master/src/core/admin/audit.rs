@@ -35,9 +35,7 @@ impl Core {
                 Some(why) => (Severity::Warning, format!("{command}: refused: {why}")),
                 None => (Severity::Info, command),
             };
-        let name = self.engine.link(caller.conn).map(|link| link.peer.name.clone());
-        self.record_event(severity, "command", &message, name.as_deref());
-        self.flush_events();
+        self.record_order(caller, severity, &message);
     }
 
     /// Returns the `refused` field of the reply that was just queued.

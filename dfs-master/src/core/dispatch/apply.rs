@@ -260,7 +260,7 @@ impl Core {
                 self.copy_adopted(adoption)
             }
             Command::SetLogMirrors { .. } => self.log_mirrors_applied(),
-            Command::LogEvents { .. } => self.engine.events_logged(),
+            Command::LogEvents { events } => self.engine.events_logged(events.len()),
             Command::Storage(StorageCommand::Adopt { chunk, stripe, .. })
                 if outcome.result == CommandResult::Done =>
             {

@@ -88,7 +88,7 @@ pub(crate) enum Then {
 
 impl Then {
     /// Returns the caller that waits for the reply, if any.
-    pub(super) fn caller_mut(&mut self) -> Option<&mut Caller> {
+    pub(crate) fn caller_mut(&mut self) -> Option<&mut Caller> {
         match self {
             Then::Nothing | Then::SecurityWork => None,
             Then::Reply(caller)

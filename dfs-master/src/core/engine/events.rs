@@ -1,17 +1,20 @@
 //! The event log: a bounded history of server failures, repairs and administrative commands.
 //!
-//! An event goes to the process log at once and to the metadata log with the next tick. During a hold the metadata log must
+//! An event goes to the process log at once and to the metadata log with the next tick. A command's event is proposed at
+//! once, so that it is replicated together with the change, and reaches the audit log. During a hold the metadata log must
 //! not change, so events stay in memory until the hold ends. No decision depends on an event.
 
 use std::collections::VecDeque;
 
-use dfs_proto::admin::{ClusterEvent, EVENTS_MAX, EventList, Events, Severity};
+use dfs_proto::admin::{ClusterEvent, EventList, Events, Severity};
 use dfs_proto::words::printable;
 
 use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::state::audit::Requester;
 use crate::core::state::command::Command;
 use crate::core::state::comparison::wall_ms;
-use crate::core::state::events::push_bounded;
+use crate::core::state::events::{audit_op, push_bounded};
 
 /// Most events in one log record.
 const BATCH: usize = 32;
@@ -22,13 +25,13 @@ const TEXT_MAX: usize = 600;
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     /// Proposed and not applied.
-    in_flight: Vec<ClusterEvent>,
+    in_flight: VecDeque<ClusterEvent>,
     queued: VecDeque<ClusterEvent>,
 }
 
 impl Recorder {
-    pub(crate) fn applied(&mut self) {
-        self.in_flight.clear();
+    pub(crate) fn applied(&mut self, count: usize) {
+        self.in_flight.drain(..count.min(self.in_flight.len()));
     }
 }
 
@@ -45,7 +48,7 @@ fn sanitize(text: &str) -> String {
 impl Core {
     /// Records an event that the master observed.
     pub(crate) fn event(&mut self, severity: Severity, kind: &str, message: &str) {
-        self.record_event(severity, kind, message, None);
+        self.record_event(severity, kind, message, None, None);
     }
 
     pub(crate) fn record_event(
@@ -54,6 +57,7 @@ impl Core {
         kind: &str,
         message: &str,
         caller: Option<&str>,
+        requester: Option<Requester>,
     ) {
         assert!(dfs_proto::admin::EVENT_KINDS.contains(&kind), "the event kind {kind} is not listed");
         let (message, caller) = (sanitize(message), caller.map(sanitize));
@@ -68,27 +72,34 @@ impl Core {
         }
         let time_ms = wall_ms(self.now.wall);
         let event = ClusterEvent { time_ms, severity, kind: kind.to_owned(), message, caller };
+        if kind == "command" || audit_op(&event).is_some() {
+            self.flush_events();
+            if self.engine.events.queued.is_empty() && self.propose_events(vec![event.clone()], requester) {
+                return;
+            }
+        }
         push_bounded(&mut self.engine.events.queued, event);
     }
 
-    /// Proposes the queued events, one record at a time.
+    /// Proposes the queued events, as far as the log accepts them.
     pub(crate) fn flush_events(&mut self) {
-        let Recorder { in_flight, queued, .. } = &self.engine.events;
-        if queued.is_empty() || !in_flight.is_empty() || self.engine.hold.is_active() {
-            return;
-        }
-        let events: Vec<_> = queued.iter().take(BATCH).cloned().collect();
-        let count = events.len();
-        if self.propose_own(Command::LogEvents { events }) {
-            self.engine.events.in_flight = self.engine.events.queued.drain(..count).collect();
+        while let count @ 1.. = self.engine.events.queued.len().min(BATCH)
+            && self.propose_events(self.engine.events.queued.range(..count).cloned().collect(), None)
+        {
+            self.engine.events.queued.drain(..count);
         }
     }
 
+    fn propose_events(&mut self, events: Vec<ClusterEvent>, requester: Option<Requester>) -> bool {
+        let command = Command::LogEvents { events: events.clone() };
+        let proposed = self.propose_for(None, requester, command, Then::Nothing);
+        proposed.map(|_| self.engine.events.in_flight.extend(events)).is_ok()
+    }
+
     pub(crate) fn list_events(&self, request: Events) -> EventList {
-        let all =
-            self.state.events.iter().chain(&self.engine.events.in_flight).chain(&self.engine.events.queued);
-        let mut events: Vec<_> = all.rev().take(request.most.min(EVENTS_MAX) as usize).cloned().collect();
-        events.reverse();
-        EventList { events }
+        let (mut events, Recorder { in_flight, queued }) =
+            (VecDeque::clone(&self.state.events), &self.engine.events);
+        in_flight.iter().chain(queued).for_each(|event| push_bounded(&mut events, event.clone()));
+        EventList { events: events.split_off(events.len().saturating_sub(request.most as usize)).into() }
     }
 }

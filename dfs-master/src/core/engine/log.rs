@@ -219,9 +219,11 @@ impl Core {
         &mut self,
         origin: Option<Origin>,
         command: Command,
-        then: Then,
+        mut then: Then,
     ) -> Result<LogIndex, Status> {
-        self.propose_for(origin, None, command, then)
+        let via =
+            then.caller_mut().map(|caller| caller.via).filter(|via| origin.is_some() && via.name().is_some());
+        self.propose_for(origin, via.map(|via| Requester { via, ..Requester::default() }), command, then)
     }
 
     /// Works like [`Core::propose`], and names the tool that asked for the command.

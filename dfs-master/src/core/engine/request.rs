@@ -1,6 +1,7 @@
 //! Identifies an incoming request and its sender, and decodes its body.
 
 use bytes::Bytes;
+use dfs_proto::actor::Via;
 use dfs_proto::frame::decode_message;
 use dfs_proto::ids::{Ino, RequestId, SessionId};
 use dfs_proto::request::Op;
@@ -21,11 +22,12 @@ pub(crate) struct Caller {
     pub(crate) rid: RequestId,
     /// Directories that the request changes, or 0 for none. The reply carries their attributes.
     pub(crate) dirs: [Ino; 2],
+    pub(crate) via: Via,
 }
 
 impl Caller {
     pub(crate) fn new(conn: ConnId, req: ReqId, op: Op, rid: RequestId) -> Caller {
-        Caller { conn, req, op, rid, dirs: [Ino(0); 2] }
+        Caller { conn, req, op, rid, dirs: [Ino(0); 2], via: Via::default() }
     }
 }
 

@@ -10,7 +10,9 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
 use crate::core::group::is_loopback;
 use crate::core::io::ConnId;
+use crate::core::state::audit::Requester;
 use crate::core::state::command::Command;
+use crate::core::state::events::AS_UID;
 use crate::core::state::security::SecurityCommand;
 
 /// Plaintext peers that a report names.
@@ -178,9 +180,28 @@ impl Core {
         self.reply_at(caller, reply, index, self.after_durable(index));
     }
 
+    /// Records a tool's command in the event log, and unless it was refused in the audit log.
     pub(crate) fn record_order(&mut self, caller: Caller, severity: Severity, message: &str) {
-        let name = self.engine.link(caller.conn).map(|link| link.peer.name.clone());
-        self.record_event(severity, "command", message, name.as_deref());
+        let requester = self.requester_of(caller);
+        let name = self.engine.link(caller.conn).zip(requester.as_ref()).map(|(link, by)| {
+            let is_limited =
+                matches!(link.peer.authn.role(), Some(PrincipalRole::Client | PrincipalRole::Monitor));
+            let is_user = is_limited || link.peer.relayed.is_some() || by.uid != 0;
+            let via = by.via.name().map(|via| format!(" with {via}")).unwrap_or_default();
+            if is_user { format!("{}{AS_UID}{}{via}", by.client, by.uid) } else { by.client.to_string() }
+        });
+        self.record_event(severity, "command", message, name.as_deref(), requester);
+    }
+
+    pub(crate) fn requester_of(&self, caller: Caller) -> Option<Requester> {
+        let peer = &self.engine.link(caller.conn)?.peer;
+        let uid = self.tool_user(caller, self.admit_peer(caller.conn).ok()?).uid;
+        Some(Requester {
+            uid,
+            client: peer.name.as_str().into(),
+            credential: peer.authn.principal(),
+            via: caller.via,
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use dfs_proto::ids::{PrincipalId, SessionId};
 use dfs_proto::meta::{ApplyChanges, Change, Open, Setattr};
 use dfs_proto::protect::QuotaNotice;
 use dfs_proto::request::Op;
+use dfs_proto::request::columns::Audit;
 use dfs_proto::security::PrincipalRole;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -32,8 +33,6 @@ use crate::core::state::users::UsersCommand;
 const BURST_US: u64 = 100_000;
 /// Each user's changes per second while an audit log is nearly full. That leaves about a day for a fifth of the default size.
 const AUDIT_CHANGES_PER_S: u64 = 100;
-/// The commands that can write an audit line for each entry of a tree.
-const MANY_LINES: [Op; 3] = [Op::CopyTree, Op::RestoreTrash, Op::PurgeTrash];
 /// Debts beyond this time are forgiven, so that one wrong report does not stop a user for good.
 const DEBT_MAX_US: u64 = 3_600_000_000;
 /// A larger request is not kept while it waits. Its client repeats it.
@@ -106,7 +105,7 @@ impl Core {
             Class::Operation(kind) if !sender.is_urgent => {
                 self.accounts_of(uid, credential, Spending::Ops(kind))
             }
-            Class::Command if MANY_LINES.contains(&arrival.request.caller.op) => {
+            Class::Command if arrival.request.caller.op.row().audit != Audit::No => {
                 [self.audit_account(uid), None, None]
             }
             _ => return Some(arrival),

@@ -24,6 +24,8 @@ struct Line<'a> {
     uid: Option<u32>,
     client: Option<&'a str>,
     credential: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    via: Option<Cow<'a, str>>,
     op: &'a str,
     ino: u64,
     path: Cow<'a, str>,
@@ -43,6 +45,8 @@ struct Line<'a> {
     group: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     size: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message: Option<&'a str>,
 }
 
 /// Formats a time as RFC 3339 in UTC, with milliseconds.
@@ -71,7 +75,7 @@ fn put(out: &mut Vec<u8>, line: &impl Serialize) {
 pub(super) fn changes(out: &mut Vec<u8>, record: &Audited) {
     let (time, credential) = (time_text(record.time), record.credential.map(|id| id.to_string()));
     for (step, change) in record.changes.iter().enumerate() {
-        let Change { op, uid, ino, path, new_path, replaced, mode, owner, size } = change;
+        let Change { op, uid, ino, path, new_path, replaced, mode, owner, size, message } = change;
         let line = Line {
             time: &time,
             index: record.index.0,
@@ -79,6 +83,7 @@ pub(super) fn changes(out: &mut Vec<u8>, record: &Audited) {
             uid: *uid,
             client: record.client.as_deref().map(|name| &name[..name.floor_char_boundary(CLIENT_MAX)]),
             credential: credential.as_deref(),
+            via: record.via.name(),
             op,
             ino: ino.0,
             path: String::from_utf8_lossy(path),
@@ -90,6 +95,7 @@ pub(super) fn changes(out: &mut Vec<u8>, record: &Audited) {
             owner: owner.map(|(uid, _)| uid),
             group: owner.map(|(_, gid)| gid),
             size: *size,
+            message: message.as_deref(),
         };
         put(out, &line);
     }

@@ -26,6 +26,7 @@ fn unlink(index: u64, path: &[u8]) -> Item {
         time: Default::default(),
         client: None,
         credential: None,
+        via: Default::default(),
         changes,
     }])
 }
@@ -104,6 +105,22 @@ fn directory_that_another_master_uses_fails_until_it_is_free() {
     drop(first);
     write(&mut second, unlink(5, b"/a"));
     assert_eq!(summary(dir.path()), ["start 3", "gap 3-4", "unlink 5"]);
+}
+
+#[test]
+fn rotation_loses_no_line_and_a_truncation_is_a_gap() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut writer, rotated) = (writer(dir.path(), 0, 3), dir.path().join("rotated"));
+    let first = files(dir.path()).remove(0);
+    std::fs::rename(&first, &rotated).unwrap();
+    std::fs::File::create(&first).unwrap();
+    std::fs::remove_file(rotated).unwrap();
+    assert!(!write(&mut writer, unlink(4, b"/a")).has_recent_gap);
+    assert_eq!(summary(dir.path()), ["unlink 4"]);
+
+    files(dir.path()).iter().for_each(|path| _ = std::fs::File::create(path).unwrap());
+    assert!(write(&mut writer, unlink(5, b"/a")).has_recent_gap);
+    assert_eq!(summary(dir.path()), ["unlink 5", "gap 3-5"]);
 }
 
 #[test]

@@ -74,7 +74,16 @@ fn second_of(servers: usize, load_log: bool) -> Cost {
             let (rid, done) = (RequestId(0), RequestId(0));
             let took = step(
                 &mut cluster,
-                Input::Request { conn, req, op: Op::Heartbeat, rid, done, sender: Default::default(), body },
+                Input::Request {
+                    conn,
+                    req,
+                    op: Op::Heartbeat,
+                    rid,
+                    done,
+                    sender: Default::default(),
+                    via: Default::default(),
+                    body,
+                },
             );
             cost.heartbeats += if second > 0 { took } else { Duration::ZERO };
         }

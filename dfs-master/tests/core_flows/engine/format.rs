@@ -938,7 +938,8 @@ fn rate_limit_records_and_checkpoint_match_their_fixtures() {
     assert_eq!(state.ns.trash().get(0).unwrap().client.as_deref(), Some("host:/mnt"));
     assert_eq!(state.security.principals[&principal].limits.groups.as_slice(), [7, 8]);
 
-    let requester = Requester { uid: 3, client: "t".into(), credential: Some(principal) };
+    let requester =
+        Requester { uid: 3, client: "t".into(), credential: Some(principal), via: Default::default() };
     let named = requester.append_to(record.encode());
     assert_eq!(
         (&named[record.encode().len()..], Requester::of(&named)),

@@ -233,6 +233,7 @@ impl Group {
                 rid,
                 done: rid,
                 sender: Default::default(),
+                via: Default::default(),
                 body: encode(request),
             },
         );

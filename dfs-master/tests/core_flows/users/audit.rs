@@ -1,7 +1,11 @@
 //! The changes that the core gives to the audit log.
 
+use dfs_master::core::{ConnId, Input, Peer};
+use dfs_proto::admin::{EVENTS_MAX, Events, Policy};
+use dfs_proto::conn::Role;
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{Creds, FileKind, Link, Rename, RenameMode, Setattr, Unlink};
+use dfs_proto::protect::SetTrash;
 
 use crate::cluster::{Cluster, set_size};
 use crate::dir_site::{Site, chmod, create};
@@ -83,4 +87,51 @@ fn names_are_found_in_a_large_directory_after_a_restart_a_move_and_the_loss_of_a
     }
     let expected = (0..6000).map(|number| format!("chmod /moved/{number}")).chain(["chmod /file".to_owned()]);
     assert!(lines(&mut cluster).into_iter().eq(expected));
+}
+
+/// Connects a tool of user 7, and returns it with a directory of that user.
+fn users_tool(cluster: &mut Cluster) -> (ConnId, Ino) {
+    let client = cluster.client().conn;
+    let dir = cluster.call(client, &crate::dir_site::mkdir(Ino::ROOT, "home")).unwrap().attr.ino;
+    cluster.call(client, &Setattr { uid: Some(7), size: None, ..set_size(dir, 0) }).unwrap();
+    let (conn, user) = (ConnId(1 << 40), Some(Creds { uid: 7, ..Creds::default() }));
+    cluster.input(Input::Connected { conn, peer: Peer { user, ..Peer::new(Role::Tool, "ann") } });
+    (conn, dir)
+}
+
+#[test]
+fn accepted_command_is_audited_with_its_user_and_without_a_tick() {
+    let mut cluster = Cluster::with(1, 1, |config| config.audit_from = Some(LogIndex(0)));
+    let ((user, dir), admin) = (users_tool(&mut cluster), cluster.connect(Role::Tool));
+    cluster.run(2_000);
+    cluster.audited.clear();
+    cluster.send(admin, &Policy { max_replicas: Some(99), ..Policy::default() }, 0, 0);
+    cluster.send(admin, &Policy { max_replicas: Some(5), ..Policy::default() }, 0, 0);
+    cluster.send(user, &SetTrash { dir, keep_s: Some(9) }, 0, 0);
+    cluster.sync();
+    let commands = cluster.audited.iter().map(|record| {
+        let change = &record.changes[0];
+        (change.op, change.uid, record.client.as_deref().unwrap(), change.message.as_deref().unwrap())
+    });
+    let expected = [
+        ("command", Some(0), "peer", "policy set max-replicas=5"),
+        ("command", Some(7), "ann", "trash set /home --keep 9s"),
+    ];
+    assert_eq!(Vec::from_iter(commands), expected);
+}
+
+#[test]
+fn user_cannot_push_out_an_administrators_event() {
+    let mut cluster = Cluster::new(1, 1);
+    let ((user, dir), admin) = (users_tool(&mut cluster), cluster.connect(Role::Tool));
+    cluster.call(admin, &Policy { max_replicas: Some(5), ..Policy::default() }).unwrap();
+    for keep_s in 1..=1100 {
+        cluster.call(user, &SetTrash { dir, keep_s: Some(keep_s) }).unwrap();
+    }
+    cluster.restart_from_checkpoint();
+    let admin = cluster.connect(Role::Tool);
+    let events = cluster.call(admin, &Events { most: u32::MAX }).unwrap().events;
+    let caller = |message| events.iter().find(|event| event.message == message)?.caller.as_deref();
+    assert_eq!((events.len(), caller("policy set max-replicas=5")), (EVENTS_MAX as usize, Some("peer")));
+    assert_eq!(caller("trash set /home --keep 1100s"), Some("ann as uid 7"));
 }

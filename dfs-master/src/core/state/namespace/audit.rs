@@ -42,6 +42,8 @@ pub struct Change {
     /// The owner and the group.
     pub owner: Option<(u32, u32)>,
     pub size: Option<u64>,
+    /// The event of an administrative change.
+    pub message: Option<String>,
 }
 
 impl Change {
@@ -49,7 +51,11 @@ impl Change {
     #[must_use]
     pub fn lines(&self) -> usize {
         // JSON needs up to 8 bytes for a byte that is not printable ASCII.
-        let bytes = self.path.iter().chain(self.new_path.iter().flatten());
+        let bytes = self
+            .path
+            .iter()
+            .chain(self.new_path.iter().flatten())
+            .chain(self.message.iter().flat_map(String::as_bytes));
         1 + bytes.map(|byte| if (b' '..=b'~').contains(byte) { 1 } else { 8 }).sum::<usize>() / 512
     }
 }
