@@ -5,6 +5,7 @@
 
 pub(crate) mod startup;
 pub(crate) mod saved_masters;
+pub(crate) mod saved_revocations;
 pub(crate) mod server;
 pub(crate) mod requests;
 pub(crate) mod reads;

@@ -68,7 +68,7 @@ pub async fn run(config: Config, paths: watch::Receiver<Vec<PathBuf>>) -> anyhow
     let host = Arc::new(RealHost::new(&server, &config, ids, &masters, hello.clone()));
     server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
     server.closed.lock().clone_from(&missing);
-    let hotplug = Hotplug::new(&server, &config, ids.os_boot, &masters)?;
+    let hotplug = Hotplug::new(&server, &config, ids.os_boot, &masters, &keyring)?;
     let (copy, mirrors) = (hotplug.mirror_status.clone(), Arc::clone(&hotplug.mirrors));
     let drains = start_background_tasks(hotplug, paths);
     let (is_ready, mut wait_ready) = watch::channel(false);

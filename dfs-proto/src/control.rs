@@ -36,6 +36,7 @@ use crate::key::IssuedKey;
 use crate::meta::{Done, SuspectReport, request};
 use crate::note::FileNote;
 use crate::request::{Op, Request};
+use crate::security::Revocations;
 use crate::status::Status;
 use crate::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
 
@@ -66,6 +67,9 @@ pub struct Register {
     /// The previous process completed its writes and synced every disk before it exited.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped_cleanly: bool,
+    /// Those of all leaders so far. A restored log may lack some.
+    #[serde(default, skip_serializing_if = "Revocations::is_empty")]
+    pub revocations: Revocations,
 }
 request!(Register => Registered);
 

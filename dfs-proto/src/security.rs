@@ -16,4 +16,4 @@ pub use identity::{Authn, BadRole, Identity, PrincipalRole};
 pub use keys::{AuthorityKey, Blob, Credential, Fingerprint, KeyError, KeyProof, PrivateKey, random_bytes};
 pub use messages::*;
 pub use token::{BadToken, TOKEN_MAX, Token, TokenSecret};
-pub use trust::{Bootstrap, DataPath, Mode, Trust};
+pub use trust::{Bootstrap, DataPath, Mode, Revocations, Trust};

@@ -162,6 +162,7 @@ impl Link {
             max_chunk: self.server.with_core(|core| core.newest_chunk()),
             previous: Default::default(),
             stopped_cleanly: self.server.disks().iter().all(|disk| disk.store.was_clean()),
+            revocations: self.keyring.trust().revocations.clone(),
         };
         let registered = conn.call(&register, CALL_LIMIT).await?.body;
         log::info!("registered as {} in term {}", registered.num, registered.term);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use dfs_disk::real::RealDisk;
-use dfs_proto::conn::Masters;
+use dfs_proto::conn::{Keyring, Masters};
 use dfs_proto::control::{DiskReport, DiskState};
 use dfs_proto::ids::{DiskId, OsBootId};
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ use crate::core::io::{DiskIx, DiskSetup, Input, ScrubMark};
 use crate::driver::disks::{DiskHandle, Ticket, Tuning};
 use crate::driver::server::Server;
 use crate::driver::startup::{disk_ix, open_added};
-use crate::driver::{housekeeping, maintenance, saved_masters};
+use crate::driver::{housekeeping, maintenance, saved_masters, saved_revocations};
 use crate::log_mirror::{MirrorSet, MirrorStatus, list};
 use crate::store::{DRAINING, Label, Mhwm};
 
@@ -37,6 +37,7 @@ pub(crate) struct Hotplug {
     label: Label,
     os_boot: OsBootId,
     masters: Masters,
+    keyring: Keyring,
     pub(crate) mirror_status: MirrorStatus,
     pub(crate) mirrors: Arc<Mutex<MirrorSet<RealDisk>>>,
     /// The tasks of each open disk. Dropping them ends them.
@@ -50,22 +51,25 @@ fn shown(path: &Path) -> String {
 }
 
 impl Hotplug {
-    /// Opens the log mirrors on the server's disks.
+    /// Opens the log mirrors on the server's disks, and loads their revocations.
     pub(crate) fn new(
         server: &Arc<Server>,
         config: &Config,
         os_boot: OsBootId,
         masters: &Masters,
+        keyring: &Keyring,
     ) -> anyhow::Result<Hotplug> {
         let disks = server.disks();
         let label = *disks.first().context("the server has no disk")?.store.label();
         let roots = disks.iter().map(|disk| RealDisk::new(&disk.path)).collect::<Result<_, _>>()?;
+        disks.iter().for_each(|disk| saved_revocations::load(&disk.path, keyring));
         Ok(Hotplug {
             server: Arc::clone(server),
             config: config.clone(),
             label,
             os_boot,
             masters: masters.clone(),
+            keyring: keyring.clone(),
             mirror_status: MirrorStatus::default(),
             mirrors: Arc::new(Mutex::new(MirrorSet::open(roots, label.cluster))),
             tasks: BTreeMap::new(),
@@ -81,6 +85,7 @@ impl Hotplug {
             self.label.cluster,
             self.masters.learned(),
         ));
+        tasks.spawn(saved_revocations::keep_current(disk.path.clone(), self.keyring.clone()));
         tasks.spawn(list::keep_current(disk.path.clone(), self.mirror_status.clone()));
         tasks.spawn(maintenance::run(Arc::clone(server), Arc::clone(disk)));
         housekeeping::measure(server, disk);

@@ -336,6 +336,7 @@ async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result
         os_boot: ids.os_boot,
         hb_ctr: 0,
         stopped_cleanly: false,
+        revocations: Default::default(),
         name: config.name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tcp: public_addr(config, addr),

@@ -94,6 +94,7 @@ impl Server {
             max_meta_index: LogIndex(0),
             max_chunk: None,
             stopped_cleanly: false,
+            revocations: Default::default(),
             previous: Default::default(),
         };
         self.fleet.at(self.num).applied = 0;

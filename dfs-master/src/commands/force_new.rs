@@ -86,7 +86,8 @@ pub(super) fn show_next_steps() {
         "The master starts on hold, because its log came from a group. Next:\n\
          1. Make sure that no former master can start again.\n\
          2. Run `dfs recover`, and end the hold with the command that it prints.\n\
-         3. Add masters with `dfs join` (in an open cluster, `dfs-master join`), each with an empty directory."
+         3. Add masters with `dfs join` (in an open cluster, `dfs-master join`), each with an empty directory.\n\
+         To replace the CA, run `dfs secure reset` before the start. Only a chunk server that has seen later records then causes a hold."
     );
 }
 

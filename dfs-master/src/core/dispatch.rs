@@ -66,6 +66,7 @@ impl Core {
                 }
             }
             Input::Bootstrap(bootstrap) => self.guard.set_bootstrap(*bootstrap),
+            Input::RevocationKey(key) => self.guard.set_revocation_key(key),
             Input::OwnIdentity(identity) => {
                 self.guard.set_own(identity);
                 self.group.note_credential(identity.principal);

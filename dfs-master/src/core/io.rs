@@ -14,7 +14,7 @@ use dfs_proto::ids::{BootId, LogIndex, RequestId, ServerNum, Term};
 use dfs_proto::meta::Creds;
 use dfs_proto::relay::Relayed;
 use dfs_proto::request::Op;
-use dfs_proto::security::{Authn, Bootstrap, Identity};
+use dfs_proto::security::{Authn, Bootstrap, Fingerprint, Identity};
 use dfs_proto::status::Status;
 use dfs_proto::units::{Micros, Timespec};
 
@@ -142,6 +142,8 @@ pub enum Input {
     Bootstrap(Box<Bootstrap>),
     /// This master has a new credential or key.
     OwnIdentity(Identity),
+    /// The key for the MACs of revocations. All masters derive it from the CA's key.
+    RevocationKey(Fingerprint),
     /// A new measurement of the process's memory.
     Memory(Memory),
     /// A measurement of the disk.

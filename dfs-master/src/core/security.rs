@@ -10,11 +10,14 @@ mod credentials;
 mod exports;
 mod mode;
 mod paths;
+mod revocations;
 mod tokens;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
-use dfs_proto::security::{Bootstrap, Identity};
+use dfs_proto::ids::PrincipalId;
+use dfs_proto::security::{Bootstrap, Fingerprint, Identity};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -44,11 +47,22 @@ pub(crate) struct Guard {
     bootstrap: Option<Bootstrap>,
     own: Option<Identity>,
     swept: Micros,
+    /// A hash of the CA's key.
+    revocation_key: Option<Fingerprint>,
+    /// A chunk server has reported its revocations.
+    has_report: bool,
+    /// The reported revocations that the log lacks, and how many there have been.
+    unlogged: BTreeMap<PrincipalId, u32>,
+    learned: u64,
 }
 
 impl Guard {
     pub(crate) fn set_bootstrap(&mut self, bootstrap: Bootstrap) {
         self.bootstrap = Some(bootstrap);
+    }
+
+    pub(crate) fn set_revocation_key(&mut self, key: Fingerprint) {
+        self.revocation_key = Some(key);
     }
 
     pub(crate) fn set_own(&mut self, identity: Identity) {
@@ -61,12 +75,23 @@ impl Core {
         self.guard.bootstrap.as_ref().filter(|bootstrap| self.state.security.accepts(bootstrap))
     }
 
-    /// Returns the logged facts, with a bootstrap record that is not logged yet. The latter lets an admin end a hold.
+    /// Returns whether this master's CA is about to replace the logged one.
+    pub(crate) fn is_replacing_authority(&self) -> bool {
+        self.pending_bootstrap().is_some_and(|bootstrap| bootstrap.replace)
+    }
+
+    /// Returns the logged facts, with the revocations and the bootstrap record that are not logged yet. The latter lets an
+    /// admin end a hold.
     #[must_use]
     pub fn security(&self) -> Cow<'_, Security> {
         let mut security = Cow::Borrowed(&*self.state.security);
         if let Some(bootstrap) = self.pending_bootstrap() {
             security.to_mut().bootstrap(bootstrap, self.now.wall.sec);
+        }
+        for (id, generation) in &self.guard.unlogged {
+            if let Some(command) = security.missing_revocation(*id, *generation) {
+                security.to_mut().apply(&command, self.now.wall.sec);
+            }
         }
         security
     }
@@ -74,11 +99,17 @@ impl Core {
     /// Returns a value that changes whenever [`Security::trust`] of [`Core::security`] does.
     #[must_use]
     pub fn trust_version(&self) -> (u64, Option<u64>) {
-        (self.state.security.settings.epoch, self.pending_bootstrap().map(|bootstrap| bootstrap.master.0))
+        (
+            self.state.security.settings.epoch + self.guard.learned,
+            self.pending_bootstrap().map(|bootstrap| bootstrap.master.0),
+        )
     }
 
     pub(crate) fn security_tick(&mut self) {
-        if let Some(bootstrap) = self.pending_bootstrap().cloned() {
+        if self.log_revocations()
+            && !self.awaits_revocations()
+            && let Some(bootstrap) = self.pending_bootstrap().cloned()
+        {
             self.propose_once(SecurityCommand::Bootstrap(bootstrap));
         }
         self.continue_marking();

@@ -71,10 +71,16 @@ impl Driver {
         }
         let bootstrap =
             self.keys.files.load_bootstrap()?.filter(|bootstrap| bootstrap.master == own.principal);
+        // A join or a renewal reports a missing CA.
+        let key = self
+            .signer()
+            .ok()
+            .map(|ca| Fingerprint::of(&[b"dfs revocations\0".as_slice(), ca.0.key.pkcs8()].concat()));
         let mut inner = self.lock();
         inner.published.bootstrap = bootstrap.as_ref().map(|bootstrap| bootstrap.master);
         inner.inputs.extend(bootstrap.map(|bootstrap| Input::Bootstrap(Box::new(bootstrap))));
         inner.inputs.push_back(Input::OwnIdentity(own));
+        inner.inputs.extend(key.map(Input::RevocationKey));
         inner.published.own = Some(own);
         self.drive(&mut inner);
         Ok(())

@@ -25,7 +25,13 @@ impl Handler for Service {
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
         if matches!(
             frame.header.op,
-            Op::Ops | Op::ListLog | Op::ReadLog | Op::ExportAuthority | Op::IssueTicket | Op::JoinMaster
+            Op::Ops
+                | Op::ListLog
+                | Op::ReadLog
+                | Op::ExportAuthority
+                | Op::GetSealingKeys
+                | Op::IssueTicket
+                | Op::JoinMaster
         ) && let Err((status, why)) = self.driver.lock().core.admit_driver_request(ConnId(conn.id()))
         {
             return reply.fail(status, &why);

@@ -246,6 +246,7 @@ impl FakeServer {
             max_chunk: self.replicas.keys().max().copied(),
             previous: Default::default(),
             stopped_cleanly: self.stopped_cleanly,
+            revocations: Default::default(),
         }
     }
 

@@ -124,10 +124,13 @@ impl Keyring {
         self.0.as_ref().map(|shared| Arc::clone(&shared.trust.borrow())).unwrap_or_default()
     }
 
-    /// Applies new settings. Connections that they no longer permit are closed.
-    pub fn set_trust(&self, trust: Trust) {
+    /// Applies new settings. Connections that they no longer permit are closed. [`Trust::revocations`] accumulate.
+    pub fn set_trust(&self, mut trust: Trust) {
         if let Some(shared) = &self.0 {
-            shared.trust.send_replace(Arc::new(trust));
+            shared.trust.send_modify(|known| {
+                trust.revocations.merge(&known.revocations);
+                *known = Arc::new(trust);
+            });
         }
     }
 
@@ -154,7 +157,9 @@ impl Keyring {
         }
     }
 
-    pub(super) fn watch(&self) -> Option<watch::Receiver<Arc<Trust>>> {
+    /// Subscribes to [`Keyring::trust`].
+    #[must_use]
+    pub fn watch(&self) -> Option<watch::Receiver<Arc<Trust>>> {
         self.0.as_ref().map(|shared| shared.trust.subscribe())
     }
 

@@ -37,6 +37,35 @@ pub struct Trust {
     pub revoked: BTreeSet<PrincipalId>,
     /// The oldest valid key generation of each principal that has replaced its first key.
     pub generations: BTreeMap<PrincipalId, u32>,
+    /// For chunk servers, which keep them through a restore of the metadata.
+    #[serde(default, skip_serializing_if = "Revocations::is_empty")]
+    pub revocations: Revocations,
+}
+
+/// The leaders' statements about invalid keys and tokens. Each has the oldest valid key generation of a principal or
+/// token, and a MAC that only masters can compute.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Revocations(pub BTreeMap<PrincipalId, (u32, u64)>);
+
+impl Revocations {
+    /// The generation of a revoked principal, and of a token that is revoked or used up.
+    pub const ALL_KEYS: u32 = u32::MAX;
+    /// The most statements that are kept. They fill less than half a message.
+    pub const MAX: usize = 1 << 17;
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds the statements of an earlier list that go further, because this one may come from a restored log.
+    pub fn merge(&mut self, earlier: &Revocations) {
+        for (id, statement) in &earlier.0 {
+            if self.0.get(id).map_or(self.0.len() < Revocations::MAX, |known| known.0 < statement.0) {
+                self.0.insert(*id, *statement);
+            }
+        }
+    }
 }
 
 impl Trust {

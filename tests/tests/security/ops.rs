@@ -1,5 +1,7 @@
 //! Setup, backup and disaster recovery of secure clusters, and the absence of secrets from everything that is shared.
 
+mod restore;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;

@@ -249,6 +249,7 @@ fn server_id_belongs_to_its_principal(cluster: &Cluster) {
             max_chunk: None,
             previous: Default::default(),
             stopped_cleanly: false,
+            revocations: Default::default(),
         };
         Peer::master(cluster, Role::ChunkServer, &credential).status(&message(&request))
     };

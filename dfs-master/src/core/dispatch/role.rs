@@ -60,7 +60,8 @@ impl Core {
         }
         self.reserve_ids();
         self.hold_on_hash_mismatch();
-        if self.state.group.detached {
+        // Under a new CA, no chunk server could join during a hold. Each checks the log once it has joined (I20).
+        if self.state.group.detached && !self.is_replacing_authority() {
             self.enter_hold(
                 "this log was taken out of a group of masters, and may lack its last records".to_owned(),
             );

@@ -30,7 +30,9 @@ impl Core {
     pub(crate) fn request(&mut self, caller: Caller, rid: RequestId, done: RequestId, body: &[u8]) {
         let Some(link) = self.engine.link(caller.conn) else { return };
         let (peer, session, relayed) = (link.peer.role, link.session, link.peer.relayed);
-        let limits = match self.admit_peer(caller.conn) {
+        let admitted = self.admit_peer(caller.conn);
+        let limits = match admitted.and_then(|limits| self.admit_after_restore(caller, body).map(|()| limits))
+        {
             Ok(limits) => limits,
             Err((status, why)) => return self.fail_with(caller, status, why),
         };
@@ -286,6 +288,7 @@ impl Core {
     fn server_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
         if caller.op == Op::Register {
             let request: Register = decode(body)?;
+            self.learn_revocations(&request.revocations);
             return self.as_server(caller, request.server, |core| core.register_request(caller, request));
         }
         let server = self.engine.link(caller.conn).and_then(|link| link.server).ok_or(Status::NotServing)?;

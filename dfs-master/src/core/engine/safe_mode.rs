@@ -4,7 +4,7 @@
 //! - A chunk server has seen a newer history than this log (I20). The log was then lost or rolled back, and
 //!   any change could do permanent harm: ids would be reused, and files deleted that a lost record had kept.
 //! - The state does not match the hash that the log records (I25).
-//! - The log was taken out of a group by a restore or by `force-new-cluster`.
+//! - The log was taken out of a group by a restore or by `force-new-cluster`, and keeps its CA.
 //!
 //! It lasts until the log is restored or an operator accepts the loss.
 

@@ -50,7 +50,8 @@ impl Core {
         if self.authn(conn).role() == Some(PrincipalRole::Master) {
             Ok(())
         } else {
-            self.admit_peer(conn).map(drop)
+            self.admit_peer(conn)?;
+            self.check_not_suspended(self.authn(conn)).map_err(|why| (Status::Recovering, why))
         }
     }
 

@@ -83,7 +83,8 @@ impl Core {
             }
             None => {
                 let usable = security.usable_token(&token, self.now.wall.sec).map_err(explain);
-                match usable.and_then(|_| check_name(&name)).and_then(|()| self.check_manageable()) {
+                let usable = usable.and_then(|_| self.check_not_suspended(Authn::Joiner));
+                match usable.and_then(|()| check_name(&name)).and_then(|()| self.check_manageable()) {
                     Ok(()) => {
                         let command = Command::Security(SecurityCommand::Join { token, principal, name });
                         return self
@@ -101,7 +102,8 @@ impl Core {
     /// Allots the next key generation. Each is logged, so the holder of a stolen key cannot get one that stays valid
     /// beside the owner's.
     pub(crate) fn reissue(&mut self, caller: Caller, Reissue { identity }: Reissue) -> Result<(), Status> {
-        if let Err(why) = self.security().trust(Some(identity.role)).check_new(Authn::Principal(identity)) {
+        let (peer, trust) = (Authn::Principal(identity), self.security().trust(Some(identity.role)));
+        if let Err(why) = trust.check_new(peer).and_then(|()| self.check_not_suspended(peer)) {
             self.reply(caller, &Redeemed::Err(why));
             return Ok(());
         }

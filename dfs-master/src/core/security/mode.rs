@@ -1,7 +1,9 @@
 //! The cluster's security mode: its report, its changes, and their distribution to subscribers.
 
 use dfs_proto::admin::Severity;
-use dfs_proto::security::{Authn, DataPath, Mode, PrincipalRole, SecurityReport, SetSecurity, TrustChanged};
+use dfs_proto::security::{
+    Authn, DataPath, Mode, PrincipalRole, Revocations, SecurityReport, SetSecurity, Trust, TrustChanged,
+};
 use dfs_proto::status::Status;
 use serde::Serialize;
 
@@ -157,10 +159,19 @@ impl Core {
                 }
                 _ => true,
             };
-            let links = self.engine.links().filter(|(_, link)| link.watches_trust);
-            let links = links.filter(|(_, link)| concerns_clients || checks_all(link.peer.authn));
-            self.send_trust(links.map(|(conn, _)| conn).collect::<Vec<_>>());
+            self.send_trust_to_all(concerns_clients);
+        } else if let SecurityCommand::RevokeToken(token) | SecurityCommand::Join { token, .. } = command
+            && self.state.security.usable_token(token, self.now.wall.sec).is_err()
+        {
+            self.send_trust_to_all(false);
         }
+    }
+
+    /// Sends the settings to their subscribers.
+    pub(super) fn send_trust_to_all(&mut self, concerns_clients: bool) {
+        let links = self.engine.links().filter(|(_, link)| link.watches_trust);
+        let links = links.filter(|(_, link)| concerns_clients || checks_all(link.peer.authn));
+        self.send_trust(links.map(|(conn, _)| conn).collect::<Vec<_>>());
     }
 
     pub(super) fn send_trust(&mut self, conns: impl IntoIterator<Item = ConnId>) {
@@ -168,8 +179,10 @@ impl Core {
         for conn in conns {
             let is_full = checks_all(self.authn(conn));
             let only = (!is_full).then_some(PrincipalRole::ChunkServer);
-            let message = messages[usize::from(is_full)]
-                .get_or_insert_with(|| TrustChanged { trust: self.security().trust(only) });
+            let message = messages[usize::from(is_full)].get_or_insert_with(|| {
+                let revocations = if is_full { self.revocations() } else { Revocations::default() };
+                TrustChanged { trust: Trust { revocations, ..self.security().trust(only) } }
+            });
             self.notify(conn, message);
         }
     }

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 
 use dfs_proto::ids::{Ino, OsBootId, PrincipalId, ServerId, SessionId};
 use dfs_proto::security::{
-    Bootstrap, CREDENTIALS_MAX, DataPath, Fingerprint, Mode, PrincipalRole, Squash, SquashGroups, Trust,
+    Bootstrap, CREDENTIALS_MAX, DataPath, Fingerprint, Mode, PrincipalRole, Revocations, Squash,
+    SquashGroups, Trust,
 };
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +84,10 @@ pub enum Spent {
 }
 
 impl Token {
+    fn is_spent(&self) -> bool {
+        self.revoked || self.uses_left == 0
+    }
+
     pub fn check(&self, now_s: i64) -> Result<(), Spent> {
         if self.uses_left == 0 && !dfs_proto::planted!(TokenReused) {
             Err(Spent::Used)
@@ -212,6 +217,31 @@ impl Security {
             }
         }
         trust
+    }
+
+    /// Returns the oldest valid key generation of each principal and unexpired token, unless it is the first.
+    pub fn revocations(&self, now_s: i64) -> impl Iterator<Item = (PrincipalId, u32)> {
+        let oldest = |it: &Principal| if it.revoked { Revocations::ALL_KEYS } else { it.generation };
+        let principals = self.principals.iter().map(move |(id, it)| (*id, oldest(it)));
+        let spent = self.tokens.iter().filter(move |(_, it)| it.is_spent() && now_s < it.expires_s);
+        let tokens = spent.map(|(hash, _)| (PrincipalId(hash.short()), Revocations::ALL_KEYS));
+        principals.filter(|(_, generation)| *generation > 1).chain(tokens)
+    }
+
+    /// Returns the command that repeats an entry of another log's [`Security::revocations`], if that would change anything.
+    #[must_use]
+    pub fn missing_revocation(&self, id: PrincipalId, generation: u32) -> Option<SecurityCommand> {
+        match self.principals.get(&id) {
+            Some(known) if known.revoked || known.generation >= generation => None,
+            Some(_) if generation == Revocations::ALL_KEYS => Some(SecurityCommand::Revoke(id)),
+            Some(_) => Some(SecurityCommand::KeyUsed { principal: id, generation }),
+            None => {
+                let mut first = Fingerprint::default();
+                first.0[..8].copy_from_slice(&id.0.to_be_bytes());
+                let (hash, token) = self.tokens.range(first..).next()?;
+                (hash.short() == id.0 && !token.is_spent()).then_some(SecurityCommand::RevokeToken(*hash))
+            }
+        }
     }
 
     /// Returns whether `Security::bootstrap` would change anything.

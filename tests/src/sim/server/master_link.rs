@@ -149,6 +149,7 @@ impl Running {
             os_boot: self.context.os_boot,
             hb_ctr: self.stores().map(Store::hb_ctr).max().unwrap_or(0),
             stopped_cleanly: self.stores().all(Store::was_clean),
+            revocations: Default::default(),
             name: self.origin.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             tcp: super::super::address_of(self.node),

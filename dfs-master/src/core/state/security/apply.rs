@@ -45,6 +45,10 @@ impl State {
                 Arc::make_mut(&mut self.security).apply(command, now_s);
                 self.dissolve_unused(now_s);
             }
+            SecurityCommand::Bootstrap(bootstrap) => {
+                self.group.detached &= !bootstrap.replace;
+                Arc::make_mut(&mut self.security).apply(command, now_s);
+            }
             _ => Arc::make_mut(&mut self.security).apply(command, now_s),
         }
         CommandResult::Done
@@ -90,7 +94,7 @@ impl State {
 }
 
 impl Security {
-    fn apply(&mut self, command: &SecurityCommand, now_s: i64) {
+    pub(crate) fn apply(&mut self, command: &SecurityCommand, now_s: i64) {
         match command {
             SecurityCommand::Bootstrap(bootstrap) => self.bootstrap(bootstrap, now_s),
             SecurityCommand::Finish => {

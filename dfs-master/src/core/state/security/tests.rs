@@ -258,3 +258,16 @@ fn checkpoint_section_matches_fixture() {
     let now: String = log.0.security_entries().map(hex).collect();
     assert_eq!(include_str!("../../../../tests/fixtures/security-section.v6"), now);
 }
+
+#[test]
+fn retired_key_stays_retired_in_an_older_log() {
+    let (principal, mut old) = (PrincipalId(7), Security::default());
+    old.principals.insert(principal, Principal::new(PrincipalRole::Client, "a".into(), Limits::default(), 0));
+    let mut new = old.clone();
+    new.apply(&SecurityCommand::KeyUsed { principal, generation: 3 }, 0);
+    for (id, generation) in new.revocations(0) {
+        assert_eq!(new.missing_revocation(id, generation), None);
+        old.apply(&old.missing_revocation(id, generation).unwrap(), 0);
+    }
+    assert_eq!(old.trust(None).generations[&principal], 3);
+}

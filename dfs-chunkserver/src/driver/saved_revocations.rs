@@ -1,0 +1,71 @@
+//! `revocations-v1.json`: the leaders' revocations, saved on every disk so that a restored master can learn them.
+//!
+//! The file needs no checksum, because the master verifies each entry's MAC. It does not exist before the first revocation.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use dfs_disk::real::RealDisk;
+use dfs_disk::{read_file, replace_file};
+use dfs_proto::conn::Keyring;
+use dfs_proto::security::{Revocations, Trust};
+
+const PATH: &str = "revocations-v1.json";
+/// An entry has at most 53 bytes.
+const LEN_MAX: usize = Revocations::MAX * 64;
+/// The pause after a failed write.
+const RETRY: Duration = Duration::from_secs(60);
+
+fn read(root: &Path) -> io::Result<Revocations> {
+    Ok(serde_json::from_slice(&read_file(&RealDisk::new(root)?, PATH, LEN_MAX)?)?)
+}
+
+/// Adds one disk's revocations to those of the keyring.
+pub(crate) fn load(root: &Path, keyring: &Keyring) {
+    match read(root) {
+        Ok(revocations) => keyring.set_trust(Trust { revocations, ..Trust::clone(&keyring.trust()) }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => log::warn!(disk:% = root.display(); "ignoring {PATH}: {error}"),
+    }
+}
+
+/// Updates the file, unless it is current.
+fn store(root: &Path, revocations: &Revocations) -> io::Result<()> {
+    if revocations.is_empty() || read(root).is_ok_and(|saved| saved == *revocations) {
+        return Ok(());
+    }
+    replace_file(&RealDisk::new(root)?, PATH, &serde_json::to_vec(revocations)?)
+}
+
+/// Saves every change on one disk. Each disk has its own task, so a hung disk delays no other.
+pub(crate) async fn keep_current(path: PathBuf, keyring: Keyring) {
+    let Some(mut changes) = keyring.watch() else { return };
+    loop {
+        let (trust, root) = (changes.borrow_and_update().clone(), path.clone());
+        let write = move || store(&root, &trust.revocations);
+        let Ok(written) = tokio::task::spawn_blocking(write).await else { return };
+        if let Err(error) = &written {
+            log::warn!(disk:% = path.display(); "cannot save the revocations in {PATH}: {error}");
+        }
+        tokio::select! {
+            _ = changes.changed() => {}
+            () = tokio::time::sleep(RETRY), if written.is_err() => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::ids::PrincipalId;
+
+    use super::*;
+
+    #[test]
+    fn format_is_stable() {
+        let revocations = Revocations([(PrincipalId(7), (Revocations::ALL_KEYS, 99))].into());
+        let golden = r#"{"0000000000000007":[4294967295,99]}"#;
+        assert_eq!(serde_json::to_string(&revocations).unwrap(), golden);
+        assert_eq!(serde_json::from_str::<Revocations>(golden).unwrap(), revocations);
+    }
+}
