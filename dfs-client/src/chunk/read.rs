@@ -164,7 +164,7 @@ impl<N: Net> ChunkOps<N> {
     ) -> Result<Bytes, Refused> {
         let piece = wanted.piece;
         let mut tried: Vec<ServerNum> = Vec::new();
-        let mut primary = false;
+        let (mut primary, mut was_unreadable) = (false, false);
         // The member that redirected the read to a primary which failed it, or which the location does not name.
         let mut pending: Option<Member> = None;
         let size_epoch = source.size_epoch();
@@ -177,6 +177,14 @@ impl<N: Net> ChunkOps<N> {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
             };
+            if wanted.op == Op::Read && !place.capability.rights.read {
+                // A cached location may be that of a write-only handle.
+                if std::mem::replace(&mut was_unreadable, true) {
+                    return Err(Error::Access.into());
+                }
+                self.relocate(inode, &place, &mut source, &mut backoff, until).await?;
+                continue;
+            }
             let counts =
                 |lost: &LostRange| lost.kind == LostKind::Older || !inode.lock().handles.has_writer();
             *lost = place.lost.filter(counts).map(|_| Arc::clone(&place));

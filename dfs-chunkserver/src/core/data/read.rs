@@ -84,7 +84,10 @@ impl Core {
 
     fn check_read(&mut self, now: Micros, request: &ReadRequest) -> Result<ReadStart, Status> {
         let cap = &request.capability;
-        let stamp = self.may_read(now, cap)?;
+        let stamp = self.admit(now, cap)?;
+        if !cap.rights.read {
+            return Err(Status::BadCapability);
+        }
         let end = request.range.offset.checked_add(request.range.len).ok_or(Status::Invalid)?;
         if request.range.len == 0 || request.range.len > IO_MAX || end > self.node.chunk_size() {
             return Err(Status::Invalid);
@@ -130,10 +133,10 @@ impl Core {
         Ok(start)
     }
 
-    fn may_read(&self, now: Micros, cap: &Capability) -> Result<Stamp, Status> {
+    fn admit(&self, now: Micros, cap: &Capability) -> Result<Stamp, Status> {
         let stamp = self.node.lease().stamp(now).ok_or(Status::NotServing)?;
         self.node.check_capability(now, cap)?;
-        if cap.rights.read { Ok(stamp) } else { Err(Status::BadCapability) }
+        Ok(stamp)
     }
 
     fn readable(&self, cap: &Capability) -> Result<ReplicaRef<'_>, Status> {
@@ -151,9 +154,9 @@ impl Core {
     /// writes in flight may or may not show.
     ///
     /// # Errors
-    /// The same as for a read.
+    /// The same as for a read, but `lseek` works without the right to read.
     pub fn check_data_map(&self, now: Micros, cap: &Capability) -> Result<(Stamp, Option<DiskIx>), Status> {
-        let stamp = self.may_read(now, cap)?;
+        let stamp = self.admit(now, cap)?;
         let replica = self.readable(cap)?;
         Ok((stamp, replica.has_file.then_some(replica.disk)))
     }

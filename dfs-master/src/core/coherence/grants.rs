@@ -146,6 +146,13 @@ impl Grants {
         opens.iter().any(|open| open.session == session && (open.write || !write))
     }
 
+    /// Returns whether the session has a handle of the inode that is not write-only.
+    #[must_use]
+    pub(crate) fn is_open_to_read(&self, ino: Ino, session: SessionId) -> bool {
+        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
+        opens.iter().any(|open| open.session == session && (open.read || !open.write))
+    }
+
     /// Returns whether the handle is open for writing.
     #[must_use]
     pub(crate) fn writes(&self, ino: Ino, session: SessionId, handle: Handle) -> bool {

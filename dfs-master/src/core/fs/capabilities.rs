@@ -3,16 +3,17 @@
 use dfs_proto::chunk::{Capability, LanePlace, Member, Rights};
 use dfs_proto::coding::{FragmentPlace, StripePlace};
 use dfs_proto::control::FRAGMENT_VERSION;
-use dfs_proto::ids::{ChunkId, ContentId, KeyId, PrincipalId, SessionId};
+use dfs_proto::ids::{ChunkId, ContentId, Ino, KeyId, PrincipalId, SessionId};
 use dfs_proto::key::Seal;
 use dfs_proto::meta::{ChunkPlace, GrantKind};
 use dfs_proto::planted;
-use dfs_proto::security::Mode;
+use dfs_proto::security::{Mode, Squash};
 use dfs_proto::units::MasterMs;
 
 use super::context::Context;
 use crate::core::replication::fragments::{Health, PieceState};
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot, Fragment, Stripe};
+use crate::core::state::namespace::READ;
 
 /// Returns the lanes of a finalized chunk, if the reader's grant excludes all writers (R6).
 pub(super) fn lane_locations(cx: &Context<'_>, capability: &Capability, meta: &ChunkMeta) -> Vec<LanePlace> {
@@ -87,6 +88,16 @@ fn capability_holder(cx: &Context<'_>, session: SessionId) -> Option<PrincipalId
     cx.state.session_owners.get(&session).copied().or_else(of_link)
 }
 
+/// Returns whether the session has opened the file for reading, or some user of its export could.
+fn may_read(cx: &Context<'_>, session: SessionId, ino: Ino) -> bool {
+    let link = cx.coherence.sessions().get(session).and_then(|live| cx.engine.link(live.conn?));
+    link.is_some_and(|link| {
+        link.squash == Squash::None
+            || cx.coherence.grants().is_open_to_read(ino, session)
+            || cx.state.ns.allows_squashed((link.squash, &link.squash_groups), ino, READ)
+    })
+}
+
 /// Returns a location with a capability for each of these members. The caller fills in the optional parts.
 pub(super) fn build_location(
     cx: &Context<'_>,
@@ -95,7 +106,7 @@ pub(super) fn build_location(
     chunk: ChunkId,
     meta: &ChunkMeta,
     members: Vec<Member>,
-    rights: Rights,
+    write: bool,
 ) -> ChunkPlace {
     assert!(members.is_empty() || meta.is_active(), "I7: a location names members of the recovering {chunk}");
     assert!(
@@ -115,7 +126,7 @@ pub(super) fn build_location(
         config: meta.config,
         open_num: meta.open_num,
         size_epoch,
-        rights,
+        rights: Rights { read: may_read(cx, session, at.ino), write },
         key: KeyId(0),
         mac: [0; 16],
     };

@@ -3,7 +3,7 @@
 //! Invariant (I11): a write capability is issued only for a chunk that is Active, is open in the log, and has
 //! only confirmed members.
 
-use dfs_proto::chunk::{Member, Rights};
+use dfs_proto::chunk::Member;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, OpenNum, ServerNum, SessionId};
 use dfs_proto::meta::{
     ChunkPlace, GrantKind, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap,
@@ -330,15 +330,7 @@ impl Core {
     ) -> ChunkPlace {
         let mut members = if meta.is_active() { self.serving(chunk, meta) } else { Vec::new() };
         members.retain(|member| meta.leaving != Some(member.server));
-        let mut place = build_location(
-            &self.fs_context(),
-            session,
-            at,
-            chunk,
-            meta,
-            members,
-            Rights { read: true, write: false },
-        );
+        let mut place = build_location(&self.fs_context(), session, at, chunk, meta, members, false);
         place.new = self.replicas().is_new(chunk, meta);
         if let Some(stripe) = meta.layout.stripe() {
             let health = self.replicas().health(chunk, meta, stripe);
@@ -397,9 +389,8 @@ impl Core {
             "I11: writes to {chunk} would miss its primary"
         );
         members.retain(|member| meta.leaving != Some(member.server));
-        let rights = Rights { read: true, write: true };
         let at = ChunkSlot { ino: meta.ino, index: meta.index };
-        let mut place = build_location(&self.fs_context(), session, at, chunk, &meta, members, rights);
+        let mut place = build_location(&self.fs_context(), session, at, chunk, &meta, members, true);
         place.new = self.replicas().is_new(chunk, &meta);
         place.under_quota = self.state.ns.byte_quotas(meta.ino).next().is_some();
         if place.new {

@@ -166,8 +166,8 @@ impl Confinement<'_> {
             InodeOp::Open => rewrite(body, |it: &mut meta::Open| {
                 self.by(&mut it.creds).open(it.ino, it.access, it.truncate)
             }),
-            InodeOp::MapRead => inspect(body, |it: meta::MapRead| self.data(it.ino, READ)),
-            InodeOp::OpenChunks => inspect(body, |it: meta::OpenChunks| self.data(it.ino, READ)),
+            InodeOp::MapRead => inspect(body, |it: meta::MapRead| self.layout(it.ino)),
+            InodeOp::OpenChunks => inspect(body, |it: meta::OpenChunks| self.layout(it.ino)),
             InodeOp::MapWrite => inspect(body, |it: meta::MapWrite| self.data(it.ino, WRITE)),
             InodeOp::DropHoles => inspect(body, |it: meta::DropHoles| self.data(it.ino, WRITE)),
             // A file that was moved out of the subtree must not keep the others from being synced.
@@ -192,12 +192,13 @@ impl Confinement<'_> {
         if planted!(ClaimOutsideExport) {
             return;
         }
-        request.opens.retain_mut(|OpenClaim { ino, write, grant, .. }| {
-            let may_write = self.data(*ino, WRITE).is_ok();
+        request.opens.retain_mut(|OpenClaim { ino, write, write_only, grant, .. }| {
+            let (may_read, may_write) = (self.data(*ino, READ).is_ok(), self.data(*ino, WRITE).is_ok());
+            *write_only |= !may_read;
             if *grant == GrantKind::Write && !may_write {
                 *grant = GrantKind::None;
             }
-            if *write { may_write } else { self.data(*ino, READ).is_ok() }
+            if *write { may_write } else { may_read }
         });
         request.locks.retain(|claim| self.lock(claim.ino, Some(claim.kind)).is_ok());
     }
@@ -207,7 +208,7 @@ impl Confinement<'_> {
         if access.write || truncate {
             self.data(ino, WRITE)?;
         }
-        // A handle of any kind lets its session read.
+        // A handle that is not write-only lets its session read.
         if access.read || !(access.write || truncate) { self.data(ino, READ) } else { Ok(()) }
     }
 
@@ -255,11 +256,22 @@ impl Confinement<'_> {
         if right == WRITE {
             self.writable()?;
         }
+        let is_open = || match right {
+            WRITE => {
+                self.grants.is_open(ino, self.session, true)
+                    || self.grants.held(ino, self.session).kind == GrantKind::Write
+            }
+            _ => self.grants.is_open_to_read(ino, self.session),
+        };
         let is_allowed = self.limits.squash == Squash::None
-            || self.grants.is_open(ino, self.session, right == WRITE)
-            || self.grants.held(ino, self.session).kind == GrantKind::Write
+            || is_open()
             || self.ns.allows_squashed((self.limits.squash, &self.limits.groups), ino, right);
         if is_allowed { Ok(()) } else { Err(Status::Access) }
+    }
+
+    /// Checks access to a file's chunk map, which writers need too. Their capabilities may lack the right to read.
+    fn layout(self, ino: Ino) -> Result<(), Status> {
+        self.data(ino, READ).or_else(|denial| self.data(ino, WRITE).map_err(|_| denial))
     }
 
     /// Checks a request for the upload `dir` to a file in `parent`. `Stale` would make the client look up only `parent` again.
@@ -300,7 +312,7 @@ impl Confinement<'_> {
             synced.clear();
         }
         if atime.is_some() {
-            self.data(*ino, READ).and(self.writable())?;
+            self.layout(*ino).and(self.writable())?;
         }
         set.as_mut().map_or(Ok(()), |set| self.by(&mut set.creds).writable())
     }

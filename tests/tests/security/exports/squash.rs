@@ -1,10 +1,13 @@
 //! User mapping. A client may claim any user, so the tests claim every way of being root.
 
+use dfs_proto::chunk::{Range, ReadRequest};
+use dfs_proto::conn::{Role, Target};
 use dfs_proto::ids::{Handle, Ino, SizeEpoch};
 use dfs_proto::meta::{
-    Commit, CommitSet, Create, CreateStaged, Creds, DropHoles, FileKind, Getxattr, Lookup, MapRead, Mknod,
-    Open, PathOf, Publish, Setattr, Setxattr, SetxattrMode, Unlink,
+    Access, Commit, CommitSet, Create, CreateStaged, Creds, DropHoles, FileKind, Getxattr, GrantKind, Lookup,
+    MapRead, Mknod, Open, OpenClaim, PathOf, Publish, ResumeSession, Setattr, Setxattr, SetxattrMode, Unlink,
 };
+use dfs_proto::request::Op;
 use dfs_proto::security::NOBODY;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -15,7 +18,7 @@ use super::requests::{
     setattr, share, stage,
 };
 use super::{SMALL, assert_all, snapshot, tool};
-use crate::protocol::{Message, Peer, READ, READ_WRITE, ROOT, ino, message, unique};
+use crate::protocol::{Message, Peer, READ, READ_WRITE, ROOT, hello, ino, message, resume, unique};
 
 fn ways_to_be_root() -> [Creds; 5] {
     let user = |gid, group| Creds { uid: 1000, gid, groups: Some(vec![group]) };
@@ -127,4 +130,60 @@ fn squashed_client_has_none_of_roots_rights() {
         assert_denied(&client, &[anonymous_writes(private.file), anonymous_writes(public.file)].concat());
     }
     assert_eq!(snapshot(&cluster, "a/roots"), before);
+}
+
+#[test]
+fn write_only_file_is_written_but_cannot_be_read() {
+    let cluster = Cluster::secure(&SMALL);
+    sh(&cluster.mount(), "mkdir -m 777 a; echo secret >a/drop; chmod 622 a/drop; sync a/drop");
+    let (root, file) = (ino(&cluster, "a"), ino(&cluster, "a/drop"));
+    let credential = cluster.join("guest", &["--role", "client", "--path", "/a"]);
+    let server =
+        Peer::dial(&cluster.addr_of("cs1"), &hello(Role::Client, &credential).with_target(Target::DataPath))
+            .unwrap();
+    let assert_unreadable = |client: &Peer, own: Ino| {
+        let map = client.call(&MapRead { ino: file, first: ChunkIndex(0), count: 1, follow: None }).unwrap();
+        for place in [&client.call(&map_write(file)).unwrap(), &map.places[0]] {
+            let (capability, range) =
+                (place.capability_for(place.members[0].server), Range { offset: 0, len: 6 });
+            let read = ReadRequest { capability, range, at_rest: false, is_of_lane: false };
+            assert_eq!(server.send(read.to_message(Op::Read)).unwrap_err().status(), Status::BadCapability);
+            server.send(read.to_message(Op::DataMap)).unwrap();
+        }
+        assert_denied(client, &[message(&share(file, own))]);
+    };
+    let mut client = Peer::client(&cluster, &credential);
+    let own = client.call(&create(root, "own")).unwrap().opened.attr.ino;
+    client.open(file, Access { read: false, write: true }).unwrap();
+    assert_unreadable(&client, own);
+
+    // A claim does not turn the handle into a readable one.
+    let (session, handle) = (client.session.take().unwrap(), Handle(unique()));
+    let claim = OpenClaim {
+        ino: file,
+        handle,
+        write: true,
+        write_only: false,
+        follows: false,
+        grant: GrantKind::None,
+    };
+    let mut resumed = Peer::master(&cluster, Role::Client, &credential);
+    resumed.call(&ResumeSession { opens: vec![claim], ..resume(session) }).unwrap();
+    resumed.session = Some(session);
+    assert_unreadable(&resumed, own);
+    drop(resumed);
+
+    let mount = cluster.mount_again_with(&format!("credential={}", credential.display()));
+    let script = format!(
+        r#"echo copied >source; echo more >>drop; python3 -c 'import os
+fd = os.open("drop", os.O_WRONLY)
+os.pwrite(fd, b"EC", 1)
+assert os.copy_file_range(os.open("source", os.O_RDONLY), fd, 7, 0, 12) == 7
+os.fsync(fd)
+assert os.lseek(fd, 0, os.SEEK_HOLE) == 19
+os.chmod("{}", 0o666)
+print(open("drop").read(), end="")'"#,
+        cluster.path("a/drop").display()
+    );
+    assert_eq!(sh(&mount.0, &script), "sECret\nmore\ncopied\n");
 }
