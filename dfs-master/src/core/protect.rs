@@ -23,6 +23,7 @@ use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{CopyProgress, ProtectionReport, SnapshotCharges, Subject, TrackFile, Undelete};
 use dfs_proto::request::Op;
+use dfs_proto::security::{Mode, PrincipalRole};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -38,12 +39,15 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
 use crate::core::state::audit::Requester;
 use crate::core::state::command::{Command, CommandResult};
-use crate::core::state::namespace::{Caller as User, SubtreeId};
+use crate::core::state::namespace::{Authority, Caller as User, Setting, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
 
 /// The interval of the work that need not run on every tick.
 const ROUND_MS: u64 = 1_000;
+
+/// The first record version that stores authorities.
+const AUTHORITY_VERSION: u8 = 18;
 
 const SHORT_OF_MEMORY: &str = "the master is near its memory limit, or its disk is full; see `dfs status`";
 
@@ -97,6 +101,7 @@ impl Step {
 pub(crate) struct Request {
     caller: Caller,
     user: User,
+    authority: Authority,
     limits: Limits,
     /// The directory from which a relayed user reaches inodes.
     relayed_from: Option<Ino>,
@@ -129,6 +134,15 @@ impl From<Status> for Refusal {
     }
 }
 
+/// Explains that `what` has this authority, which the request lacks.
+fn protected_by(needed: Authority, what: &str) -> Refusal {
+    let who = match needed {
+        Authority::Admin => "an administrator, so this needs an admin credential (see --credential)",
+        Authority::Root | Authority::User => "root, so this needs root or an admin credential",
+    };
+    refusal(Status::NotPermitted, format!("{what} by {who}"))
+}
+
 fn refusal(status: Status, why: impl Into<String>) -> Refusal {
     Refusal(status, why.into())
 }
@@ -137,15 +151,27 @@ impl Core {
     /// Serves one of the requests in [`dfs_proto::protect`] that tools send.
     pub(crate) fn protect_request(&mut self, caller: Caller, limits: Limits, body: &[u8]) {
         let relayed_from = self.engine.link(caller.conn).and_then(|link| Some(link.peer.relayed?.top));
+        let user = self.tool_user(caller, limits);
         let request = Request {
             caller,
-            user: self.tool_user(caller, limits),
+            authority: self.authority(caller, &user),
+            user,
             limits,
             relayed_from,
             requester: self.requester_of(caller),
         };
         if let Err(Refusal(status, why)) = self.serve_protect(request, body) {
             self.fail_with(caller, status, why);
+        }
+    }
+
+    fn authority(&self, caller: Caller, user: &User) -> Authority {
+        // A mount lends its admin credential to no user. An open cluster has none that could undo the change.
+        let peer = self.engine.link(caller.conn).map(|link| &link.peer).filter(|peer| peer.relayed.is_none());
+        match peer.and_then(|peer| peer.authn.role()) {
+            Some(PrincipalRole::Admin) if self.security().settings.mode != Mode::Open => Authority::Admin,
+            _ if user.is_root() => Authority::Root,
+            _ => Authority::User,
         }
     }
 
@@ -209,14 +235,26 @@ impl Core {
         }
     }
 
-    fn propose_step(&mut self, command: ProtectCommand, mut step: Step) -> Result<(), Refusal> {
-        let command = match command {
-            ProtectCommand::CreateSnapshot(new) if new.creator != 0 => {
-                let creator = new.creator;
-                ProtectCommand::CreateUserSnapshot(new, creator)
+    /// Proposes the change of a setting, unless a higher authority protects it.
+    fn propose_setting(&mut self, request: &Request, setting: Setting, step: Step) -> Result<(), Refusal> {
+        let what = match setting {
+            Setting::Schedule(..) => "the schedule was set",
+            Setting::Retention(..) | Setting::DefaultRetention(_) => {
+                "the retention that applies here was set"
             }
-            command => command,
+            Setting::Quota(..) => "the quota was set",
+            Setting::SnapshotLimit(_) => "the limit was set",
         };
+        let (uid, by) = (request.user.uid, request.authority);
+        self.state.ns.check_setting(setting, by).map_err(|needed| protected_by(needed, what))?;
+        self.propose_step(ProtectCommand::Set { setting, uid, by }, step)
+    }
+
+    fn propose_step(&mut self, command: ProtectCommand, mut step: Step) -> Result<(), Refusal> {
+        // Schedules and commands must work during a rolling upgrade.
+        let is_upgrading =
+            self.state.group.is_formed() && self.state.group.record_version < AUTHORITY_VERSION;
+        let command = if is_upgrading { command.without_authority() } else { command };
         let caller = if command.new_snapshot().is_some() {
             self.snapshot_caller()
         } else {
@@ -253,14 +291,14 @@ impl Core {
             (Step::Reply(caller, _), Ok(())) => {
                 self.reply_with_result(caller, answer, self.state.applied, true);
             }
-            (Step::Reply(caller, _), Err(status)) => self.fail(caller, status),
+            (Step::Reply(caller, _) | Step::Limited(caller, _), Err(status)) => self.fail(caller, status),
             (Step::Restored(request, entries), _) => self.trash_restored(&request, &entries),
             (Step::Purged(request, rest), _) => {
                 if let Err(Refusal(status, why)) = self.continue_purge(request.clone(), rest) {
                     self.fail_with(request.caller, status, why);
                 }
             }
-            (Step::Limited(caller, per_user), _) => {
+            (Step::Limited(caller, per_user), Ok(())) => {
                 self.reply_when_durable(caller, &SnapshotCharges { per_user, users: Vec::new() });
             }
             (Step::Tracked(caller, key), _) => {
@@ -276,7 +314,9 @@ impl Core {
 
     /// Notifies this folder and the ones below of an applied record.
     pub(crate) fn protect_applied(&mut self, command: &ProtectCommand) {
-        if let ProtectCommand::SetQuota { subject, .. } = command {
+        if let ProtectCommand::SetQuota { subject, .. }
+        | ProtectCommand::Set { setting: Setting::Quota(subject, _), .. } = command
+        {
             if !matches!(subject, dfs_proto::protect::Subject::Directory(_)) {
                 self.fs.staging().note_owner_change(self.state.applied);
             }

@@ -72,7 +72,7 @@ impl Rig {
         rig.sh(&format!(
             "install -d -g {TEAM_GID} -m 2775 {TEAM}; setfacl -m d:g:{TEAM_GID}:rwx,d:g:5001:rx {TEAM}
              dfs quota set {TEAM} --bytes 100G --inodes 5M; dfs quota set --user nobody --bytes 200G --inodes 10M
-             dfs trash set mnt --keep 24h"
+             dfs trash set mnt --keep inherit"
         ));
         rig
     }

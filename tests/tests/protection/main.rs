@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests write files and read the clock")]
 
 mod allocation;
+mod authority;
 mod bad_replicas;
 mod conflicts;
 mod exports;

@@ -36,7 +36,9 @@ impl Core {
     ) {
         let mut inos = Vec::new();
         match command {
-            ProtectCommand::CreateSnapshot(new) | ProtectCommand::CreateUserSnapshot(new, _) => {
+            ProtectCommand::CreateSnapshot(new)
+            | ProtectCommand::CreateUserSnapshot(new, _)
+            | ProtectCommand::CreateAdminSnapshot(new) => {
                 names.extend(names_of(new.root, &new.name, new.kind));
             }
             ProtectCommand::DeleteSnapshots { .. } => self.end_snapshot_leases(request_key),

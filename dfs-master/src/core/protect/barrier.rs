@@ -23,6 +23,7 @@ use crate::core::Core;
 use crate::core::engine::request::Caller;
 use crate::core::fs::freeze::Freeze;
 use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::namespace::Authority;
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
 /// Snapshots that wait for their turn.
@@ -39,6 +40,7 @@ const UNRESPONSIVE_MS: u64 = 2_000;
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) snapshot: NewSnapshot,
+    authority: Authority,
     /// `None` for a scheduled snapshot.
     pub(super) caller: Option<Caller>,
     deadline: Micros,
@@ -83,6 +85,7 @@ impl Core {
     pub(super) fn queue_snapshot(
         &mut self,
         snapshot: NewSnapshot,
+        authority: Authority,
         caller: Option<Caller>,
     ) -> Result<(), Status> {
         let barrier = &mut self.protection.barrier;
@@ -99,7 +102,7 @@ impl Core {
         }
         // The margin leaves time for the record and the reply.
         let deadline = self.now.mono.plus_ms(SNAPSHOT_DEADLINE_MS - SNAPSHOT_DEADLINE_MS / 6);
-        barrier.jobs.push_back(Job { snapshot, caller, deadline, turn: None });
+        barrier.jobs.push_back(Job { snapshot, authority, caller, deadline, turn: None });
         barrier.wake();
         Ok(())
     }
@@ -240,7 +243,12 @@ impl Core {
         if !awaits_truncation {
             let unresponsive = self.protection.barrier.pauses.unresponsive();
             let snapshot = NewSnapshot { writable, unresponsive, ..job.snapshot.clone() };
-            match self.propose_step(ProtectCommand::CreateSnapshot(snapshot), Step::Snapshot) {
+            let command = match job.authority {
+                Authority::User => ProtectCommand::CreateUserSnapshot(snapshot, job.snapshot.creator),
+                Authority::Root => ProtectCommand::CreateSnapshot(snapshot),
+                Authority::Admin => ProtectCommand::CreateAdminSnapshot(snapshot),
+            };
+            match self.propose_step(command, Step::Snapshot) {
                 Ok(()) => self.protection.barrier.phase = Phase::Proposed,
                 Err(Refusal(Status::Overloaded, _)) => {}
                 Err(refusal) => return Err(refusal),

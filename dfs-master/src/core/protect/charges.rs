@@ -14,8 +14,8 @@ use dfs_proto::units::Micros;
 
 use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
 use crate::core::Core;
-use crate::core::state::namespace::{Held, Holdings, SNAPSHOTS_MAX};
-use crate::core::state::protect::{NewSnapshot, ProtectCommand};
+use crate::core::state::namespace::{Held, Holdings, SNAPSHOTS_MAX, Setting};
+use crate::core::state::protect::NewSnapshot;
 
 /// Users leave this fraction of the cluster's snapshots, and of each directory's, to root. Their clones may use half of it.
 const ROOT_RESERVE: usize = 8;
@@ -199,8 +199,9 @@ impl Core {
                     "only root, with a credential that has no export, may do this",
                 ));
             }
-            return self.propose_step(
-                ProtectCommand::LimitUserSnapshots { per_user },
+            return self.propose_setting(
+                request,
+                Setting::SnapshotLimit(per_user),
                 Step::Limited(request.caller, per_user),
             );
         }

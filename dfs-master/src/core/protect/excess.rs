@@ -1,5 +1,5 @@
-//! Finds the trash that exceeds a limit on metadata. It is always the oldest of the user or quota that exceeds it, so one
-//! user's deletions do not displace another's.
+//! Finds the trash that exceeds a limit on metadata. It is always the oldest of the user who exceeds it, or who holds the
+//! most under the quota, so one user's deletions do not displace another's.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +21,10 @@ pub(super) struct Excess {
     /// The bytes that each subject has yet to release in this pass.
     bytes: BTreeMap<Subject, u64>,
     cursor: u64,
+    /// The user who pays for a directory's or group's excess in this pass. Without one, the pass only counts.
+    payers: BTreeMap<Subject, u32>,
+    /// The bytes that this pass has left to each user of those subjects.
+    counted: BTreeMap<Subject, BTreeMap<u32, u64>>,
 }
 
 impl Core {
@@ -52,13 +56,18 @@ impl Core {
         // A pass in progress keeps its position, unless it has passed entries of a subject that is new.
         if bytes.keys().any(|subject| !excess.bytes.contains_key(subject)) {
             excess.cursor = 0;
+            excess.counted.clear();
         }
+        excess.payers.retain(|subject, _| bytes.contains_key(subject));
         excess.bytes = bytes;
     }
 
     /// Continues the pass, and returns the entries to purge.
     pub(super) fn excess_entries(&mut self) -> Vec<u64> {
-        let (ns, Excess { bytes, cursor }) = (&self.state.ns, &mut self.protection.excess);
+        let (ns, Excess { bytes, cursor, payers, counted }) = (&self.state.ns, &mut self.protection.excess);
+        if bytes.is_empty() {
+            return Vec::new();
+        }
         let has_dirs = bytes.keys().any(|subject| matches!(subject, Subject::Directory(_)));
         let (mut ids, mut steps, mut above) = (Vec::new(), 0, BTreeMap::<Ino, Vec<Subject>>::new());
         for (id, entry) in ns.trash().iter_from(std::mem::take(cursor)) {
@@ -84,6 +93,14 @@ impl Core {
             let is_last = inode.nlink == 0
                 && ns.trash().holders.get(entry.ino.0).is_some_and(|ids| ids.back() == Some(&id));
             let freed = if is_last { ns.footprint_of(entry.ino, &inode).trash } else { TRASH_ENTRY_BYTES };
+            subjects.retain(|subject| bytes.contains_key(subject));
+            let pays = |it: &Subject| matches!(it, Subject::User(_)) || payers.get(it) == Some(&inode.uid);
+            if !subjects.iter().any(pays) {
+                for subject in subjects.into_iter().filter(|subject| !payers.contains_key(subject)) {
+                    *counted.entry(subject).or_default().entry(inode.uid).or_default() += freed;
+                }
+                continue;
+            }
             for subject in subjects {
                 if let Some(left) = bytes.remove(&subject).filter(|left| *left > freed) {
                     bytes.insert(subject, left - freed);
@@ -91,7 +108,11 @@ impl Core {
             }
             ids.push(id);
         }
-        if *cursor == 0 {
+        if *cursor == 0 || bytes.is_empty() {
+            let largest = |(subject, users): (Subject, BTreeMap<u32, u64>)| {
+                Some((subject, users.into_iter().max_by_key(|(_, bytes)| *bytes)?.0))
+            };
+            *payers = std::mem::take(counted).into_iter().filter_map(largest).collect();
             bytes.clear();
         }
         ids

@@ -15,13 +15,15 @@ use crate::core::Core;
 use crate::core::state::namespace::{Label, Trashed};
 use crate::core::state::protect::ProtectCommand;
 
-/// The most versions of one name, so that a file that is replaced in a loop does not displace everything else.
+/// The most versions of one name with one owner and deleter, so that a file that is replaced in a loop does not displace everything else.
 const VERSIONS_MAX: usize = 128;
 /// Names whose versions are counted. At this bound, those with few versions are dropped.
 const NAMES_MAX: usize = 1 << 16;
 const FEW_VERSIONS: usize = 4;
 /// Entries that each kind of purge examines in one tick.
 const SLICE: usize = 4096;
+/// This many entries that the search for space skips count as one.
+const SKIPS: usize = 16;
 /// The clock is logged at least this often while the trash has entries. A failover loses at most this much age.
 const LOG_EVERY_S: u64 = 60;
 /// The interval at which the trash is compared with the limits on metadata.
@@ -39,16 +41,42 @@ pub(super) struct Expiry {
     due_s: u64,
     /// Entries below this id are in `versions` and `due_s`.
     counted_below: u64,
-    /// The newest entry ids by directory and hash of the label.
-    versions: BTreeMap<(Ino, u64), VecDeque<u64>>,
-    /// The position of the pass that looks for space.
-    space_cursor: u64,
+    /// The newest entry ids by directory, hash of the label, owner and deleter.
+    versions: BTreeMap<(Ino, u64, u32, u32), VecDeque<u64>>,
+    space: SpaceSearch,
     /// Entries that were chosen, but did not fit into one record.
     backlog: Vec<u64>,
     next_measurement: Micros,
     purged_early: u64,
     last_purge: Option<Micros>,
     next_event: Micros,
+}
+
+/// The search for space. Each pass takes the oldest entries of the owners with more than `level` bytes in the trash, and the
+/// next one lowers the level. One user's deletions thus do not displace the smaller trash of another.
+#[derive(Clone, Copy, Debug, Default)]
+struct SpaceSearch {
+    cursor: u64,
+    level: u64,
+    /// The level of the previous pass. The owners above it had nothing more to free.
+    ceiling: Option<u64>,
+}
+
+impl SpaceSearch {
+    /// Chooses the level of a pass. The first takes only from the largest holder, and each further one at least halves it.
+    fn begin_pass(&mut self, held: &BTreeMap<u32, u64>) {
+        let mut sizes = Vec::from_iter(held.values().copied());
+        sizes.sort_unstable();
+        self.level = match self.ceiling {
+            None => sizes.into_iter().nth_back(1),
+            Some(ceiling) => sizes.into_iter().rfind(|bytes| *bytes <= ceiling).map(|bytes| bytes / 2),
+        }
+        .unwrap_or(0);
+    }
+
+    fn takes_from(self, held: u64) -> bool {
+        self.level == 0 || (held > self.level && self.ceiling.is_none_or(|ceiling| held <= ceiling))
+    }
 }
 
 impl Expiry {
@@ -82,6 +110,7 @@ impl Core {
         let clock = trash.clock();
         self.protection.expiry.origin.get_or_insert((clock.now_s, self.now.mono));
         if trash.is_empty() && demand.is_empty() {
+            self.protection.expiry.space = SpaceSearch::default();
             return;
         }
         let now_s = self.trash_clock_s();
@@ -145,7 +174,8 @@ impl Core {
                 Label::Name(name) => xxh3_64(name),
                 Label::VersionOf(file) => file.0,
             };
-            let ids = expiry.versions.entry((entry.parent, label)).or_default();
+            let owner = self.state.ns.inode(entry.ino).map_or(0, |inode| inode.uid);
+            let ids = expiry.versions.entry((entry.parent, label, owner, entry.deleted_by)).or_default();
             ids.push_back(id);
             if ids.len() > VERSIONS_MAX {
                 ids.retain(|id| trash.get(*id).is_some());
@@ -180,37 +210,49 @@ impl Core {
         expired
     }
 
-    /// Returns the oldest entries that free the demanded bytes on each server, and reports the remaining demand.
+    /// Returns entries that free the demanded bytes on each server, and reports the remaining demand.
     fn entries_for_space(&mut self, mut demand: BTreeMap<ServerNum, u64>) -> Vec<u64> {
-        let (from, mut ids) = (std::mem::take(&mut self.protection.expiry.space_cursor), Vec::new());
+        let (mut search, mut ids) = (std::mem::take(&mut self.protection.expiry.space), Vec::new());
         if demand.is_empty() {
             return ids;
         }
-        let (mut budget, mut next) = (SLICE, None);
-        for (id, entry) in self.state.ns.trash().iter_from(from) {
+        let (ns, mut budget, mut next) = (&self.state.ns, SLICE * SKIPS, None);
+        let mut held = ns.trash_bytes_by_owner();
+        if search.cursor == 0 {
+            search.begin_pass(&held);
+        }
+        for (id, entry) in ns.trash().iter_from(search.cursor) {
             if budget == 0 || demand.is_empty() {
                 next = Some(id);
                 break;
             }
-            let mut is_useful = false;
             budget -= 1;
+            let Ok(inode) = ns.inode(entry.ino) else { continue };
+            let held = held.entry(inode.uid).or_default();
+            if !search.takes_from(*held) {
+                continue;
+            }
+            let mut is_useful = false;
+            budget = budget.saturating_sub(SKIPS - 1);
             for (layout, bytes) in self.state.chunks_freed_with(entry.ino) {
-                budget = budget.saturating_sub(1);
+                budget = budget.saturating_sub(SKIPS);
                 for (server, bytes) in layout.pieces(bytes) {
                     let Some(wanted) = demand.get_mut(&server) else { continue };
                     (*wanted, is_useful) = (wanted.saturating_sub(bytes), true);
                 }
             }
             demand.retain(|_, wanted| *wanted > 0);
-            ids.extend(is_useful.then_some(id));
+            if is_useful {
+                *held = held.saturating_sub(ns.size_of(entry.ino, &inode).bytes);
+                ids.push(id);
+            }
         }
-        self.protection.expiry.space_cursor = next.filter(|_| !demand.is_empty()).unwrap_or(0);
-        self.replication.gc_mut().update_trash_demand(
-            &self.state,
-            demand,
-            next.is_none() && ids.is_empty(),
-            self.now.mono,
-        );
+        let is_exhausted = next.is_none() && ids.is_empty() && search.level == 0;
+        if !is_exhausted && !demand.is_empty() {
+            let ceiling = if next.is_some() { search.ceiling } else { Some(search.level) };
+            self.protection.expiry.space = SpaceSearch { cursor: next.unwrap_or(0), ceiling, ..search };
+        }
+        self.replication.gc_mut().update_trash_demand(&self.state, demand, is_exhausted, self.now.mono);
         ids
     }
 }

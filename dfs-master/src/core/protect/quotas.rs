@@ -17,8 +17,7 @@ use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
 use crate::core::engine::request::decode;
 use crate::core::fs::recount::{Demand, Requester};
-use crate::core::state::namespace::{READ, SEARCH};
-use crate::core::state::protect::ProtectCommand;
+use crate::core::state::namespace::{READ, SEARCH, Setting};
 
 /// Directory entries that one request examines.
 const ENTRIES_MAX: usize = 8192;
@@ -93,7 +92,7 @@ impl Core {
         let value = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         let (label, bytes, inodes) = (self.subject_label(subject), value(limit.bytes), value(limit.inodes));
         let event = format!("quota set {label} --bytes {bytes} --inodes {inodes}");
-        self.propose_step(ProtectCommand::SetQuota { subject, limit }, Step::Reply(request.caller, event))
+        self.propose_setting(request, Setting::Quota(subject, limit), Step::Reply(request.caller, event))
     }
 
     fn subject_label(&self, subject: Subject) -> String {

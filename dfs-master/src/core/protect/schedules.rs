@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
+use crate::core::state::namespace::{Guarded, Namespace, Setting, Snapshot};
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
 /// A schedule that failed is tried again after this long.
@@ -65,6 +66,30 @@ fn names_at(unix_s: i64) -> [Name; 3] {
     names.map(Name::from)
 }
 
+/// Returns the name and token for a period's snapshot, unless it was taken.
+///
+/// A snapshot of a lower authority does not count, because its creator could delete it. If it has the name, the new one gets a number.
+fn due_name(ns: &Namespace, root: Ino, kind: SnapshotKind, period: &Name) -> Option<(Name, u64)> {
+    let (snapshots, authority) = (ns.snapshots(), ns.authority_of(Guarded::Schedule(root)));
+    let is_of_period =
+        |it: &&Snapshot| it.name == *period || (it.kind == kind && it.name.starts_with(period));
+    if snapshots
+        .listed(root)
+        .filter(is_of_period)
+        .any(|it| ns.authority_of(Guarded::Snapshot(it.id)) >= authority)
+    {
+        return None;
+    }
+    let numbered =
+        (2..=SNAPSHOTS_PER_DIR_MAX).map(|n| Name::from([&period[..], format!(".{n}").as_bytes()].concat()));
+    let mut names = std::iter::once(period.clone()).chain(numbered);
+    names.find_map(|name| {
+        let token = xxh3_64_with_seed(&name, root.0);
+        let is_used = snapshots.between(root, 0, u64::MAX).any(|it| it.name == name || it.token == token);
+        (!is_used).then_some((name, token))
+    })
+}
+
 impl Core {
     pub(super) fn set_schedule(&mut self, request: &Request, set: SetSchedule) -> Result<(), Refusal> {
         let SetSchedule { dir, schedule } = set;
@@ -74,20 +99,15 @@ impl Core {
         if kept_by(schedule) > most {
             return Err(refusal(Status::Invalid, format!("a schedule can keep {most} snapshots in total")));
         }
-        let uid = request.user.uid;
-        self.check_schedule_limits(dir, uid, kept_by(schedule))?;
-        self.protection.scheduler.failed.remove(&dir);
+        self.check_schedule_limits(dir, request.user.uid, kept_by(schedule))?;
         let Schedule { hourly, daily, weekly } = schedule;
         let event = format!(
             "snapshot schedule {} --hourly {hourly} --daily {daily} --weekly {weekly}",
             self.path_label(dir)
         );
-        let command = if uid != 0 {
-            ProtectCommand::SetUserSchedule { dir, schedule, uid }
-        } else {
-            ProtectCommand::SetSchedule { dir, schedule }
-        };
-        self.propose_step(command, Step::Reply(request.caller, event))
+        self.propose_setting(request, Setting::Schedule(dir, schedule), Step::Reply(request.caller, event))?;
+        self.protection.scheduler.failed.remove(&dir);
+        Ok(())
     }
 
     /// Returns the schedules, except for those of removed directories.
@@ -102,20 +122,21 @@ impl Core {
         self.protection.scheduler.failed.retain(|dir, _| is_scheduled(dir));
         let (mut due, mut surplus) = (Vec::new(), Vec::new());
         for (root, schedule) in self.live_schedules() {
+            let authority = ns.authority_of(Guarded::Schedule(root));
+            let may_delete = |it: &Snapshot| ns.authority_of(Guarded::Snapshot(it.id)) <= authority;
             let may_try =
                 self.protection.scheduler.failed.get(&root).is_none_or(|retry| self.now.mono >= *retry);
             for ((kind, count), name) in
                 counts(schedule).into_iter().zip(&names).filter(|((_, count), _)| *count > 0)
             {
                 let taken: Vec<_> =
-                    ns.snapshots().listed(root).filter(|snapshot| snapshot.kind == kind).collect();
+                    ns.snapshots().listed(root).filter(|it| it.kind == kind && may_delete(it)).collect();
                 let oldest = taken.iter().take(taken.len().saturating_sub(usize::from(count)));
                 surplus.extend(oldest.map(|snapshot| (snapshot.id, root, snapshot.name.clone())));
-                if may_try && !ns.snapshots().listed(root).any(|snapshot| snapshot.name == *name) {
-                    let token = xxh3_64_with_seed(name, root.0);
+                if may_try && let Some((name, token)) = due_name(ns, root, kind, name) {
                     due.push(NewSnapshot {
                         root,
-                        name: name.clone(),
+                        name,
                         kind,
                         token,
                         writable: Vec::new(),
@@ -146,7 +167,8 @@ impl Core {
         self.state.check_snapshot(&snapshot).map_err(super::snapshots::explain)?;
         let gid = self.state.ns.inode(snapshot.root)?.gid;
         self.check_snapshot_limits(&snapshot, gid)?;
-        Ok(self.queue_snapshot(snapshot, None)?)
+        let authority = self.state.ns.authority_of(Guarded::Schedule(snapshot.root));
+        Ok(self.queue_snapshot(snapshot, authority, None)?)
     }
 
     fn expire_scheduled(&mut self, surplus: &[(u64, Ino, Name)]) {

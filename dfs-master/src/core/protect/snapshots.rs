@@ -12,10 +12,10 @@ use dfs_proto::words::printable_bytes;
 
 use super::barrier::Job;
 use super::paths::Paths;
-use super::{Refusal, Request, Step, refusal};
+use super::{Refusal, Request, Step, protected_by, refusal};
 use crate::core::Core;
 use crate::core::engine::request::Caller;
-use crate::core::state::namespace::{READ, SEARCH, SNAPSHOTS_MAX, Snapshot};
+use crate::core::state::namespace::{Guarded, READ, SEARCH, SNAPSHOTS_MAX, Snapshot};
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
 /// Snapshots in one reply.
@@ -82,7 +82,7 @@ impl Core {
             return Err(Status::Hold.into());
         }
         self.check_snapshot_limits(&snapshot, request.user.gid)?;
-        Ok(self.queue_snapshot(snapshot, Some(request.caller))?)
+        Ok(self.queue_snapshot(snapshot, request.authority, Some(request.caller))?)
     }
 
     fn check_clone_source(&self, request: &Request, root: Ino) -> Result<(), Status> {
@@ -149,6 +149,11 @@ impl Core {
             self.check_owner(request, root)?;
             format!("snapshot delete {} {}", self.path_label(root), printable_bytes(&name))
         };
+        let needed = self.state.ns.authority_of(Guarded::Snapshot(id));
+        request
+            .authority
+            .require(needed)
+            .map_err(|needed| protected_by(needed, "it was taken or scheduled"))?;
         self.propose_step(
             ProtectCommand::DeleteSnapshots { ids: vec![id] },
             Step::Reply(request.caller, event),

@@ -13,8 +13,9 @@ use dfs_proto::words::path_in_words;
 
 use self::reach::Reach;
 use super::paths::Paths;
-use super::{Refusal, Request, Step};
+use super::{Refusal, Request, Step, protected_by};
 use crate::core::Core;
+use crate::core::state::namespace::Setting;
 use crate::core::state::protect::ProtectCommand;
 
 /// The most directories whose totals one record may update, so that a deep tree cannot stall the master.
@@ -33,9 +34,11 @@ impl Core {
             Some(seconds) => format!("{seconds}s"),
         };
         let event = format!("trash set {} --keep {keep}", self.path_label(dir));
-        // The root inherits the default.
-        let keep_s = keep_s.or((dir == Ino::ROOT).then_some(self.config.trash_keep_s));
-        self.propose_step(ProtectCommand::SetRetention { dir, keep_s }, Step::Reply(request.caller, event))
+        let setting = match keep_s {
+            None if dir == Ino::ROOT => Setting::DefaultRetention(self.config.trash_keep_s),
+            _ => Setting::Retention(dir, keep_s),
+        };
+        self.propose_setting(request, setting, Step::Reply(request.caller, event))
     }
 
     /// Returns " in PATH" for the lowest directory that contains all of these, or nothing if there is none.
@@ -165,7 +168,10 @@ impl Core {
         self.tool_confinement(request.caller, request.limits).writable()?;
         let (ns, mut reach) = (&self.state.ns, Reach::new(&self.state.ns, request));
         ids.retain(|id| ns.trash().get(*id).is_some_and(|entry| reach.may_purge(entry)));
-        let dirs = ids.iter().filter_map(|id| ns.trash().get(*id)).map(|entry| entry.parent);
+        let mut entries = ids.iter().filter_map(|id| ns.trash().get(*id));
+        let dirs = entries.clone().map(|entry| entry.parent);
+        let allowed = entries.try_for_each(|entry| request.authority.require(entry.authority()));
+        allowed.map_err(|needed| protected_by(needed, "an entry is kept by a retention that was set"))?;
         let event = format!("trash purge ({} entries){}", ids.len(), self.common_place(dirs));
         self.command_event(request.caller, &event);
         self.continue_purge(request.clone(), ids)

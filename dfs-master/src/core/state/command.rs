@@ -263,6 +263,7 @@ impl Command {
                 | NsCommand::Removexattr(ops::Removexattr { name, .. }),
             ) if name.as_slice() == dfs_proto::meta::ALLOCATED_XATTR => 18,
             Command::Comparison(ComparisonCommand::Differ(..)) => 18,
+            Command::Protect(ProtectCommand::Set { .. } | ProtectCommand::CreateAdminSnapshot(_)) => 18,
             Command::Durability(DurabilityCommand::ReportOlder(_)) => 18,
             Command::Users(_) | Command::Security(SecurityCommand::AddTokenWithGroups { .. }) => 17,
             Command::Protect(ProtectCommand::TrackFile { .. }) => 18,

@@ -17,6 +17,7 @@ mod directory;
 mod footprint;
 mod allocation;
 mod audit;
+mod authority;
 mod block_counts;
 mod goals;
 mod settings;
@@ -57,6 +58,7 @@ use dfs_proto::units::{ChunkSize, Timespec};
 
 pub use access::Caller;
 pub use audit::{AuditPath, Change};
+pub use authority::{Authority, Setting};
 pub use checkpoint::{LoadError, NamespaceReader};
 pub use creators::USER_SNAPSHOTS_DEFAULT;
 pub use depth::DEPTH_MAX;
@@ -70,6 +72,7 @@ pub use trash::{Label, Trash, TrashClock, Trashed};
 pub use uploads::BYTES_PER_PART;
 
 pub(crate) use acl::{AclKind, set_acl};
+pub(crate) use authority::Guarded;
 pub(crate) use checkpoint::ProtectionEntry;
 pub(crate) use creators::{Held, Holdings, assign};
 pub(crate) use directory::{Directory, NameEntry};

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::chunks::{ChunkMeta, ChunkSlot};
-use super::namespace::{Caller, Snapshot, assign, check_name};
+use super::namespace::{Authority, Caller, Guarded, Setting, Snapshot, assign, check_name};
 use super::ops::CopyStep;
 
 /// The most chunk slots that clones and restores give one chunk.
@@ -71,14 +71,41 @@ pub enum ProtectCommand {
         key: u64,
         ino: Option<Ino>,
     },
+    /// Changes a setting, unless a higher authority protects it. A schedule's snapshots are charged to `uid`.
+    Set {
+        setting: Setting,
+        uid: u32,
+        by: Authority,
+    },
+    /// [`ProtectCommand::CreateSnapshot`] by [`Authority::Admin`].
+    CreateAdminSnapshot(NewSnapshot),
 }
 
 impl ProtectCommand {
     /// Returns the snapshot that the command creates.
     pub(crate) fn new_snapshot(&self) -> Option<&NewSnapshot> {
         match self {
-            ProtectCommand::CreateSnapshot(new) | ProtectCommand::CreateUserSnapshot(new, _) => Some(new),
+            ProtectCommand::CreateSnapshot(new)
+            | ProtectCommand::CreateUserSnapshot(new, _)
+            | ProtectCommand::CreateAdminSnapshot(new) => Some(new),
             _ => None,
+        }
+    }
+
+    /// Returns the command of an earlier format that has the same effect, but stores no authority.
+    pub(crate) fn without_authority(self) -> ProtectCommand {
+        match self {
+            ProtectCommand::Set { setting, uid, .. } => match setting {
+                Setting::Schedule(dir, schedule) => ProtectCommand::SetUserSchedule { dir, schedule, uid },
+                Setting::Retention(dir, keep_s) => ProtectCommand::SetRetention { dir, keep_s },
+                Setting::DefaultRetention(keep_s) => {
+                    ProtectCommand::SetRetention { dir: Ino::ROOT, keep_s: Some(keep_s) }
+                }
+                Setting::Quota(subject, limit) => ProtectCommand::SetQuota { subject, limit },
+                Setting::SnapshotLimit(per_user) => ProtectCommand::LimitUserSnapshots { per_user },
+            },
+            ProtectCommand::CreateAdminSnapshot(new) => ProtectCommand::CreateSnapshot(new),
+            command => command,
         }
     }
 }
@@ -130,6 +157,22 @@ impl State {
             }
             ProtectCommand::CreateSnapshot(ref new) => self.create_snapshot(new, 0, now)?,
             ProtectCommand::CreateUserSnapshot(ref new, uid) => self.create_snapshot(new, uid, now)?,
+            ProtectCommand::CreateAdminSnapshot(ref new) => {
+                self.create_snapshot(new, 0, now)?;
+                if let Some(id) = self.ns.snapshots.with_token(new.root, new.token).map(|it| it.id) {
+                    self.ns.set_authority(Guarded::Snapshot(id), Some(Authority::Admin));
+                }
+            }
+            ProtectCommand::Set { setting, by, .. } => {
+                // A higher authority's record may have been in flight when the leader checked this one.
+                self.ns.check_setting(setting, by).map_err(|_| Status::NotPermitted)?;
+                let (what, authority) = self.ns.authority_after(setting, by);
+                self.apply_protect(&command.clone().without_authority(), now)?;
+                self.ns.set_authority(what, authority);
+                if let (Guarded::Schedule(dir), Some(Authority::Admin)) = (what, authority) {
+                    self.adopt_scheduled(dir);
+                }
+            }
             ProtectCommand::DeleteSnapshots { ref ids } => {
                 for id in ids {
                     self.ns.audit(|ns| ns.describe_snapshot("snapshot-delete", *id));
@@ -156,6 +199,16 @@ impl State {
         self.ns.snapshots.set_schedule(dir, schedule);
         assign(&mut self.ns.creators.schedules, dir, if schedule == Schedule::default() { 0 } else { uid });
         Ok(())
+    }
+
+    /// Gives the administrator the snapshots of root's earlier schedule, which may be the same one before an upgrade.
+    fn adopt_scheduled(&mut self, dir: Ino) {
+        let scheduled = self.ns.snapshots.listed(dir).filter(|it| it.kind != SnapshotKind::Manual);
+        for what in Vec::from_iter(scheduled.map(|it| Guarded::Snapshot(it.id))) {
+            if self.ns.authority_of(what) == Authority::Root {
+                self.ns.set_authority(what, Some(Authority::Admin));
+            }
+        }
     }
 
     /// Checks the conditions of a new snapshot that do not depend on writers.

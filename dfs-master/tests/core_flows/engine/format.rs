@@ -1007,3 +1007,44 @@ fn allocation_has_version_18() {
     let older = Command::Durability(DurabilityCommand::ReportOlder(ChunkId(7)));
     assert_eq!(include_str!("../../fixtures/record.v18"), hex_lines(18, [command, differ, older]));
 }
+
+#[test]
+fn authority_records_and_checkpoint_match_their_fixtures() {
+    use dfs_master::core::state::namespace::{Authority, Setting};
+
+    let (dir, limit) = (Ino(2), Limit { bytes: Some(5), inodes: None });
+    let set = |setting, uid, by| ProtectCommand::Set { setting, uid, by };
+    let (name, kind, writable, unresponsive) = ("s".into(), SnapshotKind::Manual, Vec::new(), Vec::new());
+    let samples = [
+        set(Setting::DefaultRetention(9), 0, Authority::Root),
+        set(Setting::Retention(Ino::ROOT, Some(60)), 0, Authority::Root),
+        set(Setting::Schedule(dir, Schedule { hourly: 1, daily: 2, weekly: 3 }), 4, Authority::User),
+        set(Setting::Quota(Subject::User(6), limit), 0, Authority::Admin),
+        set(Setting::SnapshotLimit(7), 0, Authority::Admin),
+        // These two were proposed before the administrator's were applied.
+        set(Setting::Quota(Subject::User(6), Limit::default()), 0, Authority::Root),
+        set(Setting::SnapshotLimit(8), 0, Authority::Root),
+        ProtectCommand::CreateAdminSnapshot(NewSnapshot {
+            root: Ino::ROOT,
+            name,
+            kind,
+            token: 8,
+            writable,
+            unresponsive,
+            creator: 0,
+        }),
+    ]
+    .map(Command::Protect);
+    let rmdir =
+        ops::Rmdir { parent: Ino::ROOT, name: "d".into(), now: Timespec::default(), by: Caller::default() };
+    let mut state = directory_state();
+    apply_all(&mut state, samples.iter().cloned().chain([Command::Ns(ops::NsCommand::Rmdir(rmdir))]));
+    assert_eq!((state.ns.limit(Subject::User(6)), state.ns.user_snapshot_limit()), (limit, 7));
+    assert_eq!(
+        [
+            include_str!("../../fixtures/record-authority.v18"),
+            include_str!("../../fixtures/checkpoint-authority.v18")
+        ],
+        [hex_lines(18, samples), checkpoint_lines(&state)]
+    );
+}

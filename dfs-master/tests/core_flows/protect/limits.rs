@@ -3,9 +3,9 @@
 use dfs_master::core::state::namespace::{DEPTH_MAX, QUOTA_MARGIN, TRASH_ENTRY_BYTES};
 use dfs_master::core::{ConnId, Input, Memory, Peer};
 use dfs_proto::conn::Role;
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{Ino, ServerNum};
 use dfs_proto::meta::{
-    Creds, Getattr, Mkdir, Removexattr, Rename, RenameMode, Rmdir, Setxattr, SetxattrMode, Unlink,
+    Creds, Getattr, Mkdir, Removexattr, Rename, RenameMode, Rmdir, Setattr, Setxattr, SetxattrMode, Unlink,
 };
 use dfs_proto::protect::{
     CreateSnapshot, DeleteSnapshot, Limit, ListSnapshots, ListTrash, MemoryPressure, PurgeTrash,
@@ -16,6 +16,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::support::{Site, name};
+use crate::cluster::set_size;
+use crate::replication::space::{report_no_space, set_free_percent};
 
 const ALICE: u32 = 7;
 const BOB: u32 = 8;
@@ -146,6 +148,80 @@ fn oversized_trash_loses_only_its_own_oldest_entries() {
         assert_eq!(site.report().trash_purged_early, 3);
         site.assert_consistent();
     }
+}
+
+#[test]
+fn oversized_trash_of_a_shared_quota_is_purged_from_its_largest_holder() {
+    let mut site = Site::new();
+    let [home, _] = site.homes();
+    site.quota(Subject::Directory(home), 0);
+    let older = site.mkdir(BOB, home, "older").unwrap();
+    site.rmdir(BOB, home, "older");
+    for count in 1..=34 {
+        site.heavy(ALICE, home, &count.to_string()).unwrap();
+        site.rmdir(ALICE, home, &count.to_string());
+    }
+    site.cluster.run(2_000);
+    assert_eq!((site.listing(0)[0].ino, site.report().trash_purged_early), (older, 3));
+}
+
+#[test]
+fn versions_of_a_name_do_not_displace_those_of_another_user() {
+    let mut site = Site::new();
+    let [home, _] = site.homes();
+    for uid in [BOB].into_iter().chain([ALICE; 130]) {
+        site.mkdir(uid, home, "name").unwrap();
+        site.rmdir(ALICE, home, "name");
+    }
+    site.cluster.run(6_000);
+    assert_eq!([BOB, ALICE].map(|uid| site.listing(uid).len()), [1, 128]);
+}
+
+#[test]
+fn space_comes_from_the_largest_trash_that_has_any() {
+    let mut site = Site::new();
+    let mut deleted = Vec::new();
+    // Root has the most, but a snapshot keeps its data.
+    for (uid, count) in [(0, 6), (ALICE, 1), (BOB, 3)] {
+        for index in 0..count {
+            let (attr, location) = site.file(&index.to_string());
+            site.call(&Setattr { size: None, uid: Some(uid), ..set_size(attr.ino, 0) }).unwrap();
+            deleted.extend((uid != 0).then_some(location.chunk()));
+        }
+        if uid == 0 {
+            site.snapshot_as(0, Ino::ROOT, 1).unwrap();
+        }
+        (0..count).for_each(|index| site.unlink(&index.to_string()));
+    }
+    let (client, mut purged) = (site.client, Vec::new());
+    let (_, location) = site.cluster.written_file(client, "f");
+    set_free_percent(&mut site.cluster, &[1, 2, 3].map(ServerNum), 1);
+    site.cluster.until(120_000, |cluster| {
+        let chunks = &cluster.core.state().chunks;
+        purged.push(Vec::from_iter(deleted.iter().map(|chunk| !chunks.contains(*chunk))));
+        report_no_space(cluster, client, &location) == Err(Status::NoSpace)
+    });
+    let first = purged.iter().find(|purged| purged.contains(&true)).unwrap();
+    assert_eq!((first[0], purged.last().unwrap()), (false, &vec![true; 4]), "{purged:?}");
+}
+
+#[test]
+fn schedule_deletes_no_snapshot_of_a_higher_authority() {
+    let mut site = Site::new();
+    let [dir, _] = site.homes();
+    let daily = |daily| SetSchedule { dir, schedule: Schedule { daily, ..Schedule::default() } };
+    for (uid, kept) in [(0, 2), (ALICE, 1)] {
+        site.order_as(uid, &daily(kept)).unwrap();
+        for _ in 0..3 {
+            site.cluster.wall_off_s += 86_400;
+            site.cluster.run(5_000);
+        }
+        site.order_as(uid, &daily(0)).unwrap();
+    }
+    let list = site.order(&ListSnapshots { dir, recursive: false, from: 0 }).unwrap().snapshots;
+    let deleted =
+        Vec::from_iter(list.iter().map(|it| site.order_as(ALICE, &DeleteSnapshot { id: it.id }).is_ok()));
+    assert_eq!(deleted, [false, false, true]);
 }
 
 #[test]

@@ -119,6 +119,7 @@ fn owner_of_the_source_cannot_delete_the_copies() {
         refused snapshot restore "$T" one; refused trash set "$T" --keep off
         put f two; snap two; mirror --keep 1; is two copies
 
-        dfs mirror promote "$T"; owner snapshot delete "$T" two; is '' copies"#,
+        dfs mirror promote "$T"; owner snapshot create "$T" own; owner snapshot delete "$T" own
+        fails 'so this needs' owner snapshot delete "$T" two; is two copies"#,
     );
 }

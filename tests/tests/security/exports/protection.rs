@@ -143,6 +143,7 @@ fn quotas_trash_and_snapshots_stay_inside_an_export() {
     assert_all(&client, &snapshot_reads(&cluster, "a/one/.snapshots/first"), Status::Ok);
     assert_all(&root, &[inside.settings(), vec![inside.clone_into(inside.dir)]].concat(), Status::Ok);
     assert!(is_restored(&root, &inside.restore_into(inside.dir)));
-    assert_all(&root, &inside.removals(), Status::Ok);
+    assert_eq!(inside.removals().map(|request| root.status(&request)), [Status::NotPermitted, Status::Ok]);
+    assert_all(&admin, &inside.removals(), Status::Ok);
     assert_eq!(inside.counts(&admin), (1, 0));
 }

@@ -86,6 +86,7 @@ pub(super) fn finish(ns: &Namespace, book: &mut Book) {
     uploads(ns, book);
     compare(book, "directory", &ns.totals.dirs, &counted.dirs);
     compare(book, "user", &ns.totals.users, &counted.users);
+    compare(book, "trash of user", &ns.totals.trash_of_users, &counted.trash_of_users);
     compare(book, "group", &ns.totals.groups, &counted.groups);
     let (stored, footprints) = (&ns.totals.footprints, &counted.footprints);
     compare(book, "metadata in directory", &stored.dirs, &footprints.dirs);

@@ -8,10 +8,10 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
-use super::Namespace;
 use super::footprint::{INODE_BYTES, ROW_BYTES, xattr_bytes};
 use super::history::Past;
 use super::node::Node;
+use super::{Authority, Guarded, Namespace};
 
 /// The snapshots that a user may have until an administrator sets another limit.
 pub const USER_SNAPSHOTS_DEFAULT: u32 = 256;
@@ -22,6 +22,8 @@ pub(crate) struct Creators {
     pub(crate) snapshots: Arc<BTreeMap<(Ino, u64), u32>>,
     pub(crate) schedules: Arc<BTreeMap<Ino, u32>>,
     pub(crate) limit: Option<u32>,
+    /// Of the snapshots, only those of administrators are listed.
+    pub(crate) authorities: Arc<BTreeMap<Guarded, Authority>>,
 }
 
 /// Sets or, for root, removes an entry. Copies the map only if it changes.

@@ -22,6 +22,7 @@ impl Namespace {
     pub(crate) fn delete_snapshot(&mut self, id: u64) {
         let Some(snapshot) = self.snapshots.remove(id) else { return };
         assign(&mut self.creators.snapshots, (snapshot.root, id), 0);
+        self.set_authority(super::Guarded::Snapshot(id), None);
         if !self.history.pasts.is_empty() {
             let sweep = self.history.sweep.get_or_insert(Sweep { next: 0, again: false });
             sweep.again = sweep.next > 0;

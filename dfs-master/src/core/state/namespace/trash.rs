@@ -12,7 +12,7 @@ use dfs_proto::protect::{Cause, Remover, Usage};
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
-use super::Namespace;
+use super::{Authority, Guarded, Namespace};
 use crate::core::state::table::CowTable;
 
 /// An entry. Checkpoints store this type.
@@ -33,6 +33,9 @@ pub struct Trashed {
     /// The name of the client that removed it. Checkpoints store this separately, because it arrived in format 17.
     #[serde(skip)]
     pub client: Option<Arc<str>>,
+    /// Who may purge it, unless `keep_s` implies that. Checkpoints store this separately, because it arrived in format 18.
+    #[serde(skip)]
+    pub(super) authority: Option<Authority>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -184,16 +187,28 @@ impl Namespace {
         self.totals.dirs.get(dir.0).is_some_and(|total| total.trash_inodes > 0)
     }
 
+    /// Returns the bytes that only the trash keeps, for each owner.
+    pub(crate) fn trash_bytes_by_owner(&self) -> BTreeMap<u32, u64> {
+        let owners = self.totals.trash_of_users.iter();
+        owners.filter_map(|(uid, usage)| Some((u32::try_from(uid).ok()?, usage.trash_bytes))).collect()
+    }
+
+    /// Returns the directories at or above `dir` that have a retention of their own, nearest first.
+    pub(super) fn retentions_above(&self, dir: Ino) -> impl Iterator<Item = (Ino, u64)> {
+        let all = &self.trash.retention;
+        let only_at_root = all.last_key_value().is_none_or(|(last, _)| *last == Ino::ROOT);
+        let dirs = self.charged_dirs(if only_at_root { Ino::ROOT } else { dir });
+        dirs.filter_map(|above| Some((above, *all.get(&above)?)))
+    }
+
     /// Returns the retention in a directory in seconds; 0 if its trash is off.
     #[must_use]
     pub fn retention(&self, dir: Ino) -> u64 {
-        let all = &self.trash.retention;
-        let keep_s = match all.last_key_value() {
-            Some((&Ino::ROOT, keep_s)) => Some(keep_s),
-            Some(_) => self.charged_dirs(dir).find_map(|above| all.get(&above)),
-            None => None,
-        };
-        keep_s.copied().unwrap_or(0)
+        let Some((at, keep_s)) = self.retentions_above(dir).next() else { return 0 };
+        // A user may have set it before root set the one above, or have moved the directory here.
+        let is_users = self.creators.authorities.get(&Guarded::Retention(at)) == Some(&Authority::User);
+        let floor = is_users.then(|| self.retention_floor(at, Authority::User)).flatten();
+        floor.map_or(keep_s, |(floor_s, _)| keep_s.max(floor_s))
     }
 
     pub(crate) fn put_in_trash(&mut self, ino: Ino, label: Label, removal: Removal, keep_s: u64) {
@@ -211,6 +226,7 @@ impl Namespace {
             keep_s,
             remover: None,
             client: None,
+            authority: self.entry_authority(parent, keep_s),
         };
         self.trash.insert(next_id, entry);
     }

@@ -25,6 +25,8 @@ pub(crate) struct Totals {
     pub(crate) parts: CowTable<Usage>,
     /// Of all inodes in the trash, including those whose directory is gone.
     pub(crate) trash: Usage,
+    /// The same for each owner.
+    pub(crate) trash_of_users: CowTable<Usage>,
     /// See [`Namespace::promised_bytes`].
     pub(crate) promised: u64,
     pub(crate) footprints: Footprints,
@@ -104,7 +106,10 @@ impl Totals {
             add(&mut self.users, u64::from(uid), live);
             add(&mut self.groups, u64::from(gid), live);
         }
-        self.trash = combine(self.trash, difference(delta, live), u64::wrapping_add);
+        if live != delta {
+            self.trash = combine(self.trash, difference(delta, live), u64::wrapping_add);
+            add(&mut self.trash_of_users, u64::from(uid), difference(delta, live));
+        }
     }
 
     fn add_owned_footprint(&mut self, uid: u32, gid: u32, delta: Footprint) {

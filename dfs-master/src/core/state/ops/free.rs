@@ -7,7 +7,7 @@ use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 
 use super::NsOutcome;
-use crate::core::state::namespace::{Namespace, assign};
+use crate::core::state::namespace::{Guarded, Namespace, assign};
 
 /// Frees orphans. Other inodes are skipped, so the command cannot fail.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -42,6 +42,9 @@ impl FreeInodes {
                 ns.set_quota(Subject::Directory(*ino), Limit::default());
                 ns.trash.set_retention(*ino, None);
                 ns.snapshots.set_schedule(*ino, Schedule::default());
+                [Guarded::Quota(Subject::Directory(*ino)), Guarded::Retention(*ino), Guarded::Schedule(*ino)]
+                    .into_iter()
+                    .for_each(|what| ns.set_authority(what, None));
             }
             ns.inodes.remove(*ino);
             ns.unindex_name(*ino);

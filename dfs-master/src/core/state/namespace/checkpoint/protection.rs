@@ -17,7 +17,9 @@ use super::super::history::{OldEntry, Past, Span, Version};
 use super::super::node::Node;
 use super::super::sweep::Sweep;
 use super::super::uploads::Upload;
-use super::super::{INO_END, Inode, Namespace, Payload, Snapshot, TrashClock, Trashed, assign, check_name};
+use super::super::{
+    Authority, Guarded, INO_END, Inode, Namespace, Payload, Snapshot, TrashClock, Trashed, assign, check_name,
+};
 use crate::core::state::table::CowTable;
 
 /// Snapshot and trash ids stay below this, so arithmetic on them cannot overflow.
@@ -64,6 +66,9 @@ enum Kind {
     Client(Arc<str>, Vec<u64>),
     /// A share link's key and its file. It arrived in format 18.
     TrackedFile(u64, Ino),
+    /// This variant and the next arrived in format 18.
+    Authority(Guarded, Authority),
+    TrashAuthority(u64, Authority),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -133,6 +138,10 @@ impl Namespace {
                 )
             }))
             .chain(self.tracked_files.by_key.iter().map(|(key, ino)| Kind::TrackedFile(*key, *ino)))
+            .chain(self.creators.authorities.iter().map(|(what, by)| Kind::Authority(*what, *by)))
+            .chain(
+                trash.iter_from(0).filter_map(|(id, entry)| Some(Kind::TrashAuthority(id, entry.authority?))),
+            )
             .map(Entry)
     }
 
@@ -201,6 +210,8 @@ impl Namespace {
                 assign(&mut self.creators.snapshots, (self.snapshots.get(id)?.root, id), uid)
             }
             Kind::ScheduleCreator(dir, uid) => assign(&mut self.creators.schedules, dir, uid),
+            Kind::Authority(what, by) => self.set_authority(what, Some(by)),
+            Kind::TrashAuthority(id, by) => self.trash.entries.get_mut(id)?.authority = Some(by),
             Kind::UserSnapshotLimit(per_user) => self.creators.limit = Some(per_user),
             Kind::Upload(dir, upload) => {
                 let mut dirs = upload.payer.map(|payer| payer.dir).into_iter().chain([dir]);
