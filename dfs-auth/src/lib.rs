@@ -3,6 +3,7 @@
 //! The protocol and TLS are in `dfs-proto`, which does no file I/O.
 
 mod authority;
+pub mod certificate;
 mod credential_file;
 pub mod dev_cluster;
 mod join;

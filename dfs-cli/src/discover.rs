@@ -34,6 +34,12 @@ pub(crate) fn masters() -> anyhow::Result<BTreeSet<String>> {
     Ok(found)
 }
 
+/// Returns the certificate files of the running gateways.
+pub(crate) fn gateway_certificates() -> impl Iterator<Item = PathBuf> {
+    running("dfs-gateway")
+        .filter_map(|gateway| Some(gateway.dir.join("cwd").join(gateway.option("tls-cert")?)))
+}
+
 /// Returns all processes with their program names.
 pub(crate) fn processes() -> impl Iterator<Item = (u32, String)> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();

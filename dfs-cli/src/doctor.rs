@@ -1,6 +1,6 @@
 //! `dfs doctor`: finds problems on this machine and in its cluster, and suggests remedies. It changes nothing.
 //!
-//! Reading order: [`kernel`], [`machine`] (FUSE, clock, mounts), [`processes`] (ports and limits of daemons), [`disks`]
+//! Reading order: [`kernel`], [`machine`] (FUSE, clock, mounts), [`processes`] (ports, limits and certificates), [`disks`]
 //! (the configured disks of chunk servers), [`cluster`] (the master's reports), [`masters`] (the group), [`network`]
 //! (connections to and between chunk servers).
 
@@ -83,6 +83,7 @@ pub(crate) fn findings(target: &Target, etc: &Path) -> Findings {
     machine::check(etc, &mut findings);
     processes::limits(&mut findings);
     processes::master(etc, &mut findings);
+    processes::certificates(etc, &mut findings);
     let status = cluster::check(target, &mut findings);
     disks::check(etc, status.as_ref(), &mut findings);
     findings

@@ -42,9 +42,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let cluster = Cluster::connect(&config.cluster, &mut options).await?;
     let gateway = Arc::new(Gateway::new(config, cluster));
 
-    let server = Server::new(Arc::clone(&gateway), tls);
+    let server = Server::new(Arc::clone(&gateway), tls.clone());
     let result = async {
-        admin_port.map_or(Ok(()), |port| admin::serve(port, &gateway))?;
+        admin_port.map_or(Ok(()), |port| admin::serve(port, &gateway, tls))?;
         serve(&gateway, &server, listeners).await
     };
     let result = result.await;

@@ -221,6 +221,17 @@ tests:
       - {expr: *firing, eval_time: 55m, exp_samples: []}
       - {expr: *firing, eval_time: 65m, exp_samples: [{labels: '{alertname="DfsGatewayWithoutSession", instance="g"}', value: 1}]}
 
+  - name: a gateway's certificate has 14 days left, then less, expires, and is renewed
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x40}
+      - {series: 'dfs_gateway_certificate_left_seconds{instance="g"}', values: 1209600x9 1209599x9 0x9 7776000x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m, exp_samples: []}
+      - {expr: *firing, eval_time: 18m, exp_samples: [{labels: '{alertname="DfsGatewayCertificateExpires", instance="g"}', value: 1}]}
+      - {expr: *firing, eval_time: 28m, exp_samples: [{labels: '{alertname="DfsGatewayCertificateExpires", instance="g"}', value: 1}]}
+      - {expr: *firing, eval_time: 35m, exp_samples: []}
+
   - name: one conflict is repaired at once, and a later one awaits an operator
     interval: 1m
     input_series:

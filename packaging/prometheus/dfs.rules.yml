@@ -274,6 +274,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The gateway at {{ $labels.instance }} has no session
+      - alert: DfsGatewayCertificateExpires
+        expr: dfs_gateway_certificate_left_seconds < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of the gateway at {{ $labels.instance }} has {{ $value | humanizeDuration }} left"
       - alert: DfsGatewayErrors
         expr: >-
           sum without (status) (rate(dfs_gateway_responses_total{status="5xx"}[5m]))

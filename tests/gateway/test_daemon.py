@@ -1,6 +1,7 @@
 """The daemon under all interfaces: TLS, limits, shutdown, outages, metrics and its state directory."""
 
 import http.client
+import json
 import os
 import shutil
 import signal
@@ -17,10 +18,10 @@ from harness import BIN, Cluster, run, until
 MIB = 1 << 20
 
 
-def certificate(directory, name):
+def certificate(directory, name, days=2):
     cert, key = directory / f"{name}.pem", directory / f"{name}.key"
     run(
-        *["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"],
+        *["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", days],
         *("-subj", f"/CN={name}", "-addext", "subjectAltName=IP:127.0.0.1", "-out", cert, "-keyout", key),
     )
     return cert, key
@@ -87,6 +88,35 @@ def test_tls_serves_every_interface_and_follows_a_renewal(cluster, account, tmp_
     shutil.copy(new_cert, cert)
     until("the new certificate is served", lambda: ssl.get_server_certificate(address(gateway.s3_url)) == cert.read_text())
     gateway.stop()
+
+
+def test_the_expiry_of_a_certificate_shows(cluster, tmp_path):
+    # From 2050 on, a certificate has another format for its times.
+    (cert, key), (far_cert, far_key) = certificate(tmp_path, "soon"), certificate(tmp_path, "far", 20_000)
+    expired = run("openssl", "x509", "-in", cert, "-key", key, "-days", -1).stdout
+    gateway = cluster.gateway("--tls-cert", cert, "--tls-key", key)
+
+    def state():
+        lines = requests.get(f"{gateway.admin_url}/metrics").text.splitlines()
+        (left,) = (float(line.split()[1]) for line in lines if line.startswith("dfs_gateway_certificate_left_seconds"))
+        return round(left / 86400), requests.get(f"{gateway.admin_url}/readyz").status_code
+
+    def doctor():
+        findings = json.loads(cluster.dfs("--json", "doctor", "--etc", tmp_path, check=False).stdout)
+        return [finding["level"] for finding in findings if str(cert) in finding["what"]]
+
+    assert (state(), doctor()) == ((2, 200), ["advice"])
+    shutil.copy(far_key, key)
+    shutil.copy(far_cert, cert)
+    until("the renewal shows", lambda: state() == (20_000, 200))
+    assert doctor() == ["good"]
+    cert.write_text(far_cert.read_text() + expired)
+    until("the chain's expiry shows", lambda: state() == (0, 503))
+    until("it is logged", lambda: "has expired" in gateway.log.read_text())
+    gateway.stop()
+    (tmp_path / "dfs").mkdir()
+    (tmp_path / "dfs/gateway.toml").write_text(f'tls-cert = "{cert}"')
+    assert doctor() == ["wrong"]
 
 
 def test_an_account_at_its_request_limit_is_refused_and_others_are_not(cluster, account):

@@ -1,15 +1,18 @@
-//! Checks the daemons' ports and file descriptor limits.
+//! Checks the daemons' ports, file descriptor limits and certificates.
 
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use dfs_daemon::kernel::Feature;
+use dfs_daemon::settings;
 use dfs_daemon::sockets::listeners;
 use dfs_proto::conn::{Endpoint, port};
 use serde::Deserialize;
 
 use super::Findings;
-use crate::discover::processes;
+use crate::discover::{gateway_certificates, processes};
 
 /// The programs to check, with the descriptor limit that each needs on a busy machine. That is the limit of its unit,
 /// except for a chunk server, which works with fewer by reopening files.
@@ -26,6 +29,9 @@ const DAEMONS: [(&str, u64); 7] = [
 
 /// A process that uses this many tenths of its descriptors is about to run out.
 const FULL_TENTHS: u64 = 8;
+
+/// A certificate with less time left is about to expire. The alert `DfsGatewayCertificateExpires` has the same limit.
+const RENEW_WITHIN: Duration = Duration::from_hours(14 * 24);
 
 /// The master's options that are checked.
 #[derive(Deserialize)]
@@ -96,6 +102,35 @@ fn owner(socket: u64) -> Option<(u32, String)> {
         open.filter_map(|fd| std::fs::read_link(fd.path()).ok()).any(|at| at.as_os_str() == link.as_str())
     };
     processes().find(|(pid, _)| has_socket(*pid))
+}
+
+/// Checks the expiry of the certificates of this machine's gateways, whether they are configured or running.
+pub(super) fn certificates(etc: &Path, findings: &mut Findings) {
+    let config = settings::read_text(&etc.join("dfs/gateway.toml"))
+        .ok()
+        .and_then(|text| settings::parse_table(&text).ok());
+    let configured = config.and_then(|config| Some(PathBuf::from(config.get("tls-cert")?.as_str()?)));
+    for file in configured.into_iter().chain(gateway_certificates()).collect::<BTreeSet<_>>() {
+        let subject = format!("gateway certificate {}", file.display());
+        let chain = Some(&file).filter(|file| file.is_file()).and_then(|file| settings::read_text(file).ok());
+        let Some(expiry) = chain.and_then(|chain| dfs_auth::certificate::expiry(chain.as_bytes())) else {
+            findings.advice(
+                &subject,
+                "cannot be read",
+                "run as root, and check that the file has certificates in PEM format",
+            );
+            continue;
+        };
+        let at = humantime::format_rfc3339_seconds(expiry.max(SystemTime::UNIX_EPOCH));
+        let todo = "renew it; the gateway loads the new files within 10 s";
+        match expiry.duration_since(dfs_accounts::clock::now()) {
+            Err(_) => findings.wrong(&subject, format!("expired at {at}"), todo),
+            Ok(left) if left < RENEW_WITHIN => {
+                findings.advice(&subject, format!("expires soon, at {at}"), todo)
+            }
+            Ok(_) => findings.good(&subject, format!("is valid until {at}")),
+        }
+    }
 }
 
 /// Checks that the running daemons may open enough files.

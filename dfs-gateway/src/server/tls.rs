@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use parking_lot::RwLock;
@@ -15,7 +15,13 @@ use tokio_rustls::{Accept, TlsAcceptor};
 const RELOAD_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
-pub(crate) struct Tls(Arc<RwLock<Arc<ServerConfig>>>);
+pub(crate) struct Tls(Arc<RwLock<Loaded>>);
+
+#[derive(Debug)]
+struct Loaded {
+    config: Arc<ServerConfig>,
+    expiry: SystemTime,
+}
 
 impl Tls {
     /// Reads the certificate and its key, and starts a thread that reads them again when they change.
@@ -30,13 +36,26 @@ impl Tls {
         Ok(tls)
     }
 
+    /// Returns how much longer clients accept the certificate that is being served.
+    pub(crate) fn time_left(&self) -> Duration {
+        self.0.read().expiry.duration_since(crate::clock::now()).unwrap_or_default()
+    }
+
     pub(super) fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> Accept<S> {
-        TlsAcceptor::from(Arc::clone(&self.0.read())).accept(stream)
+        TlsAcceptor::from(Arc::clone(&self.0.read().config)).accept(stream)
     }
 
     fn follow(&self, files: &Files, contents: Contents) {
-        let mut last = Some(contents);
+        let (mut last, mut was_expired) = (Some(contents), false);
         loop {
+            let is_expired = self.time_left().is_zero();
+            if is_expired && !was_expired {
+                log::error!(
+                    "the certificate {} has expired, so clients refuse it; renew it",
+                    files.cert.display()
+                );
+            }
+            was_expired = is_expired;
             std::thread::sleep(RELOAD_EVERY);
             let read = files.read();
             if read.as_ref().ok() == last.as_ref() {
@@ -44,8 +63,8 @@ impl Tls {
             }
             last = read.as_ref().ok().cloned();
             match read.and_then(|contents| files.parse(&contents)) {
-                Ok(config) => {
-                    *self.0.write() = config;
+                Ok(loaded) => {
+                    *self.0.write() = loaded;
                     log::info!("loaded the new certificate {}", files.cert.display());
                 }
                 Err(error) => log::warn!("keeping the previous certificate: {error:#}"),
@@ -69,12 +88,14 @@ impl Files {
         Ok([read(&self.cert)?, read(&self.key)?])
     }
 
-    fn parse(&self, [cert, key]: &Contents) -> anyhow::Result<Arc<ServerConfig>> {
+    fn parse(&self, [cert, key]: &Contents) -> anyhow::Result<Loaded> {
         let (cert_path, key_path) = (self.cert.display(), self.key.display());
         let chain = CertificateDer::pem_slice_iter(cert)
             .collect::<Result<Vec<_>, _>>()
             .with_context(|| format!("--tls-cert {cert_path}: malformed PEM"))?;
         ensure!(!chain.is_empty(), "--tls-cert {cert_path}: expected certificates in PEM format");
+        let expiry = dfs_auth::certificate::expiry(cert)
+            .with_context(|| format!("--tls-cert {cert_path}: malformed certificate"))?;
         let key = PrivateKeyDer::from_pem_slice(key).ok().with_context(|| {
             format!("--tls-key {key_path}: expected an unencrypted private key in PEM format")
         })?;
@@ -86,6 +107,6 @@ impl Files {
             .with_single_cert(chain, key)
             .with_context(|| format!("cannot use the certificate {cert_path} with the key {key_path}"))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Arc::new(config))
+        Ok(Loaded { config: Arc::new(config), expiry })
     }
 }
