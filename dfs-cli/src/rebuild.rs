@@ -28,8 +28,8 @@ pub(crate) struct Args {
     dry_run: bool,
     #[command(flatten)]
     options: RebuildOptions,
-    /// Saved CA of a secure cluster (security/ca.key of a backup), to authenticate to the chunk servers
-    #[arg(long, value_name = "FILE", requires = "servers")]
+    /// Saved CA of a secure cluster (security/ca.key of a backup), to authenticate to the chunk servers and keep the gateways' access keys
+    #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
 }
 
@@ -59,6 +59,9 @@ fn master(target: &Target, args: &Args, binary: &std::path::Path) -> Command {
     master.arg("rebuild");
     if let Some(dir) = args.to.as_ref().filter(|_| !args.dry_run) {
         master.arg("--data").arg(dir);
+    }
+    if let Some(ca) = &args.ca {
+        master.arg("--ca").arg(ca);
     }
     args.options.pass_to(&mut master);
     if target.json {

@@ -156,6 +156,9 @@ pub(crate) struct Rebuild {
     pub(crate) data: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) options: RebuildOptions,
+    /// Saved CA (security/ca.key of a backup), to keep the gateways' access keys
+    #[arg(long, value_name = "FILE")]
+    pub(crate) ca: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,

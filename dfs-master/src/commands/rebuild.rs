@@ -4,7 +4,7 @@
 //! `cluster.json` is written only once the directory is complete and verified, so no master can use an unfinished one.
 //!
 //! Headers record neither credentials nor the security mode. A saved CA would therefore keep no machine joined, and
-//! the rebuild creates a new one.
+//! the rebuild creates a new one. That takes over the sealing seeds of a saved one.
 
 use std::path::Path;
 
@@ -15,6 +15,7 @@ use dfs_disk::real::RealDisk;
 use dfs_master::core::rebuild::{Disk, Options, Rebuilt, RemarkKind, Report, rebuild};
 use dfs_master::wal::{self, CheckpointStore, Identity};
 use dfs_proto::listing::{Line, ListedDisk};
+use dfs_proto::security::Blob;
 
 use super::header_dump::{self, DiskListing};
 use super::output::print_escaped;
@@ -42,7 +43,15 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
              all disks of all servers, or pass --accept-missing-replicas if the others are lost"
         );
     }
-    let written = owner::preserve(dir, || write(dir, &rebuilt, !args.options.open));
+    let logged = secure::Logged {
+        cluster: rebuilt.report.cluster,
+        authority: None,
+        masters: 1,
+        is_on_loopback: false,
+    };
+    let saved = args.ca.as_deref().map(|file| logged.require_authority(file)).transpose()?;
+    let seeds: Vec<Blob> = saved.iter().flat_map(|old| old.0.sealing_seeds()).collect();
+    let written = owner::preserve(dir, || write(dir, &rebuilt, !args.options.open, &seeds));
     let provisioned = written.with_context(|| format!("{}", dir.display()))?;
     if !args.json {
         print_escaped!(
@@ -132,7 +141,12 @@ fn show(args: &Rebuild, report: &Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn write(dir: &Path, rebuilt: &Rebuilt, is_secure: bool) -> anyhow::Result<Option<Provisioned>> {
+fn write(
+    dir: &Path,
+    rebuilt: &Rebuilt,
+    is_secure: bool,
+    former_seeds: &[Blob],
+) -> anyhow::Result<Option<Provisioned>> {
     let Rebuilt { at, checkpoint: image, report } = rebuilt;
     let Report { cluster, generation, chunk_size, goal, .. } = report;
     let identity = Identity {
@@ -152,7 +166,11 @@ fn write(dir: &Path, rebuilt: &Rebuilt, is_secure: bool) -> anyhow::Result<Optio
     let mut writer = store.begin(*at, image.conf(), image.sections())?;
     image.write(&mut |section, block| writer.block(section, block))?;
     writer.finish()?;
-    let provision = || secure::provision(dir, &Authority::create(*cluster)?, secure::options());
+    let provision = || {
+        let mut authority = Authority::create(*cluster)?;
+        authority.0.former_seeds = former_seeds.to_vec();
+        secure::provision(dir, &authority, secure::options())
+    };
     let provisioned = is_secure.then(provision).transpose()?;
     wal::complete(&disk, &identity, crate::config::log_config(), *at)?;
     // Verify the directory by reading it as a start and `dfs fsck --master-dir` do.

@@ -14,7 +14,7 @@ use crate::protocol::{Peer, hello, ino};
 #[test]
 fn sealing_keys_need_the_rights_of_root_and_outlast_the_ca() {
     let cluster = Cluster::secure(&["--servers", "1", "--replicas", "1"]);
-    sh(&cluster.mount(), "mkdir a");
+    sh(&cluster.mount(), "mkdir a; echo data > file; sync file");
     let (inner, admin) = (ino(&cluster, "a"), cluster.admin_credential());
     let keys = |credential: &Path, dir| {
         let peer = Peer::dial(&cluster.addr_of("master"), &hello(Role::Tool, credential)).unwrap();
@@ -39,4 +39,14 @@ fn sealing_keys_need_the_rights_of_root_and_outlast_the_ca() {
     eventually("the new CA", || cluster.try_dfs(&["status"]).status.success());
     let after = keys(&admin, Ino::ROOT).unwrap();
     assert!(after[0] != before[0] && after[1..] == before);
+
+    for member in ["master", "cs1"] {
+        cluster.dev("kill", &[member]);
+    }
+    let (ca, to) = (data.join("security/ca.key"), cluster.local("rebuilt"));
+    let args = ["--ca", ca.to_str().unwrap(), "--to", to.to_str().unwrap()];
+    let output = cluster.offline(&["rebuild-namespace"], &["cs1"], &args);
+    assert!(output.status.success(), "{output:?}");
+    let rebuilt = dfs_auth::MasterFiles::new(&to).load_authority().unwrap().unwrap();
+    assert_eq!(rebuilt.0.sealing_keys(Ino::ROOT)[1..], after);
 }
