@@ -24,6 +24,8 @@ pub(crate) struct Access {
     pub(crate) flags: u64,
     /// The volume may be published at one target only.
     pub(crate) is_exclusive: bool,
+    /// Only one node at a time may write the volume.
+    pub(crate) has_one_writer: bool,
 }
 
 #[derive(Debug)]
@@ -64,7 +66,11 @@ impl Access {
         for option in options.filter(|option| !matches!(*option, "" | "rw")) {
             flags |= flag(option).ok_or_else(|| unsupported(option))?;
         }
-        Ok(Access { flags, is_exclusive: mode == Mode::SingleNodeSingleWriter })
+        Ok(Access {
+            flags,
+            is_exclusive: mode == Mode::SingleNodeSingleWriter,
+            has_one_writer: mode != Mode::MultiNodeMultiWriter,
+        })
     }
 }
 

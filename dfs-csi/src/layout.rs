@@ -14,6 +14,8 @@ pub(crate) const VOLUMES: &str = "volumes";
 pub(crate) const STAGING: &str = "staging";
 /// Holds the volumes that are being removed, or that still have snapshots.
 pub(crate) const DELETED: &str = "deleted";
+/// Holds the records of the nodes that write volumes with a single-writer access mode.
+pub(crate) const WRITERS: &str = "writers";
 /// The subdirectory of a volume that pods see. The quota and the snapshots belong to its parent, beyond their reach.
 pub(crate) const DATA: &str = "data";
 
@@ -77,8 +79,12 @@ pub(crate) fn file_name(name: &str) -> Result<String> {
     if name.chars().all(is_plain) && !name.starts_with('.') {
         return Ok(name.to_owned());
     }
-    // No plain name contains `+`.
-    Ok(format!("sha256+{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, name.as_bytes()))))
+    Ok(hashed(name))
+}
+
+/// Maps any text to a file name. No plain name contains `+`.
+pub(crate) fn hashed(text: &str) -> String {
+    format!("sha256+{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes())))
 }
 
 /// Returns the directory that pods see, as names below the export's root. The root itself has none.

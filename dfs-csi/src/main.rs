@@ -1,7 +1,8 @@
 //! `dfs-csi`: the Container Storage Interface (CSI) driver. `docs/design/csi.md` describes the design.
 //!
 //! Invariants:
-//! - Neither process has lasting state of its own. The controller's is in the export, and the node's in the mount table.
+//! - Neither process has lasting state of its own. The controller's is in the export, and the node's in the mount table
+//!   and in the export's records of writers.
 //! - Each call takes effect in one atomic step, so it can be repeated after a crash.
 //! - Only a directory of a dfs mount that has just responded is published.
 

@@ -1,13 +1,14 @@
 //! The Node service. It bind-mounts directories of the node's one dfs mount, which belongs to another process.
 //!
 //! Any access to that mount can block. Publishing therefore has two phases: the first accesses the mount under a time
-//! limit and changes nothing, and the second only changes the mount table. A call that timed out never mounts later.
+//! limit and mounts nothing, and the second only changes the mount table. A call that timed out never mounts later.
 
 mod health;
 mod restrict;
 mod source;
 mod table;
 mod target;
+mod writers;
 
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -30,13 +31,16 @@ pub(crate) struct Node {
     mount: PathBuf,
     operations: Operations,
     prober: Prober,
+    writers: writers::Shared,
     /// Makes the search for a volume's other targets atomic with its mount.
     attaching: Arc<Mutex<()>>,
 }
 
 impl Node {
     pub(crate) fn new(id: String, mount: PathBuf) -> Node {
-        Node { id, mount, operations: Operations::new(), prober: Prober::new(), attaching: Arc::default() }
+        let prober = Prober::new();
+        let writers = writers::Shared::start(id.clone(), mount.clone(), prober.clone());
+        Node { id, mount, operations: Operations::new(), prober, writers, attaching: Arc::default() }
     }
 
     /// Validates a target's path without accessing it.
@@ -99,17 +103,21 @@ impl node_server::Node for Node {
             ([path.display().to_string()], format!("publish volume {} at", request.volume_id));
         let (mount, prober, attaching) =
             (self.mount.clone(), self.prober.clone(), Arc::clone(&self.attaching));
+        let writes_alone = access.has_one_writer && access.flags & libc::MOUNT_ATTR_RDONLY == 0;
+        let writers = writes_alone.then(|| self.writers.clone());
         let publish = async move {
             let inspect = move || {
                 let source = Source::open(&mount, &dir)?;
                 let no_parent =
                     || Status::failed_precondition("the target's parent directory does not exist");
                 let target = Target::open(&path)?.ok_or_else(no_parent)?;
-                Ok((target.plan(&source, access)?, source, target))
+                let plan = target.plan(&source, access)?;
+                let acquired = writers.map(|writers| writers.acquire(&source, &dir)).transpose()?;
+                Ok((plan, source, target, acquired))
             };
-            let (plan, source, target) = prober.run(inspect).await?;
+            let (plan, source, target, acquired) = prober.run(inspect).await?;
             blocking(move || {
-                let _attaching = attaching.lock();
+                let _held = (acquired, attaching.lock());
                 target.publish(plan, &source, access)
             })
             .await
@@ -129,6 +137,8 @@ impl node_server::Node for Node {
             ([path.display().to_string()], format!("unpublish volume {} at", request.volume_id));
         let unpublish = blocking(move || Target::open(&path)?.map_or(Ok(()), |target| target.unpublish()));
         self.operations.run(&verb, &objects, unpublish).await?;
+        // Unpublishing must succeed while the mount hangs, so the release may end later.
+        _ = tokio::time::timeout(health::RESPONSE_LIMIT, self.writers.release(&self.prober)).await;
         Ok(Response::new(csi::NodeUnpublishVolumeResponse {}))
     }
 

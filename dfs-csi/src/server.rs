@@ -38,7 +38,7 @@ pub(crate) async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
     result
 }
 
-/// Runs the node plugin. Nothing here accesses the mount, which blocks while its client is being replaced.
+/// Runs the node plugin. Nothing here waits for the mount, which blocks while its client is being replaced.
 pub(crate) async fn run_node(args: NodeArgs) -> anyhow::Result<()> {
     Kernel::running().admit(&[Feature::Openat2])?;
     let mut server = Server::new()?;

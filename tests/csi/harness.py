@@ -202,12 +202,12 @@ class Controller(Plugin):
 class Node(Plugin):
     """A node plugin in a mount namespace of its own, as in a container. With `own_pids`, only `kill` stops it."""
 
-    def __init__(self, export, mount, *options, own_pids=False):
+    def __init__(self, export, mount, *options, own_pids=False, id="node-1"):
         self.pods = export.dir / unique("pods")
         self.pods.mkdir()
         container = ["unshare", "--mount", "--propagation", "unchanged"]
         container += ["--pid", "--mount-proc", "--kill-child"] if own_pids else []
-        super().__init__(export, *container, BIN / "dfs-csi", "node", "--node-id", "node-1", "--mount", mount, *options)
+        super().__init__(export, *container, BIN / "dfs-csi", "node", "--node-id", id, "--mount", mount, *options)
 
     def kill(self):
         self.stop(signal.SIGKILL)

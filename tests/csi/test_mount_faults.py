@@ -6,8 +6,8 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import Controller, Export, Mounter, Node, mounts_at, refused, until
-from protocol import Refused
+from harness import Controller, Export, Mounter, Node, mounts_at, refused, run, until
+from protocol import Refused, capability
 
 
 @pytest.fixture
@@ -37,6 +37,52 @@ def test_dead_mount(machine):
     mounter.start()
     node.publish("a", second)
     assert len(mounts_at(second)) == 1 and os.listdir(second) == ["file"]
+
+
+def test_a_volume_has_one_writing_node_through_faults(cluster):
+    export = Export(cluster)
+    export.data("a").mkdir(parents=True)
+    once = {"volume_capability": capability("SINGLE_NODE_MULTI_WRITER")}
+    with Mounter(export) as mounter, Node(export, mounter.path) as node, Mounter(export) as far, Node(export, far.path, id="node-2") as other:
+
+        def check_refused(by, writer):
+            for fields in {}, {"path": "/volumes/a/data/"}:
+                with refused("FAILED_PRECONDITION", writer):
+                    by.publish("a", **once, **fields)
+
+        first, second = node.publish("a", **once), node.publish("a", **once)
+        check_refused(other, "node-1")
+        assert os.listdir(other.publish("a", readonly=True, **once)) == []
+        node.unpublish("a", first)
+        node.kill()
+        check_refused(other, "node-1")
+        node.start()
+        node.unpublish("a", first)
+        check_refused(other, "node-1")
+        node.unpublish("a", second)
+        target = other.publish("a", **once)
+
+        # The record outlasts the client's session, and the node releases it once it has a mount again.
+        far.stop(signal.SIGTERM)
+        other.unpublish("a", target)
+        check_refused(node, "node-2")
+        far.start()
+        until("the volume is released", lambda: not export.entries("writers"))
+
+        # A reboot takes the mounts, without any call.
+        target = node.publish("a", **once)
+        node.kill()
+        run("umount", target)
+        node.start()
+        until("the volume is released", lambda: not export.entries("writers"))
+
+        # The guide's command for a lost node. That node must not remove its successor's record.
+        target = node.publish("a", **once)
+        run("find", export.files / "writers", "-lname", "node-1:*", "-delete")
+        other.publish("a", **once)
+        check_refused(node, "node-2")
+        node.unpublish("a", target)
+        check_refused(node, "node-2")
 
 
 def test_snapshot_fails_rather_than_lack_the_writes_of_a_hung_mount(cluster):

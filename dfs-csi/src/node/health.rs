@@ -14,7 +14,7 @@ use crate::proto::csi::volume_usage::Unit;
 use crate::proto::signed;
 
 /// A mount that takes longer counts as hung. This covers a restart of its client, and most failovers.
-const RESPONSE_LIMIT: Duration = Duration::from_secs(5);
+pub(super) const RESPONSE_LIMIT: Duration = Duration::from_secs(5);
 /// The most threads that wait for a mount. Unpublishing uses the rest of tokio's 512.
 const THREADS_MAX: usize = 64;
 
@@ -26,7 +26,7 @@ impl Prober {
         Prober(Arc::new(Semaphore::new(THREADS_MAX)))
     }
 
-    /// Runs `probe` on a thread, which is abandoned after [`RESPONSE_LIMIT`]. It must therefore change nothing.
+    /// Runs `probe` on a thread, which is abandoned after [`RESPONSE_LIMIT`]. It must therefore be safe to finish late.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         probe: impl FnOnce() -> Result<T> + Send + 'static,

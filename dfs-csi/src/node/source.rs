@@ -17,9 +17,9 @@ use crate::capability::{Access, flags_of};
 /// A directory of a dfs mount that has just responded.
 pub(super) struct Source {
     dir: OwnedFd,
-    mount: Mount,
+    pub(super) mount: Mount,
     /// Its path from the root of its filesystem, as in the mount table.
-    root: PathBuf,
+    pub(super) root: PathBuf,
 }
 
 impl Source {
