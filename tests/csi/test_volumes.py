@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from harness import (
+    BIN,
     MIB,
     Controller,
     Export,
@@ -169,7 +170,7 @@ def test_deletion_removes_everything_and_bypasses_the_trash(cluster):
         (data / "trashed").touch()
         (data / "trashed").unlink()
         assert "trashed" in cluster.dfs("trash", "list", export.files).stdout
-        cluster.dfs("trash", "set", data / "sub", "--keep", "1d")
+        run(BIN / "dfs", *export.connection, "trash", "set", data / "sub", "--keep", "1d", env=cluster.env)
         run("chattr", "+i", data / "sub/file", data / "sub")
         # Deeper than any path can name.
         deep = os.open(data, os.O_PATH)
@@ -185,6 +186,20 @@ def test_deletion_removes_everything_and_bypasses_the_trash(cluster):
     usage = os.getxattr(export.files, "dfs.usage").decode()
     assert "trash_inodes=0" in usage, usage
     assert (export.files / "outside/file").read_text() == "kept"
+
+
+def test_deleted_volume_keeps_the_retention_of_an_administrator(cluster):
+    export = Export(cluster)
+    cluster.dfs("trash", "set", export.files, "--keep", "7d")
+    with Controller(export) as controller:
+        volume = controller.create(parameters={"trashRetention": "off"}).volume_id
+        for name in ("trashed", "live"):
+            (export.data(volume) / name).touch()
+        (export.data(volume) / "trashed").unlink()
+        controller.delete(volume)
+        export.wait_for_reaper()
+    listing = cluster.dfs("trash", "list", export.files, "--all").stdout
+    assert "/trashed" in listing and "/live" in listing, listing
 
 
 def test_directories_of_others_are_never_removed(cluster):

@@ -86,3 +86,14 @@ pub(super) fn if_exists<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
         result => result.map(Some),
     }
 }
+
+/// Ignores a refusal because of protection that an administrator has set. The volume keeps that protection.
+pub(super) fn unless_protected<T>(result: std::result::Result<T, leader::Error>) -> Result<()> {
+    match result {
+        Err(leader::Error::Refused(error)) if error.status() == dfs_proto::status::Status::NotPermitted => {
+            log::info!("an administrator's setting stays: {error}");
+        }
+        result => _ = result?,
+    }
+    Ok(())
+}

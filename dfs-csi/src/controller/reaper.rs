@@ -10,7 +10,7 @@ use dfs_proto::protect::{ListSnapshots, ListTrash, PurgeTrash, Schedule, SetSche
 
 use super::cluster::{Cluster, step};
 use super::connector::Connector;
-use super::error::{Result, if_exists};
+use super::error::{Result, if_exists, unless_protected};
 use crate::layout::{DELETED, STAGING, name_before_deletion};
 
 /// The pause after a failed pass. It doubles with each further one.
@@ -70,7 +70,7 @@ async fn remove_deleted(cluster: &Cluster) -> Result<()> {
 async fn remove_volume(cluster: &Cluster, name: &str, dir: Ino) -> Result<()> {
     let list = ListSnapshots { dir, recursive: false, from: 0 };
     if cluster.leader.call(&list).await?.schedule != Schedule::default() {
-        cluster.leader.call(&SetSchedule { dir, schedule: Schedule::default() }).await?;
+        unless_protected(cluster.leader.call(&SetSchedule { dir, schedule: Schedule::default() }).await)?;
     }
     purge_trash(cluster, dir).await?;
     let deleted = cluster.fs.with_root(DELETED).await?;
@@ -91,7 +91,9 @@ async fn purge_trash(cluster: &Cluster, dir: Ino) -> Result<()> {
         let page = cluster.leader.call(&ListTrash { dir, rest: Vec::new(), from }).await?;
         for batch in page.entries.chunks(TRASH_BATCH) {
             step("purge the trash");
-            cluster.leader.call(&PurgeTrash { ids: batch.iter().map(|entry| entry.id).collect() }).await?;
+            unless_protected(
+                cluster.leader.call(&PurgeTrash { ids: batch.iter().map(|entry| entry.id).collect() }).await,
+            )?;
         }
         next = page.next;
     }

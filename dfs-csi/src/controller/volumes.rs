@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::cluster::{Cluster, PRIVATE, step};
 use super::copy;
-use super::error::{Result, if_exists};
+use super::error::{Result, if_exists, unless_protected};
 use super::specification::{Capacity, Parameters, Specification};
 use crate::layout::{DATA, STAGING, VOLUMES, VolumeId};
 
@@ -81,7 +81,7 @@ async fn build(cluster: &Cluster, wanted: &Specification, dir: &Path) -> Result<
     }
     if trash_retention.is_some() {
         step("set the retention");
-        leader.call(&SetTrash { dir: ino, keep_s: trash_retention }).await?;
+        unless_protected(leader.call(&SetTrash { dir: ino, keep_s: trash_retention }).await)?;
     }
     if let bytes @ Some(_) = wanted.capacity.quota() {
         set_quota(cluster, ino, Limit { bytes, inodes: None }).await?;

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use crate::controller::cluster::{Cluster, step};
-use crate::controller::error::{Error, Result, if_exists};
+use crate::controller::error::{Error, Result, if_exists, unless_protected};
 
 /// The most removals in flight in one directory.
 const REMOVALS_MAX: usize = 16;
@@ -84,7 +84,7 @@ pub(super) async fn disable_trash(cluster: &Cluster, dir: &Filesystem) -> Result
     let dir = Ino(dir.metadata("/").await?.ino());
     if cluster.leader.call(&ListTrash { dir, rest: Vec::new(), from: u64::MAX }).await?.keep_s > 0 {
         step("turn the trash off");
-        cluster.leader.call(&SetTrash { dir, keep_s: Some(0) }).await?;
+        unless_protected(cluster.leader.call(&SetTrash { dir, keep_s: Some(0) }).await)?;
     }
     Ok(())
 }
