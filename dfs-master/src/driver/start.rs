@@ -39,10 +39,6 @@ pub(crate) fn apply_default_listen(run: &mut Run) -> anyhow::Result<()> {
     let path = run.data.join(LISTEN_FILE);
     if path.exists() {
         std::fs::read_to_string(&path).with_context(|| shell_word(&path))?.trim().clone_into(&mut run.listen);
-        log::info!(
-            "listening only at {}, because the cluster was created open; override with --listen",
-            run.listen
-        );
     }
     Ok(())
 }
