@@ -11,6 +11,7 @@ use dfs_proto::ids::{BootId, ClusterId};
 use dfs_proto::request::columns::Retry;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::security::Authn;
+use dfs_proto::status::Status;
 
 use super::Credential;
 use super::credential::RequestFailed;
@@ -152,6 +153,12 @@ impl Connection {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
+            // A restored master defers most requests until a chunk server has registered.
+            if matches!(error, CallError::Status(Status::Recovering, _)) && !self.registered_by.get().passed()
+            {
+                std::thread::sleep(retry::PAUSE);
+                continue;
+            }
             let was_refused = Transient::of(&error) == Some(Transient::NotLeader);
             let was_lost = Transient::of(&error) == Some(Transient::Lost);
             // A single master that does not reply has no successor, but one that closed may have restarted.
