@@ -192,6 +192,7 @@ impl<N: Net> Io<N> {
         let inode = &open.inode;
         self.check_writer(open, offset, len, false)?;
         let end = offset.saturating_add(len);
+        self.replace_set_mtime(inode, until).await?;
         let barrier = self.close_gate(inode, until).await?;
         let emptied = self.put_zeros(inode, (offset, end), 0, is_sent, until).await?;
         let buffers = {

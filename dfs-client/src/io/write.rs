@@ -15,7 +15,7 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Inode, OpenFile, Span};
 use crate::io::Io;
-use crate::io::writeback::{Extra, SCATTERED_MAX};
+use crate::io::writeback::SCATTERED_MAX;
 use crate::net::Net;
 use crate::rpc::Refused;
 use crate::split::pieces;
@@ -349,11 +349,7 @@ impl<N: Net> Io<N> {
             match buffered {
                 Buffered::Done => return Ok(data.len()),
                 Buffered::Renew => self.rpc.renew(until).await?,
-                Buffered::Touch => {
-                    inode.lock().attrs.note_write();
-                    Box::pin(self.commit(inode, Extra::default(), until)).await?;
-                    inode.lock().attrs.note_mtime(Some(SetTime::Now));
-                }
+                Buffered::Touch => self.replace_set_mtime(inode, until).await?,
                 Buffered::Admit => {
                     let admitted = debit.insert(Box::pin(self.admit(inode, span, until)).await?);
                     if inode.lock().may_buffer() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dfs_proto::ids::ChunkVersion;
-use dfs_proto::meta::{AskSize, Attr, TellSize};
+use dfs_proto::meta::{AskSize, Attr, SetTime, TellSize};
 use dfs_proto::units::IO_MAX;
 use dfs_proto::{planted, trace};
 use parking_lot::MutexGuard;
@@ -294,6 +294,17 @@ impl<N: Net> Io<N> {
     pub(crate) async fn commit_writes(&self, inode: &Arc<Inode>, until: Until) -> Result<()> {
         let is_due = inode.lock().attrs.need_commit();
         if is_due { Box::pin(self.commit(inode, Extra::default(), until)).await } else { Ok(()) }
+    }
+
+    /// Commits a new mtime if an application has set one. Call it before the file's data changes: the master keeps such a time if
+    /// this client dies.
+    pub(crate) async fn replace_set_mtime(&self, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        if inode.lock().attrs.has_set_mtime() {
+            inode.lock().attrs.note_write();
+            Box::pin(self.commit(inode, Extra::default(), until)).await?;
+            inode.lock().attrs.note_mtime(Some(SetTime::Now));
+        }
+        Ok(())
     }
 
     /// Commits the acknowledged size, the mtime and any deferred attribute change.

@@ -105,6 +105,7 @@ impl<N: Net> Client<N> {
             let env = &self.shared.env;
             let prepare = async {
                 env.pace(Resource::Bytes, to.0.inode.ino, 0).await;
+                self.shared.io.replace_set_mtime(&to.0.inode, env.default_deadline()).await?;
                 self.shared.io.prepare_relay(from, to, len).await
             };
             let prepared = tokio::select! {

@@ -124,6 +124,7 @@ impl<N: Net> Client<N> {
             creds,
         };
         let (cache, published, size) = (Arc::clone(&shared.cache), Arc::clone(inode), written.size);
+        let mtime = mtime.map(SetTime::At);
         let step = move |reply: Reply<Published>| {
             let Published { attr, replaced } = reply.body;
             let unleased = cache.note_dirs(&reply).is_none().then_some(parent);
@@ -133,6 +134,7 @@ impl<N: Net> Client<N> {
                 .for_each(|ino| cache.changed_attrs(ino));
             let mut state = published.lock();
             state.handles.note_published();
+            state.attrs.note_mtime(mtime);
             state.end_commit(scope, (synced, size), &reply.with_body(attr));
             attr
         };

@@ -18,6 +18,8 @@ use crate::unmount::SYNC_LIMIT;
 
 /// A mount that gets no syncs makes its own after one to two such periods without a write.
 const IDLE: Duration = Duration::from_millis(400);
+/// It also syncs after this many periods with writes, so that one busy file does not hold back the others.
+const BUSY_PERIODS: u32 = 3;
 
 pub(super) fn syncfs(shared: &Arc<Shared>, pid: u32, reply: ReplyEmpty) {
     if Tripwire::is_needed() && !shared.features().flags.contains(InitFlags::FUSE_HAS_SYNCFS) {
@@ -36,14 +38,10 @@ pub(super) fn syncfs(shared: &Arc<Shared>, pid: u32, reply: ReplyEmpty) {
 }
 
 impl Shared {
-    /// Makes everything durable, and reports the losses that are not in `reported`.
-    pub(super) async fn sync_all(
-        &self,
-        limit: Option<Duration>,
-        reported: Option<&ReportedLosses>,
-    ) -> Result<(), Error> {
-        let synced = self.make_durable(limit).await;
-        self.client.report_losses(reported).and(synced)
+    /// Makes everything durable, and reports the losses.
+    pub(super) async fn sync_all(&self) -> Result<(), Error> {
+        let synced = self.make_durable(None).await;
+        self.client.report_losses(None).and(synced)
     }
 
     /// Works like [`dfs_client::Client::make_durable`], and includes the stores into mappings.
@@ -71,7 +69,10 @@ impl Shared {
         if let Some(tripwire) = tripwire {
             // The kernel keeps an error for the next syncfs(2). Its own writeback gets here too, so `dfs sync` must report it as well.
             let (fs, runtime, reported) = (Arc::clone(self), runtime.clone(), ReportedLosses::default());
-            let sync = move || runtime.block_on(fs.sync_all(Some(SYNC_LIMIT), Some(&reported))).is_ok();
+            let sync = move |reports: bool| {
+                let synced = runtime.block_on(fs.make_durable(Some(SYNC_LIMIT)));
+                (!reports || fs.client.report_losses(Some(&reported)).is_ok()) && synced.is_ok()
+            };
             return tripwire.arm(Device::of(device)?, &self.saved, sync);
         }
         let has_syncfs = self.features().flags.contains(InitFlags::FUSE_HAS_SYNCFS)
@@ -85,12 +86,14 @@ impl Shared {
     async fn sync_when_idle(self: Arc<Self>) {
         let is_write = |kind: &Kind| matches!(kind, Kind::Write | Kind::Copy | Kind::Fallocate);
         // A successor's first round syncs what it has inherited.
-        let (mut before, mut synced) = (0, None);
+        let (mut before, mut synced, mut busy) = (0, None, 0);
         loop {
             tokio::time::sleep(IDLE).await;
             let writes: u64 =
                 self.stats.seen().filter(|(kind, _)| is_write(kind)).map(|(_, times)| times.count()).sum();
-            if std::mem::replace(&mut before, writes) == writes && synced != Some(writes) {
+            busy =
+                if std::mem::replace(&mut before, writes) == writes { 0 } else { (busy + 1) % BUSY_PERIODS };
+            if busy == 0 && synced != Some(writes) {
                 let result = self.client.make_durable(Some(SYNC_LIMIT)).await;
                 synced = (result != Err(Error::TimedOut)).then_some(writes);
             }

@@ -71,7 +71,7 @@ pub(crate) fn get(
     }
     if name == SYNC_XATTR.as_bytes() {
         let fs = Arc::clone(shared);
-        let sync = async move { fs.sync_all(None, None).await.map(|()| Vec::new()) };
+        let sync = async move { fs.sync_all().await.map(|()| Vec::new()) };
         return shared.tasks.run(pid, sync, move |result| respond(result, size, reply));
     }
     if name == MASTER {

@@ -43,8 +43,8 @@ struct Duty {
     tripwire: Weak<Tripwire>,
     mount: Device,
     saved: Saved,
-    /// Syncs the mount, and returns whether that has succeeded.
-    sync: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Syncs the mount, and returns whether that has succeeded. With `true`, a loss counts as a failure, and as reported.
+    sync: Box<dyn Fn(bool) -> bool + Send + Sync>,
 }
 
 /// The descriptors that a successor needs.
@@ -110,17 +110,12 @@ impl Tripwire {
         self: &Arc<Self>,
         mount: Device,
         saved: &Saved,
-        sync: impl Fn() -> bool + Send + Sync + 'static,
+        sync: impl Fn(bool) -> bool + Send + Sync + 'static,
     ) -> io::Result<()> {
         let duty = Duty { tripwire: Arc::downgrade(self), mount, saved: saved.clone(), sync: Box::new(sync) };
         if let Some(server) = &self.server {
             _ = server.0.set(duty);
             return self.dirty();
-        }
-        // The predecessor may have read one more request than it has recorded.
-        let last = saved.tripwire_request();
-        for id in [last, last + ID_STEP].into_iter().filter(|id| *id != 0) {
-            _ = reply(&self.requests, id, Err(libc::EIO));
         }
         Arc::new(Server(duty.into())).spawn(&self.requests)?;
         self.dirty()
@@ -145,6 +140,16 @@ impl Server {
 
     /// Returns when the block device has gone away.
     fn serve(&self, mut requests: &File) {
+        // A successor does not know the length that its predecessor's request needs as a reply. It fails that request, but only after
+        // a sync, because sync(2) discards the error. The predecessor may have read one more request than it has recorded.
+        if let Some(duty) = self.0.get() {
+            let last = duty.saved.tripwire_request();
+            (duty.sync)(false);
+            [last, last + ID_STEP]
+                .into_iter()
+                .filter(|id| *id != 0)
+                .for_each(|id| _ = reply(requests, id, Err(libc::EIO)));
+        }
         let mut request = vec![0; REQUEST_MAX];
         loop {
             match requests.read(&mut request) {
@@ -192,7 +197,7 @@ impl Server {
     fn sync(&self) -> bool {
         let Some(duty) = self.0.get().filter(|duty| !duty.mount.is_disconnected()) else { return true };
         // This comes first, so that a sync that begins during this one gets a write of its own.
-        duty.tripwire.upgrade().is_none_or(|tripwire| tripwire.dirty().is_ok()) && (duty.sync)()
+        duty.tripwire.upgrade().is_none_or(|tripwire| tripwire.dirty().is_ok()) && (duty.sync)(true)
     }
 }
 

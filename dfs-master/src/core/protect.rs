@@ -252,8 +252,7 @@ impl Core {
 
     fn propose_step(&mut self, command: ProtectCommand, mut step: Step) -> Result<(), Refusal> {
         // Schedules and commands must work during a rolling upgrade.
-        let is_upgrading =
-            self.state.group.is_formed() && self.state.group.record_version < AUTHORITY_VERSION;
+        let is_upgrading = !self.state.group.accepts(AUTHORITY_VERSION);
         let command = if is_upgrading { command.without_authority() } else { command };
         let caller = if command.new_snapshot().is_some() {
             self.snapshot_caller()

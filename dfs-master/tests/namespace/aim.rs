@@ -136,6 +136,7 @@ pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
         NsCommand::Setattr(op) => any(&mut op.ino),
         NsCommand::Truncate(op) => file(&mut op.ino),
         NsCommand::TruncateIntent(op) => file(&mut op.ino),
+        NsCommand::Trim(_) => unreachable!("`core_flows` tests it"),
         NsCommand::TruncateFinal(op) => {
             file(&mut op.ino);
             let waiting = model.nodes.iter().find(|(_, node)| node.intent.is_some());

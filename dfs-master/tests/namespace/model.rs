@@ -790,6 +790,7 @@ impl Model {
             NsCommand::RenameWhiteout(op) => self.rename_whiteout(op),
             NsCommand::Unlink(op) => self.unlink(op),
             NsCommand::UnlinkIf(..) => unreachable!("`versions` tests it"),
+            NsCommand::Trim(_) => unreachable!("`core_flows` tests it"),
             NsCommand::Rmdir(op) => self.rmdir(op),
             NsCommand::Rename(op) => self.rename(op),
             NsCommand::Setattr(op) => self.setattr(op),

@@ -277,6 +277,7 @@ fn caller_of(command: &mut NsCommand) -> Option<&mut Caller> {
         NsCommand::Setxattr(op) => &mut op.by,
         NsCommand::Removexattr(op) => &mut op.by,
         NsCommand::TruncateFinal(_)
+        | NsCommand::Trim(_)
         | NsCommand::Commit(_)
         | NsCommand::SetChunk(_)
         | NsCommand::ClearChunk(_)

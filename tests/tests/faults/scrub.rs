@@ -286,7 +286,7 @@ fn only_an_operator_reverts_a_chunk_to_its_last_replica() {
     let fresh = cluster.mount_again();
     let error = fs::read(fresh.0.join("file")).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
-    cluster.dfs(&[
+    _ = cluster.dfs(&[
         "discard-damaged",
         &cluster.path("file").display().to_string(),
         "--from-stale",

@@ -118,6 +118,9 @@ impl Core {
         };
         match (&record.command, record.origin) {
             (Command::Ns(NsCommand::Setattr(set)), Some(origin)) => note(origin.session, set.ino, set.mtime),
+            (Command::Publish { publish, .. }, Some(origin)) => {
+                note(origin.session, publish.ino, publish.mtime)
+            }
             (Command::Commit(file), Some(origin)) => {
                 let mtime = file.set.as_ref().and_then(|set| set.mtime).or(file.commit.mtime);
                 note(origin.session, file.commit.ino, mtime);

@@ -248,6 +248,7 @@ impl Invalidation {
                 NsCommand::Truncate(op) => (vec![op.ino], Vec::new()),
                 NsCommand::TruncateIntent(op) => (vec![op.ino], Vec::new()),
                 NsCommand::TruncateFinal(op) => (vec![op.ino], Vec::new()),
+                NsCommand::Trim(op) => (vec![op.ino], Vec::new()),
                 NsCommand::Commit(op) => (vec![op.ino], Vec::new()),
                 NsCommand::Share(op) => (vec![op.ino], Vec::new()),
                 NsCommand::Setxattr(op) => (vec![op.ino], Vec::new()),

@@ -244,7 +244,7 @@ impl Core {
         self.check_growth(&command)?;
         let group = &self.state.group;
         // The only gate on record versions. A feature whose records are newer than the migration's fails here during an upgrade.
-        if group.is_formed() && command.version() > group.record_version {
+        if !group.accepts(command.version()) {
             return Err(Status::NotSupported);
         }
         let file = match &command {

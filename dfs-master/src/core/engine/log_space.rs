@@ -101,9 +101,12 @@ impl Core {
             _ if !self.state.is_migrated() && self.state.missing_migrations().any(|it| it == *command) => {
                 return Ok(());
             }
-            Command::Ns(NsCommand::TruncateFinal(_) | NsCommand::Commit(_) | NsCommand::FreeInodes(_)) => {
-                (EXHAUSTED_BELOW, Status::Overloaded)
-            }
+            Command::Ns(
+                NsCommand::TruncateFinal(_)
+                | NsCommand::Trim(_)
+                | NsCommand::Commit(_)
+                | NsCommand::FreeInodes(_),
+            ) => (EXHAUSTED_BELOW, Status::Overloaded),
             Command::Ns(_)
             | Command::Create { .. }
             | Command::Remove { .. }

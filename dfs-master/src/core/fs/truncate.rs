@@ -42,11 +42,13 @@ pub(crate) struct Truncation {
     rest: Option<ops::Setattr>,
     /// The request whose result is that of the last record.
     origin: Option<Origin>,
+    /// The master has begun it, to remove data beyond the end of the file.
+    is_trim: bool,
 }
 
 impl Truncation {
     fn without_caller(ino: Ino) -> Truncation {
-        Truncation { caller: None, ino, rest: None, origin: None }
+        Truncation { caller: None, ino, rest: None, origin: None, is_trim: false }
     }
 }
 
@@ -205,7 +207,8 @@ impl Core {
             return Ok(());
         }
         let rest = (!alone).then_some(rest);
-        let truncation = Truncation { caller: Some(client.caller), ino, rest, origin: client.origin };
+        let truncation =
+            Truncation { caller: Some(client.caller), ino, rest, origin: client.origin, is_trim: false };
         // If attributes follow, their record carries the request id and provides the reply.
         let origin = if alone { client.origin } else { None };
         let index = self.propose(origin, Command::Ns(command), Then::Truncation(Box::new(truncation)))?;
@@ -287,9 +290,8 @@ impl Core {
                     self.fail(caller, status);
                 }
             }
-            (Some(rest), None) => _ = self.propose_own(Command::Ns(NsCommand::Setattr(rest))),
-            (None, Some(caller)) => self.reply_with_result(caller, answer, index, false),
-            (None, None) => {}
+            (_, Some(caller)) => self.reply_with_result(caller, answer, index, false),
+            (_, None) => {}
         }
     }
 
@@ -374,7 +376,11 @@ impl Core {
         let intended = self.state.ns.intent(ino).map(|intent| intent.boundary.size_epoch);
         assert_eq!(intended, Some(size_epoch), "I21: the ZERO of another truncation ends that of {ino}");
         let (truncation, origin) = self.fs.truncations.ending(&self.state, ino);
-        let ends = NsCommand::TruncateFinal(ops::TruncateFinal { ino, size_epoch, now: self.now.wall });
+        let ends = if truncation.is_trim {
+            NsCommand::Trim(ops::Trim { ino, size_epoch })
+        } else {
+            NsCommand::TruncateFinal(ops::TruncateFinal { ino, size_epoch, now: self.now.wall })
+        };
         if self.propose(origin, Command::Ns(ends), Then::Truncation(Box::new(truncation))).is_ok() {
             self.fs.truncations.set_phase(ino, Phase::Ending);
         }

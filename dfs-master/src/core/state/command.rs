@@ -262,11 +262,15 @@ impl Command {
                 NsCommand::Setxattr(ops::Setxattr { name, .. })
                 | NsCommand::Removexattr(ops::Removexattr { name, .. }),
             ) if name.as_slice() == dfs_proto::meta::ALLOCATED_XATTR => 18,
-            Command::Comparison(ComparisonCommand::Differ(..)) => 18,
-            Command::Protect(ProtectCommand::Set { .. } | ProtectCommand::CreateAdminSnapshot(_)) => 18,
-            Command::Durability(DurabilityCommand::ReportOlder(_)) => 18,
+            Command::Comparison(ComparisonCommand::Differ(..))
+            | Command::Durability(DurabilityCommand::ReportOlder(_))
+            | Command::Ns(NsCommand::Trim(_))
+            | Command::Protect(
+                ProtectCommand::Set { .. }
+                | ProtectCommand::CreateAdminSnapshot(_)
+                | ProtectCommand::TrackFile { .. },
+            ) => 18,
             Command::Users(_) | Command::Security(SecurityCommand::AddTokenWithGroups { .. }) => 17,
-            Command::Protect(ProtectCommand::TrackFile { .. }) => 18,
             Command::KeepContentEpochs => 16,
             Command::Dirs(DirCommand::Stage { .. }) => 15,
             Command::Dirs(DirCommand::Batch { steps, .. })

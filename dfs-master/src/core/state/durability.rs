@@ -293,7 +293,7 @@ impl State {
             self.durability.report(chunk, Loss { from, to, is_torn: false });
         }
         // A member of an earlier release must still be able to load the leader's checkpoints.
-        let may_store = !self.group.is_formed() || self.group.record_version >= 18;
+        let may_store = self.group.accepts(18);
         if let Some(from) = from.filter(|from| may_store && *from < to) {
             let (old_from, old_to) = self.durability.lost_writes.get(chunk.0).copied().unwrap_or((from, to));
             self.durability.lost_writes.insert(chunk.0, (from.min(old_from), to.max(old_to)));

@@ -124,6 +124,11 @@ pub enum GroupCommand {
 
 impl Group {
     #[must_use]
+    pub fn accepts(&self, record_version: u8) -> bool {
+        !self.is_formed() || self.record_version >= record_version
+    }
+
+    #[must_use]
     pub fn is_formed(&self) -> bool {
         self.id != 0
     }

@@ -24,7 +24,7 @@ type Step = (fn() -> Command, fn(&State) -> bool);
 const STEPS: [Step; 6] = [
     (
         || Command::Group(GroupCommand::SetRecordVersion(MIGRATED_VERSION)),
-        |state| !state.group.is_formed() || state.group.record_version >= MIGRATED_VERSION,
+        |state| state.group.accepts(MIGRATED_VERSION),
     ),
     (|| Command::Protect(ProtectCommand::KeepDataVersions), |state| state.ns.keeps_data_versions),
     // The chunks that exist at this record await their first comparison.

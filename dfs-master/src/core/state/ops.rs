@@ -55,7 +55,9 @@ pub use rmdir::Rmdir;
 pub use setattr::Setattr;
 pub use share::Share;
 pub use symlink::Symlink;
-pub use truncate::{Boundary, Intent, Truncate, TruncateBy, TruncateFinal, TruncateIntent, TruncateStep};
+pub use truncate::{
+    Boundary, Intent, Trim, Truncate, TruncateBy, TruncateFinal, TruncateIntent, TruncateStep,
+};
 pub use unlink::{Unlink, UnlinkIf};
 pub use unnamed::CreateUnnamed;
 pub use xattr::{Removexattr, Setxattr};
@@ -91,6 +93,7 @@ pub enum NsCommand {
     Publish(Box<Publish>),
     Bind(Bind),
     UnlinkIf(Unlink, UnlinkIf),
+    Trim(Trim),
 }
 
 /// The result of a namespace command.
@@ -104,7 +107,7 @@ pub enum NsOutcome {
     Removed(Removed),
     /// Rename, Publish. A replaced inode with 0 links is in the trash or an orphan.
     Renamed(Renamed),
-    /// Truncate, TruncateFinal, Share: the chunks that no longer belong to the file.
+    /// Truncate, TruncateFinal, Trim, Share: the chunks that no longer belong to the file.
     Truncated { attr: Attr, dropped: Vec<ChunkId> },
     /// TruncateIntent: the range that must be zeroed before TruncateFinal.
     Intended(Boundary),
@@ -143,6 +146,7 @@ impl NsCommand {
             NsCommand::Truncate(op) => Some(op.ino),
             NsCommand::TruncateIntent(op) => Some(op.ino),
             NsCommand::TruncateFinal(op) => Some(op.ino),
+            NsCommand::Trim(op) => Some(op.ino),
             NsCommand::Commit(op) => Some(op.ino),
             NsCommand::SetChunk(op) => Some(op.ino),
             NsCommand::ClearChunk(op) => Some(op.ino),
@@ -200,6 +204,7 @@ impl Namespace {
             NsCommand::Truncate(op) => op.check(self).map(drop),
             NsCommand::TruncateIntent(op) => op.check(self).map(drop),
             NsCommand::TruncateFinal(op) => op.check(self).map(drop),
+            NsCommand::Trim(op) => op.check(self).map(drop),
             NsCommand::Commit(op) => op.check(self).map(drop),
             NsCommand::SetChunk(op) => op.check(self).map(drop),
             NsCommand::ClearChunk(op) => op.check(self).map(drop),
@@ -282,6 +287,7 @@ impl Namespace {
             NsCommand::Truncate(op) => op.apply(self),
             NsCommand::TruncateIntent(op) => op.apply(self).map(NsOutcome::Intended),
             NsCommand::TruncateFinal(op) => op.apply(self),
+            NsCommand::Trim(op) => op.apply(self),
             NsCommand::Commit(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::SetChunk(op) => op.apply(self).map(|()| NsOutcome::Done),
             NsCommand::ClearChunk(op) => op.apply(self),

@@ -76,6 +76,9 @@ impl State {
             Command::Ns(NsCommand::TruncateFinal(end)) => {
                 ns.intent(end.ino).into_iter().flat_map(|intent| beyond(end.ino, intent.size)).collect()
             }
+            Command::Ns(NsCommand::Trim(trim)) => {
+                ns.inode(trim.ino).into_iter().flat_map(|inode| beyond(trim.ino, inode.size)).collect()
+            }
             Command::Ns(NsCommand::Share(share)) => {
                 self.replica_sizes(share.ino, share.index).take(1).collect()
             }

@@ -225,12 +225,13 @@ fn next_writer_waits_for_the_zeroing_if_a_dead_sessions_chunk_was_recovered_firs
     cluster.call(a.conn, &CloseSession { settled: false }).unwrap();
     cluster.clients.retain(|client| client.session != a.session);
     cluster.kill(location.members[1].server);
-    let mtime = cluster.core.state().ns.getattr(attr.ino).unwrap().mtime;
+    cluster.run(100);
+    let before = cluster.core.state().ns.getattr(attr.ino).unwrap();
     cluster.until(60_000, |cluster| cluster.open(b, attr.ino, 1, RW).is_ok());
     let primary = &cluster.server(location.members[0].server).replicas[&location.chunk()];
     assert_eq!(primary.zeroed.map(|(from, _)| from), Some(4_000));
     let after = cluster.core.state().ns.getattr(attr.ino).unwrap();
-    assert_eq!((after.size, after.mtime), (4_000, mtime));
+    assert_eq!((after.size, after.mtime, after.ctime), (4_000, before.mtime, before.ctime));
 }
 
 #[test]

@@ -1005,7 +1005,12 @@ fn allocation_has_version_18() {
     let command = Command::Ns(dfs_master::core::state::ops::NsCommand::Setxattr(op));
     let differ = Command::Comparison(ComparisonCommand::Differ(ChunkId(7), ConfigNum(3)));
     let older = Command::Durability(DurabilityCommand::ReportOlder(ChunkId(7)));
-    assert_eq!(include_str!("../../fixtures/record.v18"), hex_lines(18, [command, differ, older]));
+    let trim = dfs_master::core::state::ops::Trim { ino: Ino(3), size_epoch: dfs_proto::ids::SizeEpoch(4) };
+    let trim = dfs_master::core::state::ops::NsCommand::Trim(trim);
+    assert_eq!(
+        include_str!("../../fixtures/record.v18"),
+        hex_lines(18, [command, differ, older, Command::Ns(trim)])
+    );
 }
 
 #[test]

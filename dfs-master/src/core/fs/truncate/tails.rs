@@ -5,7 +5,6 @@
 //! before it gets a writer or is extended.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::SetTime;
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
@@ -17,7 +16,7 @@ use crate::core::replication::finalize::abandoned::GrantReadiness;
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::{Command, FinalizedChunk};
 use crate::core::state::namespace::Caller as By;
-use crate::core::state::ops::{NsCommand, Setattr, Truncate, TruncateBy, TruncateIntent, TruncateStep};
+use crate::core::state::ops::{NsCommand, Trim, TruncateBy, TruncateIntent, TruncateStep};
 
 impl Core {
     /// Returns whether a chunk may have data that its file's size does not cover, and that no later log can make part of the file.
@@ -55,19 +54,23 @@ impl Core {
         }
         match if self.awaits_size(ino, &tails) { Ok(()) } else { self.trim(ino) } {
             Ok(()) => Err(Status::Recalling),
-            // The file's end cannot be written either, or a flag keeps the file from having a gap.
-            Err(Status::Io | Status::NotPermitted) => Ok(()),
+            // The file's end cannot be written either, a flag keeps the file from having a gap, or the masters are being upgraded.
+            Err(Status::Io | Status::DiskFailed | Status::NotPermitted | Status::NotSupported) => Ok(()),
             Err(status) => Err(status),
         }
     }
 
-    /// Truncates a file to its own size, and keeps its mtime.
+    /// Truncates a file to its own size.
     fn trim(&mut self, ino: Ino) -> Result<(), Status> {
         let inode = self.state.ns.inode(ino)?;
         let (size, now, by) =
             (inode.size, self.now.wall, TruncateBy { caller: By::default(), by_handle: true });
+        let last = NsCommand::Trim(Trim { ino, size_epoch: inode.size_epoch });
+        if !self.state.group.accepts(Command::Ns(last.clone()).version()) {
+            return Err(Status::NotSupported);
+        }
         let command = match self.state.ns.truncate_step(ino, size)? {
-            TruncateStep::Direct => NsCommand::Truncate(Truncate { ino, size, now, by }),
+            TruncateStep::Direct => last,
             TruncateStep::Boundary { chunk, index, from } => {
                 let meta = self.state.chunks.get(chunk).ok_or(Status::Io)?;
                 self.check_can_zero(chunk, &meta, from)?;
@@ -78,9 +81,7 @@ impl Core {
             }
         };
         self.state.ns.check(&command)?;
-        let (mtime, by) = (Some(SetTime::At(inode.mtime)), By::default());
-        let rest = Setattr { ino, mode: None, uid: None, gid: None, atime: None, mtime, now, by };
-        let truncation = Truncation { rest: Some(rest), ..Truncation::without_caller(ino) };
+        let truncation = Truncation { is_trim: true, ..Truncation::without_caller(ino) };
         let index = self.propose(None, Command::Ns(command), Then::Truncation(Box::new(truncation)))?;
         log::info!(ino:%; "removing uncommitted data beyond the end of the file");
         self.fs.truncations.begin(ino, index);

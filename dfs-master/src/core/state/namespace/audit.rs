@@ -231,6 +231,7 @@ impl Namespace {
             NsCommand::Setxattr(op) => self.changed(xattr_op(&op.name)?, op.by.uid, op.ino),
             NsCommand::Removexattr(op) => self.changed(xattr_op(&op.name)?, op.by.uid, op.ino),
             NsCommand::TruncateFinal(_)
+            | NsCommand::Trim(_)
             | NsCommand::Commit(_)
             | NsCommand::SetChunk(_)
             | NsCommand::ClearChunk(_)

@@ -235,6 +235,7 @@ impl Namespace {
             | NsCommand::Truncate(_)
             | NsCommand::TruncateIntent(_)
             | NsCommand::TruncateFinal(_)
+            | NsCommand::Trim(_)
             | NsCommand::Commit(_)
             | NsCommand::SetChunk(_)
             | NsCommand::ClearChunk(_)

@@ -56,6 +56,7 @@ impl Namespace {
             NsCommand::Stage(_) | NsCommand::Publish(_) => Ok(()),
             // These complete calls that were acknowledged before the flag was set.
             NsCommand::TruncateFinal(_)
+            | NsCommand::Trim(_)
             | NsCommand::Commit(_)
             | NsCommand::SetChunk(_)
             | NsCommand::ClearChunk(_)

@@ -40,6 +40,15 @@ pub struct TruncateFinal {
     pub now: Timespec,
 }
 
+/// Ends a truncation to the file's own size that the master has begun, or is all of it if nothing must be zeroed. It changes no
+/// attribute and releases no allocation.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Trim {
+    pub ino: Ino,
+    /// The command fails with `OldEpoch` unless the file has this epoch.
+    pub size_epoch: SizeEpoch,
+}
+
 /// The caller of a truncation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TruncateBy {
@@ -212,5 +221,28 @@ impl TruncateFinal {
         let inode = ns.file(self.ino)?;
         ns.intents.remove(&self.ino);
         Ok(ns.set_size(self.ino, inode, intent.size, self.now))
+    }
+}
+
+impl Trim {
+    pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
+        let inode = ns.file(self.ino)?;
+        match ns.intent(self.ino) {
+            _ if inode.size_epoch != self.size_epoch => Err(Status::OldEpoch),
+            Some(intent) if intent.size == inode.size => Ok(inode),
+            None if ns.truncate_step(self.ino, inode.size)? == TruncateStep::Direct => {
+                Ok(Inode { size_epoch: next_epoch(inode.size_epoch)?, ..inode })
+            }
+            Some(_) | None => Err(Status::Recovering),
+        }
+    }
+
+    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<NsOutcome, Status> {
+        let mut inode = self.check(ns)?;
+        ns.intents.remove(&self.ino);
+        let first = ChunkIndex(ns.chunk_size.chunks_for(inode.size));
+        let dropped = ns.take_chunks(self.ino, &mut inode, first);
+        ns.inodes.set(self.ino, &inode);
+        Ok(NsOutcome::Truncated { attr: ns.attr(self.ino, &inode), dropped })
     }
 }
