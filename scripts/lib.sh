@@ -202,9 +202,9 @@ stop_cluster_apart() {
 
 # A new cluster is open without --secure. Releases up to 0.5.0 have no --open, and need none.
 dev() {
-  local mode=()
-  if [[ $1 == up && ! -e $work/cluster/dev.json && " $* " != *" --secure "* && $("$bin/dfs" dev up --help) == *--open* ]]; then mode=(--open); fi
-  "$bin/dfs" dev "$1" --dir "$work/cluster" "${mode[@]}" "${@:2}"
+  local open_flag=()
+  if [[ $1 == up && ! -e $work/cluster/dev.json && " $* " != *" --secure "* && $("$bin/dfs" dev up --help) == *--open* ]]; then open_flag=(--open); fi
+  "$bin/dfs" dev "$1" --dir "$work/cluster" "${open_flag[@]}" "${@:2}"
 }
 now_ms() { echo $(($(date +%s%N) / 1000000)); }
 # Of the cluster that was started.

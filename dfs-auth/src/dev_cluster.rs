@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fmt, fs, io};
 
 use dfs_proto::conn::{CredentialStore, Endpoint, Keyring, port};
@@ -76,9 +76,10 @@ impl Search {
             return Some(self.found.get_or_init(|| self.default.clone()));
         }
         // The master's refusal of a plaintext connection would end a mount that is waiting for the cluster.
-        let (path, began) = (dir.join(CLIENT), Instant::now());
-        while !path.exists() && began.elapsed() < ISSUE_LIMIT {
+        let (path, mut waited) = (dir.join(CLIENT), Duration::ZERO);
+        while !path.exists() && waited < ISSUE_LIMIT {
             std::thread::sleep(ISSUE_POLL);
+            waited += ISSUE_POLL;
         }
         Some(self.found.get_or_init(|| CredentialFile::new(&path)))
     }

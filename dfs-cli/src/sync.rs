@@ -1,5 +1,5 @@
-//! `dfs sync`: makes everything that was written through a mount durable. sync(1) and syncfs(2) do not reach a FUSE filesystem on
-//! most kernels.
+//! `dfs sync`: makes everything that was written through a mount durable. sync(1) and syncfs(2) reach only a mount by root,
+//! and have a time limit.
 
 use std::path::{Path, PathBuf};
 
@@ -29,11 +29,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 
 fn sync(path: &Path) -> anyhow::Result<()> {
     let synced = mount_status::read(path, STATUS_XATTR).and_then(|_| {
+        // This waits through an outage, in which syncfs would time out.
+        let waited = mount_status::sync(path);
         // This writes back the pages of shared mappings, which only the kernel has.
         let opened =
             rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
         let written_back = opened.map_or(Ok(()), rustix::fs::syncfs);
-        mount_status::sync(path).and(written_back)
+        waited.and(mount_status::sync(path)).and(written_back)
     });
     match synced {
         Ok(()) => Ok(()),

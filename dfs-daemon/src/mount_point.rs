@@ -68,16 +68,21 @@ impl Drop for WriteProtection {
 }
 
 /// Unmounts without following a symlink, for a process that may hold the mount's device.
-///
-/// The last unmount waits for the reply to DESTROY, and cannot be killed. If its thread kept the device open, a killed process would never end.
 pub fn unmount(path: &Path, flags: rustix::mount::UnmountFlags) -> io::Result<()> {
-    let without_descriptors = || {
+    Ok(without_descriptors(|| rustix::mount::unmount(path, flags | rustix::mount::UnmountFlags::NOFOLLOW))??)
+}
+
+/// Makes a call on a mount whose device this process may hold. `call` must use no descriptor.
+///
+/// A call that waits for the client's reply cannot be killed. If its thread kept the device open, a killed process would never end.
+pub fn without_descriptors<T: Send>(call: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let run = || {
         // SAFETY: the thread gets a descriptor table of its own, and uses no descriptor.
         unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
-        rustix::mount::unmount(path, flags | rustix::mount::UnmountFlags::NOFOLLOW)
+        call()
     };
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, without_descriptors)?;
-        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+        let thread = std::thread::Builder::new().spawn_scoped(scope, run)?;
+        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
 }

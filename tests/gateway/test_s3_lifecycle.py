@@ -169,7 +169,7 @@ def test_age_counts_from_the_arrival(fast_bucket):
         (bucket.dir / "busy/passing").touch()
         (bucket.dir / "busy/passing").unlink()
 
-    until("the busy directory's file has expired", lambda: add_entry() or "busy/old" not in bucket.keys(), 30)
+    until("the busy directory's file has expired", lambda: add_entry() or not bucket.keys(Prefix="busy/old"), 30)
     arrival = time.time()
     on_mount(bucket, "cp -p ../away/file busy/copy && mv ../away/file ../away/tree kept busy && touch busy/tree/new busy/kept/new")
     left = {"busy/copy", "busy/file", "busy/tree/sub/file", "busy/kept/file"}
@@ -364,7 +364,7 @@ def test_no_request_destroys_anything_outside_its_bucket(bucket):
             with refused("AccessDenied", 403):
                 call()
     bucket.put("up/new/file", b"new")
-    reply = bucket.delete_objects(Delete={"Objects": [{"Key": key} for key in bucket.keys()]})
+    reply = bucket.delete_objects(Delete={"Objects": [{"Key": key} for key in bucket.keys(Prefix="")]})
     assert reply["Deleted"] == [{"Key": "link"}]
     assert ["out of the bucket" in error["Message"] for error in reply["Errors"]] == [True] * 6
     assert other.keys() == ["dir/empty/", "dir/file", "dir/new/file"]

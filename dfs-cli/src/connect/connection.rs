@@ -153,7 +153,7 @@ impl Connection {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
-            // A restored master defers most requests until a chunk server has registered.
+            // A restored master defers most requests until most chunk servers have registered.
             if matches!(error, CallError::Status(Status::Recovering, _)) && !self.registered_by.get().passed()
             {
                 std::thread::sleep(retry::PAUSE);

@@ -141,6 +141,29 @@ impl Taken<'_> {
         self.inode.lock().ops.done(self.index).unwrap_or(self.op)
     }
 
+    /// Returns the location of an attempt that may have been applied, if the servers at `place` may have lost their record of it, and
+    /// other clients may have used the file since.
+    fn unrecorded_attempt(&self, place: &ChunkPlace, grant: Grant) -> Option<&ChunkPlace> {
+        let (first, held) = self.first_in_doubt.as_ref()?;
+        let was_alone = grant.kind == GrantKind::Write && *held == grant;
+        (!was_alone && may_have_forgotten(first, place)).then_some(first)
+    }
+
+    /// Records the error of an attempt at `place`. `was_in_doubt` says that an earlier one has an unknown outcome.
+    fn note_failure(
+        &mut self,
+        error: &NetError,
+        was_in_doubt: bool,
+        (place, grant): (&Arc<ChunkPlace>, Grant),
+    ) {
+        if may_be_applied(error) {
+            self.first_in_doubt.get_or_insert_with(|| (Arc::clone(place), grant));
+        }
+        // A server that refuses the capability, as for a finalized chunk, has not applied this attempt.
+        self.sent = was_in_doubt
+            || !matches!(error, NetError::Status(Status::BadCapability, _) | NetError::Unreachable { .. });
+    }
+
     /// Records an attempt on `chunk`. Returns whether an earlier attempt on it has an unknown outcome.
     ///
     /// The id stays when the slot gets another chunk, because a copy-on-write clone knows its source's operations.
@@ -221,18 +244,14 @@ impl<N: Net> ChunkOps<N> {
             if put.epoch.is_some_and(|epoch| epoch != place.capability.size_epoch) {
                 return Err(Refused::OldEpoch);
             }
-            let chunk = place.chunk();
+            let (chunk, grant) = (place.chunk(), inode.lock().grant());
             let op = match taken.take() {
                 Some(op) => op,
                 None => self.take_op(inode, &place, until).await?,
             };
             let op = taken.insert(op);
             let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
-            let grant = inode.lock().grant();
-            if let Some((first, held)) =
-                op.first_in_doubt.as_ref().filter(|it| may_have_forgotten(&it.0, &place))
-                && !(put.is_buffered || (grant.kind == GrantKind::Write && *held == grant))
-            {
+            if let Some(first) = op.unrecorded_attempt(&place, grant).filter(|_| !put.is_buffered) {
                 Box::pin(self.check_unseen(inode, put, first, until)).await?;
             }
             let in_doubt = op.begin_attempt(chunk);
@@ -255,15 +274,7 @@ impl<N: Net> ChunkOps<N> {
                     continue;
                 }
             };
-            if may_be_applied(&error) {
-                op.first_in_doubt.get_or_insert_with(|| (Arc::clone(&place), grant));
-            }
-            // A server that refuses the capability, as for a finalized chunk, has not applied this attempt.
-            op.sent = in_doubt
-                || !matches!(
-                    error,
-                    NetError::Status(Status::BadCapability, _) | NetError::Unreachable { .. }
-                );
+            op.note_failure(&error, in_doubt, (&place, grant));
             log::debug!("cannot write chunk {chunk} on server {}: {error}", primary.server);
             let (next, this) =
                 full.after_refusal(self.after_write(inode, &place, &error), &place, primary.server);

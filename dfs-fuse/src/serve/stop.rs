@@ -28,7 +28,7 @@ const LAZY_LIMIT: Duration = Duration::from_secs(1);
 const DETACH_WAIT: Duration = Duration::from_millis(200);
 /// The final sync ends this long after a signal.
 const SIGNAL_SYNC_LIMIT: Duration = Duration::from_secs(8);
-/// It also ends once no master has been reachable for this long.
+/// It also ends once no master has been reachable for this long. After an unmount, this time begins when the session has expired.
 const DISCONNECTED_LIMIT: Duration = Duration::from_secs(3);
 const LINK_POLL: Duration = Duration::from_millis(100);
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
@@ -212,7 +212,7 @@ async fn flush(live: &Live, signals: &mut Signals, signalled: Option<Instant>) -
         tokio::select! {
             biased;
             synced = client.sync_all(Some(limit)) => drained.and(synced),
-            () = disconnected(client) => Err(Error::TimedOut),
+            () = disconnected(client, is_unmounted) => Err(Error::TimedOut),
         }
     };
     let interrupted = async {
@@ -235,11 +235,11 @@ async fn flush(live: &Live, signals: &mut Signals, signalled: Option<Instant>) -
 }
 
 /// Returns once no master has been reachable for [`DISCONNECTED_LIMIT`].
-async fn disconnected(client: &Client<TcpNet>) {
+async fn disconnected(client: &Client<TcpNet>, outlasts_session: bool) {
     let mut linked = Instant::now();
     while linked.elapsed() < DISCONNECTED_LIMIT {
         tokio::time::sleep(LINK_POLL).await;
-        if client.session_left().is_some() {
+        if client.session_left().is_some() || (outlasts_session && !client.lease_left().is_zero()) {
             linked = Instant::now();
         }
     }

@@ -38,9 +38,10 @@ pub(super) fn responds(mount: &Mount) -> bool {
     if !mount.is_visible() {
         return true;
     }
-    let none: &mut [u8] = &mut [];
-    match rustix::fs::lgetxattr(mount.path(), PROBE, none) {
-        Ok(_) | Err(rustix::io::Errno::NODATA) => true,
+    let probe = || rustix::fs::lgetxattr(mount.path(), PROBE, &mut [0_u8; 0][..]);
+    match dfs_daemon::mount_point::without_descriptors(probe).and_then(|probed| Ok(probed?)) {
+        Ok(_) => true,
+        Err(error) if error.raw_os_error() == Some(libc::ENODATA) => true,
         Err(error) => {
             log::error!("mount health check failed: {error}");
             false

@@ -290,7 +290,12 @@ impl Core {
             (Step::Reply(caller, _), Ok(())) => {
                 self.reply_with_result(caller, answer, self.state.applied, true);
             }
-            (Step::Reply(caller, _) | Step::Limited(caller, _), Err(status)) => self.fail(caller, status),
+            (Step::Reply(caller, event), Err(status)) => {
+                // The audit log has the command already.
+                self.command_event(caller, &format!("{event}: not applied: {status}"));
+                self.fail(caller, status);
+            }
+            (Step::Limited(caller, _), Err(status)) => self.fail(caller, status),
             (Step::Restored(request, entries), _) => self.trash_restored(&request, &entries),
             (Step::Purged(request, rest), _) => {
                 if let Err(Refusal(status, why)) = self.continue_purge(request.clone(), rest) {

@@ -49,8 +49,8 @@ pub(crate) struct Guard {
     swept: Micros,
     /// A hash of the CA's key.
     revocation_key: Option<Fingerprint>,
-    /// A chunk server has reported its revocations.
-    has_report: bool,
+    /// The chunk servers that have reported their revocations.
+    reporters: std::collections::BTreeSet<dfs_proto::ids::ServerNum>,
     /// The reported revocations that the log lacks, and how many there have been.
     unlogged: BTreeMap<PrincipalId, u32>,
     learned: u64,

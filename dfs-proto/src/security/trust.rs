@@ -69,6 +69,12 @@ impl Revocations {
 }
 
 impl Trust {
+    /// A restored log does not know the principals that joined after its backup.
+    fn is_revoked(&self, principal: PrincipalId) -> bool {
+        self.revoked.contains(&principal)
+            || self.revocations.0.get(&principal).is_some_and(|(oldest, _)| *oldest == Revocations::ALL_KEYS)
+    }
+
     /// Returns why an established connection of this peer must end, and what its operator should do.
     pub fn check_open(&self, peer: Authn) -> Result<(), String> {
         match peer {
@@ -77,7 +83,7 @@ impl Trust {
                  machine (dfs 0.3 or later), or name a readable credential file with --credential"
                     .to_owned(),
             ),
-            Authn::Principal(identity) if self.revoked.contains(&identity.principal) => Err(format!(
+            Authn::Principal(identity) if self.is_revoked(identity.principal) => Err(format!(
                 "credential {} was revoked; get a new token with `dfs token create` and run `dfs join --force`",
                 identity.principal
             )),

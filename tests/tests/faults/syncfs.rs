@@ -69,8 +69,14 @@ mount --bind m bind; umount -i m; user cp -r data bind/d/4; waits umount -i bind
 container() { timeout 30 unshare -mpf --mount-proc --propagation private bash -ec "dfs-fuse --credential $DFS_CREDENTIAL m; $1"; }
 container 'cp -r data m/d/5; sync -f m'
 container 'cp -r data m/d/6; umount -i m'
+
+# An unmount outlasts an outage of all masters.
+attach; user cp -r data m/d/7; rm -f resumed
+for n in 1 2 3; do dfs dev kill --dir disk/c master$n >/dev/null; done
+(sleep 5; : > resumed; for n in 1 2 3; do dfs dev start --dir disk/c master$n >/dev/null & done; wait) &
+umount -icl m; [ -e resumed ]; wait
 attach; cut_power
-for round in 1 2 3 4 5 6; do diff -r data m/d/$round; done; dfs damaged >/dev/null
+for round in 1 2 3 4 5 6 7; do diff -r data m/d/$round; done; dfs damaged >/dev/null
 "#;
 
 fn run(environment: &str, script: &str) {

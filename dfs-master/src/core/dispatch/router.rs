@@ -288,7 +288,7 @@ impl Core {
     fn server_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
         if caller.op == Op::Register {
             let request: Register = decode(body)?;
-            self.learn_revocations(&request.revocations);
+            self.learn_revocations(request.server, &request.revocations);
             return self.as_server(caller, request.server, |core| core.register_request(caller, request));
         }
         let server = self.engine.link(caller.conn).and_then(|link| link.server).ok_or(Status::NotServing)?;

@@ -12,7 +12,7 @@ use dfs_proto::units::Micros;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::core::Core;
-use crate::core::state::namespace::{Label, Trashed};
+use crate::core::state::namespace::{Authority, Label, Trashed};
 use crate::core::state::protect::ProtectCommand;
 
 /// The most versions of one name with one owner and deleter, so that a file that is replaced in a loop does not displace everything else.
@@ -164,6 +164,10 @@ impl Core {
         let mut surplus = Vec::new();
         for (id, entry) in stamped.take(SLICE) {
             (expiry.counted_below, expiry.due_s) = (id + 1, expiry.due_s.min(deadline_s(entry)));
+            // Otherwise a user could purge a protected entry by reusing its name.
+            if entry.authority() > Authority::User {
+                continue;
+            }
             if expiry.versions.len() >= NAMES_MAX {
                 expiry.versions.retain(|_, ids| ids.len() > FEW_VERSIONS);
                 if expiry.versions.len() >= NAMES_MAX / 2 {

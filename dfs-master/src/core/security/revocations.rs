@@ -4,7 +4,7 @@
 //! at once, also during a hold, and are logged when that is possible.
 
 use dfs_proto::admin::Recover;
-use dfs_proto::ids::PrincipalId;
+use dfs_proto::ids::{PrincipalId, ServerId};
 use dfs_proto::request::Op;
 use dfs_proto::security::{Authn, Fingerprint, PrincipalRole, Revocations};
 use dfs_proto::status::Status;
@@ -31,7 +31,7 @@ impl Core {
     }
 
     /// Takes the report of a chunk server.
-    pub(crate) fn learn_revocations(&mut self, report: &Revocations) {
+    pub(crate) fn learn_revocations(&mut self, server: ServerId, report: &Revocations) {
         let Some(key) = self.guard.revocation_key else { return };
         let before = self.guard.learned;
         for (&id, &(generation, given)) in &report.0 {
@@ -43,7 +43,7 @@ impl Core {
                 self.guard.learned += 1;
             }
         }
-        self.guard.has_report = true;
+        self.guard.reporters.extend(self.state.servers.by_id(server).map(|server| server.num));
         if self.guard.learned > before {
             let count = self.guard.learned - before;
             log::warn!(
@@ -67,15 +67,16 @@ impl Core {
         self.guard.unlogged.is_empty()
     }
 
-    /// Returns whether this master was restored, and has heard of no chunk server since.
+    /// Returns whether this master was restored, and has not heard of most chunk servers since. Any one may have missed a revocation.
     ///
     /// A restore leaves a bootstrap record for the logged CA, which stays unlogged meanwhile. An order of that record's admin
     /// logs it, and so ends the wait.
     pub(super) fn awaits_revocations(&self) -> bool {
         let logged = self.state.security.settings.authority;
-        self.pending_bootstrap().is_some_and(|bootstrap| Some(bootstrap.authority) == logged)
-            && !self.guard.has_report
-            && !self.state.servers.is_empty()
+        self.pending_bootstrap().is_some_and(|bootstrap| Some(bootstrap.authority) == logged) && {
+            let count = self.state.servers.iter().filter(|it| !self.state.servers.is_removed(it.num)).count();
+            count > 0 && self.guard.reporters.len() <= count / 2
+        }
     }
 
     /// Suspends the tokens and credentials of a restored log until its revocations are known.
@@ -91,7 +92,7 @@ impl Core {
         if !self.awaits_revocations() || !is_suspect() {
             return Ok(());
         }
-        Err("the metadata was restored, and no chunk server has reported the later revocations yet; start one, or use \
+        Err("the metadata was restored, and most chunk servers have not reported the later revocations yet; start them, or use \
              security/admin.credential in the master's directory"
             .to_owned())
     }

@@ -178,6 +178,19 @@ fn versions_of_a_name_do_not_displace_those_of_another_user() {
 }
 
 #[test]
+fn reusing_a_name_purges_nothing_under_an_administrators_retention() {
+    let mut site = Site::new();
+    let [home, _] = site.homes();
+    site.order(&dfs_proto::protect::SetTrash { dir: Ino::ROOT, keep_s: Some(86_400) }).unwrap();
+    for _ in 0..130 {
+        site.mkdir(ALICE, home, "name").unwrap();
+        site.rmdir(ALICE, home, "name");
+    }
+    site.cluster.run(6_000);
+    assert_eq!(site.listing(ALICE).len(), 130);
+}
+
+#[test]
 fn space_comes_from_the_largest_trash_that_has_any() {
     let mut site = Site::new();
     let mut deleted = Vec::new();

@@ -119,7 +119,7 @@ impl Core {
             let (index, end) = self.state.ns.chunk_size().locate(size);
             let is_rounded = meta.index == index && extent == end.next_multiple_of(BLOCK_SIZE);
             let was_in_doubt = self.coherence.tails().remove(key);
-            let tail = (key, Some(extent).filter(|_| !is_rounded));
+            let tail = (key, (!is_rounded).then_some(extent));
             if (was_in_doubt || !is_rounded) && self.is_beyond_end((key, Some(extent))) {
                 self.coherence.tails().insert(tail);
                 tail.1.iter().for_each(|_| self.trim_if_idle(tail));

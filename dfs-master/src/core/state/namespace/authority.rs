@@ -27,7 +27,7 @@ impl Authority {
     }
 
     /// Infers who set a retention. One beyond the default was meant to protect, so it counts as root's.
-    fn of_retention(keep_s: u64) -> Authority {
+    pub(super) fn of_retention(keep_s: u64) -> Authority {
         if keep_s > TRASH_KEEP_DEFAULT_S { Authority::Root } else { Authority::User }
     }
 }

@@ -206,9 +206,20 @@ impl Namespace {
     pub fn retention(&self, dir: Ino) -> u64 {
         let Some((at, keep_s)) = self.retentions_above(dir).next() else { return 0 };
         // A user may have set it before root set the one above, or have moved the directory here.
-        let is_users = self.creators.authorities.get(&Guarded::Retention(at)) == Some(&Authority::User);
-        let floor = is_users.then(|| self.retention_floor(at, Authority::User)).flatten();
-        floor.map_or(keep_s, |(floor_s, _)| keep_s.max(floor_s))
+        let logged = |dir| self.creators.authorities.get(&Guarded::Retention(dir)).copied();
+        let floor_s = match logged(at) {
+            Some(Authority::User) => self.retention_floor(at, Authority::User).map(|(floor_s, _)| floor_s),
+            // Earlier releases logged no authority. Their records must replay unchanged, so only a logged one overrides theirs.
+            None if Authority::of_retention(keep_s) == Authority::User
+                && self.inode(at).is_ok_and(|it| it.uid != 0) =>
+            {
+                self.retentions_above(at)
+                    .find(|(above, _)| logged(*above) > Some(Authority::User))
+                    .map(|it| it.1)
+            }
+            Some(_) | None => None,
+        };
+        keep_s.max(floor_s.unwrap_or(0))
     }
 
     pub(crate) fn put_in_trash(&mut self, ino: Ino, label: Label, removal: Removal, keep_s: u64) {
