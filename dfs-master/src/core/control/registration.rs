@@ -81,7 +81,7 @@ impl Core {
         // Only a process that held all its replicas, and completed its writes, leaves none that can be torn.
         let follows_clean_stop = request.stopped_cleanly
             && known.is_some_and(|server| server.reconciled && request.hb_ctr == server.info.hb_ctr + 1);
-        let has_kept_files = known.is_none_or(|server| self.keeps_its_kernel(&request, server));
+        let has_kept_files = self.state.servers.has_kept_files(request.server, request.os_boot);
         let logged = known.map(|server| server.info.clone());
         if let Some(num) = num.filter(|_| is_restored) {
             // The evidence is gone once the new start counter is logged.
@@ -111,13 +111,6 @@ impl Core {
             }
         }
         Ok(())
-    }
-
-    /// Returns whether the server still runs the kernel under which it was confirmed for all its chunks.
-    fn keeps_its_kernel(&self, request: &Register, known: &Server) -> bool {
-        let had_all =
-            known.reconciled || self.cluster.servers().get(known.num).is_some_and(|live| live.has_kept_files);
-        had_all && known.info.os_boot == request.os_boot
     }
 
     /// Returns whether a process with a higher start counter is running. The request is then a late message from a dead

@@ -86,6 +86,9 @@ pub struct Registry {
     changes: AddressChanges,
     /// An index of [`Server::draining`], which the scan needs for every replica.
     draining: BTreeSet<ServerNum>,
+    /// The servers that were reconciled, or first registered, under their current kernel. Checkpoints lack this, which at worst causes
+    /// a needless report of a loss.
+    same_kernel: BTreeSet<ServerNum>,
     maintained: BTreeMap<ServerNum, Maintenance>,
     /// Removed servers, and whether each stays drained if it returns. All of them are draining.
     removed: BTreeMap<ServerNum, bool>,
@@ -146,9 +149,21 @@ impl Registry {
         let old = self.get(num);
         let reconciled = old.is_some_and(|old| old.info.boot == info.boot && old.reconciled);
         let draining = old.is_some_and(|old| old.draining);
+        if self.has_kept_files(info.id, info.os_boot) {
+            self.same_kernel.insert(num);
+        } else {
+            self.same_kernel.remove(&num);
+        }
         self.restore(Server { num, info, reconciled, draining });
         self.epoch += 1;
         Some(num)
+    }
+
+    /// Returns whether a server that registers under this kernel still has every file that it has created since it was reconciled.
+    pub(crate) fn has_kept_files(&self, id: ServerId, os_boot: OsBootId) -> bool {
+        self.by_id(id).is_none_or(|old| {
+            old.info.os_boot == os_boot && (old.reconciled || self.same_kernel.contains(&old.num))
+        })
     }
 
     pub fn mark_reconciled(&mut self, num: ServerNum, boot: BootId) {

@@ -167,6 +167,23 @@ fn chunk_without_replicas_is_no_loss_after_a_restart_of_all_servers() {
 }
 
 #[test]
+fn chunk_without_replicas_is_no_loss_if_the_master_restarts_during_the_servers_return() {
+    let (mut cluster, _, _, location) = cluster_with_sparse_file();
+    for at in 0..cluster.servers.len() {
+        cluster.kill(cluster.servers[at].num);
+        cluster.servers[at].restart(false);
+        let (conn, register) = (cluster.connect(Role::ChunkServer), cluster.servers[at].register());
+        cluster.call(conn, &register).unwrap();
+    }
+    cluster.sync();
+    cluster.restart(0);
+    cluster.servers.iter_mut().for_each(|server| server.alive = true);
+    cluster.rejoin_all();
+    cluster.until(60_000, |cluster| cluster.meta(location.chunk()).version > location.capability.version);
+    assert_no_loss(&mut cluster);
+}
+
+#[test]
 fn chunk_without_replicas_is_reported_after_a_power_cut() {
     let (mut cluster, _, _, location) = cluster_with_sparse_file();
     restart_servers(&mut cluster, location.chunk(), true);
