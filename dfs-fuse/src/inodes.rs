@@ -96,6 +96,9 @@ enum Owner {
     Ambiguous,
 }
 
+/// How many further names of one file are remembered. A rename from a forgotten name invalidates both names.
+const MAX_LINKS: usize = 64;
+
 #[derive(Debug, Default)]
 struct KernelInode {
     lookups: u64,
@@ -103,8 +106,8 @@ struct KernelInode {
     generation: u16,
     /// The name under which the inode was last reported to the kernel.
     name: NameHash,
-    /// The inode had several links when it was last reported under a name.
-    linked: bool,
+    /// The other names under which a file with several links has been reported.
+    links: Vec<NameHash>,
     owner: Owner,
     /// Created with O_TMPFILE and not linked yet.
     unnamed: bool,
@@ -173,8 +176,16 @@ impl Inodes {
         let mut state = self.state.lock();
         let known = state.known.entry(attr.ino).or_default();
         known.lookups += 1;
-        known.name = name;
-        known.linked = attr.nlink > 1 && attr.kind != FileKind::Dir;
+        let previous = std::mem::replace(&mut known.name, name);
+        if attr.nlink <= 1 || attr.kind == FileKind::Dir {
+            known.links = Vec::new();
+        } else if known.lookups > 1 && previous != name {
+            known.links.retain(|link| *link != name);
+            if known.links.len() == MAX_LINKS {
+                known.links.remove(0);
+            }
+            known.links.push(previous);
+        }
         known.record_reply(attr);
         known.generation.into()
     }
@@ -192,14 +203,14 @@ impl Inodes {
         }
     }
 
-    /// Records a rename. Returns false if the kernel may have another inode under the old name. Only the last name of a file
-    /// with several links is recorded, and the file may have lost and regained it, so such a file is always suspect.
+    /// Records a rename. Returns false if the kernel may have another inode under the old name.
     pub(crate) fn moved(&self, ino: Ino, from: NameHash, to: NameHash) -> bool {
-        self.state
-            .lock()
-            .known
-            .get_mut(&ino)
-            .is_some_and(|known| std::mem::replace(&mut known.name, to) == from && !known.linked)
+        let mut state = self.state.lock();
+        let Some(known) = state.known.get_mut(&ino) else { return false };
+        let previous = std::mem::replace(&mut known.name, to);
+        // If another of the file's links has moved, the previous name still leads to the file.
+        previous == from
+            || known.links.iter_mut().find(|link| **link == from).map(|link| *link = previous).is_some()
     }
 
     /// Returns the name under which the inode was last reported to the kernel.
