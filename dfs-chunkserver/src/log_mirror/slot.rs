@@ -344,6 +344,8 @@ pub(super) fn clear<D: Disk>(disk: &D, dir: &str) -> io::Result<()> {
             for entry in disk.list(&sub)?.into_iter().filter(|entry| !entry.is_dir) {
                 disk.remove(&format!("{sub}/{}", entry.name))?;
             }
+            // Otherwise a power cut could bring the files back into the next mirror in this directory.
+            disk.sync_dir(&sub)?;
         }
     }
     Ok(())

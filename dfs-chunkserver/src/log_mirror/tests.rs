@@ -225,6 +225,21 @@ fn mirror_resumes_after_any_power_cut_and_keeps_reported_progress() {
 }
 
 #[test]
+fn files_of_a_deleted_mirror_do_not_return_after_a_power_cut() {
+    for seed in 0..16 {
+        let disk = SimDisk::new(seed, 64 << 20);
+        follow(&mut mirrors(&[&disk]), &Master::new(1), 99).unwrap();
+        assert_is(&disk, A, &Master::new(1));
+        super::slot::clear(&disk, A).unwrap();
+        disk.power_cut();
+        let disk = disk.reopen();
+        for sub in ["log", "snapshot"] {
+            assert!(disk.list(&format!("{A}/{sub}")).unwrap().is_empty(), "seed {seed}: {sub}");
+        }
+    }
+}
+
+#[test]
 fn zeroed_tail_is_repaired_but_a_different_tail_starts_a_new_mirror() {
     for torn in [true, false] {
         let disk = SimDisk::new(1, 64 << 20);
