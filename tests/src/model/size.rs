@@ -1,12 +1,13 @@
 //! The size oracle: the valid sizes of a file, in sectors, after all applications have ended.
 //!
 //! The size must be the end of a write or the size that a truncation set, unless a truncation to a smaller size
-//! certainly came later. [`super::register`] checks the contents. One check needs the size: a file may end in zeros
-//! only if a truncation extended it, zeros were punched or written there, or a write there was lost (I21).
+//! certainly came later, or the start of a write that was reported as lost. [`super::register`] checks the contents.
+//! One check needs the size: a file may end in zeros only if a truncation extended it, zeros were punched or written
+//! there, or a write there was lost (I21).
 
 use super::FileNum;
 use super::Tick;
-use super::history::{History, Kind, Loss, Outcome, Write};
+use super::history::{Flush, History, Kind, Loss, Outcome, Write};
 use super::stamp::{Found, Stamp};
 
 /// Describes the violation, if any, of a file of `size` sectors whose last sector holds `last`.
@@ -28,6 +29,20 @@ pub fn check(history: &History, file: FileNum, size: u64, last: Option<Found>) -
             truncation.first < size && truncation.invoke > after && is_certain(history, truncation)
         })
     };
+    // A growing file ends where a buffered write begins that was reported as lost, even if another write went further.
+    let ends_at_lost_write = changes.iter().any(|lost| {
+        let reports_loss = |flush: &Flush| {
+            (flush.file, flush.actor.client) == (file, lost.actor.client)
+                && flush.returned.is_some_and(|end| end.outcome != Outcome::Done && end.at > lost.invoke)
+        };
+        (lost.kind, lost.through, lost.first) == (Kind::Bytes, false, size)
+            && survives(&lost)
+            && history.flushes.iter().any(reports_loss)
+            && changes.iter().any(|other| other.kind == Kind::Bytes && other.end > lost.end)
+    });
+    if ends_at_lost_write {
+        return None;
+    }
     if size > 0 && !changes.iter().filter(sets).any(|write| survives(&write)) {
         return Some(format!("ends at {size}, which no write or truncation set that was not cut off since"));
     }
@@ -53,6 +68,7 @@ fn is_certain(history: &History, truncation: &Write) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::Actor;
+    use super::super::history::FlushKind;
     use super::*;
 
     const F: FileNum = FileNum(1);
@@ -75,6 +91,21 @@ mod tests {
         assert!(check(&history, F, 8, Some(Found::Stamp(Stamp(1)))).is_some(), "it was truncated");
         history.tail_lost(Tick(2));
         assert_eq!(check(&history, F, 8, Some(Found::Stamp(Stamp(1)))), None, "the truncation is lost");
+    }
+
+    #[test]
+    fn file_may_end_before_a_write_only_if_its_loss_was_reported() {
+        let mut history = History::default();
+        for (stamp, first, end) in [(Stamp(1), 40, 48), (Stamp(2), 16, 24)] {
+            let write = history.write(A, F, stamp, first, end);
+            history.write_returned(write, Outcome::Done, false);
+        }
+        let zeros = Some(Found::Stamp(Stamp::ZERO));
+        assert!(check(&history, F, 16, zeros).is_some());
+        let close = history.flush(A, F, FlushKind::Close);
+        history.flush_returned(close, Outcome::Failed);
+        assert_eq!(check(&history, F, 16, zeros), None);
+        assert!(check(&history, F, 15, zeros).is_some());
     }
 
     #[test]
