@@ -135,7 +135,7 @@ def test_link_does_not_pass_to_a_later_file_of_its_name(cluster, gateway, accoun
         (folder,) = [it["id"] for it in web.get("trash")["entries"] if it["path"] == "/folder"]
         (entry,) = [it for it in web.get("trash", within=folder)["entries"] if it["path"] == "/folder/other"]
         web.post("trash/restore", path=entry["path"], id=entry["id"])
-        web.delete("trash")
+        cluster.dfs("trash", "purge", "--yes", account.home)
     for name in ("chain", "replaced"):
         web.put(name, b"second", conflict="replace")
     for name in ("deleted", "chain"):
