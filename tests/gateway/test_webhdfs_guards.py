@@ -1,5 +1,6 @@
 """WebHDFS: authentication, confinement, bad input, limits, peers, and failures of the gateway and of a master."""
 
+import contextlib
 import dataclasses
 import http.client
 import json
@@ -34,7 +35,10 @@ def test_only_a_valid_key_is_accepted(web, account, cluster):
     stream = web.stream("PUT", "/late", "CREATE").write(b"data")
     cluster.dfs("key", "revoke", account.key)
     until("the key stops working", lambda: status(delegation=web.token) == 403)
-    assert stream.close() == 403 and list(account.home.iterdir()) == []
+    # The gateway closes the connection of a running transfer, unless the upload ends first.
+    with contextlib.suppress(ConnectionError):
+        assert stream.close() == 403
+    assert list(account.home.iterdir()) == []
 
 
 def test_keys_with_a_scope(web, account, cluster, gateway):
