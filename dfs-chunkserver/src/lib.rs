@@ -20,6 +20,7 @@ pub mod store;
 pub mod exec;
 pub mod config;
 pub mod run;
+mod saved_value;
 pub mod headers;
 pub mod log_mirror;
 

@@ -4,7 +4,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use dfs_disk::real::RealDisk;
 use dfs_disk::{read_file, replace_file};
@@ -14,8 +13,6 @@ use dfs_proto::security::{Revocations, Trust};
 const PATH: &str = "revocations-v1.json";
 /// An entry has at most 53 bytes.
 const LEN_MAX: usize = Revocations::MAX * 64;
-/// The pause after a failed write.
-const RETRY: Duration = Duration::from_secs(60);
 
 fn read(root: &Path) -> io::Result<Revocations> {
     Ok(serde_json::from_slice(&read_file(&RealDisk::new(root)?, PATH, LEN_MAX)?)?)
@@ -38,21 +35,12 @@ fn store(root: &Path, revocations: &Revocations) -> io::Result<()> {
     replace_file(&RealDisk::new(root)?, PATH, &serde_json::to_vec(revocations)?)
 }
 
-/// Saves every change on one disk. Each disk has its own task, so a hung disk delays no other.
+/// Saves every change on one disk.
 pub(crate) async fn keep_current(path: PathBuf, keyring: Keyring) {
-    let Some(mut changes) = keyring.watch() else { return };
-    loop {
-        let (trust, root) = (changes.borrow_and_update().clone(), path.clone());
-        let write = move || store(&root, &trust.revocations);
-        let Ok(written) = tokio::task::spawn_blocking(write).await else { return };
-        if let Err(error) = &written {
-            log::warn!(disk:% = path.display(); "cannot save the revocations in {PATH}: {error}");
-        }
-        tokio::select! {
-            _ = changes.changed() => {}
-            () = tokio::time::sleep(RETRY), if written.is_err() => {}
-        }
-    }
+    let Some(changes) = keyring.watch() else { return };
+    let what = format!("the revocations in {PATH}");
+    crate::saved_value::keep_current(path, changes, &what, |root, trust| store(root, &trust.revocations))
+        .await;
 }
 
 #[cfg(test)]

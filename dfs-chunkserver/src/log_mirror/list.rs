@@ -5,7 +5,6 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, read_file, replace_file};
@@ -15,8 +14,6 @@ use super::MirrorStatus;
 
 /// Enough for host names of the maximum length.
 const LEN_MAX: usize = LOG_MIRRORS_MAX * 512;
-/// The pause after a failed write.
-const RETRY: Duration = Duration::from_secs(60);
 
 /// Returns the addresses, or none if the file is missing or unreadable.
 pub(crate) fn read<D: Disk>(disk: &D) -> Vec<String> {
@@ -34,19 +31,11 @@ fn store<D: Disk>(disk: &D, list: &[String]) -> io::Result<()> {
     }
 }
 
-/// Saves every change of the list on one disk. Each disk has its own task, so a hung disk delays no other.
+/// Saves every change of the list on one disk.
 pub(crate) async fn keep_current(path: PathBuf, status: MirrorStatus) {
-    let mut lists = status.list.subscribe();
-    loop {
-        let (list, root) = (lists.borrow_and_update().clone(), path.clone());
-        let write = move || list.map_or(Ok(()), |list| store(&RealDisk::new(&root)?, &list));
-        let Ok(written) = tokio::task::spawn_blocking(write).await else { return };
-        if let Err(error) = &written {
-            log::warn!(disk:% = path.display(); "cannot save the addresses of the log mirrors: {error}");
-        }
-        tokio::select! {
-            _ = lists.changed() => {}
-            () = tokio::time::sleep(RETRY), if written.is_err() => {}
-        }
-    }
+    let what = "the addresses of the log mirrors";
+    crate::saved_value::keep_current(path, status.list.subscribe(), what, |root, list| {
+        list.map_or(Ok(()), |list| store(&RealDisk::new(root)?, &list))
+    })
+    .await;
 }
