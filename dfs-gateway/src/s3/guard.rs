@@ -229,7 +229,7 @@ fn check_v2(headers: &HeaderMap, query: &Query, is_refused: bool) -> Result<()> 
             InvalidArgument,
             "the parameter {name:?} is repeated"
         );
-        // Whoever replays a request for a bucket could add it.
+        // A client that replays a request for a bucket could add it.
         ensure!(
             name != "publicAccessBlock",
             InvalidRequest,

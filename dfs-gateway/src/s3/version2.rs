@@ -23,7 +23,7 @@ const USE_V4: &str = "presign it with version 4. For boto3, pass Config(signatur
 
 /// Refuses a presigned URL whose holder could make it do more than was signed.
 fn check_presigned(query: &Query, target: Option<Target>) -> Result<()> {
-    // Whoever has a URL for a listing can change or remove its prefix.
+    // The holder of a URL for a listing can change or remove its prefix.
     ensure!(
         target.is_some_and(|target| target.has_key),
         AccessDenied,
