@@ -203,6 +203,8 @@ system_tests() {
   beside production rust_tests production
   stage manual scripts/test-manual.sh
   hear_of_all
+  # Runs alone: it asserts that the link limits a stream, and not the processors.
+  stage long-link rust_tests long-link
   # Runs alone: it asserts how soon a killed client is back.
   stage machines scripts/test-systemd.sh five
   # Runs alone: other load would move the bottlenecks that it sets up.

@@ -205,8 +205,8 @@ fn long_link_gets_many_connections_and_loses_no_data_with_them() {
     let rig = &Rig::up_far(20, "--replicas 2");
     let data = &random(rig, 150);
     let break_connections = || {
-        let (_, server) = middle_chunk(rig, "file");
         clock::within(Duration::from_secs(30), "eight bulk connections", || most_connections(rig) >= 9);
+        let (_, server) = middle_chunk(rig, "file");
         // Stopped processes keep their sockets, so the connections break with data in flight.
         rig.cluster.send_signal(&server, Signal::STOP);
         thread::sleep(Duration::from_millis(500));
