@@ -1,5 +1,6 @@
 //! The client's settings, and its callbacks into the embedding program.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,6 +118,17 @@ pub trait Upcalls: Send + Sync + 'static {
     /// Invalidates the kernel's pages and attributes of an inode whose grant has ended. The grant returns to the master
     /// once `done` is acknowledged or dropped.
     fn invalidate(&self, ino: Ino, done: Ack);
+
+    /// Reports that a recalled grant is about to return. Writes are no longer buffered, and other clients cannot use the file until the
+    /// future ends. That lets a call whose first part was buffered finish undisturbed.
+    fn grant_ends(&self, _ino: Ino) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
+        None
+    }
+
+    /// Returns whether the kernel may have stores into a mapping of the file, which [`Upcalls::invalidate`] would write back.
+    fn may_be_dirty(&self, _ino: Ino) -> bool {
+        false
+    }
 
     /// Invalidates entries that another client has changed. That client's call returns once `done` is acknowledged or
     /// dropped.

@@ -35,7 +35,7 @@ pub(crate) use self::pause::Pauses;
 pub(crate) use self::reflink::{OpenPlace, PARTS};
 pub use self::seek::Seek;
 pub(crate) use self::server_copy::Prepared;
-pub(crate) use self::write::Placed;
+pub(crate) use self::write::{Placed, Write};
 
 use self::pools::Pools;
 use self::unsynced_closed::UnsyncedFiles;

@@ -84,5 +84,5 @@ pub use io::Seek;
 pub use lease::{CachedAttr, Found, LeaseStamp};
 pub use lock::LockAsk;
 pub use metrics::Counts;
-pub use ops::{CAPABILITY, ChunkLocation, Place, Publication, Successor};
+pub use ops::{AppendLock, CAPABILITY, ChunkLocation, Merged, Place, Publication, Successor};
 pub use shared::ReportedLosses;

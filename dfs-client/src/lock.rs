@@ -8,9 +8,9 @@
 //!
 //! Owns the users' lock quotas and each inode's `LockState`. May use `inode` and the folders below it.
 
-mod append;
 mod closing;
 mod local;
+mod reserved;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -28,6 +28,8 @@ use crate::inode::{InodeTable, LockQuotas};
 use crate::net::Net;
 use crate::rpc::{Refused, Rpc};
 use crate::session::Session;
+
+pub(crate) use self::reserved::Reserved;
 
 /// The interval at which a waiting request is repeated, because the master's notification can be lost with a
 /// connection.

@@ -11,6 +11,7 @@ mod handover;
 mod inspect;
 mod locations;
 mod lock;
+mod merge;
 mod namei;
 mod open;
 mod publish;
@@ -23,7 +24,9 @@ mod warm;
 mod xattrs;
 
 pub use self::copy::Place;
+pub use self::data::AppendLock;
 pub use self::handover::Successor;
 pub use self::locations::ChunkLocation;
+pub use self::merge::Merged;
 pub use self::publish::Publication;
 pub use self::xattrs::CAPABILITY;

@@ -34,6 +34,8 @@ mod privileges;
 mod programs;
 mod recall;
 mod relay;
+mod renames;
+mod resets;
 mod restart;
 mod retries;
 mod risks;
@@ -44,6 +46,7 @@ mod syncfs;
 mod tasks;
 mod wal_index;
 mod warm;
+mod writes;
 mod xattrs;
 
 use std::collections::HashMap;

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{self, IoSlice, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// FUSE_NOTIFY_INVAL_INODE, _INVAL_ENTRY, _STORE, _RESEND and _INC_EPOCH.
@@ -26,6 +26,11 @@ static NOTIFYING: RwLock<()> = RwLock::new(());
 /// Keeps notifications from starting while the guard lives. Returns `None` if one is in progress.
 pub(crate) fn stop_notifications() -> Option<RwLockWriteGuard<'static, ()>> {
     NOTIFYING.try_write()
+}
+
+/// Counts as a notification while the guard lives, for another call that waits for a request.
+pub(crate) fn begin_notification() -> RwLockReadGuard<'static, ()> {
+    NOTIFYING.read()
 }
 
 /// The length of `struct fuse_out_header`: length, code, and a request ID, which is 0 for notifications.

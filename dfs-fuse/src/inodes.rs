@@ -108,6 +108,8 @@ struct KernelInode {
     name: NameHash,
     /// The other names under which a file with several links has been reported.
     links: Vec<NameHash>,
+    /// When the file was last found under a name that another client had given it.
+    moved: Option<Instant>,
     owner: Owner,
     /// Created with O_TMPFILE and not linked yet.
     unnamed: bool,
@@ -134,6 +136,15 @@ struct AttrVersion {
 }
 
 impl KernelInode {
+    /// Returns whether the kernel has the inode, but not under this name.
+    fn lacks_name(&self, name: NameHash) -> bool {
+        self.lookups > 0 && ![name, NameHash::default()].contains(&self.name) && !self.links.contains(&name)
+    }
+
+    fn was_moved(&self) -> bool {
+        self.moved.is_some_and(|at| clock::now().duration_since(at) < CHANGE_RETENTION)
+    }
+
     fn record_reply(&mut self, attr: &Attr) {
         let (now, new) = (clock::now(), AttrVersion::from(attr));
         self.ambiguous |= self.reported.is_some_and(|(old, at)| {
@@ -171,10 +182,22 @@ impl Inodes {
         Inodes { state: ProfiledMutex::new("inodes", state), saved }
     }
 
-    /// Records an entry reply, with which the kernel takes a reference and caches `attr`. Returns the inode's generation.
-    pub(crate) fn entry(&self, attr: &Attr, name: NameHash) -> u64 {
+    /// Records an entry reply, with which the kernel takes a reference and caches `attr`. Returns the inode's generation, and
+    /// whether the name may be cached. After another client's rename it may not, so that an identical rename here must look it up.
+    pub(crate) fn entry(&self, attr: &Attr, name: NameHash) -> (u64, bool) {
         let mut state = self.state.lock();
         let known = state.known.entry(attr.ino).or_default();
+        // Old hard links are found all the time, but they leave the ctime alone.
+        let is_same =
+            |(version, _): (Option<AttrVersion>, _)| version.is_some_and(|it| it.ctime == attr.ctime);
+        if known.lacks_name(name)
+            && attr.kind != FileKind::Dir
+            && (attr.nlink == 1 || !known.reported.is_some_and(is_same))
+        {
+            known.moved = Some(clock::now());
+        } else if known.lookups == 0 && !known.file.is_open() {
+            known.file.size.reaches(attr.size);
+        }
         known.lookups += 1;
         let previous = std::mem::replace(&mut known.name, name);
         if attr.nlink <= 1 || attr.kind == FileKind::Dir {
@@ -187,7 +210,20 @@ impl Inodes {
             known.links.push(previous);
         }
         known.record_reply(attr);
-        known.generation.into()
+        (known.generation.into(), !known.was_moved())
+    }
+
+    /// Records an entry reply whose attributes the kernel discards. Returns the generation, or `None` if the kernel lacks the inode.
+    pub(crate) fn reference(&self, ino: Ino) -> Option<u64> {
+        let mut state = self.state.lock();
+        let known = state.known.get_mut(&ino)?;
+        known.lookups += 1;
+        Some(known.generation.into())
+    }
+
+    /// Records a link that this client has made, before its entry reply.
+    pub(crate) fn linked(&self, ino: Ino, name: NameHash) {
+        self.state.lock().known.entry(ino).and_modify(|known| known.links.push(name));
     }
 
     /// Records that the inode lost a name through this mount.
@@ -218,9 +254,9 @@ impl Inodes {
         self.state.lock().known.get(&ino).map(|known| known.name)
     }
 
-    /// Returns whether the kernel may have the inode under another name.
-    pub(crate) fn has_other_name(&self, ino: Ino, name: NameHash) -> bool {
-        self.state.lock().known.get(&ino).is_some_and(|known| known.lookups > 0 && known.name != name)
+    /// Returns whether the kernel may still have the inode under a name from which another client has moved it to `name`.
+    pub(crate) fn may_have_moved_to(&self, ino: Ino, name: NameHash) -> bool {
+        self.state.lock().known.get(&ino).is_some_and(|known| known.lacks_name(name) || known.was_moved())
     }
 
     /// Returns whether the kernel's ownership checks have certainly used the owner in `attr`.
@@ -317,13 +353,12 @@ impl Inodes {
         self.state.lock().known.entry(ino).or_default().file.opened(access);
     }
 
-    /// Records that the kernel released a descriptor.
-    pub(crate) fn released(&self, ino: Ino, access: Access) {
+    /// Records that the kernel released a descriptor. See [`CachedFile::released`] for the result.
+    pub(crate) fn released(&self, ino: Ino, access: Access) -> bool {
         let mut state = self.state.lock();
-        if let Some(known) = state.known.get_mut(&ino) {
-            known.file.released(access);
-            state.drop_if_unused(ino);
-        }
+        let may_be_mapped = state.known.get_mut(&ino).is_some_and(|known| known.file.released(access));
+        state.drop_if_unused(ino);
+        may_be_mapped
     }
 
     /// Returns whether the kernel's cached attributes, if it has any, equal `fresh`. Pass `None` if the current
@@ -358,13 +393,15 @@ impl Inodes {
         self.state.lock().note(ino, Change::Uncommitted);
     }
 
-    /// Records an uncommitted write up to `end`. The kernel itself invalidates the attributes that a write changes.
+    /// Records an uncommitted write that extends the kernel's size to at least `end`. The kernel itself invalidates the attributes that a
+    /// write changes.
     pub(crate) fn written(&self, ino: Ino, end: u64) {
         let mut state = self.state.lock();
         state.note(ino, Change::Uncommitted);
         if let Some(known) = state.known.get_mut(&ino) {
             known.reported.iter_mut().for_each(|(version, _)| *version = None);
             known.file.touch(end);
+            known.file.size.reaches(end);
         }
     }
 
@@ -481,6 +518,18 @@ mod tests {
         inodes.state.lock().known.get_mut(&INO).unwrap().reported.as_mut().unwrap().1 -= CHANGE_RETENTION;
         inodes.attributes(&attr(4));
         assert!(inodes.kernel_attrs_match(INO, Some(&attr(4))));
+    }
+
+    #[test]
+    fn name_is_suspect_after_a_foreign_rename_but_not_after_a_link() {
+        let (inodes, [a, b, c, d]) =
+            (Inodes::new(), [b"a", b"b", b"c", b"d"].map(|name| NameHash::of(Ino(1), name)));
+        let linked = |sec| Attr { nlink: 3, ctime: Timespec { sec, nsec: 0 }, ..attr(1) };
+        assert!(inodes.entry(&linked(1), a).1 && inodes.entry(&linked(1), b).1);
+        inodes.linked(INO, c);
+        assert!(inodes.entry(&linked(2), c).1);
+        assert_eq!([a, b, c, d].map(|name| inodes.may_have_moved_to(INO, name)), [false, false, false, true]);
+        assert!(!inodes.entry(&linked(3), d).1 && inodes.may_have_moved_to(INO, d));
     }
 
     #[test]

@@ -7,17 +7,21 @@
 //! - **A size**, from any reply, write or notification. It applies a larger size before it drops its last page, which has zeros
 //!   after the old end.
 //!
-//! Four rules follow:
+//! Five rules follow:
 //! 1. A change that bypasses the pages drops them before it returns: a direct write, a write that a read has overtaken, or another
 //!    client's write.
 //! 2. The last page is dropped before the kernel learns a size that it does not cover.
 //! 3. Dirty pages are written back before an operation that bypasses them: a recall, a sync, a search for holes, or direct I/O.
-//! 4. A read that a truncation on this mount has shortened gets its reply after the kernel has the new size.
+//! 4. A read that a truncation has shortened gets its reply after the kernel has the new size.
+//! 5. If other writes can bypass a dirty page, its writeback stores only the bytes that have changed ([`twins`]).
 
 mod file;
 mod invalidate;
 pub(crate) mod notify;
 mod overtaken;
+pub(crate) mod own_call;
+mod size;
+mod twins;
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -29,10 +33,14 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use dfs_proto::units::Timespec;
 
+use file::InFlight;
 pub(crate) use file::{CachedFile, Mark};
-use file::{InFlight, SharedWrite};
 pub(crate) use invalidate::{Invalidator, RequestQueue};
 use overtaken::PageReads;
+pub(crate) use twins::{SavedTwins, Stretch};
+
+/// How often a read into pages is repeated because the file is being truncated.
+const FILL_TRIES: u32 = 3;
 
 /// Work that a reply must wait for.
 pub(crate) type Work<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
@@ -42,16 +50,37 @@ pub(crate) type Work<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 pub(crate) enum Route {
     Direct,
     Pages,
-    /// The kernel writes back a mapped page.
-    Writeback,
 }
 
 /// A read or write request.
 #[derive(Clone, Debug)]
 pub(crate) struct Transfer {
     pub(crate) request: u64,
+    pub(crate) pid: u32,
     pub(crate) route: Route,
     pub(crate) range: Range<u64>,
+}
+
+/// A read into pages.
+#[derive(Debug)]
+pub(crate) struct Fill {
+    ino: Ino,
+    read: Transfer,
+    /// Precedes the fetch of its data.
+    requested: Mark,
+    tries: u32,
+}
+
+/// A write that an application has made.
+#[derive(Debug)]
+pub(crate) struct Write {
+    transfer: Transfer,
+    /// The file's previous write through the pages.
+    previous: u64,
+    /// It has `O_APPEND`, or its offset may be the kernel's size.
+    pub(crate) may_append: bool,
+    /// Dirty pages must be written back before it, because their writeback would undo it.
+    pub(crate) follows_writeback: bool,
 }
 
 #[derive(Debug)]
@@ -74,13 +103,18 @@ impl PageCache {
         self.client.cache_state(ino) == CacheState::Shared
     }
 
+    /// Returns the file's size if no other client can change it.
+    pub(crate) fn own_size(&self, file: &FileHandle) -> Option<u64> {
+        (!self.is_shared(file.ino())).then(|| file.known_size())
+    }
+
     /// Writes back and drops the file's pages. The library lets rate-limited reads pass meanwhile, because they hold pages.
     pub(crate) fn drop_pages(&self, ino: Ino) -> Work<'_> {
         Box::pin(self.client.forget_pages(ino))
     }
 
     pub(crate) fn may_be_dirty(&self, ino: Ino) -> bool {
-        self.file(ino, |file| file.may_be_dirty())
+        self.invalidator.may_be_dirty(ino)
     }
 
     /// Writes back a sparse file that is opened for reading. cp and tar look for holes in a file that has fewer blocks than bytes,
@@ -95,15 +129,27 @@ impl PageCache {
 
     /// Prepares the reply to an open. sendfile and mappings use the pages and the size without revalidating them.
     pub(crate) async fn before_open(&self, file: &FileHandle, has_stale_attrs: bool) {
+        let requested = self.mark(file.ino());
+        if let Some(reset) = self.invalidator.shrink(file.ino(), file.known_size(), requested) {
+            Box::pin(reset).await;
+        }
         if file.access().read && (!file.cached() || (has_stale_attrs && !file.keeps_pages())) {
             Box::pin(self.invalidator.refresh(file.ino(), file.known_size())).await;
         }
     }
 
+    /// Records the end of a descriptor. `may_be_mapped` is the result of [`CachedFile::released`].
+    pub(crate) fn released(&self, ino: Ino, may_be_mapped: bool) {
+        if !may_be_mapped {
+            self.invalidator.twins().dropped(ino, u64::MAX);
+        }
+    }
+
     /// Records a read into pages, before its data is fetched.
-    pub(crate) fn fill_begins(&self, ino: Ino, request: u64, range: Range<u64>) {
-        self.file(ino, |file| file.fills(request));
-        self.reads.begins(request, ino, range);
+    pub(crate) fn fill_begins(&self, ino: Ino, read: Transfer) -> Fill {
+        let requested = self.file(ino, |file| (file.fills(read.request), file.mark()).1);
+        self.reads.begins(ino, read.clone());
+        Fill { ino, read, requested, tries: 0 }
     }
 
     /// Records that such a read must wait. Invalidations wait until the result is dropped, which must follow its reply.
@@ -111,53 +157,74 @@ impl PageCache {
         self.file(ino, |file| Some(file.read_waits()))
     }
 
-    /// Prepares the reply to a read into pages that found `len` of `wanted` bytes. The kernel fills the rest with zeros, and
-    /// returns them up to the size that it knows.
-    pub(crate) fn before_fill(
-        &self,
-        ino: Ino,
-        offset: u64,
-        len: usize,
-        wanted: u32,
-    ) -> Option<Work<'static>> {
-        let read = offset..offset + len as u64;
-        if len == wanted as usize || !self.file(ino, |file| file.ends_at_new_size(&read)) {
-            return None;
-        }
-        Some(Box::pin(self.invalidator.clone().until_size_is_set(ino, read)))
-    }
-
-    /// Records a write, before it is applied.
-    pub(crate) fn write_begins(&self, ino: Ino, write: &Transfer) {
-        match write.route {
-            Route::Direct => {}
-            Route::Pages => self.file(ino, |file| {
-                file.fills(write.request);
-                file.cover(write.range.end);
-            }),
-            Route::Writeback => {
-                // Counted even if it does not wait, because the kernel may queue more with its reply.
-                self.file(ino, |file| drop(file.writeback_waits()));
-                self.invalidator.note_shared_write(ino, SharedWrite::Mapped);
+    /// Prepares the reply to a read into pages. If the data is short, the kernel adds zeros, and returns them up to the size that it knows.
+    /// If that may be too large, this returns work after which the read must be repeated. `may_reset` is false on a read-only mount.
+    pub(crate) fn before_fill(&self, fill: &mut Fill, data: &[u8], may_reset: bool) -> Option<Work<'static>> {
+        let (ino, wanted) = (fill.ino, fill.read.range.clone());
+        let found = wanted.start..wanted.start + data.len() as u64;
+        if found != wanted && fill.tries < FILL_TRIES {
+            let is_set = self.file(ino, |file| file.ends_at_new_size(&found));
+            if !is_set {
+                drop(self.invalidator.shrink(ino, found.end, fill.requested));
+            }
+            let is_overtaken = || self.file(ino, |file| file.is_truncated_since(fill.requested));
+            if is_set || may_reset && (self.invalidator.awaits_reset(ino) || is_overtaken()) {
+                (fill.requested, fill.tries) = (self.mark(ino), fill.tries + 1);
+                return Some(Box::pin(self.invalidator.clone().until_size_is_set(ino, found)));
             }
         }
+        let len = usize::try_from(wanted.end - wanted.start).unwrap_or(0);
+        let kept =
+            self.file(ino, |file| file.needs_twins()).is_some_and(|always| always || self.is_shared(ino));
+        self.invalidator.twins().fill(ino, fill.read.request, (wanted.start, len), data, kept);
+        self.limit_twins(kept);
+        None
+    }
+
+    fn limit_twins(&self, has_added: bool) {
+        if let Some(ino) = has_added.then(|| self.invalidator.twins().excess()).flatten() {
+            drop(self.invalidator.evict(ino));
+        }
+    }
+
+    /// Records an application's write, before it is applied. `own_size` is [`PageCache::own_size`].
+    pub(crate) fn write_begins(
+        &self,
+        ino: Ino,
+        transfer: Transfer,
+        (data, has_append_flag): (&[u8], bool),
+        own_size: Option<u64>,
+    ) -> Write {
+        let Transfer { request, route, ref range, .. } = transfer;
+        let (may_append, previous, follows_writeback, needs_twins) = self.file(ino, |file| {
+            let may_append = file.size.write_begins(range.start, has_append_flag, own_size);
+            if route == Route::Direct {
+                return (may_append, 0, file.direct_write_begins(), None);
+            }
+            file.fills(request);
+            file.cover(range.end);
+            (may_append, std::mem::replace(&mut file.last_write, request), false, file.needs_twins())
+        });
+        if let Some(always) = needs_twins {
+            let kept = always || own_size.is_none();
+            self.invalidator.twins().write(ino, request, range.start, data, kept);
+            self.limit_twins(kept);
+        }
+        Write { transfer, previous, may_append: may_append || has_append_flag, follows_writeback }
     }
 
     /// Returns the invalidation that an applied write needs. A read that begins later fetches the new data.
     pub(crate) fn after_write(
         self: &Arc<Self>,
         file: &FileHandle,
-        write: Transfer,
+        write: Write,
         appends: bool,
     ) -> Option<Work<'static>> {
-        let (ino, Transfer { request, route, range }) = (file.ino(), write);
-        match route {
-            // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
-            Route::Direct if appends && file.known_size() > range.end => {
-                // This thread may be outside the runtime, on which the refresh spawns a task.
-                let (invalidator, size) = (self.invalidator.clone(), file.known_size());
-                Some(Box::pin(async move { invalidator.refresh(ino, size).await }))
-            }
+        let (ino, range) = (file.ino(), write.transfer.range.clone());
+        // The kernel assumes that an append has landed at the requested offset.
+        let size = if appends { file.known_size() } else { range.end };
+        match write.transfer.route {
+            Route::Direct if size > range.end => Some(Box::pin(self.invalidator.refresh(ino, size))),
             Route::Direct => {
                 self.file(ino, |file| file.last_fill())?;
                 let this = Arc::clone(self);
@@ -166,12 +233,51 @@ impl PageCache {
                     this.file(ino, |file| file.cover(range.end));
                 }))
             }
+            Route::Pages if size != range.end => {
+                self.file(ino, CachedFile::misplaced);
+                // The writer may hold a page until it has its reply.
+                drop(self.invalidator.refresh(ino, size));
+                None
+            }
             Route::Pages => {
-                let overtaken = self.reads.overtaking(request, ino, &range)?;
+                let overtaken = self.reads.overtaking(ino, &write.transfer, write.previous)?;
                 Some(Box::pin(self.invalidator.clone().drop_overtaken(ino, range, overtaken)))
             }
-            Route::Writeback => None,
         }
+    }
+
+    /// Raises the kernel's size if it lags although the file is no longer shared. Fewer writes then look like appends.
+    pub(crate) fn catch_up(&self, file: &FileHandle) {
+        if let Some(size) = self.own_size(file)
+            && self.file(file.ino(), |it| it.size.may_be_below(size))
+        {
+            drop(self.invalidator.refresh(file.ino(), size));
+        }
+    }
+
+    /// See [`SizeBounds::truncation_risk`](size::SizeBounds::truncation_risk).
+    pub(crate) fn truncation_risk(&self, file: &FileHandle) -> Option<bool> {
+        let own_size = self.own_size(file);
+        self.file(file.ino(), |file| file.size.truncation_risk(own_size))
+    }
+
+    /// Records the writeback of mapped pages. Returns its stretches if any page may have a twin, and whether the other pages may be
+    /// from an earlier session.
+    pub(crate) fn writeback_begins(
+        &self,
+        ino: Ino,
+        offset: u64,
+        data: &[u8],
+    ) -> (Option<Vec<Stretch>>, bool) {
+        // Counted even if it does not wait, because the kernel may queue more with its reply.
+        let has_lapsed = self.file(ino, |file| (file.writeback_waits(), file.has_lapsed_pages).1);
+        (self.invalidator.twins().write_back(ino, offset, data), has_lapsed)
+    }
+
+    /// Records that pages have stores that are not in the file. They are dropped once their writeback has its reply.
+    pub(crate) fn writeback_failed(&self, ino: Ino) {
+        self.file(ino, CachedFile::misplaced);
+        drop(self.invalidator.evict(ino));
     }
 
     /// Returns whether a reply can have these attributes at once. `revalidates` is true before the kernel uses its cache.
@@ -195,28 +301,36 @@ impl PageCache {
 
     /// Updates the kernel's pages and size to `attr`, because the kernel may discard the reply. `route` is that of the descriptor
     /// for which the kernel revalidates, and `None` for an application's stat.
-    pub(crate) async fn before_getattr(&self, attr: &mut Attr, requested: Mark, route: Option<Route>) {
+    ///
+    /// Returns false if a truncation has intervened, and the attributes must be fetched again.
+    pub(crate) async fn before_getattr(
+        &self,
+        attr: &mut Attr,
+        requested: Mark,
+        route: Option<Route>,
+    ) -> bool {
         let (ino, is_outgrown) = (attr.ino, !self.is_ready_for(attr, false));
         if route.is_none() && !is_outgrown {
-            return;
+            return true;
+        }
+        // The reset cannot be awaited, because `SEEK_END` holds the inode's lock. An undisturbed reply has the same effect.
+        if route.is_some() && self.invalidator.shrink(ino, attr.size, requested).is_some() {
+            return !self.file(ino, |file| file.is_touched_since(requested));
         }
         let is_shared = self.is_shared(ino);
         let is_current = || !self.file(ino, |file| file.is_truncated_since(requested));
-        if is_current() {
-            if route == Some(Route::Pages)
-                && self.file(ino, |file| file.must_drop(attr, requested, is_shared))
-            {
-                self.drop_pages(ino).await;
-                self.file(ino, |file| file.dropped(attr, requested));
-            } else if is_outgrown {
-                self.invalidator.drop_outgrown(ino, attr.size).await;
-            }
+        if !is_current() {
+            return false;
         }
-        if is_current() {
-            self.invalidator.raise_size(ino, attr.size, requested, is_shared || is_outgrown).await;
-            if route.is_some() && !is_shared {
-                self.file(ino, |file| file.granted(attr));
-            }
+        if route == Some(Route::Pages) && self.file(ino, |file| file.must_drop(attr, is_shared)) {
+            self.drop_pages(ino).await;
+            self.file(ino, |file| file.dropped(attr, requested));
+        } else if is_outgrown {
+            self.invalidator.drop_outgrown(ino, attr.size).await;
+        }
+        self.invalidator.raise_size(ino, attr.size, requested, is_shared || is_outgrown).await;
+        if route.is_some() && !is_shared && is_current() {
+            self.file(ino, |file| file.granted(attr));
         }
         if route.is_some() && attr.mtime != attr.ctime && self.is_shared(ino) {
             // The kernel drops its pages only if the mtime changes, and another client may have written the file and restored its
@@ -224,6 +338,7 @@ impl PageCache {
             attr.mtime =
                 Timespec { sec: attr.ctime.sec, nsec: (attr.ctime.nsec + attr.mtime.nsec) % 1_000_000_000 };
         }
+        is_current()
     }
 
     /// Records a setattr or link request, whose reply must go through [`PageCache::force`]. `size` is the size that it sets.
@@ -233,18 +348,30 @@ impl PageCache {
 
     /// Records that a setattr has failed, so that the kernel keeps its size.
     pub(crate) fn change_failed(&self, ino: Ino) {
-        self.change_requested(ino, None);
+        self.file(ino, |file| {
+            file.change_requested(None);
+            file.size.change_failed();
+        });
     }
 
     /// Records that this client has set the size, before the reply is sent. A raise to an earlier size must not follow the reply.
-    pub(crate) async fn truncated(&self, ino: Ino) {
-        self.file(ino, CachedFile::truncated);
+    ///
+    /// Returns whether another client's write has come meanwhile. It may have followed the truncation, so the size must be fetched again.
+    pub(crate) async fn truncated(&self, ino: Ino) -> bool {
+        let is_disturbed = self.file(ino, CachedFile::truncated) | self.invalidator.void_refreshes(ino);
         self.invalidator.until_raised(ino).await;
+        is_disturbed
     }
 
-    /// Calls `respond` with the size for the reply to a setattr or a link by the thread `pid`.
-    pub(crate) fn force(&self, attr: &Attr, truncates: bool, pid: u32, respond: impl FnOnce(u64)) {
-        let forced = self.file(attr.ino, |file| Some(file.force(attr.size, truncates, pid)));
+    /// Prepares the reply to the client's [own call](own_call). Returns its size, which must not expose more of the last page.
+    pub(crate) async fn before_reset(&self, attr: &Attr) -> u64 {
+        self.invalidator.until_raised(attr.ino).await;
+        attr.size.min(self.file(attr.ino, |file| file.size.ceiling()))
+    }
+
+    /// Calls `respond` with the size for the reply to a setattr, a link or a creation by the thread `pid`.
+    pub(crate) fn force(&self, attr: &Attr, pid: u32, respond: impl FnOnce(u64)) {
+        let forced = self.file(attr.ino, |file| Some(file.force(attr.size, pid)));
         respond(forced.map_or(attr.size, |forced| forced.size));
         if let Some(forced) = forced {
             self.file(attr.ino, |file| file.sent(forced));

@@ -1,7 +1,8 @@
-//! Reads the facts about a caller that FUSE does not report from `/proc`: groups, capabilities, pending signals, CPU
-//! time and the current system call. Files that can wait for this mount belong in [`blocking`].
+//! Reads the facts about a caller that FUSE does not report from `/proc`: groups, capabilities, pending signals and CPU
+//! time. Files that can wait for this mount belong in [`blocking`].
 
 pub(crate) mod blocking;
+pub(crate) mod call;
 mod capability;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -120,35 +121,6 @@ pub(crate) fn time_if_running(pid: u32) -> Option<Duration> {
     status(pid).filter(|text| has_state(text, 'R'))?;
     let times = read(pid, "schedstat")?;
     times.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
-}
-
-/// Returns whether a thread is blocked in a rename, or `None` while it runs. Returns false if this process may not
-/// trace it.
-///
-/// Not for a thread that may be closing files, see [`killed`].
-pub(crate) fn renames(pid: u32) -> Option<bool> {
-    const RENAMES: &[libc::c_long] = &[
-        #[cfg(target_arch = "x86_64")]
-        libc::SYS_rename,
-        #[cfg(target_arch = "x86_64")]
-        libc::SYS_renameat,
-        // renameat, which the libc crate does not name there.
-        #[cfg(target_arch = "aarch64")]
-        38,
-        libc::SYS_renameat2,
-    ];
-    let call = read(pid, "syscall").unwrap_or_default();
-    let number = call.split_whitespace().next().unwrap_or_default();
-    (number != "running").then(|| number.parse().is_ok_and(|number| RENAMES.contains(&number)))
-}
-
-/// Returns whether the thread is known to wait in another system call than this one.
-pub(crate) fn calls_other_than(pid: u32, call: libc::c_long) -> bool {
-    let line = read(pid, "syscall").unwrap_or_default();
-    line.split_whitespace()
-        .next()
-        .and_then(|number| number.parse().ok())
-        .is_some_and(|number: libc::c_long| number != call)
 }
 
 /// Returns the name of a thread's program, or an empty string if it has exited.

@@ -207,7 +207,7 @@ impl Base {
         let inodes = Arc::new(Inodes::saving_in(Some(saved.clone())));
         let (notify, page_jobs) = notify::channel();
         let (callbacks, name_jobs) = callbacks::channel(&inodes);
-        let pages = Invalidator::new(&inodes, notify);
+        let pages = Invalidator::new(&inodes, notify, runtime.clone());
         let recalls = Recalls {
             inodes,
             pages,
@@ -252,7 +252,7 @@ impl Base {
         supports_epoch: bool,
     ) -> anyhow::Result<Live> {
         self.recalls.slots.attach(mount.connection(), config.options.max_background);
-        self.page_jobs.serve(session.kernel(shared)?).context("cannot start a thread")?;
+        self.page_jobs.serve(session.kernel(shared)?, mount.path()).context("cannot start a thread")?;
         crate::procfs::blocking::start().context("cannot start a thread")?;
         shared.mount_flags.watch(&mount).context("cannot watch the mount table")?;
         shared.mount_flags.refresh();

@@ -83,10 +83,22 @@ impl Range {
     /// A reserved range that applications cannot lock. It serializes appends when several clients write a file.
     pub const APPEND: Range = Range { start: u64::MAX, end: u64::MAX };
 
-    /// Returns whether this is a valid range or [`Range::APPEND`].
+    /// Returns the reserved range that serializes merges into `len` bytes at `offset`. They must lie within a file.
+    #[must_use]
+    pub fn merging(offset: u64, len: u64) -> Range {
+        Range { start: Range::EVER + 1 + offset, end: Range::EVER + offset + len }
+    }
+
+    /// Returns whether the range lies beyond those of applications.
+    #[must_use]
+    pub fn is_reserved(self) -> bool {
+        self.start > Range::EVER
+    }
+
+    /// Returns whether this is a valid range of an application, or a reserved one.
     #[must_use]
     pub fn is_lockable(self) -> bool {
-        self == Range::APPEND || Range::new(self.start, self.end).is_some()
+        self.start <= self.end && (self.is_reserved() || self.end <= Range::EVER)
     }
 
     /// Returns `None` if the range ends before its start or after the highest file offset.

@@ -53,9 +53,17 @@ pub(crate) struct Put {
 impl Put {
     /// Creates a write of one range.
     pub(crate) fn of(index: ChunkIndex, range: Range, bytes: Bytes) -> Put {
-        let (parts, mut crcs) = (vec![bytes], Vec::new());
-        part_crcs(range.offset, &parts, &mut crcs);
-        Put { index, ranges: vec![range], crcs, parts, zeros_in: None, epoch: None, is_buffered: false }
+        Put::of_ranges(index, [(range, bytes)])
+    }
+
+    /// Creates a write of several ranges, which are in order.
+    pub(crate) fn of_ranges(index: ChunkIndex, all: impl IntoIterator<Item = (Range, Bytes)>) -> Put {
+        let ((ranges, parts), mut crcs): ((Vec<Range>, Vec<Bytes>), _) =
+            (all.into_iter().unzip(), Vec::new());
+        for (range, part) in ranges.iter().zip(parts.chunks(1)) {
+            part_crcs(range.offset, part, &mut crcs);
+        }
+        Put { index, ranges, crcs, parts, zeros_in: None, epoch: None, is_buffered: false }
     }
 }
 

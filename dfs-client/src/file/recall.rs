@@ -4,7 +4,7 @@
 //! 1. New writes wait.
 //! 2. Dirty data is written and committed.
 //! 3. Reads and writes switch to the uncached path.
-//! 4. The kernel drops its pages.
+//! 4. The kernel drops its pages, and an append in progress ends.
 //! 5. Local locks are reported.
 //! 6. The master is notified.
 
@@ -111,6 +111,9 @@ impl<N: Net> Files<N> {
         };
         inode.changed.notify_waiters();
         self.cache.invalidate(inode.ino).await;
+        if let Some(call) = id.and_then(|_| self.env.upcalls.grant_ends(inode.ino)) {
+            call.await;
+        }
         self.release_closed(inode).await;
         self.drop_unused(inode, unused).await;
         if let Some(id) = id {

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, LogIndex};
-use dfs_proto::locks::Range;
 use dfs_proto::meta::{Attr, ChunkPlace, Commit, GrantKind, ReadMap, SetTime};
 use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Micros};
@@ -481,8 +480,8 @@ impl State {
             size: self.size.save(self.visible_size()),
             quotas: (self.budget.is_limited(), self.budget.has_owner_quotas()),
             abandoned: self.ops.has_abandoned(),
-            // No append is in progress, but the task that unlocks after the last one may not have run.
-            locks: self.locks.claims(ino).filter(|claim| claim.range != Range::APPEND).collect(),
+            // No append or merge is in progress, but the task that unlocks after the last one may not have run.
+            locks: self.locks.claims(ino).filter(|claim| !claim.range.is_reserved()).collect(),
         }
     }
 

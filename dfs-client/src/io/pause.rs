@@ -3,6 +3,8 @@
 //! Invariant: once a pause is reported as flushed, every change to its files that has returned is on the replicas and
 //! committed. Changes that bypass the write buffer continue, and commit before they return.
 //!
+//! Stores into mappings are written back first, because a pause would block their writeback.
+//!
 //! A pause names inode numbers, so it also covers a file whose open has not completed here.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +40,8 @@ struct Entry {
     /// On the monotonic clock, because a skip must not end a pause that the master still counts on.
     expires: Micros,
     flush: Flush,
+    /// False while the mappings are written back.
+    blocks_writers: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,7 +67,7 @@ impl<N: Net> Pauses<N> {
     /// changes after a `false`.
     pub(super) fn is_paused(&self, inode: &Inode, _locked: &State) -> bool {
         self.any.load(Ordering::Acquire)
-            && self.all.lock().values().any(|entry| entry.inos.contains(&inode.ino))
+            && self.all.lock().values().any(|entry| entry.blocks_writers && entry.inos.contains(&inode.ino))
     }
 
     /// Ends all pauses.
@@ -97,10 +101,17 @@ impl<N: Net> Io<N> {
     pub(crate) fn pause_writers(self: &Arc<Self>, Pause { number, inos }: Pause) {
         let (running, expires) =
             (Flush::Running(self.env.number()), self.env.net.now().plus_ms(PAUSE_LEASE_MS));
+        let mapped: Vec<Ino> =
+            inos.iter().copied().filter(|ino| self.env.upcalls.may_be_dirty(*ino)).collect();
         let before = {
             let mut all = self.pauses.all.lock();
             self.pauses.any.store(true, Ordering::Release);
-            let new = || Entry { inos: inos.iter().copied().collect(), expires, flush: Flush::Due };
+            let new = || Entry {
+                inos: inos.iter().copied().collect(),
+                expires,
+                flush: Flush::Due,
+                blocks_writers: mapped.is_empty(),
+            };
             let entry = all.entry(number).or_insert_with(new);
             let before = entry.flush;
             entry.expires = expires;
@@ -112,6 +123,7 @@ impl<N: Net> Io<N> {
         let io = Arc::clone(self);
         self.env.spawn(async move {
             if before == Flush::Due {
+                io.write_back_mappings(number, mapped).await;
                 let flush = io.flush_paused(&inos).await;
                 let mut all = io.pauses.all.lock();
                 if let Some(entry) = all.get_mut(&number).filter(|entry| entry.flush == running) {
@@ -120,6 +132,20 @@ impl<N: Net> Io<N> {
             }
             io.report_pause(number).await;
         });
+    }
+
+    /// Writes back the mappings of these files, unless the pause blocks writers already, and makes it do so.
+    async fn write_back_mappings(self: &Arc<Self>, number: u64, inos: Vec<Ino>) {
+        if self.pauses.all.lock().get(&number).is_none_or(|entry| entry.blocks_writers) {
+            return;
+        }
+        let mut tasks = JoinSet::new();
+        for ino in inos {
+            let io = Arc::clone(self);
+            self.env.spawn_in(&mut tasks, async move { io.cache.invalidate(ino).await });
+        }
+        while tasks.join_next().await.is_some() {}
+        self.pauses.all.lock().entry(number).and_modify(|entry| entry.blocks_writers = true);
     }
 
     async fn flush_paused(self: &Arc<Self>, inos: &[Ino]) -> Flush {

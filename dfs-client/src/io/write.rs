@@ -1,14 +1,15 @@
 //! Accepts writes: into the write buffer under a write grant, and through to all replicas without one.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::chunk::Capability;
+use dfs_proto::chunk::{Capability, RANGES_MAX};
 use dfs_proto::ids::{ChunkId, ChunkVersion, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, Commit, ReadMap, SetTime};
 use dfs_proto::planted;
-use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
+use dfs_proto::units::{ChunkIndex, ChunkSize, FILE_SIZE_MAX};
 
 use crate::chunk::Put;
 use crate::deadline::Until;
@@ -16,9 +17,10 @@ use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Inode, OpenFile, Span};
 use crate::io::Io;
 use crate::io::writeback::SCATTERED_MAX;
+use crate::lock::Reserved;
 use crate::net::Net;
 use crate::rpc::Refused;
-use crate::split::pieces;
+use crate::split::{Piece, pieces};
 
 /// The complete windows that may wait to be sent, beyond one for each request in flight. They keep a stream flowing while its writer
 /// waits for the master to allocate a chunk. More would only delay recalls and other writers.
@@ -39,6 +41,38 @@ enum Buffered {
     Touch,
     /// There is no write grant.
     Through,
+}
+
+/// The arguments of a write.
+#[derive(Clone, Copy)]
+pub(crate) struct Write<'a> {
+    pub(crate) offset: u64,
+    pub(crate) data: &'a Bytes,
+    /// The parts of `data` to store, in order. The file keeps its bytes between them.
+    pub(crate) runs: &'a [Range<usize>],
+    pub(crate) append: bool,
+}
+
+impl Write<'_> {
+    /// Returns the requests that store the runs when `data` begins at the offset `at`, each with its range in the file.
+    fn puts(&self, chunk: ChunkSize, at: u64) -> Vec<(Range<u64>, Put)> {
+        let of_run = |run: &Range<usize>| pieces(chunk, at + run.start as u64, run.len() as u64);
+        let all: Vec<Piece> = self.runs.iter().flat_map(of_run).collect();
+        let window = crate::split::window(chunk);
+        let end = |piece: &Piece| piece.offset + u64::from(piece.range.len);
+        let index = |offset: u64| usize::try_from(offset - at).unwrap_or(usize::MAX);
+        let part = |piece: &Piece| (piece.range, self.data.slice(index(piece.offset)..index(end(piece))));
+        let requests =
+            all.chunk_by(|a, b| a.offset / window == b.offset / window).flat_map(|it| it.chunks(RANGES_MAX));
+        requests
+            .map(|some| {
+                (
+                    some[0].offset..end(&some[some.len() - 1]),
+                    Put::of_ranges(some[0].index, some.iter().map(part)),
+                )
+            })
+            .collect()
+    }
 }
 
 /// Progress of a write-through call across its retries.
@@ -112,7 +146,7 @@ impl<N: Net> Io<N> {
         self: &Arc<Self>,
         open: &OpenFile,
         span: Span,
-        data: &[u8],
+        (data, runs): (&[u8], &[Range<usize>]),
         is_admitted: bool,
         backlog: usize,
     ) -> Result<Buffered> {
@@ -155,7 +189,9 @@ impl<N: Net> Io<N> {
             return Ok(Buffered::Admit);
         }
         let at = span.range(state.visible_size()).start;
-        self.env.memory.add(state.buffer_write(at, data));
+        for run in runs {
+            self.env.memory.add(state.buffer_write(at + run.start as u64, &data[run.clone()]));
+        }
         self.env.memory.free(state.note_write());
         open.note_write(&state);
         // If a truncation dropped a flush's data, no completion is left to send this write, and the flush would wait
@@ -173,14 +209,11 @@ impl<N: Net> Io<N> {
     async fn write_through(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,
-        offset: u64,
-        data: &Bytes,
-        append: bool,
+        write: Write<'_>,
         done: &mut Placed,
         until: Until,
     ) -> Result<bool> {
-        let inode = &open.inode;
-        let turn = if append { Some(self.locks.begin_append(open, until).await?) } else { None };
+        let (inode, Write { offset, data, append, .. }) = (&open.inode, write);
         *done = Placed { at: offset, ..Placed::default() };
         loop {
             let tails_lost = inode.lock().size.tails_lost();
@@ -195,7 +228,7 @@ impl<N: Net> Io<N> {
             if done.is_empty() && inode.lock().may_buffer() {
                 return Ok(false);
             }
-            let Some(epoch) = self.put_pieces(inode, done, data, append, until).await? else {
+            let Some(epoch) = self.put_pieces(inode, done, write, until).await? else {
                 inode.lock().locations_mut().clear();
                 until.check()?;
                 continue;
@@ -212,7 +245,6 @@ impl<N: Net> Io<N> {
                 Err(refused) => return Err(refused.into()),
             }
         }
-        drop(turn);
         if inode.lock().may_cache() {
             // The kernel may have cached the old pages. The invalidation runs in the background, because a write from
             // the page cache keeps its page locked until this call returns.
@@ -222,7 +254,7 @@ impl<N: Net> Io<N> {
         Ok(true)
     }
 
-    /// Stores the missing pieces of `data` on all replicas. Returns their common size epoch, or `None` if a truncation
+    /// Stores the missing pieces of a write on all replicas. Returns their common size epoch, or `None` if a truncation
     /// intervened and the caller must retry.
     ///
     /// A piece is never stored twice in one chunk. If the chunk survived a truncation, the piece is ordered before that
@@ -231,18 +263,12 @@ impl<N: Net> Io<N> {
         &self,
         inode: &Arc<Inode>,
         done: &mut Placed,
-        data: &Bytes,
-        append: bool,
+        write: Write<'_>,
         until: Until,
     ) -> Result<Option<SizeEpoch>> {
-        let len = len_of(data.len())?;
-        let mut epoch = done.append_epoch;
-        let mut from = 0;
-        for piece in pieces(self.session.facts().chunk_size, done.at, len) {
-            let stop = from + usize::try_from(piece.range.len).map_err(|_| Error::TooBig)?;
-            let part = data.slice(from..stop);
-            from = stop;
-            let key = if planted!(PiecesByChunk) { piece.index.0 } else { piece.offset };
+        let (append, mut epoch) = (write.append, done.append_epoch);
+        for (Range { start, end }, piece) in write.puts(self.session.facts().chunk_size, done.at) {
+            let key = if planted!(PiecesByChunk) { piece.index.0 } else { start };
             let place = match done.pieces.get(&key) {
                 Some(put) => {
                     let place = self.chunks.write_place(inode, piece.index, None, None, until).await?;
@@ -260,14 +286,13 @@ impl<N: Net> Io<N> {
             let place = match place {
                 Some(place) => place,
                 None => {
-                    let put = Put { epoch: done.append_epoch, ..Put::of(piece.index, piece.range, part) };
+                    let put = Put { epoch: done.append_epoch, ..piece };
                     let mut taken = None;
                     let place = match self.chunks.put_as(inode, &put, &mut taken, until).await {
                         Err(Refused::OldEpoch) if append => return Ok(None),
                         place => place
                             .inspect_err(|_| done.is_in_doubt = taken.take().is_some_and(|op| op.sent))?,
                     };
-                    let end = piece.offset + u64::from(piece.range.len);
                     let Capability { chunk, version, size_epoch, .. } = place.capability;
                     done.pieces.insert(key, PutPiece { chunk, version, epoch: size_epoch, end });
                     place
@@ -323,17 +348,17 @@ impl<N: Net> Io<N> {
         self.rpc.apply(&request, inode.scope(), until, inode.step(|state, it| state.take_change(&it))).await
     }
 
-    /// Buffers a write or writes it through. `done` records which pieces have reached the replicas.
+    /// Buffers a write or writes it through. `done` records which pieces have reached the replicas. An append that is written
+    /// through puts its lock into `appending`, unless the caller has it from an earlier one.
     pub(crate) async fn write_in_session(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,
-        offset: u64,
-        data: &Bytes,
-        append: bool,
+        write: Write<'_>,
+        appending: &mut Option<Reserved<N>>,
         done: &mut Placed,
         until: Until,
     ) -> Result<usize> {
-        let inode = &open.inode;
+        let (inode, Write { offset, data, runs, append }) = (&open.inode, write);
         let span = Span { offset, len: len_of(data.len())?, append };
         self.check_writer(open, offset, span.len, append)?;
         let mut debit = None;
@@ -343,8 +368,9 @@ impl<N: Net> Io<N> {
             let mut freed = std::pin::pin!(self.env.memory.freed.notified());
             freed.as_mut().enable();
             // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
-            let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
-            let buffered = self.buffer(open, span, data, debit.is_some(), BACKLOG_RESUME)?;
+            let needs_turn = append && appending.is_none();
+            let turn = if needs_turn { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
+            let buffered = self.buffer(open, span, (data, runs), debit.is_some(), BACKLOG_RESUME)?;
             drop(turn);
             match buffered {
                 Buffered::Done => return Ok(data.len()),
@@ -357,7 +383,10 @@ impl<N: Net> Io<N> {
                     }
                 }
                 Buffered::Through => {
-                    if self.write_through(open, offset, data, append, done, until).await? {
+                    if needs_turn {
+                        *appending = Some(self.locks.begin_append(open, until).await?);
+                    }
+                    if self.write_through(open, write, done, until).await? {
                         return Ok(data.len());
                     }
                 }
@@ -389,7 +418,8 @@ impl<N: Net> Io<N> {
         let _turn = if append { Some(open.inode.append_turn.try_lock().ok()?) } else { None };
         let span = Span { offset, len: data.len() as u64, append };
         let checked = self.check_writer(&open, offset, span.len, append);
-        match checked.and_then(|()| self.buffer(&open, span, data, false, BACKLOG_MAX)) {
+        let whole = 0..data.len();
+        match checked.and_then(|()| self.buffer(&open, span, (data, &[whole]), false, BACKLOG_MAX)) {
             Ok(Buffered::Done) => Some(Ok(data.len())),
             Ok(Buffered::Wait | Buffered::Admit | Buffered::Renew | Buffered::Touch | Buffered::Through) => {
                 None

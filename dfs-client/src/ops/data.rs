@@ -14,9 +14,25 @@ use crate::client::Client;
 use crate::config::Queueing;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, OpenFile};
-use crate::io::{Placed, Seek};
+use crate::io::{Placed, Seek, Write};
+use crate::lock::Reserved;
 use crate::net::Net;
 use crate::pacing::Moved;
+
+/// Keeps other appends, on any client, from coming between the parts of one. Dropping it lets them continue.
+pub struct AppendLock<N: Net>(Option<Reserved<N>>);
+
+impl<N: Net> Default for AppendLock<N> {
+    fn default() -> AppendLock<N> {
+        AppendLock(None)
+    }
+}
+
+impl<N: Net> std::fmt::Debug for AppendLock<N> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("AppendLock").field(&self.0.is_some()).finish()
+    }
+}
 
 impl<N: Net> Client<N> {
     /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
@@ -69,14 +85,38 @@ impl<N: Net> Client<N> {
     /// - [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
     /// - [`Error::Io`] if the session has ended while the data was on its way. The write may have taken effect.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
+        self.write_part(handle, offset, data, append, &mut AppendLock::default()).await
+    }
+
+    /// Works like [`Client::write`], for a call that comes in several parts. All parts of an append must get the same `lock`. A part
+    /// that is buffered takes no lock, so [`Upcalls::grant_ends`](crate::Upcalls::grant_ends) must wait for the rest.
+    pub async fn write_part(
+        &self,
+        handle: &FileHandle,
+        offset: u64,
+        data: Bytes,
+        append: bool,
+        lock: &mut AppendLock<N>,
+    ) -> Result<usize> {
+        let whole = 0..data.len();
+        self.write_runs(handle, Write { offset, data: &data, runs: &[whole], append }, lock).await
+    }
+
+    pub(super) async fn write_runs(
+        &self,
+        handle: &FileHandle,
+        write: Write<'_>,
+        lock: &mut AppendLock<N>,
+    ) -> Result<usize> {
         let env = &self.shared.env;
-        let prepaid = env.pace(Resource::Bytes, handle.ino(), data.len() as u64).await;
+        let prepaid = env.pace(Resource::Bytes, handle.ino(), write.data.len() as u64).await;
         let until = env.default_deadline();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
-            match self.shared.io.write_in_session(&open, offset, &data, append, &mut done, until).await {
+            match self.shared.io.write_in_session(&open, write, &mut lock.0, &mut done, until).await {
                 // A new session must not repeat what may have taken effect: another client may have overwritten it since.
                 Err(error) if done.is_empty() => {
+                    lock.0 = None;
                     Box::pin(self.shared.files.recover(handle, &open, error, until)).await?;
                 }
                 result => return result.inspect(|len| env.count(Moved::Written(*len as u64), prepaid)),

@@ -1,4 +1,7 @@
-//! Keeps the requests of one asynchronous append in order.
+//! Keeps the requests of one append together and in order.
+//!
+//! The kernel splits a call at 1 MiB or 256 buffers. For a synchronous call, it sends one request after the other, and the
+//! cluster's append lock is held until the last ([`Rest`]).
 //!
 //! The kernel splits a large asynchronous write into requests and sends them all at once. An append goes to the end
 //! of the file whatever its offset, so the requests must run one at a time, by offset. The kernel holds the inode lock
@@ -7,17 +10,19 @@
 //! The device delivers requests in order, but another reader thread may hold an earlier one that it has not
 //! dispatched yet. A request therefore first waits until every other reader has dispatched or is idle.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use dfs_client::AppendLock;
+use dfs_client::net::tcp::TcpNet;
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::procfs;
+use crate::procfs::{self, call::WriteCall};
 
 /// fuser names its reader threads with this prefix and their index.
 pub(crate) const READER_NAME: &str = "fuser-";
@@ -27,6 +32,8 @@ pub(super) const RECHECK: Duration = Duration::from_millis(1);
 const QUICK_CHECKS: u32 = 8;
 /// The time that a reader gets if `/proc` does not show its state.
 const BLIND_WAIT: Duration = Duration::from_millis(20);
+/// The time for which other appends wait for a call's next request. The call may have ended at an unreadable buffer.
+const NEXT_PART_WAIT: Duration = Duration::from_secs(2);
 
 thread_local! {
     static READER: Option<usize> = std::thread::current().name().and_then(|name| name.strip_prefix(READER_NAME)?.parse().ok());
@@ -44,6 +51,20 @@ pub(super) struct Appends {
     queue: Mutex<BTreeSet<(Ino, u64)>>,
     finished: Notify,
     readers: Vec<Reader>,
+    /// No other lock is taken under it.
+    rests: Mutex<HashMap<Ino, Rest>>,
+}
+
+/// The part of a synchronous append that the kernel has yet to send.
+#[derive(Debug)]
+pub(super) struct Rest {
+    pub(super) call: WriteCall,
+    pub(super) handle: u64,
+    /// The kernel's offset for the next request.
+    pub(super) offset: u64,
+    pub(super) bytes: u64,
+    /// `None` once that request is overdue. The rest is still counted, so that the next call is not mistaken for it.
+    pub(super) lock: Option<AppendLock<TcpNet>>,
 }
 
 #[derive(Debug, Default)]
@@ -64,7 +85,39 @@ pub(super) struct Ticket {
 impl Appends {
     pub(super) fn new(readers: usize) -> Appends {
         let readers = std::iter::repeat_with(Reader::default).take(readers).collect();
-        Appends { queue: Mutex::default(), finished: Notify::new(), readers }
+        Appends { queue: Mutex::default(), finished: Notify::new(), readers, rests: Mutex::default() }
+    }
+
+    /// Keeps a call's lock for its next request.
+    pub(super) fn await_rest(self: &Arc<Self>, ino: Ino, rest: Rest) {
+        let (appends, offset) = (Arc::clone(self), rest.offset);
+        self.rests.lock().insert(ino, rest);
+        tokio::spawn(async move {
+            tokio::time::sleep(NEXT_PART_WAIT).await;
+            let lock = appends
+                .rests
+                .lock()
+                .get_mut(&ino)
+                .filter(|rest| rest.offset == offset)
+                .map(|rest| rest.lock.take());
+            drop(lock);
+        });
+    }
+
+    /// Removes the rest of the file's last call, for a request that holds the inode's lock. That belongs to the call, or follows its end.
+    pub(super) fn take_rest(&self, ino: Ino) -> Option<Rest> {
+        let mut rests = self.rests.lock();
+        if rests.is_empty() { None } else { rests.remove(&ino) }
+    }
+
+    pub(super) fn released(&self, ino: Ino, handle: u64) {
+        let rest = self.rests.lock().extract_if(|of, rest| (*of, rest.handle) == (ino, handle)).next();
+        drop(rest);
+    }
+
+    /// Returns whether a call is between two of its requests.
+    pub(super) fn is_within_call(&self) -> bool {
+        self.rests.lock().values().any(|rest| rest.lock.is_some())
     }
 
     /// Advances this reader's phase: after each handler, and again before it reads the next request.

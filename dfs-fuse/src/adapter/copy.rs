@@ -42,7 +42,7 @@ pub(crate) fn copy(
         fs.before_data_change(ino, caller, DataChange { appends: false, unprivileged: None }).await?;
         let (from, to) = ((&*source, from.offset), (&*target, to.offset));
         let copied = fs.client.copy(from, to, len.min(COPY_MAX), &mut released).await;
-        fs.inodes.written(ino, copied.map_or(0, |copied| to.1.saturating_add(copied)));
+        fs.inodes.written(ino, copied.ok().filter(|len| *len > 0).map_or(0, |len| to.1.saturating_add(len)));
         fs.note_write(&target);
         let copied = copied?;
         fs.sync_inode(ino, Some(&target)).await?;

@@ -116,8 +116,10 @@ impl Sink for Filling<'_> {
         }
         shared.numbers.note_entry(*dir, &entry.name, entry.ino);
         // Record the reference first, see [`Shared::attr_ttl`].
-        let generation = shared.note_reference(attr, NameHash::of(*dir, &entry.name));
-        let name_ttl = if entry.attr.is_some() && attr.told == stamp {
+        let (generation, may_cache) = shared.note_reference(attr, NameHash::of(*dir, &entry.name));
+        let name_ttl = if !may_cache {
+            Duration::ZERO
+        } else if entry.attr.is_some() && attr.told == stamp {
             *name_ttl
                 .get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, stamp)))
         } else {

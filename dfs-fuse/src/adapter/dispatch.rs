@@ -17,7 +17,7 @@ use fuser::{
 
 use super::attr::{self, new_mode};
 use super::entries::{self, AttrReply};
-use super::{Adapter, copy, dirs, files, flags, init, locks, relay, space, squash, syncfs, xattrs};
+use super::{Adapter, copy, dirs, files, flags, init, locks, relay, space, squash, syncfs, writes, xattrs};
 use crate::stats::Kind;
 
 /// Returns the request's credentials. The mount is never idmapped, so they are also a new inode's [`Owner`].
@@ -277,15 +277,12 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        // Writeback of mapped pages goes to its offset, even through an O_APPEND descriptor.
         let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let append = flags.0 & libc::O_APPEND != 0 && !mapped;
         let drops_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let how = files::Write { offset, append, drops_privileges, mapped, flags: flags.0 };
+        let request = writes::Request { caller: caller(req), fh, offset, drops_privileges, flags: flags.0 };
+        let serve = if mapped { writes::write_back } else { writes::write };
         // Repeated writeback stores the page's content again, which changes nothing.
-        self.guarded_as(req, Kind::Write, mapped, ino, || {
-            files::write(&self.shared, caller(req), fh, how, data, reply)
-        });
+        self.guarded_as(req, Kind::Write, mapped, ino, || serve(&self.shared, request, data, reply));
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {

@@ -19,12 +19,14 @@ use fuser::{
 
 use super::programs::unless_running;
 use super::retries::Cause;
-use super::tasks::code;
-use super::{GENERATION, Shared, empty, link_code};
+use super::{GENERATION, Shared, empty, link_code, resets};
 use crate::inodes::NameHash;
+use crate::page_cache::own_call;
 
 /// The unit of sizes in statfs, in bytes.
 const STATFS_UNIT: u32 = 4096;
+/// How often a getattr is repeated because the file is being truncated.
+const GETATTR_TRIES: u32 = 3;
 
 /// The reply to a getattr or a statx.
 pub(crate) enum AttrReply {
@@ -98,14 +100,21 @@ impl Shared {
         reply: ReplyEntry,
     ) {
         // Record the reference first: a forget can arrive as soon as the kernel has the reply.
-        let generation = self.note_reference(attr, name);
-        let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.entry_ttl(parent, attr.told));
+        let (generation, may_cache) = self.note_reference(attr, name);
+        let name_ttl = if may_cache { self.entry_ttl(parent, attr.told) } else { Duration::ZERO };
+        let attr_ttl = self.attr_ttl(attr.ino, attr.told);
         reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.kernel_attr_for(attr, viewer), generation);
     }
 
+    /// Replies to a renaming thread with an [alias](super::renames).
+    fn reply_alias(&self, attr: &Attr, caller: Caller, reply: ReplyEntry) {
+        self.tasks.retries.begin(caller.pid, Cause::Aliased);
+        let attr = FileAttr { ino: self.numbers.alias(attr.ino), ..self.kernel_attr_for(attr, caller.uid) };
+        reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, GENERATION);
+    }
+
     /// Replies that the name does not exist.
-    fn reply_negative(&self, parent: Ino, stamp: LeaseStamp, pid: u32, reply: ReplyEntry) {
-        self.tasks.retries.end(pid, Cause::Moved);
+    fn reply_negative(&self, parent: Ino, stamp: LeaseStamp, reply: ReplyEntry) {
         let ttl = self.name_ttl(parent, stamp);
         if ttl.is_zero() {
             return reply.error(Errno::ENOENT);
@@ -120,15 +129,27 @@ impl Shared {
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.kernel_attr_for(attr, viewer));
     }
 
-    /// Replies to a successful setattr.
-    fn reply_setattr(&self, mut attr: Attr, truncates: bool, caller: Caller, reply: ReplyAttr) {
+    pub(super) fn reply_setattr(
+        &self,
+        ino: Ino,
+        result: Result<Attr, Errno>,
+        caller: Caller,
+        reply: ReplyAttr,
+    ) {
+        let mut attr = match result {
+            Ok(attr) => attr,
+            Err(code) => {
+                self.pages.change_failed(ino);
+                return reply.error(code);
+            }
+        };
         if self.client.cache_state(attr.ino) == CacheState::Shared {
             // Only for this reply does the kernel accept a new mtime and keep its pages, which may predate another
             // client's write. A wrong mtime makes it drop them when it fetches the right one, which it does before it
             // uses the pages or the mtime.
             attr.mtime.nsec ^= 1;
         }
-        self.pages.force(&attr, truncates, caller.pid, |size| {
+        self.pages.force(&attr, caller.pid, |size| {
             let attr = Attr { size, ..attr };
             self.inodes.attributes_set(&attr);
             // The kernel applies this reply even over newer attributes, so it must not cache it.
@@ -162,23 +183,26 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
     if name == "." || name == ".." {
         return super::export::lookup(shared, caller, parent, name == "..", reply);
     }
+    if let Some(ino) = own_call::target(caller.pid, name) {
+        return resets::lookup(shared, caller, ino, reply);
+    }
     if let Some(stamp) = shared.client.told_absent(parent, name.as_bytes()) {
-        return shared.reply_negative(parent, stamp, caller.pid, reply);
+        return shared.reply_negative(parent, stamp, reply);
     }
     let hash = NameHash::of(parent, name.as_bytes());
     let (finder, fs, name) = (Arc::clone(shared), Arc::clone(shared), owned(name));
     let operation = async move {
-        let found = finder.lookup_with_retry(parent, &name, hash, caller).await;
-        if let Ok(Some(Found::Inode(attr))) = &found {
-            finder.numbers.note_entry(parent, &name, attr.ino);
-            finder.pages.before_attrs(attr).await;
-        }
-        found
+        let found = finder.lookup_with_retry(parent, &name, hash, caller).await?;
+        let Found::Inode(attr) = &found else { return Ok((found, false)) };
+        finder.numbers.note_entry(parent, &name, attr.ino);
+        finder.pages.before_attrs(attr).await;
+        let needs_alias = finder.needs_alias(attr, (&name, hash), caller.pid).await;
+        Ok((found, needs_alias))
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(Some(Found::Inode(attr))) => fs.reply_entry(parent, hash, &attr, caller.uid, reply),
-        Ok(Some(Found::Nothing(stamp))) => fs.reply_negative(parent, stamp, caller.pid, reply),
-        Ok(None) => reply.error(code(Error::Stale)),
+        Ok((Found::Inode(attr), true)) => fs.reply_alias(&attr, caller, reply),
+        Ok((Found::Inode(attr), false)) => fs.reply_entry(parent, hash, &attr, caller.uid, reply),
+        Ok((Found::Nothing(stamp), _)) => fs.reply_negative(parent, stamp, reply),
         Err(code) => reply.error(code),
     });
 }
@@ -201,22 +225,28 @@ pub(crate) fn getattr(
     if let Some(attr) = shared.client.try_dir_attr(ino) {
         return shared.reply_attr(&attr, caller.uid, reply);
     }
-    let requested = shared.pages.mark(ino);
     let route = fh.and_then(|fh| shared.files.get(fh.0)).map(|file| file.route());
     let (fetcher, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
-        // The attributes are cached if only the kernel is stale.
-        let found = match fetcher.client.try_getattr(ino) {
-            Some(attr) => Ok(attr),
-            None => fetcher.client.getattr(ino).await,
-        };
-        let mut attr = match found {
-            // The inode was removed, but is still open or a working directory.
-            Err(Error::Stale) => fetcher.inodes.unlinked_attr(ino).ok_or(Error::Stale),
-            found => found,
-        }?;
-        fetcher.pages.before_getattr(&mut attr.attr, requested, route).await;
-        Ok(attr)
+        let mut tries = 0;
+        loop {
+            let requested = fetcher.pages.mark(ino);
+            // The attributes are cached if only the kernel is stale.
+            let found = match fetcher.client.try_getattr(ino) {
+                Some(attr) => Ok(attr),
+                None => fetcher.client.getattr(ino).await,
+            };
+            let mut attr = match found {
+                // The inode was removed, but is still open or a working directory.
+                Err(Error::Stale) => fetcher.inodes.unlinked_attr(ino).ok_or(Error::Stale),
+                found => found,
+            }?;
+            tries += 1;
+            if fetcher.pages.before_getattr(&mut attr.attr, requested, route).await || tries == GETATTR_TRIES
+            {
+                return Ok(attr);
+            }
+        }
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(attr) => fs.reply_attr(&attr, caller.uid, reply),
@@ -250,6 +280,9 @@ pub(crate) fn setattr(
     reply: ReplyAttr,
 ) {
     shared.pages.change_requested(ino, set.size);
+    if own_call::is_own(caller.pid) {
+        return resets::setattr(shared, caller, ino, reply);
+    }
     let truncates = set.size.is_some();
     let set = SetAttrs { uid: set.uid.map(|uid| shared.meant_owner(uid, caller)), ..set };
     if !shared.is_sync()
@@ -257,7 +290,7 @@ pub(crate) fn setattr(
     {
         shared.inodes.changed(ino);
         shared.note_unsent_attrs(ino);
-        shared.reply_setattr(attr, truncates, caller, reply);
+        shared.reply_setattr(ino, Ok(attr), caller, reply);
         if let Some(send_data) = send_data {
             shared.tasks.run_after_reply(send_data);
         }
@@ -265,15 +298,22 @@ pub(crate) fn setattr(
     }
     let file = fh.and_then(|fh| shared.files.get(fh.0));
     let (changer, fs) = (Arc::clone(shared), Arc::clone(shared));
+    let risk = file.as_ref().filter(|_| truncates).and_then(|file| shared.pages.truncation_risk(file));
     let operation = async move {
+        if let Some(follows_failure) = risk {
+            Box::pin(resets::refuse_undo(caller.pid, follows_failure)).await?;
+        }
         let result =
             unless_running(|| changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid)).await;
+        let is_disturbed = truncates && changer.pages.truncated(ino).await;
         if truncates {
-            changer.pages.truncated(ino).await;
             changer.save_unsynced(ino);
         }
         changer.inodes.changed(ino);
-        let attr = result?;
+        let mut attr = result?;
+        if is_disturbed && let Ok(current) = Box::pin(changer.client.getattr(ino)).await {
+            attr = current.attr;
+        }
         changer.sync_inode(ino, file.as_ref()).await?;
         // A truncation adds only zeros, and blocks the writeback that an invalidation may need.
         if !truncates {
@@ -281,13 +321,7 @@ pub(crate) fn setattr(
         }
         Ok(attr)
     };
-    shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(attr) => fs.reply_setattr(attr, truncates, caller, reply),
-        Err(code) => {
-            fs.pages.change_failed(ino);
-            reply.error(code);
-        }
-    });
+    shared.tasks.run(caller.pid, operation, move |result| fs.reply_setattr(ino, result, caller, reply));
 }
 
 pub(crate) fn readlink(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: ReplyData) {
@@ -371,7 +405,8 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(linked) => {
-            fs.pages.force(&linked, false, caller.pid, |size| {
+            fs.inodes.linked(ino, hash);
+            fs.pages.force(&linked, caller.pid, |size| {
                 // The lease does not cover a size that the master did not report.
                 let stamp = if size == linked.size { linked.told } else { LeaseStamp::default() };
                 fs.reply_entry(
@@ -422,7 +457,7 @@ pub(crate) fn rename(
     };
     let (client, fs) = (shared.client.clone(), Arc::clone(shared));
     let (from, to) = ((from.0, owned(from.1)), (to.0, owned(to.1)));
-    shared.tasks.retries.end(caller.pid, Cause::Moved);
+    let has_alias = shared.tasks.retries.end(caller.pid, Cause::Aliased);
     let operation = async move {
         let (client, source, target) = (&client, (from.0, from.1.as_slice()), (to.0, to.1.as_slice()));
         let rename = |by| async move {
@@ -438,6 +473,12 @@ pub(crate) fn rename(
             fs.inodes.changed(replaced.ino);
             if mode != RenameMode::Exchange {
                 fs.inodes.removed(replaced.ino);
+            }
+        }
+        if has_alias {
+            // The kernel updates the ctime and the link count of the alias only.
+            for ino in [renamed.ino].into_iter().chain(renamed.replaced.map(|replaced| replaced.ino)) {
+                fs.callbacks.invalidate_attrs(ino).await;
             }
         }
         fs.sync_entries(&[source, target]).await?;

@@ -1,4 +1,4 @@
-//! Serves open files: open, create, read, write, flush, fsync and release.
+//! Serves open files: open, create, read, flush, fsync and release.
 
 use std::ffi::OsStr;
 use std::ops::Deref;
@@ -9,21 +9,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::fs::common::{check_write, flags_of};
-use dfs_client::{CacheState, CachedAttr, Caller, Error, FileHandle as OpenFile};
+use dfs_client::{CachedAttr, Caller, Error, FileHandle as OpenFile};
 use dfs_daemon::mount_cache::OPEN_FLAGS;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, InodeFlags, NewMode};
-use fuser::{
-    Errno, FileHandle, FopenFlags, LockOwner, ReplyCreate, ReplyData, ReplyEmpty, ReplyOpen, ReplyWrite,
-};
+use fuser::{Errno, FileHandle, FopenFlags, LockOwner, ReplyCreate, ReplyData, ReplyEmpty, ReplyOpen};
 
-use super::privileges::DataChange;
 use super::programs::unless_running;
-use super::tasks::{Interrupts, code, uncancellable};
+use super::tasks::{Interrupts, code};
 use super::{GENERATION, Shared, empty};
 use crate::device::RESENT;
 use crate::inodes::NameHash;
-use crate::page_cache::{Route, Transfer};
+use crate::page_cache::{Fill, Route, Transfer, Work};
 use crate::saved::{Entry, Record, flag};
 
 /// The kernel-internal flag of an open for execve(2), which FUSE passes on.
@@ -34,9 +31,9 @@ const FMODE_EXEC: i32 = 0x20;
 pub(crate) struct Opened {
     file: OpenFile,
     /// Reads and writes bypass the page cache.
-    direct: bool,
+    pub(super) direct: bool,
     /// The file was append-only when it was opened. The kernel allows a writable mapping regardless.
-    append_only: bool,
+    pub(super) append_only: bool,
     /// True until the first read. `None` if reads do not update the atime.
     unread: Option<Arc<AtomicBool>>,
     pub(super) record: Arc<Record>,
@@ -179,7 +176,8 @@ impl Shared {
             self.inodes.uncommitted(file.ino());
         }
         let ino = file.ino();
-        self.inodes.released(ino, file.access());
+        self.pages.released(ino, self.inodes.released(ino, file.access()));
+        self.appends.released(ino, handle);
         self.client.release(file);
         self.review_loss(ino);
     }
@@ -188,9 +186,8 @@ impl Shared {
 /// Returns the caching mode for an open with these flags of open(2).
 fn open_flags(file: &OpenFile, flags: i32) -> FopenFlags {
     let mut mode = FopenFlags::empty();
-    // With the page cache, the kernel splits an append at page boundaries, and another client's append could land
-    // between the parts. If O_DIRECT goes through the page cache after all, a write that fails beyond the kernel's
-    // cached size makes the kernel truncate the file there, which discards other clients' appends.
+    // With the page cache, the kernel splits an append at page boundaries, and caches it at an offset where another client's
+    // append may land. With O_DIRECT, it would follow each failed write beyond its cached size with a truncation.
     let bypasses_cache = flags & (libc::O_APPEND | libc::O_DIRECT) != 0;
     // The pages of a file that is created write-only would be dropped unread at its next mtime change. They cost a
     // copy, a request for each write that starts inside a page, and a request for the file's capabilities.
@@ -236,20 +233,19 @@ pub(crate) fn create(
     let respond = move |result: Result<(CachedAttr, OpenFile, bool), Errno>| match result {
         Ok((attr, file, append_only)) => {
             fs.inodes.changed(attr.ino);
+            let was_open = !file.cached() && fs.inodes.is_open(attr.ino);
             let (handle, flags) = match fs.note_open(file, (request, flags | libc::O_CREAT), append_only) {
                 Ok(opened) => opened,
                 Err(code) => return reply.error(code),
             };
             fs.inodes.entry(&attr, hash);
             let (attr_ttl, name_ttl) = (fs.attr_ttl(attr.ino, attr.told), fs.entry_ttl(parent, attr.told));
-            reply.created_with_ttls(
-                &attr_ttl,
-                &name_ttl,
-                &fs.kernel_attr_for(&attr, caller.uid),
-                GENERATION,
-                handle,
-                flags,
-            );
+            let send = |size| {
+                let attr = fs.kernel_attr_for(&Attr { size, ..attr.attr }, caller.uid);
+                reply.created_with_ttls(&attr_ttl, &name_ttl, &attr, GENERATION, handle, flags);
+            };
+            // Like the reply to a setattr, this one replaces a size that other descriptors rely on.
+            if was_open { fs.pages.force(&attr, caller.pid, send) } else { send(attr.size) }
         }
         Err(code) => reply.error(code),
     };
@@ -297,18 +293,16 @@ pub(crate) fn read(
     reply: ReplyData,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    if fills_pages {
-        let (request, end) = (Interrupts::current() & !RESENT, offset.saturating_add(size.into()));
-        shared.pages.fill_begins(file.ino(), request, offset..end);
-    }
+    let (request, range) = (Interrupts::current() & !RESENT, offset..offset.saturating_add(size.into()));
+    let transfer = Transfer { request, pid, route: Route::Pages, range };
+    let mut fill = fills_pages.then(|| shared.pages.fill_begins(file.ino(), transfer));
     let accesses = file.is_access(!fills_pages && shared.is_strictatime());
     let writes_back = !fills_pages && shared.must_write_back(&file);
     let buffered = if accesses || writes_back { None } else { shared.client.try_read(&file, offset, size) };
     match buffered {
         Some(Ok(data)) => {
-            let work = fills_pages.then(|| shared.pages.before_fill(file.ino(), offset, data.len(), size));
             // Otherwise the operation below reads again, and waits.
-            if work.flatten().is_none() {
+            if shared.before_fill(&mut fill, &data).is_none() {
                 return reply.data(&data);
             }
         }
@@ -327,16 +321,16 @@ pub(crate) fn read(
         if writes_back {
             reader.pages.drop_pages(file.ino()).await;
         }
-        // An asynchronous O_DIRECT read ends at the kernel's cached size.
-        let data = if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
-            reader.client.read(&file, offset, size).await?
-        } else {
-            reader.client.read_uncached(&file, offset, size).await?
-        };
-        if fills_pages && let Some(work) = reader.pages.before_fill(file.ino(), offset, data.len(), size) {
+        loop {
+            // An asynchronous O_DIRECT read ends at the kernel's cached size.
+            let data = if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
+                reader.client.read(&file, offset, size).await?
+            } else {
+                reader.client.read_uncached(&file, offset, size).await?
+            };
+            let Some(work) = reader.before_fill(&mut fill, &data) else { return Ok(data) };
             work.await;
         }
-        Ok(data)
     };
     let respond = move |result: Result<Bytes, Errno>| {
         match result {
@@ -349,114 +343,13 @@ pub(crate) fn read(
     shared.tasks.run_read(pid, fills_pages, operation, respond);
 }
 
-/// The position and mode of a write.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Write {
-    pub(crate) offset: u64,
-    /// Write at the end of the file, regardless of the kernel's offset.
-    pub(crate) append: bool,
-    /// The writer lacks CAP_FSETID, so the write clears the setuid and setgid bits.
-    pub(crate) drops_privileges: bool,
-    /// Writeback of a mapped page. It needs no permission check and clears no privileges.
-    pub(crate) mapped: bool,
-    /// The flags of the descriptor, and of the call.
-    pub(crate) flags: i32,
-}
-
-pub(crate) fn write(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    fh: FileHandle,
-    how: Write,
-    data: &[u8],
-    reply: ReplyWrite,
-) {
-    let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let Write { offset, append, drops_privileges, mapped, flags } = how;
-    let (ino, end) = (file.ino(), offset.saturating_add(data.len() as u64));
-    if mapped && file.append_only {
-        return reply.error(Errno::EPERM);
-    }
-    let route = if mapped { Route::Writeback } else { file.route() };
-    let transfer = Transfer { request: Interrupts::current() & !RESENT, route, range: offset..end };
-    shared.pages.write_begins(ino, &transfer);
-    // Under a grant the size is exact, so an append at that offset has no earlier request to wait for.
-    let in_order =
-        !append || offset == file.known_size() && shared.client.cache_state(ino) != CacheState::Shared;
-    let no_privileges = mapped || shared.client.is_unprivileged(ino);
-    // For O_SYNC and O_DSYNC, the kernel sends an fsync only after writes through the page cache.
-    let syncs = flags & libc::O_DSYNC != 0 && (file.direct || flags & libc::O_DIRECT != 0);
-    let is_guarded = mapped && shared.may_be_foreign_index(&file);
-    let writes_back = route == Route::Direct && shared.must_write_back(&file);
-    if no_privileges
-        && !writes_back
-        && !is_guarded
-        && in_order
-        && !syncs
-        && let Some(result) = shared.client.try_write(&file, offset, data, append)
-    {
-        shared.inodes.written(ino, end);
-        shared.note_write(&file);
-        let Some(dropped) = shared.pages.after_write(&file, transfer, append) else {
-            return reply_write(result.map_err(code), reply);
-        };
-        let dropped = async move { (dropped.await, result).1 };
-        return shared.tasks.run(caller.pid, dropped, move |result| reply_write(result, reply));
-    }
-    // The reader thread reuses its buffer as soon as this function returns.
-    let data = Bytes::copy_from_slice(data);
-    let fs = Arc::clone(shared);
-    let holds_pages = mapped.then(|| shared.pages.invalidator.writeback_waits(ino));
-    let ticket = append.then(|| shared.appends.enqueue(ino, offset));
-    let operation = async move {
-        if let Some(ticket) = &ticket {
-            ticket.turn().await;
-        }
-        if !mapped {
-            let change = DataChange { appends: append, unprivileged: fs.reported_lack(drops_privileges) };
-            fs.before_data_change(ino, caller, change).await?;
-        }
-        if writes_back {
-            fs.pages.drop_pages(ino).await;
-        }
-        let (len, write) = (data.len(), fs.client.write(&file, offset, data, append));
-        let result =
-            if is_guarded { Box::pin(fs.write_index_pages(&file, len, write)).await } else { write.await };
-        drop(ticket);
-        fs.inodes.written(ino, end);
-        fs.note_write(&file);
-        // Without a grant, nothing stays buffered.
-        fs.review_write(&file);
-        if let Some(dropped) = fs.pages.after_write(&file, transfer, append) {
-            dropped.await;
-        }
-        let written = result?;
-        if syncs {
-            let datasync = flags & libc::O_SYNC != libc::O_SYNC;
-            let sync = async move { fs.fsync(&file, datasync).await };
-            uncancellable(sync).await.map_err(|_| Error::Io)??;
-        }
-        Ok(written)
-    };
-    shared.tasks.run_or_cancel(caller.pid, operation, move |result| {
-        // The kernel passes the error on to the next fsync, which applications repeat after EINTR.
-        let reported = |code| if mapped && code == Errno::EINTR { Errno::EIO } else { code };
-        reply_write(result.map_err(reported), reply);
-        drop(holds_pages);
-    });
-}
-
-fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
-    match result {
-        // The count is at most the request's length, which fits in 32 bits.
-        Ok(written) => reply.written(u32::try_from(written).unwrap_or(u32::MAX)),
-        Err(code) => reply.error(code),
-    }
-}
-
 impl Shared {
+    fn before_fill(&self, fill: &mut Option<Fill>, data: &[u8]) -> Option<Work<'static>> {
+        self.pages.before_fill(fill.as_mut()?, data, !self.mount_flags.get().read_only)
+    }
+
     /// Returns whether a direct read could miss stores into a mapping, or their writeback could undo a direct write.
-    fn must_write_back(&self, file: &Opened) -> bool {
+    pub(super) fn must_write_back(&self, file: &Opened) -> bool {
         let must = !self.features().orders_direct_io() && self.pages.may_be_dirty(file.ino());
         if must {
             // Asynchronous requests that wait for the writeback must leave it a background slot.

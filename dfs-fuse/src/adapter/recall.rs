@@ -39,13 +39,21 @@ impl Upcalls for Recalls {
         });
     }
 
+    fn grant_ends(&self, ino: Ino) -> Option<Work<'static>> {
+        self.pages.after_appends(ino)
+    }
+
+    fn may_be_dirty(&self, ino: Ino) -> bool {
+        self.pages.may_be_dirty(ino)
+    }
+
     fn changed(&self, changed: Changed, done: Ack) {
         if changed.files.is_empty() {
             return self.callbacks.changed(&self.runtime, changed, done);
         }
-        let this = self.clone();
+        let (this, refreshed) = (self.clone(), self.pages.called_back(&changed.files));
         self.runtime.spawn(async move {
-            this.pages.refresh_for_callback(&changed.files).await;
+            refreshed.await;
             this.callbacks.changed(&this.runtime, changed, done);
         });
     }

@@ -13,6 +13,7 @@ use super::Shared;
 use super::files::Opened;
 use super::listing::OpenDir;
 use crate::device::{Device, RESENT};
+use crate::page_cache::SavedTwins;
 use crate::saved::{Entry, Record, Saved, flag};
 use crate::stats::Kind;
 
@@ -35,6 +36,8 @@ pub(crate) struct Handover {
     held: Vec<Attr>,
     /// The masters that the client knew.
     pub(crate) masters: Vec<String>,
+    #[serde(default)]
+    twins: SavedTwins,
 }
 
 /// What a successor finds, apart from the library's state.
@@ -43,6 +46,7 @@ pub(crate) struct Inherited {
     records: Vec<(Entry, Record)>,
     handles: Vec<u64>,
     held: Vec<Attr>,
+    twins: SavedTwins,
     /// The files that have lost writes, unless a handover says otherwise.
     lost: BTreeSet<Ino>,
     pub(crate) has_crashed: bool,
@@ -61,9 +65,9 @@ impl Inherited {
             records.iter().filter_map(flagged).collect()
         };
         let lost = files_with(flag::BUFFERED);
-        if let Some(Handover { client, handles, held, .. }) = handover {
+        if let Some(Handover { client, handles, held, twins, .. }) = handover {
             return (
-                Inherited { records, handles, held, lost, has_crashed: false },
+                Inherited { records, handles, held, twins, lost, has_crashed: false },
                 client.with_queue(saved.queue()),
             );
         }
@@ -105,7 +109,17 @@ impl Inherited {
         let client = dfs_client::Handover::after_crash(saved.session(), &open, &risks, queue)
             .with_lost_changes(changed)
             .with_queue(saved.queue());
-        (Inherited { records, handles, held: Vec::new(), lost, has_crashed: true }, client)
+        (
+            Inherited {
+                records,
+                handles,
+                held: Vec::new(),
+                twins: SavedTwins::default(),
+                lost,
+                has_crashed: true,
+            },
+            client,
+        )
     }
 }
 
@@ -142,7 +156,7 @@ impl Shared {
 
     /// Describes a request in progress that a handover must wait for.
     pub(crate) fn busy_request(&self) -> Option<String> {
-        if self.tasks.in_progress() == 0 {
+        if self.tasks.in_progress() == 0 && !self.appends.is_within_call() {
             return None;
         }
         let waiting = self.stats.flights().into_iter().filter(|flight| flight.op != Kind::Setlk.label());
@@ -158,7 +172,13 @@ impl Shared {
             self.files.select(|_| true).into_iter().map(|(handle, file)| (handle, (*file).clone())).unzip();
         let open_dirs = self.dirs.select(|_| true).into_iter().map(|(_, dir)| dir.dir.ino()).collect();
         let (held, masters) = (self.inodes.held_attrs(&open_dirs), self.client.masters());
-        Ok(Handover { client: self.client.hand_over(&files)?, handles, held, masters })
+        Ok(Handover {
+            client: self.client.hand_over(&files)?,
+            handles,
+            held,
+            masters,
+            twins: self.pages.invalidator.twins().save(),
+        })
     }
 
     /// Restores the predecessor's handles and inodes. `files` are those of [`dfs_client::Client::inherit`].
@@ -197,6 +217,10 @@ impl Shared {
         unanswered.unsaved = inherited.lost;
         *self.opened_by.lock() = opened_by;
         inherited.held.iter().for_each(|attr| self.inodes.inherit_attr(attr));
+        self.pages.invalidator.twins().restore(inherited.twins);
+        if inherited.has_crashed {
+            self.inodes.session_opened();
+        }
         self.review_soon();
         unanswered
     }

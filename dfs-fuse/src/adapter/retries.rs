@@ -4,11 +4,6 @@
 //! file over the name, and the request fails with ESTALE. The kernel retries once and returns a second ESTALE to the
 //! application, which on a local disk would have found one of the files. The file that the second lookup finds is
 //! therefore held open briefly, so that it outlives its name.
-//!
-//! A rename is two lookups followed by a request. Between the lookups, another client can make the same rename. The
-//! kernel then finds one inode under both names, which POSIX defines as a no-op, and reports success. Two workers could
-//! thus claim the same job. A rename is therefore restarted if it finds an inode that the kernel has under another
-//! name.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,25 +14,21 @@ use dfs_proto::meta::{Access, FileKind};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Shared;
+use crate::clock;
 use crate::inodes::{Inodes, NameHash};
-use crate::{clock, procfs};
 
 /// The longest time between two requests of one system call.
 const NEXT_REQUEST: Duration = Duration::from_secs(2);
-/// The most attempts at a step that another client or the scheduler can disrupt. After that, the call proceeds
-/// unprotected.
+/// The most attempts at a step that another client can disrupt. After that, the call proceeds unprotected.
 const TRIES: usize = 100;
-/// The interval between checks of a thread that has sent its request but is not asleep yet.
-const RECHECK: Duration = Duration::from_millis(1);
 
-/// The reason why a thread got ESTALE.
+/// What a thread's earlier request means for its next one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
-    /// The inode with this name no longer existed.
+    /// It got ESTALE, because the inode with this name no longer existed.
     Gone(NameHash),
-    /// The thread's rename found an inode that has moved. The entry ends when the kernel sends that rename or a lookup
-    /// finds no name, so it lingers if the kernel completes the call by itself.
-    Moved,
+    /// Its rename got an [alias](super::renames).
+    Aliased,
 }
 
 /// The system calls that are being retried.
@@ -53,15 +44,6 @@ struct Retry {
     pid: u32,
     cause: Cause,
     since: Instant,
-    /// The result of the call's last lookup.
-    found: Option<Entry>,
-}
-
-#[derive(Debug)]
-struct Entry {
-    parent: Ino,
-    name: Vec<u8>,
-    ino: Ino,
 }
 
 impl Retry {
@@ -84,22 +66,18 @@ impl Retries {
         again
     }
 
-    fn begin(&self, pid: u32, cause: Cause) {
+    pub(super) fn begin(&self, pid: u32, cause: Cause) {
         self.end(pid, cause);
-        self.recent().push(Retry { pid, cause, since: clock::now(), found: None });
+        self.recent().push(Retry { pid, cause, since: clock::now() });
     }
 
     fn has(&self, pid: u32, cause: Cause) -> bool {
         self.recent().iter().any(|retry| retry.is(pid, cause))
     }
 
-    pub(super) fn end(&self, pid: u32, cause: Cause) {
-        self.recent().retain(|retry| !retry.is(pid, cause));
-    }
-
-    /// Records a lookup result of a retried rename, and returns the previous one.
-    fn found(&self, pid: u32, entry: Entry) -> Option<Entry> {
-        self.recent().iter_mut().find(|retry| retry.is(pid, Cause::Moved))?.found.replace(entry)
+    /// Removes the entry, and returns whether there was one.
+    pub(super) fn end(&self, pid: u32, cause: Cause) -> bool {
+        self.recent().extract_if(.., |retry| retry.is(pid, cause)).count() > 0
     }
 
     fn recent(&self) -> MutexGuard<'_, Vec<Retry>> {
@@ -109,52 +87,20 @@ impl Retries {
     }
 }
 
-async fn renames(pid: u32) -> bool {
-    for _ in 0..TRIES {
-        match procfs::renames(pid) {
-            Some(renames) => return renames,
-            None => tokio::time::sleep(RECHECK).await,
-        }
-    }
-    false
-}
-
 impl Shared {
-    /// Looks up a name for the kernel. `None` means that the kernel must retry the call.
+    /// Looks up a name for the kernel.
     pub(super) async fn lookup_with_retry(
         &self,
         parent: Ino,
         name: &[u8],
         hash: NameHash,
         caller: Caller,
-    ) -> Result<Option<Found>, Error> {
-        let (retries, pid) = (&self.tasks.retries, caller.pid);
-        let found = if retries.has(pid, Cause::Gone(hash)) {
-            Box::pin(self.find_and_hold(parent, name, caller)).await?
+    ) -> Result<Found, Error> {
+        if self.tasks.retries.has(caller.pid, Cause::Gone(hash)) {
+            Box::pin(self.find_and_hold(parent, name, caller)).await
         } else {
-            self.client.find(parent, name, caller).await?
-        };
-        let Found::Inode(attr) = &found else { return Ok(Some(found)) };
-        let mut suspect = self.inodes.has_other_name(attr.ino, hash);
-        if retries.has(pid, Cause::Moved) {
-            // On the retry, both lookups arrive here. Another ESTALE would reach the application, which is better than
-            // a false success.
-            let before = retries.found(pid, Entry { parent, name: name.to_vec(), ino: attr.ino });
-            let source = before.filter(|before| suspect && before.ino == attr.ino);
-            suspect = match source {
-                Some(source) => !Box::pin(self.still_is(&source, caller)).await,
-                None => false,
-            };
+            self.client.find(parent, name, caller).await
         }
-        if suspect && Box::pin(renames(pid)).await {
-            retries.begin(pid, Cause::Moved);
-            return Ok(None);
-        }
-        Ok(Some(found))
-    }
-
-    async fn still_is(&self, entry: &Entry, caller: Caller) -> bool {
-        self.client.lookup(entry.parent, &entry.name, caller).await.is_ok_and(|attr| attr.ino == entry.ino)
     }
 
     /// Looks up a name for a call that is retried after ESTALE, and holds the file open briefly.

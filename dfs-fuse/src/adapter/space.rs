@@ -57,6 +57,7 @@ pub(crate) fn fallocate(
             .await?;
         if effects.zeros {
             client.punch(&file, offset, len).await?;
+            fs.pages.invalidator.twins().punch(ino, offset..offset.saturating_add(len));
         }
         if effects.grows {
             client.extend(&file, offset.saturating_add(len)).await?;

@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use super::{Shared, empty};
 use crate::device::Device;
 use crate::mount::{Mount, Tripwire};
+use crate::procfs::call;
 use crate::stats::Kind;
 use crate::unmount::SYNC_LIMIT;
 
@@ -29,7 +30,7 @@ pub(super) fn syncfs(shared: &Arc<Shared>, pid: u32, reply: ReplyEmpty) {
     let sync = async move {
         fs.make_durable(Some(SYNC_LIMIT)).await?;
         // sync(2) discards the result, so a loss must wait for the next caller.
-        if crate::procfs::calls_other_than(pid, libc::SYS_syncfs) {
+        if call::kind(pid).await.is_some_and(|kind| kind != call::Kind::Syncfs) {
             return Ok(());
         }
         fs.client.report_losses(None)

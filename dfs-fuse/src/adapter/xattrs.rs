@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use dfs_client::fs::common::{READ, current_attr};
-use dfs_client::{Caller, Error};
+use dfs_client::{CAPABILITY, Caller, Error};
 use dfs_daemon::mount_status::{RESTART_XATTR, STATUS_XATTR, SYNC_XATTR};
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
@@ -16,6 +16,7 @@ use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
 use super::tasks::code;
 use super::{Shared, empty};
+use crate::page_cache::own_call;
 use crate::procfs::{self, Capability};
 
 /// The attribute that the mount's health check reads. For this namespace, the kernel sends no other request first.
@@ -54,7 +55,8 @@ pub(crate) fn get(
     reply: ReplyXattr,
 ) {
     let (pid, name) = (caller.pid, name.as_bytes());
-    if name == PROBE.as_bytes() {
+    // The kernel would remove a file's capabilities for the client's own call.
+    if name == PROBE.as_bytes() || name == CAPABILITY && own_call::is_own(pid) {
         return reply.error(Errno::ENODATA);
     }
     if name == OPTIONS_XATTR.as_bytes() && ino == shared.numbers.root {

@@ -6,10 +6,7 @@
 //! write, a notification), and then reads from its stale cache. The client therefore does not rely on the reply. It
 //! first drops the pages and raises the size with notifications, which the kernel always obeys.
 //!
-//! No notification can lower the size, and each one makes the kernel discard the pending reply. If the file has shrunk,
-//! the client therefore sends only the reply, unless the kernel will discard it anyway. Once the callback of a
-//! truncation has dropped the pages, no notification precedes a reply until the file changes again, so the kernel
-//! applies one of the replies ([`RemoteTruncation`]). docs/reference/semantics.md describes the remaining gap.
+//! No notification can lower the size. If the file has shrunk, the client [causes a setattr](super::own_call).
 //!
 //! The reply to a setattr or a link is the opposite case. The kernel applies its size when the calling thread next
 //! runs, regardless of anything that it has learned since the request. That reply therefore carries any size that was
@@ -22,17 +19,10 @@ use dfs_proto::meta::{Access, Attr};
 use dfs_proto::units::Timespec;
 use tokio::sync::watch;
 
+use super::size::SizeBounds;
+
 /// Marks a request as in flight until it is dropped. The channel's value counts the requests.
 pub(crate) type InFlight = watch::Receiver<u32>;
-
-/// Two kinds of write that overwrite each other when they meet in one file.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum SharedWrite {
-    /// The kernel wrote back a mapped page.
-    Mapped = 1,
-    /// Another client wrote the file.
-    Remote = 2,
-}
 
 /// The kernel's descriptors, pages and size of one file.
 #[derive(Debug, Default)]
@@ -51,14 +41,16 @@ pub(crate) struct CachedFile {
     pub(super) writebacks: Option<watch::Sender<u32>>,
     /// The same for the notifications that raise the size.
     pub(super) raises: Option<watch::Sender<u32>>,
-    /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
-    shared_writes: u8,
+    /// The last write through the pages.
+    pub(super) last_write: u64,
+    /// A direct write has met a descriptor that can be mapped.
+    has_direct_writes: bool,
+    /// The kernel may have pages that it has kept through the end of a session.
+    pub(super) has_lapsed_pages: bool,
     pages: Pages,
-    /// The bounds of the size that the kernel has cached.
+    pub(crate) size: SizeBounds,
+    /// The size up to which the kernel's needs no raise.
     size_min: u64,
-    size_max: u64,
-    /// The largest size reported since the last refresh. Unlike `size_max`, it does not assume that a reply is applied.
-    longest: u64,
     /// An open found stale attributes in the kernel.
     was_stale: bool,
     mark: Mark,
@@ -68,16 +60,6 @@ pub(crate) struct CachedFile {
     forced: Option<ForcedReply>,
     /// The size that this request sets, for as long.
     setting_size: Option<u64>,
-    truncation: Option<RemoteTruncation>,
-}
-
-/// Another client has truncated the file below the size that the kernel may have, and the pages have been dropped
-/// since.
-#[derive(Clone, Copy, Debug)]
-struct RemoteTruncation {
-    size: u64,
-    /// The ctime in the first reply after the truncation.
-    ctime: Option<Timespec>,
 }
 
 /// A reply whose size the kernel applies unconditionally.
@@ -108,12 +90,12 @@ enum Pages {
 pub(crate) struct Mark {
     /// Events that make the kernel discard pending replies.
     touches: u32,
-    /// Truncations by this client.
+    /// Truncations, by any client.
     truncations: u32,
-    /// Truncations by other clients.
-    remote_truncations: u32,
     /// Sessions that began while the file was open.
     sessions: u32,
+    /// The largest size that the kernel may have had. A file that is found shorter afterwards has been truncated.
+    ceiling: u64,
 }
 
 impl CachedFile {
@@ -126,20 +108,33 @@ impl CachedFile {
         self.mappable += u32::from(access.read && access.write);
     }
 
-    pub(crate) fn released(&mut self, access: Access) {
+    /// Records the end of a descriptor. Returns whether a mapping can still store into the file.
+    pub(crate) fn released(&mut self, access: Access) -> bool {
         self.opens = self.opens.saturating_sub(1);
         self.mappable = self.mappable.saturating_sub(u32::from(access.read && access.write));
+        if self.mappable == 0 {
+            (self.has_direct_writes, self.has_lapsed_pages) = (false, false);
+        }
         if self.opens == 0 {
             // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
-            (self.reads, self.writebacks, self.raises, self.shared_writes) = (None, None, None, 0);
+            (self.reads, self.writebacks, self.raises, self.raised_to) = (None, None, None, 0);
+            self.size.take_appends();
         }
+        self.mappable > 0
     }
 
-    /// Records a write. Returns true once per open file, when both kinds have occurred.
-    pub(super) fn writes_conflict(&mut self, write: SharedWrite) -> bool {
-        let before = self.shared_writes;
-        self.shared_writes |= if self.is_open() { write as u8 } else { 0 };
-        before != 0 && before != self.shared_writes
+    /// Records a direct write. Returns whether dirty pages without twins may exist, whose writeback would undo it.
+    pub(super) fn direct_write_begins(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_direct_writes, self.mappable > 0) && self.may_be_dirty()
+    }
+
+    /// Returns `None` if new pages need no twins. Otherwise returns whether they need them even while the file is not shared.
+    pub(super) fn needs_twins(&self) -> Option<bool> {
+        (self.mappable > 0).then_some(self.has_direct_writes)
+    }
+
+    pub(super) fn has_writebacks(&self) -> bool {
+        self.writebacks.as_ref().is_some_and(|writebacks| !writebacks.is_closed())
     }
 
     pub(super) fn read_waits(&mut self) -> InFlight {
@@ -154,7 +149,8 @@ impl CachedFile {
 
     /// Records that a predecessor has served the file, so that the kernel may have any pages and any size.
     pub(crate) fn inherited(&mut self) {
-        (self.last_fill, self.pages, self.size_max) = (Some(0), Pages::Unknown, u64::MAX);
+        (self.last_fill, self.pages) = (Some(0), Pages::Unknown);
+        self.size.may_reach(u64::MAX);
     }
 
     /// Records a request that puts data into pages. Call it before a read fetches its data.
@@ -195,7 +191,7 @@ impl CachedFile {
 
     /// Returns the current counters. Call it when the request arrives, before fetching the attributes.
     pub(super) fn mark(&self) -> Mark {
-        self.mark
+        Mark { ceiling: self.size.ceiling(), ..self.mark }
     }
 
     /// Returns whether the kernel's cache may be stale even if the file is not shared now.
@@ -205,15 +201,21 @@ impl CachedFile {
 
     /// Records an event after which the kernel may assume that the file extends to `end`.
     pub(crate) fn touch(&mut self, end: u64) {
-        self.size_max = self.size_max.max(end);
-        self.longest = self.longest.max(end);
+        self.size.may_reach(end);
         self.mark.touches = self.mark.touches.wrapping_add(1);
     }
 
     /// Records a reply with this size, which the kernel may apply or discard.
     fn record_reply(&mut self, size: u64) {
         self.size_min = self.size_min.min(size);
+        self.size.may_become(size);
         self.touch(size);
+    }
+
+    /// Records that the pages are about to be dropped. A short read or a late setattr reply may have lowered the size unnoticed.
+    pub(super) fn drop_begins(&mut self) {
+        self.size_min = 0;
+        self.touch(0);
     }
 
     pub(crate) fn attrs_invalidated(&mut self) {
@@ -223,24 +225,52 @@ impl CachedFile {
 
     /// Records that other clients may have changed the file without a callback.
     pub(crate) fn callbacks_missed(&mut self) {
-        self.pages = Pages::Unknown;
+        (self.pages, self.has_lapsed_pages) = (Pages::Unknown, self.may_be_dirty());
         self.mark.sessions = self.mark.sessions.wrapping_add(1);
     }
 
-    pub(super) fn truncated(&mut self) {
-        self.mark.truncations = self.mark.truncations.wrapping_add(1);
-        (self.truncation, self.longest) = (None, 0);
+    /// Records that a page has data that is not at this offset of the file.
+    pub(super) fn misplaced(&mut self) {
+        self.pages = Pages::Unknown;
     }
 
-    /// Returns whether attributes fetched after `requested` may predate another client's truncation. If so, the kernel
-    /// discards the reply, and no notification must be sent for it.
+    /// Records a truncation, which voids all sizes that were fetched before it. Returns whether one was to be raised.
+    pub(super) fn truncated(&mut self) -> bool {
+        self.mark.truncations = self.mark.truncations.wrapping_add(1);
+        std::mem::take(&mut self.raised_to) > 0
+    }
+
+    /// Records a size that was fetched after `requested`. Returns whether it reveals a truncation by another client, so that a reset
+    /// must follow.
+    pub(super) fn shrinks_to(&mut self, size: u64, requested: Mark) -> bool {
+        let shrinks =
+            size < requested.ceiling && !self.is_truncated_since(requested) && self.size.shrinks_to(size);
+        if shrinks {
+            self.truncated();
+            (self.size_min, self.covered) = (self.size_min.min(size), self.covered.min(size));
+        }
+        shrinks
+    }
+
+    /// Returns whether attributes fetched after `requested` may predate a truncation.
     pub(super) fn is_truncated_since(&self, requested: Mark) -> bool {
-        self.mark.remote_truncations != requested.remote_truncations
+        self.mark.truncations != requested.truncations
+    }
+
+    /// Returns whether the kernel discards the reply to a getattr that it sent at `requested`.
+    pub(super) fn is_touched_since(&self, requested: Mark) -> bool {
+        self.mark.touches != requested.touches
     }
 
     /// Records a setattr or link request, which proves that the kernel has applied the reply to the previous one.
     pub(super) fn change_requested(&mut self, size: Option<u64>) {
         (self.raised_to, self.forced, self.setting_size) = (0, None, size);
+        self.size.change_requested();
+    }
+
+    /// Returns whether a truncation on this mount holds the inode's lock, and waits for the cluster.
+    pub(super) fn is_truncating(&self) -> bool {
+        self.setting_size.is_some() && self.forced.is_none()
     }
 
     /// Returns whether a short read found the end that a truncation sets, of which the kernel may not know yet.
@@ -253,10 +283,13 @@ impl CachedFile {
     }
 
     /// Records the reply to a setattr or link that found or set this size, before it is sent.
-    pub(super) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> ForcedReply {
-        // The order of another client's write and this truncation is unknown here.
-        let size = if truncates { size } else { size.max(self.raised_to) };
+    pub(super) fn force(&mut self, size: u64, thread: u32) -> ForcedReply {
+        let size = size.max(self.raised_to);
+        if self.size.overshoots() {
+            self.setting_size = Some(size);
+        }
         self.record_reply(size);
+        self.size.forced(size);
         *self.forced.insert(ForcedReply { number: self.mark.touches, size, thread, is_sent: false })
     }
 
@@ -280,7 +313,7 @@ impl CachedFile {
     /// Announces a raise to a size that was fetched after `requested`. Returns the pending reply that could lower it
     /// again.
     pub(super) fn will_raise(&mut self, size: u64, requested: Mark) -> Option<ForcedReply> {
-        if self.mark.truncations != requested.truncations {
+        if self.is_truncated_since(requested) {
             return None;
         }
         self.raised_to = self.raised_to.max(size);
@@ -288,24 +321,17 @@ impl CachedFile {
     }
 
     /// Returns whether pages must be dropped before replying with `attr`.
-    pub(super) fn must_drop(&mut self, attr: &Attr, requested: Mark, is_shared: bool) -> bool {
-        if self.pages == Pages::Granted && !is_shared {
-            return false;
-        }
-        self.truncation.take_if(|truncation| {
-            attr.size != truncation.size || *truncation.ctime.get_or_insert(attr.ctime) != attr.ctime
-        });
-        if self.truncation.is_none() && self.pages != Pages::Since(attr.ctime) {
+    pub(super) fn must_drop(&mut self, attr: &Attr, is_shared: bool) -> bool {
+        let is_current = self.pages == Pages::Since(attr.ctime) || self.pages == Pages::Granted && !is_shared;
+        // While a reset is due, only the reply can lower the size, and a notification would make the kernel discard it.
+        let must = !is_current && (self.last_fill.is_some() || !self.size.overshoots());
+        if !is_current {
             self.pages = Pages::Unknown;
-            if attr.size >= self.size_max || self.mark != requested {
-                // The kernel will discard the reply, and a short read or a late setattr reply may have lowered the size
-                // unnoticed.
-                self.record_reply(0);
-                return true;
-            }
         }
-        self.size_max = attr.size;
-        false
+        if must {
+            self.drop_begins();
+        }
+        must
     }
 
     /// Records that the pages were dropped after `attr` was fetched, which proves nothing if that was in an earlier session.
@@ -315,26 +341,11 @@ impl CachedFile {
         }
     }
 
-    /// Records that pages are about to be dropped without a request from the kernel.
-    pub(super) fn refresh_begins(&mut self) {
-        self.truncation = None;
-        self.record_reply(0);
-    }
-
-    /// Records that a refresh has dropped the pages of a file that now has this size.
-    pub(super) fn refresh_dropped(&mut self, size: u64) {
-        self.covered = size;
-        if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
-            self.mark.remote_truncations = self.mark.remote_truncations.wrapping_add(1);
-            self.truncation = Some(RemoteTruncation { size, ctime: None });
-        }
-    }
-
     /// Returns whether the size must be raised to one that was fetched after `requested`. It is never raised over a
     /// truncation that may be newer.
     pub(super) fn must_raise(&mut self, size: u64, requested: Mark, is_shared: bool) -> bool {
         let may_be_short = size > self.size_min && (is_shared || self.may_be_behind());
-        let raises = may_be_short && self.mark.truncations == requested.truncations;
+        let raises = may_be_short && !self.is_truncated_since(requested);
         if raises {
             self.touch(size);
         }
@@ -343,16 +354,15 @@ impl CachedFile {
 
     /// Records that the size was raised.
     pub(super) fn raised(&mut self, size: u64, requested: Mark) {
-        if self.mark.truncations == requested.truncations {
+        if !self.is_truncated_since(requested) {
             self.size_min = self.size_min.max(size);
+            self.size.reaches(size);
         }
     }
 
     /// Records that the kernel has caught up with `attr`, which was fetched under a grant.
     pub(super) fn granted(&mut self, attr: &Attr) {
         self.was_stale = false;
-        // This also lifts the truncation's ban on dropping the pages again.
-        self.truncation = None;
         if self.pages == Pages::Since(attr.ctime) {
             self.pages = Pages::Granted;
         }
@@ -389,10 +399,10 @@ mod tests {
     fn pages_are_dropped_once_per_change_until_a_grant() {
         let mut file = CachedFile::default();
         for changed in [attr(10, 1), attr(10, 2), attr(20, 3)] {
-            assert!(file.must_drop(&changed, file.mark(), true));
-            assert!(file.must_drop(&changed, file.mark(), true), "a second reader must not pass the first");
+            assert!(file.must_drop(&changed, true));
+            assert!(file.must_drop(&changed, true), "a second reader must not pass the first");
             file.dropped(&changed, file.mark());
-            assert!(!file.must_drop(&changed, file.mark(), true));
+            assert!(!file.must_drop(&changed, true));
         }
         file.granted(&attr(20, 4));
         assert!(file.may_be_behind());
@@ -423,7 +433,7 @@ mod tests {
         file.callbacks_missed();
         file.dropped(&attr(10, 1), before);
         file.granted(&attr(10, 1));
-        assert!(file.must_drop(&grown, file.mark(), false), "a getattr of the old session changes nothing");
+        assert!(file.must_drop(&grown, false), "a getattr of the old session changes nothing");
         file.dropped(&grown, file.mark());
         assert!(file.must_raise(grown.size, file.mark(), false));
         file.granted(&grown);
@@ -435,47 +445,29 @@ mod tests {
         let mut file = CachedFile::default();
         file.change_requested(None);
         assert_eq!(file.will_raise(20, file.mark()), None);
-        let first = file.force(10, false, 1);
+        let first = file.force(10, 1);
         assert_eq!(first.size, 20);
         assert_eq!([20, 30].map(|size| file.will_raise(size, file.mark())), [None, Some(first)]);
         file.change_requested(None);
         assert_eq!(file.will_raise(40, file.mark()), None);
-        let second = file.force(5, true, 1);
-        assert_eq!(second.size, 5, "a truncation keeps its own size");
+        assert!(file.truncated());
+        let second = file.force(5, 1);
+        assert_eq!(second.size, 5, "a truncation voids earlier raises");
         file.sent(first);
         file.applied(first);
         assert_eq!([file.unapplied(first), file.unapplied(second)], [None, Some(second)]);
     }
 
     #[test]
-    fn shrinking_reply_is_not_preceded_by_an_invalidation() {
+    fn only_a_size_below_that_at_its_request_reveals_a_truncation() {
         let mut file = CachedFile::default();
-        file.touch(20);
-        assert!(!file.must_drop(&attr(10, 1), file.mark(), true));
-        assert!(file.must_drop(&attr(10, 1), file.mark(), true), "the kernel may not have applied the reply");
+        file.touch(10);
         let requested = file.mark();
-        file.touch(0);
-        assert!(file.must_drop(&attr(5, 2), requested, true), "the reply is discarded anyway");
-    }
-
-    #[test]
-    fn no_invalidation_after_remote_truncation_until_the_next_change() {
-        let mut file = CachedFile::default();
         file.touch(20);
-        assert!(!file.must_drop(&attr(10, 2), file.mark(), true), "the kernel may discard the reply");
-        let before = file.mark();
-        file.refresh_dropped(10);
-        let requested = file.mark();
-        assert!(file.is_truncated_since(before) && !file.is_truncated_since(requested));
-        for _ in 0..2 {
-            assert!(!file.must_drop(&attr(10, 2), requested, true));
-            file.record_reply(10);
-        }
-        assert!(file.must_drop(&attr(10, 3), file.mark(), true));
-        file.refresh_dropped(10);
-        assert!(file.must_drop(&attr(10, 4), file.mark(), true), "the size did not shrink");
-        file.refresh_dropped(5);
-        file.refresh_begins();
-        assert!(file.must_drop(&attr(5, 6), before, true), "the pages are not dropped yet");
+        assert!(!file.shrinks_to(10, requested), "a local write has overtaken the request");
+        assert!(file.shrinks_to(9, requested) && file.is_truncated_since(requested));
+        assert!(!file.must_drop(&attr(9, 2), true), "the reply must be applied");
+        file.fills(2);
+        assert!(file.must_drop(&attr(9, 2), true));
     }
 }

@@ -1,12 +1,12 @@
-//! Drops the kernel's pages of a file, and raises its size.
+//! Drops the kernel's pages of a file, and corrects its size.
 //!
 //! The kernel revalidates before a read(2), but not before sendfile, splice, copy_file_range,
 //! a page fault or an asynchronous read. For those, the cache is refreshed at open, and by a callback before each write
 //! of another client returns.
 //!
 //! The kernel cannot drop a page that a request holds, and that request may wait for a dead server, or for the very
-//! client that waits for this one. Every wait for a refresh therefore has a timeout. Each file has at most one refresh
-//! in progress, which occupies one thread.
+//! client that waits for this one. Every wait for a refresh therefore has a timeout. Each file has at most one [`Task`]
+//! of each kind in progress, which occupies one thread.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -15,13 +15,15 @@ use std::time::Duration;
 
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Work;
-use super::file::{CachedFile, ForcedReply, InFlight, Mark, SharedWrite};
-use super::notify::Notify;
+use super::file::{CachedFile, ForcedReply, InFlight, Mark};
+use super::notify::{Notify, THREADS};
 use super::overtaken::Overtaken;
+use super::twins::Twins;
 use crate::inodes::Inodes;
 use crate::procfs;
 
@@ -50,33 +52,58 @@ pub(crate) struct Invalidator(Arc<Shared>);
 struct Shared {
     inodes: Arc<Inodes>,
     notify: Notify,
+    runtime: Handle,
     /// Held for map operations only.
-    in_progress: Mutex<HashMap<Ino, InProgress>>,
+    in_progress: Mutex<HashMap<(Ino, Task), InProgress>>,
+    twins: Twins,
     /// Each writeback that waits holds a clone.
     writebacks: Arc<()>,
     /// Set if the kernel drops a page without waiting for its writeback.
     queue: OnceLock<Box<dyn RequestQueue>>,
 }
 
-/// A file that is being refreshed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Task {
+    /// Drops the pages and raises the size.
+    Refresh,
+    /// Only drops the pages.
+    Evict,
+    /// [Lowers the size](super::own_call), once no write call is in progress.
+    Reset,
+}
+
+/// A task that is running for a file.
 #[derive(Debug)]
 struct InProgress {
     since: Instant,
-    /// One further refresh, which serves all requests made since.
-    next: Option<Refresh>,
+    /// One further run, which serves all requests made since.
+    next: Option<Run>,
 }
 
 #[derive(Debug)]
-struct Refresh {
+struct Run {
+    /// The size that a refresh raises.
     size: u64,
-    /// Dropped when the refresh is done.
+    /// Dropped when the run is done.
     waiters: watch::Sender<()>,
 }
 
 impl Invalidator {
-    pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify) -> Invalidator {
+    pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify, runtime: Handle) -> Invalidator {
         let (inodes, in_progress, writebacks) = (Arc::clone(inodes), Mutex::default(), Arc::default());
-        Invalidator(Arc::new(Shared { inodes, notify, in_progress, writebacks, queue: OnceLock::new() }))
+        Invalidator(Arc::new(Shared {
+            inodes,
+            notify,
+            runtime,
+            in_progress,
+            twins: Twins::default(),
+            writebacks,
+            queue: OnceLock::new(),
+        }))
+    }
+
+    pub(crate) fn twins(&self) -> &Twins {
+        &self.0.twins
     }
 
     /// Makes invalidations wait for the writebacks in this queue, as Linux 6.16 does itself.
@@ -93,13 +120,8 @@ impl Invalidator {
         (Arc::clone(&self.0.writebacks), self.file(ino, |file| Some(file.writeback_waits())))
     }
 
-    pub(super) fn note_shared_write(&self, ino: Ino, write: SharedWrite) {
-        if self.file(ino, |file| file.writes_conflict(write)) {
-            log::warn!(ino:%;
-                "a file is written through a shared mapping (mmap) here while another mount also writes it: mapped pages \
-                 are not coherent across mounts, so updates can be lost; use the file from one mount, unless it is the \
-                 -shm file of SQLite, which dfs protects; 'find MOUNTPOINT -inum {ino}' shows its name");
-        }
+    pub(crate) fn may_be_dirty(&self, ino: Ino) -> bool {
+        self.file(ino, |file| file.may_be_dirty())
     }
 
     /// Drops the pages that reads may have filled with older data than that of a write.
@@ -129,20 +151,25 @@ impl Invalidator {
     /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
     pub(crate) async fn invalidate(&self, ino: Ino) {
         // Later reads use a new channel, so they cannot prolong the wait.
-        let (fill, reads) = self.file(ino, |file| (file.last_fill(), file.reads.take()));
+        let (fill, reads, has_lapsed) =
+            self.file(ino, |file| (file.last_fill(), file.reads.take(), file.has_lapsed_pages));
         if let Some(reads) = reads {
             reads.closed().await;
         }
         self.0.notify.invalidate_pages(ino).await;
         // A mapping that is written without a pause must not hold up other clients.
         if timeout(REFRESH_TIMEOUT, self.until_written_back(ino)).await.is_ok() {
-            self.file(ino, |file| file.emptied(fill));
+            self.file(ino, |file| {
+                file.emptied(fill);
+                file.has_lapsed_pages &= !has_lapsed;
+            });
+            fill.into_iter().for_each(|request| self.0.twins.dropped(ino, request));
         }
     }
 
     /// Waits for the writebacks that the kernel has started. It queues more of them with each reply.
     pub(crate) async fn until_written_back(&self, ino: Ino) {
-        let Some(queue) = self.0.queue.get().filter(|_| self.file(ino, |file| file.may_be_dirty())) else {
+        let Some(queue) = self.0.queue.get().filter(|_| self.may_be_dirty(ino)) else {
             return;
         };
         let mut seen = None;
@@ -180,17 +207,24 @@ impl Invalidator {
         }
     }
 
-    /// Waits until the kernel has the size that a truncation sets, at which this read ended.
+    /// Returns whether a reset is on its way that will lower the kernel's size.
+    pub(super) fn awaits_reset(&self, ino: Ino) -> bool {
+        self.file(ino, |file| file.size.overshoots())
+            && self.0.in_progress.lock().contains_key(&(ino, Task::Reset))
+    }
+
+    /// Waits until the kernel has the size of a truncation, after a read that has ended early. The reset itself cannot be awaited,
+    /// because it waits for the pages of this read.
     pub(super) async fn until_size_is_set(self, ino: Ino, read: Range<u64>) {
         let is_set = async {
-            while self.file(ino, |file| file.ends_at_new_size(&read)) {
-                match self.file(ino, |file| file.forced()) {
-                    Some(reply) => {
-                        self.until_applied(ino, reply).await;
-                        return self.file(ino, |file| file.applied(reply));
-                    }
-                    None => sleep(APPLY_TIME).await,
-                }
+            while self.awaits_reset(ino)
+                || self.file(ino, |file| file.ends_at_new_size(&read) && file.is_truncating())
+            {
+                sleep(APPLY_TIME).await;
+            }
+            if let Some(reply) = self.file(ino, |file| file.forced()) {
+                self.until_applied(ino, reply).await;
+                self.file(ino, |file| file.applied(reply));
             }
         };
         drop(timeout(REFRESH_TIMEOUT, is_set).await);
@@ -211,55 +245,114 @@ impl Invalidator {
         }
     }
 
-    /// Refreshes a file that another client has written and that now has this size. If the file has shrunk, the kernel
-    /// notices at its next read. The refresh completes in the background. The returned future resolves then, or when
-    /// the kernel has taken too long for this file.
+    /// Refreshes a file that another client has written and that now has this size. The refresh completes in the background. The
+    /// returned future resolves then, or when the kernel has taken too long for this file.
     pub(super) fn refresh(&self, ino: Ino, size: u64) -> impl Future<Output = ()> + Send + use<> {
+        self.schedule(ino, Task::Refresh, size)
+    }
+
+    /// Drops the pages. The future is like that of [`Invalidator::refresh`].
+    pub(super) fn evict(&self, ino: Ino) -> impl Future<Output = ()> + Send + use<> {
+        self.schedule(ino, Task::Evict, 0)
+    }
+
+    /// Makes the kernel take the file's current size. The future is like that of [`Invalidator::refresh`].
+    pub(super) fn reset(&self, ino: Ino) -> impl Future<Output = ()> + Send + use<> {
+        self.schedule(ino, Task::Reset, 0)
+    }
+
+    fn schedule(&self, ino: Ino, task: Task, size: u64) -> impl Future<Output = ()> + Send + use<> {
         let mut all = self.0.in_progress.lock();
-        let file = all.entry(ino).or_insert_with(|| {
-            tokio::spawn(self.clone().run_refreshes(ino));
+        let file = all.entry((ino, task)).or_insert_with(|| {
+            self.0.runtime.spawn(self.clone().run(ino, task));
             InProgress { since: Instant::now(), next: None }
         });
-        let next = file.next.get_or_insert_with(|| Refresh { size, waiters: watch::Sender::default() });
+        let next = file.next.get_or_insert_with(|| Run { size, waiters: watch::Sender::default() });
         next.size = next.size.max(size);
         let (until, mut done) = (file.since + REFRESH_TIMEOUT, next.waiters.subscribe());
         async move { drop(timeout_at(until, done.changed()).await) }
     }
 
-    /// Refreshes the files in a callback, whose writers wait for it.
-    pub(crate) async fn refresh_for_callback(&self, files: &[(Ino, u64)]) {
-        for (ino, _) in files {
-            self.note_shared_write(*ino, SharedWrite::Remote);
-        }
-        let refreshes: Vec<_> = files.iter().map(|(ino, size)| self.refresh(*ino, *size)).collect();
-        for refresh in refreshes {
-            let mut refresh = std::pin::pin!(refresh);
-            while timeout(MAPPED_WRITE_TIMEOUT, &mut refresh).await.is_err() {
-                if Arc::strong_count(&self.0.writebacks) > 1 {
-                    return;
+    /// Keeps a refresh that has not begun from raising a size that predates a truncation. Returns whether any refresh is in progress.
+    pub(super) fn void_refreshes(&self, ino: Ino) -> bool {
+        let mut all = self.0.in_progress.lock();
+        all.get_mut(&(ino, Task::Refresh))
+            .map(|file| file.next.iter_mut().for_each(|next| next.size = 0))
+            .is_some()
+    }
+
+    /// Records a size that was fetched after `requested`. If it reveals a truncation, starts a reset and returns its future.
+    pub(super) fn shrink(
+        &self,
+        ino: Ino,
+        size: u64,
+        requested: Mark,
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
+        let shrinks = !ino.is_in_snapshot() && self.file(ino, |file| file.shrinks_to(size, requested));
+        shrinks.then(|| (self.void_refreshes(ino), self.reset(ino)).1)
+    }
+
+    /// Returns a future that resolves once no append is in progress, if there may be one.
+    pub(crate) fn after_appends(&self, ino: Ino) -> Option<Work<'static>> {
+        let may_append = self.file(ino, |file| file.size.take_appends() && !file.is_truncating());
+        may_append.then(|| Box::pin(self.reset(ino)) as Work<'static>)
+    }
+
+    /// Starts to update the files in a callback. Call it in the order of the callbacks. Their writers wait for the future.
+    pub(crate) fn called_back(&self, files: &[(Ino, u64)]) -> impl Future<Output = ()> + Send + use<> {
+        let start = |&(ino, size): &(Ino, u64)| {
+            let open = self.file(ino, |file| file.is_open().then(|| (file.mark(), file.is_truncating())));
+            // A local truncation holds the lock that the reset needs, and may be waiting for this very writer.
+            let reset =
+                open.and_then(|(now, is_truncating)| self.shrink(ino, size, now).filter(|_| !is_truncating));
+            (ino, self.refresh(ino, size), reset)
+        };
+        let (this, started): (_, Vec<_>) = (self.clone(), files.iter().map(start).collect());
+        async move {
+            for (ino, refresh, reset) in started {
+                let mut refresh = std::pin::pin!(refresh);
+                while timeout(MAPPED_WRITE_TIMEOUT, &mut refresh).await.is_err()
+                    && !this.may_wait_for_writebacks(ino)
+                {}
+                if let Some(reset) = reset {
+                    reset.await;
                 }
             }
         }
     }
 
-    async fn run_refreshes(self, ino: Ino) {
-        while let Some(Refresh { size, waiters: _waiters }) = self.take_next(ino) {
-            let requested = self.file(ino, |file| {
-                file.refresh_begins();
-                file.mark()
-            });
-            // Drop the pages first, because the last one has zeros where the file has grown.
-            self.invalidate(ino).await;
-            self.file(ino, |file| file.refresh_dropped(size));
-            self.raise_size(ino, size, requested, true).await;
+    /// Returns whether an invalidation may be waiting for writebacks: of its own file, or of those that occupy all threads.
+    fn may_wait_for_writebacks(&self, ino: Ino) -> bool {
+        Arc::strong_count(&self.0.writebacks) > THREADS || self.file(ino, |file| file.has_writebacks())
+    }
+
+    async fn run(self, ino: Ino, task: Task) {
+        while let Some((Run { size, waiters: _waiters }, requested)) = self.take_next(ino, task) {
+            match task {
+                Task::Refresh => {
+                    self.file(ino, CachedFile::drop_begins);
+                    // Drop the pages first, because the last one has zeros where the file has grown.
+                    self.invalidate(ino).await;
+                    self.file(ino, |file| file.covered = size);
+                    self.raise_size(ino, size, requested, true).await;
+                }
+                Task::Evict => self.invalidate(ino).await,
+                Task::Reset if self.0.notify.reset_size(ino).await => {
+                    self.file(ino, |file| {
+                        (!file.is_truncated_since(requested)).then(|| file.size.was_reset())
+                    });
+                }
+                Task::Reset => {}
+            }
         }
     }
 
-    fn take_next(&self, ino: Ino) -> Option<Refresh> {
-        let mut all = self.0.in_progress.lock();
-        let next = all.remove(&ino)?.next?;
-        all.insert(ino, InProgress { since: Instant::now(), next: None });
-        Some(next)
+    /// Begins the next run. The mark precedes it, so that it is void unless [`Invalidator::void_refreshes`] has seen it.
+    fn take_next(&self, ino: Ino, task: Task) -> Option<(Run, Mark)> {
+        let (requested, mut all) = (self.file(ino, |file| file.mark()), self.0.in_progress.lock());
+        let next = all.remove(&(ino, task))?.next?;
+        all.insert((ino, task), InProgress { since: Instant::now(), next: None });
+        Some((next, requested))
     }
 }
 
@@ -298,16 +391,16 @@ mod tests {
     async fn locked_pages_delay_writers_once_and_do_not_block_other_files() {
         let (inodes, (notify, jobs)) = (Arc::new(Inodes::new()), notify::channel());
         let ((holder, held), (raised, mut sizes)) = (mpsc::channel(), unbounded_channel());
-        jobs.serve(Fake(Mutex::new(held), raised)).unwrap();
+        jobs.serve(Fake(Mutex::new(held), raised), "/dev/null".as_ref()).unwrap();
         for ino in [HELD, FREE] {
             inodes.entry(&Attr::new(ino, FileKind::File), NameHash::default());
         }
-        let (pages, began) = (Invalidator::new(&inodes, notify), Instant::now());
+        let (pages, began) = (Invalidator::new(&inodes, notify, Handle::current()), Instant::now());
         for size in 1..=20 {
-            pages.refresh_for_callback(&[(HELD, size)]).await;
+            pages.called_back(&[(HELD, size)]).await;
         }
         assert!((REFRESH_TIMEOUT..10 * REFRESH_TIMEOUT).contains(&began.elapsed()), "{:?}", began.elapsed());
-        pages.refresh_for_callback(&[(FREE, 5)]).await;
+        pages.called_back(&[(FREE, 5)]).await;
         assert_eq!(sizes.try_recv(), Ok((FREE, 5)));
         drop(holder);
         assert_eq!([sizes.recv().await, sizes.recv().await], [Some((HELD, 1)), Some((HELD, 20))]);

@@ -9,13 +9,17 @@
 //! - Before pages are dropped, a task waits for the earlier reads, so that one slow read does not delay other inodes.
 //! - Waits on behalf of other clients have a timeout ([`super::invalidate`]).
 //! - Attributes, for which other requests wait too, are invalidated by another thread ([`crate::callbacks`]).
+//! - The [calls on the mount](own_call) have their own threads, because the holder of an inode's lock may wait for an invalidation.
 
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use dfs_client::Ack;
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::own_call;
 
 /// The kernel's caches of this mount.
 pub(crate) trait KernelCache: Send + Sync + 'static {
@@ -27,25 +31,29 @@ pub(crate) trait KernelCache: Send + Sync + 'static {
 }
 
 /// The number of files whose dirty mapped pages can wait for a server before other files are delayed too.
-const THREADS: usize = 4;
+pub(super) const THREADS: usize = 4;
 pub(crate) const THREAD_NAME: &str = "dfs-notify";
 
 /// Submits jobs to the notification threads. If those have ended, the mount is gone and every job counts as done.
 #[derive(Clone, Debug)]
 pub(crate) struct Notify {
     /// Unbounded, but there is only one job per recalled grant and per waiting request.
-    jobs: mpsc::Sender<Job>,
+    notifications: mpsc::Sender<Job<Action>>,
+    calls: mpsc::Sender<Job<()>>,
 }
 
 /// The receiving end, before [`Jobs::serve`].
 #[derive(Debug)]
-pub(crate) struct Jobs(mpsc::Receiver<Job>);
+pub(crate) struct Jobs {
+    notifications: mpsc::Receiver<Job<Action>>,
+    calls: mpsc::Receiver<Job<()>>,
+}
 
 #[derive(Debug)]
-struct Job {
+struct Job<A> {
     ino: Ino,
-    action: Action,
-    done: Ack,
+    action: A,
+    done: oneshot::Sender<io::Result<()>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -57,8 +65,11 @@ enum Action {
 /// Creates the sending and the receiving end. Jobs queue up until [`Jobs::serve`], because the kernel cannot be called
 /// before the mount exists.
 pub(crate) fn channel() -> (Notify, Jobs) {
-    let (jobs, receiver) = mpsc::channel();
-    (Notify { jobs }, Jobs(receiver))
+    let (notifications, calls) = (mpsc::channel(), mpsc::channel());
+    (
+        Notify { notifications: notifications.0, calls: calls.0 },
+        Jobs { notifications: notifications.1, calls: calls.1 },
+    )
 }
 
 impl Notify {
@@ -77,46 +88,65 @@ impl Notify {
         self.submit(ino, Action::RaiseSize(size)).await;
     }
 
-    async fn submit(&self, ino: Ino, action: Action) {
-        let (done, result) = Ack::new();
-        // A job that cannot be sent is dropped, which resolves its Ack.
-        drop(self.jobs.send(Job { ino, action, done }));
-        let _ = result.await;
+    /// See [`own_call`]. Returns whether it has succeeded.
+    pub(super) async fn reset_size(&self, ino: Ino) -> bool {
+        // The file may have been closed, or the mount detached.
+        let failed = |error: &io::Error| log::debug!(ino:%; "cannot reset the kernel's file size: {error}");
+        submit(&self.calls, ino, ()).await.inspect_err(failed).is_ok()
     }
+
+    async fn submit(&self, ino: Ino, action: Action) {
+        // With ENODEV, the mount has ended.
+        if let Err(error) = submit(&self.notifications, ino, action).await
+            && error.raw_os_error() != Some(libc::ENODEV)
+        {
+            log::warn!(ino:%; "cannot invalidate the page cache: {error}");
+        }
+    }
+}
+
+async fn submit<A>(threads: &mpsc::Sender<Job<A>>, ino: Ino, action: A) -> io::Result<()> {
+    let (done, result) = oneshot::channel();
+    drop(threads.send(Job { ino, action, done }));
+    result.await.unwrap_or(Ok(()))
 }
 
 impl Jobs {
     /// Starts the threads. They end with the last [`Notify`].
-    pub(crate) fn serve(self, cache: impl KernelCache) -> io::Result<()> {
-        let (jobs, cache) = (Arc::new(Mutex::new(self.0)), Arc::new(cache));
-        for _ in 0..THREADS {
-            let (jobs, cache) = (Arc::clone(&jobs), Arc::clone(&cache));
-            std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
-                while let Some(Job { ino, action, done }) = next(&jobs) {
-                    let result = match action {
-                        Action::InvalidatePages { offset, len } => cache.invalidate_pages(ino, offset, len),
-                        Action::RaiseSize(size) => cache.raise_size(ino, size),
-                    };
-                    log_failure(ino, result);
-                    done.ack();
-                }
-            })?;
-        }
-        Ok(())
+    pub(crate) fn serve(self, cache: impl KernelCache, mount_point: &Path) -> io::Result<()> {
+        let mount_point = mount_point.to_owned();
+        start(self.calls, own_call::enlist_thread, move |ino, ()| own_call::reset_size(&mount_point, ino))?;
+        start(
+            self.notifications,
+            || {},
+            move |ino, action| match action {
+                Action::InvalidatePages { offset, len } => cache.invalidate_pages(ino, offset, len),
+                Action::RaiseSize(size) => cache.raise_size(ino, size),
+            },
+        )
     }
 }
 
-fn next(jobs: &Mutex<mpsc::Receiver<Job>>) -> Option<Job> {
+fn start<A: Send + 'static>(
+    jobs: mpsc::Receiver<Job<A>>,
+    prepare: fn(),
+    run: impl Fn(Ino, A) -> io::Result<()> + Send + Sync + 'static,
+) -> io::Result<()> {
+    let (jobs, run) = (Arc::new(Mutex::new(jobs)), Arc::new(run));
+    for _ in 0..THREADS {
+        let (jobs, run) = (Arc::clone(&jobs), Arc::clone(&run));
+        std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
+            prepare();
+            while let Some(Job { ino, action, done }) = next(&jobs) {
+                drop(done.send(run(ino, action)));
+            }
+        })?;
+    }
+    Ok(())
+}
+
+fn next<A>(jobs: &Mutex<mpsc::Receiver<Job<A>>>) -> Option<Job<A>> {
     jobs.lock().recv().ok()
-}
-
-fn log_failure(ino: Ino, result: io::Result<()>) {
-    match result {
-        Ok(()) => {}
-        // The mount has ended, but this thread has not yet.
-        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
-        Err(error) => log::warn!(ino:%; "cannot invalidate the page cache: {error}"),
-    }
 }
 
 #[cfg(test)]
@@ -143,7 +173,7 @@ mod tests {
     async fn blocked_invalidation_does_not_delay_other_files() {
         let (notify, jobs) = channel();
         let (stuck, waits) = mpsc::channel();
-        jobs.serve(Fake(Mutex::new(waits))).unwrap();
+        jobs.serve(Fake(Mutex::new(waits)), Path::new("/dev/null")).unwrap();
         let mut first = std::pin::pin!(notify.invalidate_pages(Ino(7)));
         tokio::select! {
             biased;

@@ -71,6 +71,13 @@ impl Inode {
         self.opens.iter().any(|open| open.session != session && counts(open))
     }
 
+    /// Returns the holders of a Write grant, and the sessions with a handle through which a mapping can be written.
+    fn caching_writers(&self) -> impl Iterator<Item = SessionId> + '_ {
+        let granted = self.held.iter().filter(|held| held.grant.kind == GrantKind::Write);
+        let mappable = self.opens.iter().filter(|open| open.read && open.write);
+        granted.map(|held| held.session).chain(mappable.map(|open| open.session))
+    }
+
     fn held_by(&self, session: SessionId) -> Option<Held> {
         self.held.iter().find(|held| held.session == session).copied()
     }
@@ -262,15 +269,13 @@ impl Grants {
         std::mem::take(&mut self.dropped)
     }
 
-    /// Returns all Write grants, including those of closed files.
-    pub(crate) fn write_grants(&self) -> impl Iterator<Item = (SessionId, Ino)> + '_ {
-        self.inodes.iter().flat_map(|(ino, inode)| {
-            inode
-                .held
-                .iter()
-                .filter(|held| held.grant.kind == GrantKind::Write)
-                .map(|held| (held.session, *ino))
-        })
+    /// Returns the sessions that may cache changes of each inode. A session can appear several times.
+    pub(crate) fn caching_writers(&self) -> impl Iterator<Item = (SessionId, Ino)> + '_ {
+        self.inodes.iter().flat_map(|(ino, inode)| inode.caching_writers().map(|session| (session, *ino)))
+    }
+
+    pub(crate) fn is_caching_writer(&self, ino: Ino, session: SessionId) -> bool {
+        self.inodes.get(&ino).is_some_and(|inode| inode.caching_writers().any(|writer| writer == session))
     }
 
     pub(crate) fn has_write_grant(&self, ino: Ino, session: SessionId) -> bool {
@@ -294,6 +299,12 @@ impl Grants {
     pub(super) fn readers(&self, ino: Ino) -> impl Iterator<Item = (SessionId, Option<Refresh>)> + '_ {
         let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
         opens.iter().filter(|open| open.read).map(|open| (open.session, open.refresh))
+    }
+
+    /// Returns the session of each handle that is open for writing.
+    pub(super) fn writers(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
+        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
+        opens.iter().filter(|open| open.write).map(|open| open.session)
     }
 
     /// Sets the last refresh on all of the session's handles of the inode.

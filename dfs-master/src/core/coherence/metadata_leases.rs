@@ -17,7 +17,6 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::reader_callbacks;
 use crate::core::Core;
 use crate::core::engine::lease;
 use crate::core::engine::request::{Caller, Client, RequestKey};
@@ -347,10 +346,8 @@ impl Core {
         answer: &CommandResult,
         request_key: Option<RequestKey>,
     ) {
-        if let Some(ino) =
-            reader_callbacks::written_by(command).filter(|_| !matches!(answer, CommandResult::Failed(_)))
-        {
-            self.call_readers(ino, request_key);
+        if !matches!(answer, CommandResult::Failed(_)) {
+            self.call_readers(command, request_key);
         }
         let author = request_key.map(|(session, _)| session);
         if self.coherence.leases.listeners.keys().all(|session| Some(*session) == author) {

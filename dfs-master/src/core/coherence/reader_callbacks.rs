@@ -2,7 +2,8 @@
 //!
 //! These clients send every read to the servers, but not every read reaches the client. The kernel serves
 //! sendfile and splice from cached pages, and ends those, copy_file_range and asynchronous reads at its
-//! cached size. Readers are therefore called back before a change of the file's data is answered.
+//! cached size. Readers are therefore called back before a change of the file's data is answered. A truncation
+//! also calls back the clients that only write, because `SEEK_END` can use their cached size.
 //!
 //! Invariant: a callback is skipped only for a client that has acknowledged one with the same size, or let it
 //! time out, and has not read since it was sent.
@@ -23,7 +24,7 @@ use crate::core::state::ops::NsCommand;
 const FILES_MAX: usize = 1024;
 
 /// Returns the file whose data or size a command changes.
-pub(crate) fn written_by(command: &Command) -> Option<Ino> {
+fn written_by(command: &Command) -> Option<Ino> {
     match command {
         Command::Commit(CommitFile { commit, .. }) | Command::Ns(NsCommand::Commit(commit)) => {
             (commit.mtime.is_some() || commit.size_at_least.is_some()).then_some(commit.ino)
@@ -37,13 +38,17 @@ pub(crate) fn written_by(command: &Command) -> Option<Ino> {
 
 impl Core {
     /// Calls back the readers of a written file that may cache its pages or a different size. The reply waits for them.
-    pub(super) fn call_readers(&mut self, ino: Ino, request_key: Option<RequestKey>) {
+    pub(super) fn call_readers(&mut self, command: &Command, request_key: Option<RequestKey>) {
+        let Some(ino) = written_by(command) else { return };
         let author = request_key.map(|(session, _)| session);
         let mut readers: BTreeMap<SessionId, Option<Refresh>> = BTreeMap::new();
         for (session, last) in self.coherence.grants.readers(ino) {
             // A handle that is newer than the last refresh has none.
             let of_all = readers.entry(session).or_insert(last);
             *of_all = last.and(*of_all);
+        }
+        if matches!(command, Command::Ns(NsCommand::Truncate(_) | NsCommand::TruncateFinal(_))) {
+            self.coherence.grants.writers(ino).for_each(|session| _ = readers.entry(session).or_default());
         }
         if readers.is_empty() {
             return;

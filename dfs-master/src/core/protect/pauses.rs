@@ -1,4 +1,4 @@
-//! Pauses the clients that may buffer writes in a tree, and waits until they have flushed.
+//! Pauses the clients that may buffer writes or have mappings in a tree, and waits until they have flushed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,12 +64,12 @@ impl Pauses {
 }
 
 impl Core {
-    /// Pauses the holders of Write grants below `root` that are not paused yet.
+    /// Pauses the clients that may cache changes below `root` and are not paused yet.
     pub(super) fn pause_writers(&mut self, root: Ino) {
         let pauses = &mut self.protection.barrier.pauses;
         let mut inos: BTreeMap<SessionId, Vec<Ino>> = BTreeMap::new();
         for key @ (session, ino) in
-            self.coherence.grants().write_grants().filter(|_| !planted!(SnapshotSkipsPause))
+            self.coherence.grants().caching_writers().filter(|_| !planted!(SnapshotSkipsPause))
         {
             if self.state.ns.is_below(root, ino) && pauses.covered.insert(key) {
                 inos.entry(session).or_default().push(ino);
@@ -133,7 +133,7 @@ impl Core {
             sent.last = Some((now, conn));
             self.notify(conn, &Pause { number, inos: sent.inos.clone() });
         }
-        let still_held = |core: &Core, ino: &Ino| core.coherence.grants().has_write_grant(*ino, session);
+        let still_held = |core: &Core, ino: &Ino| core.coherence.grants().is_caching_writer(*ino, session);
         if sent.is_flushed || sent.is_replaced || !sent.inos.iter().any(|ino| still_held(self, ino)) {
             return true;
         }

@@ -1,0 +1,104 @@
+//! Stores the changes to a cached copy of some bytes, while other clients change their own copies.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dfs_proto::chunk::RANGES_MAX;
+use dfs_proto::locks;
+
+use super::data::AppendLock;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, OpenFile};
+use crate::io::Write;
+use crate::net::Net;
+
+/// With more runs of changed bytes, whole words are written. An array of small numbers would otherwise take one request for each 2 KiB.
+const EXACT_RUNS_MAX: usize = 8 * RANGES_MAX;
+const WORD: usize = 8;
+
+/// The result of [`Client::merge`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[must_use]
+pub enum Merged {
+    All,
+    /// Another write had changed some of the changed bytes too, the first at this offset. Those keep their value. The others are stored.
+    Conflict(u64),
+}
+
+/// Returns the runs of bytes that differ. The unit of comparison is `unit` bytes.
+fn differences(old: &[u8], new: &[u8], unit: usize) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    let units = (0..).step_by(unit).zip(old.chunks(unit).zip(new.chunks(unit)));
+    for (at, (part, _)) in units.filter(|(_, (old, new))| old != new) {
+        match runs.last_mut().filter(|last| last.end == at) {
+            Some(last) => last.end += part.len(),
+            None => runs.push(at..at + part.len()),
+        }
+    }
+    runs
+}
+
+/// Applies the changes from `base` to `ours` to a copy of `current`. Also returns the first byte that both sides have changed.
+fn combine(base: &[u8], ours: &[u8], current: &[u8]) -> (Vec<u8>, Option<usize>) {
+    if base.starts_with(current) {
+        return (ours[..current.len()].to_vec(), None);
+    }
+    let triples = || base.iter().zip(ours).zip(current);
+    let merged = triples().map(|((base, ours), current)| if current == base { *ours } else { *current });
+    (merged.collect(), triples().position(|((base, ours), current)| ours != base && current != base))
+}
+
+impl<N: Net> Client<N> {
+    /// Writes the bytes in which `data` differs from `base`, the earlier contents at `offset`. Merges into the same bytes run one at a time, on
+    /// all clients. Changes beyond the end of the file are dropped, as if they had preceded its truncation.
+    ///
+    /// # Errors
+    /// Those of [`Client::read`] and [`Client::write`], and [`Error::Invalid`] if the lengths differ.
+    pub async fn merge(&self, handle: &FileHandle, offset: u64, base: &[u8], data: &[u8]) -> Result<Merged> {
+        let len =
+            u32::try_from(data.len()).ok().filter(|_| base.len() == data.len()).ok_or(Error::Invalid)?;
+        if base == data {
+            return Ok(Merged::All);
+        }
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
+        let reserve = |open: Arc<OpenFile>| async move {
+            shared.io.check_writer(&open, offset, len.into(), false)?;
+            shared.locks.reserve(&open, locks::Range::merging(offset, len.into()), None, until).await
+        };
+        let _reserved = shared.files.across_sessions(handle, until, reserve).await?;
+        let current = self.read(handle, offset, len).await?;
+        let (merged, conflict) = combine(base, data, &current);
+        // A plain write takes no lock, so the bytes that have not changed are left alone.
+        let mut runs = differences(&current, &merged, 1);
+        if runs.len() > EXACT_RUNS_MAX {
+            runs = differences(&current, &merged, WORD);
+        }
+        if !runs.is_empty() {
+            let write = Write { offset, data: &Bytes::from(merged), runs: &runs, append: false };
+            self.write_runs(handle, write, &mut AppendLock::default()).await?;
+        }
+        Ok(conflict.map_or(Merged::All, |at| Merged::Conflict(offset + at as u64)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_side_keeps_its_bytes_and_the_first_writer_wins() {
+        assert_eq!(combine(b"....", b"a..d", b".b.."), (b"ab.d".to_vec(), None));
+        assert_eq!(combine(b"....", b"ax.d", b".b.."), (b"ab.d".to_vec(), Some(1)));
+        assert_eq!(combine(b"0", b"1", b"1").1, Some(0), "one of two increments would be lost");
+        assert_eq!(combine(b"....", b"a..d", b".."), (b"a.".to_vec(), None));
+    }
+
+    #[test]
+    fn runs_cover_the_changed_bytes_or_their_words() {
+        let (old, new) = (b"...................", b"ab.c..............d");
+        assert_eq!(differences(old, new, 1), [0..2, 3..4, 18..19]);
+        assert_eq!(differences(old, new, WORD), [0..8, 16..19]);
+    }
+}

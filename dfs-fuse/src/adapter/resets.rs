@@ -1,0 +1,59 @@
+//! Serves the setattr requests that no application has made. Neither kind changes the file.
+//!
+//! - The client's [own call](crate::page_cache::own_call) gets the current size.
+//! - After an asynchronous write past the end has failed, the kernel truncates the file to its cached size (`fuse_do_truncate`). That would
+//!   remove what other clients have appended, so it is refused.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_client::{Caller, Error};
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Attr;
+use fuser::{Errno, Generation, ReplyAttr, ReplyEntry};
+
+use super::Shared;
+use crate::procfs::call::{self, Kind};
+
+/// Serves the lookup that precedes the client's own call.
+pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: ReplyEntry) {
+    let (finder, fs) = (Arc::clone(shared), Arc::clone(shared));
+    let operation = async move {
+        let attr = finder.client.getattr(ino).await?;
+        // Makes the kernel discard these attributes. For another size it would wait for pages whose reads wait for the reset.
+        finder.callbacks.invalidate_attrs(ino).await;
+        Ok(attr)
+    };
+    shared.tasks.run(caller.pid, operation, move |result| {
+        match result.and_then(|attr| Ok((attr, fs.inodes.reference(ino).ok_or(Errno::ENOENT)?))) {
+            Ok((attr, generation)) => {
+                let attr = fs.kernel_attr_for(&attr, caller.uid);
+                reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, Generation(generation));
+            }
+            Err(code) => reply.error(code),
+        }
+    });
+}
+
+/// Serves the setattr of the client's own call.
+pub(super) fn setattr(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: ReplyAttr) {
+    shared.appends.take_rest(ino);
+    let (fetcher, fs) = (Arc::clone(shared), Arc::clone(shared));
+    let operation = async move {
+        let attr = fetcher.client.getattr(ino).await?.attr;
+        Ok(Attr { size: fetcher.pages.before_reset(&attr).await, ..attr })
+    };
+    shared.tasks.run(caller.pid, operation, move |result| fs.reply_setattr(ino, result, caller, reply));
+}
+
+/// Fails if a truncation is the kernel's attempt to undo a write. `follows_failure` says that a write with `O_DIRECT` has just failed.
+///
+/// If the call is unknown, an application's truncation after such a failure is refused too. It succeeds when it is repeated.
+pub(super) async fn refuse_undo(pid: u32, follows_failure: bool) -> Result<(), Error> {
+    let is_undo = match call::kind(pid).await {
+        Some(Kind::Write | Kind::WriteVector | Kind::WriteWithFlags | Kind::SubmitAio) => true,
+        Some(Kind::Ftruncate) => false,
+        Some(Kind::Rename | Kind::RenameAt | Kind::Syncfs | Kind::Other) | None => follows_failure,
+    };
+    if is_undo { Err(Error::Io) } else { Ok(()) }
+}

@@ -1,0 +1,58 @@
+//! The client's call on its own mount, which makes the kernel take a file's size from a reply.
+//!
+//! No notification lowers the kernel's size, and the kernel discards the reply to a getattr that races with any other call. It always
+//! applies the reply to a setattr. A thread of this process therefore calls `fchownat(-1, -1)`, and the client replies without changing
+//! anything. That call also takes the inode's lock, so its request proves that no write call is in progress.
+//!
+//! The thread finds the file under a name in the mount's root that is too long for a real one, and that no other thread can look up.
+//! Unlike a file handle, this needs no privilege.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::units::NAME_MAX;
+use parking_lot::RwLock;
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, chownat, open, statx};
+use rustix::io::Errno;
+
+/// The most attempts on a read-only mount.
+const TRIES: usize = 100;
+
+/// The IDs of the threads that make the calls.
+static THREADS: RwLock<Vec<u32>> = RwLock::new(Vec::new());
+
+/// Prepares the calling thread for [`reset_size`].
+pub(super) fn enlist_thread() {
+    THREADS.write().push(rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned());
+}
+
+/// Returns whether a request comes from [`reset_size`].
+pub(crate) fn is_own(pid: u32) -> bool {
+    THREADS.read().contains(&pid)
+}
+
+/// Returns the inode that a lookup names, if it comes from [`reset_size`].
+pub(crate) fn target(pid: u32, name: &OsStr) -> Option<Ino> {
+    (name.len() > NAME_MAX && is_own(pid)).then(|| name.to_str()?.parse().ok().map(Ino))?
+}
+
+/// Makes the call. It waits for the inode's lock, and for the requests that hold pages beyond the new end.
+pub(super) fn reset_size(mount_point: &Path, ino: Ino) -> io::Result<()> {
+    let _in_progress = crate::device::begin_notification();
+    let path = mount_point.join(format!("{:01$}", ino.0, NAME_MAX + 1));
+    let file = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    match chownat(&file, "", None, None, AtFlags::EMPTY_PATH) {
+        Err(Errno::ROFS) => {}
+        result => return Ok(result?),
+    }
+    // Without local changes, few calls race with a getattr.
+    let size = |how| statx(&file, "", AtFlags::EMPTY_PATH | how, StatxFlags::SIZE).map(|it| it.stx_size);
+    for _ in 0..TRIES {
+        if size(AtFlags::STATX_FORCE_SYNC)? >= size(AtFlags::STATX_DONT_SYNC)? {
+            return Ok(());
+        }
+    }
+    Err(io::Error::other("the kernel has discarded every reply"))
+}
