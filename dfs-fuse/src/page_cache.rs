@@ -83,6 +83,16 @@ pub(crate) struct Write {
     pub(crate) follows_writeback: bool,
 }
 
+/// A writeback of mapped pages.
+#[derive(Debug)]
+pub(crate) struct Writeback {
+    pub(crate) stretches: Vec<Stretch>,
+    /// The pages without twins may be from an earlier session.
+    pub(crate) has_lapsed: bool,
+    /// Must be dropped after the reply.
+    pub(crate) in_flight: Option<InFlight>,
+}
+
 #[derive(Debug)]
 pub(crate) struct PageCache {
     client: Client<TcpNet>,
@@ -261,17 +271,13 @@ impl PageCache {
         self.file(file.ino(), |file| file.size.truncation_risk(own_size))
     }
 
-    /// Records the writeback of mapped pages. Returns its stretches if any page may have a twin, and whether the other pages may be
-    /// from an earlier session.
-    pub(crate) fn writeback_begins(
-        &self,
-        ino: Ino,
-        offset: u64,
-        data: &[u8],
-    ) -> (Option<Vec<Stretch>>, bool) {
-        // Counted even if it does not wait, because the kernel may queue more with its reply.
-        let has_lapsed = self.file(ino, |file| (file.writeback_waits(), file.has_lapsed_pages).1);
-        (self.invalidator.twins().write_back(ino, offset, data), has_lapsed)
+    /// Records the writeback of mapped pages.
+    pub(crate) fn writeback_begins(&self, ino: Ino, offset: u64, data: &[u8]) -> Writeback {
+        let (in_flight, has_lapsed) =
+            self.file(ino, |file| (Some(file.writeback_waits()), file.has_lapsed_pages));
+        let twins = self.invalidator.twins().write_back(ino, offset, data);
+        let stretches = twins.unwrap_or_else(|| vec![Stretch { range: 0..data.len(), base: None }]);
+        Writeback { stretches, has_lapsed, in_flight }
     }
 
     /// Records that pages have stores that are not in the file. They are dropped once their writeback has its reply.

@@ -9,6 +9,7 @@
 //! cluster of daemons), [`work`] (the workload), [`look`] (verification of its data), [`power`] (power cuts),
 //! [`matrix`] (all other faults), [`differential`] (comparison with a local directory).
 
+pub mod aio;
 pub mod clock;
 pub mod threads;
 pub mod held;
@@ -21,5 +22,6 @@ pub mod nodes;
 pub mod work;
 pub mod look;
 pub mod power;
+pub mod mapping;
 pub mod matrix;
 pub mod differential;

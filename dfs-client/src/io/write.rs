@@ -51,6 +51,8 @@ pub(crate) struct Write<'a> {
     /// The parts of `data` to store, in order. The file keeps its bytes between them.
     pub(crate) runs: &'a [Range<usize>],
     pub(crate) append: bool,
+    /// A size epoch in which the data lies within the file. If it is written through in that epoch, its commit is left to the next flush.
+    pub(crate) within: Option<SizeEpoch>,
 }
 
 impl Write<'_> {
@@ -233,6 +235,13 @@ impl<N: Net> Io<N> {
                 until.check()?;
                 continue;
             };
+            if write.within == Some(epoch) {
+                let mut state = inode.lock();
+                self.env.memory.free(state.note_write());
+                open.note_write(&state);
+                self.write_back_later(inode, &mut state);
+                break;
+            }
             match self.commit_through(inode, done.end(epoch), false, epoch, until).await {
                 Ok(()) if inode.lock().size.tails_lost() == tails_lost => break,
                 // The master lost its log tail. Pieces in chunks that it no longer knows are written again.
@@ -358,7 +367,7 @@ impl<N: Net> Io<N> {
         done: &mut Placed,
         until: Until,
     ) -> Result<usize> {
-        let (inode, Write { offset, data, runs, append }) = (&open.inode, write);
+        let (inode, Write { offset, data, runs, append, .. }) = (&open.inode, write);
         let span = Span { offset, len: len_of(data.len())?, append };
         self.check_writer(open, offset, span.len, append)?;
         let mut debit = None;

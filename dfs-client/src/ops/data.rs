@@ -99,7 +99,8 @@ impl<N: Net> Client<N> {
         lock: &mut AppendLock<N>,
     ) -> Result<usize> {
         let whole = 0..data.len();
-        self.write_runs(handle, Write { offset, data: &data, runs: &[whole], append }, lock).await
+        self.write_runs(handle, Write { offset, data: &data, runs: &[whole], append, within: None }, lock)
+            .await
     }
 
     pub(super) async fn write_runs(

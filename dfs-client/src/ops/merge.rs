@@ -54,6 +54,9 @@ impl<N: Net> Client<N> {
     /// Writes the bytes in which `data` differs from `base`, the earlier contents at `offset`. Merges into the same bytes run one at a time, on
     /// all clients. Changes beyond the end of the file are dropped, as if they had preceded its truncation.
     ///
+    /// Other clients drop their cached copies at the next flush or sync, or after a second. A merge does not wait for that, because they may
+    /// need a merge of their own first.
+    ///
     /// # Errors
     /// Those of [`Client::read`] and [`Client::write`], and [`Error::Invalid`] if the lengths differ.
     pub async fn merge(&self, handle: &FileHandle, offset: u64, base: &[u8], data: &[u8]) -> Result<Merged> {
@@ -68,6 +71,7 @@ impl<N: Net> Client<N> {
             shared.locks.reserve(&open, locks::Range::merging(offset, len.into()), None, until).await
         };
         let _reserved = shared.files.across_sessions(handle, until, reserve).await?;
+        let within = Some(handle.open().inode.size_epoch());
         let current = self.read(handle, offset, len).await?;
         let (merged, conflict) = combine(base, data, &current);
         // A plain write takes no lock, so the bytes that have not changed are left alone.
@@ -76,7 +80,7 @@ impl<N: Net> Client<N> {
             runs = differences(&current, &merged, WORD);
         }
         if !runs.is_empty() {
-            let write = Write { offset, data: &Bytes::from(merged), runs: &runs, append: false };
+            let write = Write { offset, data: &Bytes::from(merged), runs: &runs, append: false, within };
             self.write_runs(handle, write, &mut AppendLock::default()).await?;
         }
         Ok(conflict.map_or(Merged::All, |at| Merged::Conflict(offset + at as u64)))

@@ -31,6 +31,10 @@ impl Shared {
         if begins_write && Box::pin(self.has_size_of_index(file)).await? {
             let writer = LockAsk { range: WRITER, kind: LockKind::Read, ..ask };
             Box::pin(self.client.lock(file, writer, None::<Pending<()>>)).await?;
+            if self.client.cache_state(file.ino()) == CacheState::Shared {
+                // Other mounts' last writebacks must not appear in the middle of the write.
+                self.pages.drop_pages(file.ino()).await;
+            }
         }
         let locked = self.client.lock(file, ask, interrupted).await;
         if locked == Err(Error::NoLocks) && ask.range == ATTACHED {

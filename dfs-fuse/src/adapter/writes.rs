@@ -15,7 +15,7 @@ use super::files::Opened;
 use super::privileges::DataChange;
 use super::tasks::{Interrupts, code, uncancellable};
 use crate::device::RESENT;
-use crate::page_cache::{Route, Stretch, Transfer, Write};
+use crate::page_cache::{Route, Stretch, Transfer, Write, Writeback};
 use crate::procfs::call;
 
 /// A write request, apart from its data.
@@ -100,9 +100,9 @@ pub(super) fn write_back(shared: &Arc<Shared>, request: Request, data: &[u8], re
         return reply.error(Errno::EPERM);
     }
     let (ino, offset, len) = (file.ino(), request.offset, data.len());
-    let (stretches, has_lapsed) = shared.pages.writeback_begins(ino, offset, data);
+    let Writeback { stretches, has_lapsed, in_flight } = shared.pages.writeback_begins(ino, offset, data);
     let is_guarded = shared.may_be_foreign_index(&file);
-    if stretches.is_none()
+    if stretches.iter().all(|stretch| stretch.base.is_none())
         && !has_lapsed
         && !is_guarded
         && let Some(result) = shared.client.try_write(&file, offset, data, false)
@@ -111,9 +111,7 @@ pub(super) fn write_back(shared: &Arc<Shared>, request: Request, data: &[u8], re
         return reply_write(result.map_err(code), reply);
     }
     let (data, fs) = (Bytes::copy_from_slice(data), Arc::clone(shared));
-    let holds_pages = shared.pages.invalidator.writeback_waits(ino);
     let operation = async move {
-        let stretches = stretches.unwrap_or_else(|| vec![Stretch { range: 0..len, base: None }]);
         let write = fs.write_stretches(&file, offset, &data, stretches, has_lapsed);
         let result =
             if is_guarded { Box::pin(fs.write_index_pages(&file, len, write)).await } else { write.await };
@@ -124,7 +122,7 @@ pub(super) fn write_back(shared: &Arc<Shared>, request: Request, data: &[u8], re
     shared.tasks.run_or_cancel(request.caller.pid, operation, move |result| {
         // The kernel passes the error on to the next fsync, which applications repeat after EINTR.
         reply_write(result.map_err(|code| if code == Errno::EINTR { Errno::EIO } else { code }), reply);
-        drop(holds_pages);
+        drop(in_flight);
     });
 }
 

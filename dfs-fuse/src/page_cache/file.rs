@@ -133,10 +133,6 @@ impl CachedFile {
         (self.mappable > 0).then_some(self.has_direct_writes)
     }
 
-    pub(super) fn has_writebacks(&self) -> bool {
-        self.writebacks.as_ref().is_some_and(|writebacks| !writebacks.is_closed())
-    }
-
     pub(super) fn read_waits(&mut self) -> InFlight {
         self.reads.get_or_insert_default().subscribe()
     }

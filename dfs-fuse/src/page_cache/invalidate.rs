@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Work;
-use super::file::{CachedFile, ForcedReply, InFlight, Mark};
-use super::notify::{Notify, THREADS};
+use super::file::{CachedFile, ForcedReply, Mark};
+use super::notify::Notify;
 use super::overtaken::Overtaken;
 use super::twins::Twins;
 use crate::inodes::Inodes;
@@ -32,9 +32,6 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that a truncation waits for a raise of the size. The kernel takes the size at once, but the call may then wait for a
 /// page whose read waits for this truncation.
 const RAISE_TIMEOUT: Duration = Duration::from_millis(250);
-/// The time that a callback waits while mapped pages are written back, which clients that map the same file trigger in
-/// each other constantly. It exceeds the duration of most writes.
-const MAPPED_WRITE_TIMEOUT: Duration = Duration::from_millis(10);
 /// A thread that has run this long since its wake-up has applied its reply, which takes microseconds.
 const APPLY_TIME: Duration = Duration::from_millis(1);
 
@@ -56,8 +53,6 @@ struct Shared {
     /// Held for map operations only.
     in_progress: Mutex<HashMap<(Ino, Task), InProgress>>,
     twins: Twins,
-    /// Each writeback that waits holds a clone.
-    writebacks: Arc<()>,
     /// Set if the kernel drops a page without waiting for its writeback.
     queue: OnceLock<Box<dyn RequestQueue>>,
 }
@@ -90,16 +85,8 @@ struct Run {
 
 impl Invalidator {
     pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify, runtime: Handle) -> Invalidator {
-        let (inodes, in_progress, writebacks) = (Arc::clone(inodes), Mutex::default(), Arc::default());
-        Invalidator(Arc::new(Shared {
-            inodes,
-            notify,
-            runtime,
-            in_progress,
-            twins: Twins::default(),
-            writebacks,
-            queue: OnceLock::new(),
-        }))
+        let (inodes, in_progress, twins) = (Arc::clone(inodes), Mutex::default(), Twins::default());
+        Invalidator(Arc::new(Shared { inodes, notify, runtime, in_progress, twins, queue: OnceLock::new() }))
     }
 
     pub(crate) fn twins(&self) -> &Twins {
@@ -113,11 +100,6 @@ impl Invalidator {
 
     pub(super) fn file<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut CachedFile) -> T) -> T {
         self.0.inodes.cached_file(ino, with)
-    }
-
-    /// Records that the writeback of a mapped page must wait. Drop the result after its reply.
-    pub(crate) fn writeback_waits(&self, ino: Ino) -> (Arc<()>, Option<InFlight>) {
-        (Arc::clone(&self.0.writebacks), self.file(ino, |file| Some(file.writeback_waits())))
     }
 
     pub(crate) fn may_be_dirty(&self, ino: Ino) -> bool {
@@ -305,25 +287,17 @@ impl Invalidator {
             // A local truncation holds the lock that the reset needs, and may be waiting for this very writer.
             let reset =
                 open.and_then(|(now, is_truncating)| self.shrink(ino, size, now).filter(|_| !is_truncating));
-            (ino, self.refresh(ino, size), reset)
+            (self.refresh(ino, size), reset)
         };
-        let (this, started): (_, Vec<_>) = (self.clone(), files.iter().map(start).collect());
+        let started: Vec<_> = files.iter().map(start).collect();
         async move {
-            for (ino, refresh, reset) in started {
-                let mut refresh = std::pin::pin!(refresh);
-                while timeout(MAPPED_WRITE_TIMEOUT, &mut refresh).await.is_err()
-                    && !this.may_wait_for_writebacks(ino)
-                {}
+            for (refresh, reset) in started {
+                refresh.await;
                 if let Some(reset) = reset {
                     reset.await;
                 }
             }
         }
-    }
-
-    /// Returns whether an invalidation may be waiting for writebacks: of its own file, or of those that occupy all threads.
-    fn may_wait_for_writebacks(&self, ino: Ino) -> bool {
-        Arc::strong_count(&self.0.writebacks) > THREADS || self.file(ino, |file| file.has_writebacks())
     }
 
     async fn run(self, ino: Ino, task: Task) {

@@ -31,7 +31,7 @@ pub(crate) trait KernelCache: Send + Sync + 'static {
 }
 
 /// The number of files whose dirty mapped pages can wait for a server before other files are delayed too.
-pub(super) const THREADS: usize = 4;
+const THREADS: usize = 4;
 pub(crate) const THREAD_NAME: &str = "dfs-notify";
 
 /// Submits jobs to the notification threads. If those have ended, the mount is gone and every job counts as done.
@@ -114,35 +114,31 @@ async fn submit<A>(threads: &mpsc::Sender<Job<A>>, ino: Ino, action: A) -> io::R
 impl Jobs {
     /// Starts the threads. They end with the last [`Notify`].
     pub(crate) fn serve(self, cache: impl KernelCache, mount_point: &Path) -> io::Result<()> {
-        let mount_point = mount_point.to_owned();
-        start(self.calls, own_call::enlist_thread, move |ino, ()| own_call::reset_size(&mount_point, ino))?;
-        start(
-            self.notifications,
-            || {},
-            move |ino, action| match action {
+        let (notifications, calls) =
+            (Arc::new(Mutex::new(self.notifications)), Arc::new(Mutex::new(self.calls)));
+        let cache = Arc::new(cache);
+        for _ in 0..THREADS {
+            let (cache, mut reset_size) = (Arc::clone(&cache), own_call::start(mount_point)?);
+            start(Arc::clone(&calls), move |ino, ()| reset_size(ino))?;
+            start(Arc::clone(&notifications), move |ino, action| match action {
                 Action::InvalidatePages { offset, len } => cache.invalidate_pages(ino, offset, len),
                 Action::RaiseSize(size) => cache.raise_size(ino, size),
-            },
-        )
+            })?;
+        }
+        Ok(())
     }
 }
 
 fn start<A: Send + 'static>(
-    jobs: mpsc::Receiver<Job<A>>,
-    prepare: fn(),
-    run: impl Fn(Ino, A) -> io::Result<()> + Send + Sync + 'static,
+    jobs: Arc<Mutex<mpsc::Receiver<Job<A>>>>,
+    mut run: impl FnMut(Ino, A) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
-    let (jobs, run) = (Arc::new(Mutex::new(jobs)), Arc::new(run));
-    for _ in 0..THREADS {
-        let (jobs, run) = (Arc::clone(&jobs), Arc::clone(&run));
-        std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
-            prepare();
-            while let Some(Job { ino, action, done }) = next(&jobs) {
-                drop(done.send(run(ino, action)));
-            }
-        })?;
-    }
-    Ok(())
+    let serve = move || {
+        while let Some(Job { ino, action, done }) = next(&jobs) {
+            drop(done.send(run(ino, action)));
+        }
+    };
+    std::thread::Builder::new().name(THREAD_NAME.into()).spawn(serve).map(drop)
 }
 
 fn next<A>(jobs: &Mutex<mpsc::Receiver<Job<A>>>) -> Option<Job<A>> {

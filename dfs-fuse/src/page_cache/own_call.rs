@@ -10,6 +10,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
+use std::sync::mpsc::channel;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::units::NAME_MAX;
@@ -23,9 +24,23 @@ const TRIES: usize = 100;
 /// The IDs of the threads that make the calls.
 static THREADS: RwLock<Vec<u32>> = RwLock::new(Vec::new());
 
-/// Prepares the calling thread for [`reset_size`].
-pub(super) fn enlist_thread() {
-    THREADS.write().push(rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned());
+/// Starts a thread for [`reset_size`], and returns a function that has it make one call.
+///
+/// The thread gives up its share of the process's descriptors. If the process is killed during a call, the device is therefore closed,
+/// which ends that call. The thread can use neither the log nor the runtime.
+pub(super) fn start(mount_point: &Path) -> io::Result<impl FnMut(Ino) -> io::Result<()> + use<>> {
+    let (mount_point, (calls, inos), (done, results)) = (mount_point.to_owned(), channel(), channel());
+    std::thread::Builder::new().name("own-call".into()).spawn(move || {
+        THREADS.write().push(rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned());
+        // SAFETY: the call closes only copies, in a table that it creates for this thread.
+        unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+        inos.into_iter().try_for_each(|ino| done.send(reset_size(&mount_point, ino)))
+    })?;
+    Ok(move |ino| {
+        let _in_progress = crate::device::begin_notification();
+        calls.send(ino).map_err(io::Error::other)?;
+        results.recv().map_err(io::Error::other)?
+    })
 }
 
 /// Returns whether a request comes from [`reset_size`].
@@ -39,8 +54,7 @@ pub(crate) fn target(pid: u32, name: &OsStr) -> Option<Ino> {
 }
 
 /// Makes the call. It waits for the inode's lock, and for the requests that hold pages beyond the new end.
-pub(super) fn reset_size(mount_point: &Path, ino: Ino) -> io::Result<()> {
-    let _in_progress = crate::device::begin_notification();
+fn reset_size(mount_point: &Path, ino: Ino) -> io::Result<()> {
     let path = mount_point.join(format!("{:01$}", ino.0, NAME_MAX + 1));
     let file = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     match chownat(&file, "", None, None, AtFlags::EMPTY_PATH) {

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::thread;
@@ -13,8 +13,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use dfs_tests::cluster::Cluster;
 use dfs_tests::late::late;
+use dfs_tests::real::{aio, mapping::Mapping};
 use rustix::fs::{FallocateFlags, copy_file_range, fallocate, sendfile};
-use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
 
 const PAGE: usize = 4096;
 /// Longer than any file here.
@@ -24,42 +24,8 @@ fn open(path: &Path, flags: i32) -> File {
     OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).unwrap()
 }
 
-/// A shared mapping of [`ALL`] bytes.
-struct Mapping(*mut u8);
-
-impl Mapping {
-    fn of(file: &File) -> Mapping {
-        let rights = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: the kernel chooses the address.
-        Mapping(unsafe { mmap(std::ptr::null_mut(), ALL, rights, MapFlags::SHARED, file, 0) }.unwrap().cast())
-    }
-
-    fn at(&self, offset: usize) -> *mut u8 {
-        assert!(offset < ALL);
-        self.0.wrapping_add(offset)
-    }
-
-    fn get(&self, offset: usize) -> u8 {
-        // SAFETY: `at` checks that the offset is within the mapping.
-        unsafe { self.at(offset).read_volatile() }
-    }
-
-    fn set(&self, offset: usize, byte: u8) {
-        // SAFETY: as in `get`.
-        unsafe { self.at(offset).write_volatile(byte) };
-    }
-
-    fn sync(&self) {
-        // SAFETY: the range is exactly the mapping.
-        unsafe { msync(self.0.cast(), ALL, MsyncFlags::SYNC) }.unwrap();
-    }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: no pointer into it is left.
-        unsafe { munmap(self.0.cast(), ALL) }.unwrap();
-    }
+fn map(file: &File) -> Mapping {
+    Mapping::new(file, 0, ALL).unwrap()
 }
 
 fn by_sendfile(file: &File, _: &Path) -> Vec<u8> {
@@ -83,23 +49,8 @@ fn by_aio(file: &File, _: &Path) -> Vec<u8> {
     #[repr(align(4096))]
     struct Aligned([u8; ALL]);
     let mut bytes = Box::new(Aligned([0; ALL]));
-    // SAFETY: all zeros is a valid, empty read request.
-    let mut read: libc::iocb = unsafe { std::mem::zeroed() };
-    read.aio_fildes = file.as_raw_fd().cast_unsigned();
-    (read.aio_buf, read.aio_nbytes) = (bytes.0.as_mut_ptr() as u64, ALL as u64);
-    // `struct io_event`, whose third word is the result.
-    let (mut context, mut event, reads) = (0_u64, [0_i64; 4], [&raw mut read]);
-    // SAFETY: the structures match these calls, and the read ends before they and its buffer are dropped.
-    unsafe {
-        assert_eq!(libc::syscall(libc::SYS_io_setup, 1, &raw mut context), 0);
-        assert_eq!(libc::syscall(libc::SYS_io_submit, context, 1_i64, reads.as_ptr()), 1);
-        assert_eq!(
-            libc::syscall(libc::SYS_io_getevents, context, 1_i64, 1_i64, event.as_mut_ptr(), 0_u64),
-            1
-        );
-        assert_eq!(libc::syscall(libc::SYS_io_destroy, context), 0);
-    }
-    bytes.0[..usize::try_from(event[2]).unwrap()].to_vec()
+    let len = aio::read(file.as_fd(), &mut bytes.0, 0).unwrap();
+    bytes.0[..len].to_vec()
 }
 
 #[test]
@@ -148,7 +99,7 @@ fn mapping_shows_remote_writes() {
     let cluster = Cluster::shared();
     let second = cluster.mount_again();
     fs::write(cluster.path("f"), [0; ALL]).unwrap();
-    let mapped = Mapping::of(&open(&cluster.path("f"), 0));
+    let mapped = map(&open(&cluster.path("f"), 0));
     let writer = open(&second.0.join("f"), 0);
     for round in 1..=100 {
         for at in [7, PAGE + 200 * usize::from(round)] {
@@ -187,11 +138,11 @@ fn timed_mapped_writes_on_two_clients_do_not_deadlock() {
     thread::scope(|scope| {
         for (index, file) in files.iter().enumerate() {
             scope.spawn(move || {
-                let mapped = Mapping::of(file);
+                let mapped = map(file);
                 for round in 1..=100 {
                     let began = Instant::now();
-                    mapped.set(index * PAGE, round);
-                    mapped.sync();
+                    mapped.store(index * PAGE, &[round]);
+                    mapped.sync().unwrap();
                     // The master stops waiting after 8 s.
                     assert!(began.elapsed() < Duration::from_secs(7), "round {round}");
                 }

@@ -8,42 +8,18 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use dfs_tests::cluster::{Cluster, sh};
+use dfs_tests::real::mapping::Mapping;
 use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
-use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
 
 const STORED: usize = 65_536;
 
-/// A shared mapping of a whole file. It has no descriptor and is not inherited, so that starting a program writes nothing back.
-struct Mapping(*mut u8, usize);
-
-impl Mapping {
-    /// Sizes the file with ftruncate, as `numpy.memmap` does, and maps it.
-    fn of(path: &Path, len: usize) -> Mapping {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).unwrap();
-        if file.metadata().unwrap().len() == 0 {
-            file.set_len(len as u64).unwrap();
-        }
-        let rights = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: the kernel chooses the address, and the advice covers exactly the mapping.
-        unsafe {
-            let start = mmap(std::ptr::null_mut(), len, rights, MapFlags::SHARED, file, 0).unwrap();
-            madvise(start, len, Advice::LinuxDontFork).unwrap();
-            Mapping(start.cast(), len)
-        }
+/// Sizes the file with ftruncate, as `numpy.memmap` does, and maps it. No descriptor stays open, so starting a program flushes nothing.
+fn map(path: &Path, len: usize) -> Mapping {
+    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).unwrap();
+    if file.metadata().unwrap().len() == 0 {
+        file.set_len(len as u64).unwrap();
     }
-
-    fn store(&self, offset: usize, len: usize) {
-        assert!(offset + len <= self.1);
-        // SAFETY: the range is within the mapping.
-        unsafe { self.0.add(offset).write_bytes(b'x', len) };
-    }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: no pointer into it is left.
-        unsafe { munmap(self.0.cast(), self.1) }.unwrap();
-    }
+    Mapping::new(file, 0, len).unwrap()
 }
 
 fn stored_at(file: &File, offset: usize) -> usize {
@@ -67,8 +43,8 @@ fn cp_and_tar_copy_stores_into_a_sparse_file() {
                     // The store then needs no request.
                     sh(&dir, "truncate -s 129M cached; head -c 2M cached >/dev/null; stat cached");
                 }
-                let mapping = Mapping::of(&dir.join(name), 129 << 20);
-                mapping.store(1 << 20, STORED);
+                let mapping = map(&dir.join(name), 129 << 20);
+                mapping.store(1 << 20, &[b'x'; STORED]);
                 sh(&dir, &format!("f={name} out={}; {copy}", out.display()));
                 (name, stored_at(&File::open(out.join(name)).unwrap(), 1 << 20))
             });
@@ -78,17 +54,17 @@ fn cp_and_tar_copy_stores_into_a_sparse_file() {
 #[test]
 fn lseek_copy_and_punch_see_stores() {
     let cluster = Cluster::shared();
-    let mapping = Mapping::of(&cluster.path("file"), 16 * STORED);
+    let mapping = map(&cluster.path("file"), 16 * STORED);
     let file = OpenOptions::new().read(true).write(true).open(cluster.path("file")).unwrap();
     let (copy, at) = (File::create(cluster.path("copy")).unwrap(), |nth: usize| (nth * STORED) as u64);
-    mapping.store(STORED, STORED);
+    mapping.store(STORED, &[b'x'; STORED]);
     assert_eq!(seek(&file, SeekFrom::Data(0)), Ok(at(1)));
-    mapping.store(2 * STORED, STORED);
+    mapping.store(2 * STORED, &[b'x'; STORED]);
     assert_eq!(seek(&file, SeekFrom::Hole(at(1))), Ok(at(3)));
-    mapping.store(4 * STORED, STORED);
+    mapping.store(4 * STORED, &[b'x'; STORED]);
     assert_eq!(copy_file_range(&file, Some(&mut at(4)), &copy, None, STORED), Ok(STORED));
     assert_eq!(stored_at(&File::open(cluster.path("copy")).unwrap(), 0), STORED);
-    mapping.store(6 * STORED, STORED);
+    mapping.store(6 * STORED, &[b'x'; STORED]);
     fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at(6), 5000).unwrap();
     drop(mapping);
     assert_eq!(stored_at(&file, 6 * STORED), STORED - 5000);
@@ -99,12 +75,12 @@ fn lseek_copy_and_punch_see_stores() {
 fn direct_reads_and_appends_are_ordered_with_stores() {
     let cluster = Cluster::shared();
     let path = cluster.path("file");
-    let mapping = Mapping::of(&path, STORED + 10);
+    let mapping = map(&path, STORED + 10);
     let mut direct =
         OpenOptions::new().read(true).append(true).custom_flags(libc::O_DIRECT).open(&path).unwrap();
-    mapping.store(0, STORED);
+    mapping.store(0, &[b'x'; STORED]);
     assert_eq!(stored_at(&direct, 0), STORED);
-    mapping.store(STORED, 10);
+    mapping.store(STORED, &[b'x'; 10]);
     direct.write_all(b"end").unwrap();
     drop((mapping, direct));
     assert_eq!(&fs::read(&path).unwrap()[STORED..], b"xxxxxxxxxxend");
@@ -116,9 +92,9 @@ fn another_mount_reads_the_stores_of_a_mapping_that_has_just_ended() {
     const LEN: usize = 4 << 20;
     let cluster = Cluster::shared();
     let second = cluster.mount_again();
-    let mapping = Mapping::of(&cluster.path("file"), LEN);
+    let mapping = map(&cluster.path("file"), LEN);
     // Each of these pages takes a request.
-    (0..LEN).step_by(8192).for_each(|offset| mapping.store(offset, 1));
+    (0..LEN).step_by(8192).for_each(|offset| mapping.store(offset, &[b'x'; 1]));
     drop(mapping);
     assert_eq!(stored_at(&File::open(second.0.join("file")).unwrap(), LEN - STORED), STORED / 8192);
 }

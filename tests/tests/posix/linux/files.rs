@@ -1,4 +1,4 @@
-//! Unnamed files, file handles, overlays, timestamps, asynchronous appends and shared mappings.
+//! Unnamed files, file handles, overlays, timestamps and asynchronous appends.
 
 use std::fs;
 
@@ -132,25 +132,4 @@ for direct, shared in itertools.product((os.O_DIRECT, 0), (False, True)):
         other = second.0
     );
     assert_eq!(sh(&cluster.mount(), &python(&program)), "True\n".repeat(4));
-}
-
-#[test]
-fn mapped_writes_from_two_mounts_log_one_warning() {
-    let cluster = Cluster::up(&[]);
-    let second = cluster.mount_again();
-    for (writers, warnings) in [(1, 0), (2, 1)] {
-        let program = format!(
-            "
-import mmap, os
-with open('f', 'wb') as file: file.write(bytes(4096))
-maps = [mmap.mmap(os.open(path, os.O_RDWR), 0) for path in ('f', {:?})]
-for pages in maps[:{writers}] * 3:
-    pages[0] += 1
-    pages.flush()",
-            second.0.join("f")
-        );
-        sh(&cluster.mount(), &python(&program));
-        let log = fs::read_to_string(cluster.local("cluster/log/mount.log")).unwrap();
-        assert_eq!(log.matches("shared mapping").count(), warnings, "{log}");
-    }
 }
