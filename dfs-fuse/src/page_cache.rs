@@ -37,10 +37,13 @@ use file::InFlight;
 pub(crate) use file::{CachedFile, Mark};
 pub(crate) use invalidate::{Invalidator, RequestQueue};
 use overtaken::PageReads;
+pub(crate) use size::Risk;
 pub(crate) use twins::{SavedTwins, Stretch};
 
 /// How often a read into pages is repeated because the file is being truncated.
 const FILL_TRIES: u32 = 3;
+/// The kernel ends a request after this many buffers or pages at the earliest, or at the end of a page.
+const REQUEST_PAGES_MIN: u64 = 256;
 
 /// Work that a reply must wait for.
 pub(crate) type Work<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
@@ -87,8 +90,6 @@ pub(crate) struct Write {
 #[derive(Debug)]
 pub(crate) struct Writeback {
     pub(crate) stretches: Vec<Stretch>,
-    /// The pages without twins may be from an earlier session.
-    pub(crate) has_lapsed: bool,
     /// Must be dropped after the reply.
     pub(crate) in_flight: Option<InFlight>,
 }
@@ -138,13 +139,17 @@ impl PageCache {
     }
 
     /// Prepares the reply to an open. sendfile and mappings use the pages and the size without revalidating them.
-    pub(crate) async fn before_open(&self, file: &FileHandle, has_stale_attrs: bool) {
-        let requested = self.mark(file.ino());
-        if let Some(reset) = self.invalidator.shrink(file.ino(), file.known_size(), requested) {
-            Box::pin(reset).await;
+    /// `requested` precedes the open.
+    pub(crate) async fn before_open(&self, file: &FileHandle, requested: Mark, has_stale_attrs: bool) {
+        let ino = file.ino();
+        if self.invalidator.shrinks(ino, file.known_size(), requested) || self.invalidator.overshoots(ino) {
+            Box::pin(self.invalidator.reset(ino)).await;
         }
         if file.access().read && (!file.cached() || (has_stale_attrs && !file.keeps_pages())) {
-            Box::pin(self.invalidator.refresh(file.ino(), file.known_size())).await;
+            // Otherwise the kernel has got a newer size from the truncation.
+            let size = Some(file.known_size())
+                .filter(|size| !self.file(ino, |file| file.is_outdated(*size, requested)));
+            Box::pin(self.invalidator.refresh(ino, size.unwrap_or(0))).await;
         }
     }
 
@@ -174,8 +179,8 @@ impl PageCache {
         let found = wanted.start..wanted.start + data.len() as u64;
         if found != wanted && fill.tries < FILL_TRIES {
             let is_set = self.file(ino, |file| file.ends_at_new_size(&found));
-            if !is_set {
-                drop(self.invalidator.shrink(ino, found.end, fill.requested));
+            if !is_set && self.invalidator.shrinks(ino, found.end, fill.requested) {
+                drop(self.invalidator.reset(ino));
             }
             let is_overtaken = || self.file(ino, |file| file.is_truncated_since(fill.requested));
             if is_set || may_reset && (self.invalidator.awaits_reset(ino) || is_overtaken()) {
@@ -184,8 +189,8 @@ impl PageCache {
             }
         }
         let len = usize::try_from(wanted.end - wanted.start).unwrap_or(0);
-        let kept =
-            self.file(ino, |file| file.needs_twins()).is_some_and(|always| always || self.is_shared(ino));
+        let is_shared = self.is_shared(ino);
+        let kept = self.file(ino, |file| file.needs_twins(is_shared));
         self.invalidator.twins().fill(ino, fill.read.request, (wanted.start, len), data, kept);
         self.limit_twins(kept);
         None
@@ -206,17 +211,22 @@ impl PageCache {
         own_size: Option<u64>,
     ) -> Write {
         let Transfer { request, route, ref range, .. } = transfer;
-        let (may_append, previous, follows_writeback, needs_twins) = self.file(ino, |file| {
+        let (may_append, previous, follows_writeback, kept) = self.file(ino, |file| {
             let may_append = file.size.write_begins(range.start, has_append_flag, own_size);
+            let may_be_split = range.end - range.start >= REQUEST_PAGES_MIN
+                || route == Route::Pages && range.end % 4096 == 0;
+            if own_size.is_some() {
+                file.size.may_continue = may_append && may_be_split;
+            }
             if route == Route::Direct {
-                return (may_append, 0, file.direct_write_begins(), None);
+                return (may_append, 0, file.direct_write_begins(), false);
             }
             file.fills(request);
             file.cover(range.end);
-            (may_append, std::mem::replace(&mut file.last_write, request), false, file.needs_twins())
+            let previous = std::mem::replace(&mut file.last_write, request);
+            (may_append, previous, false, file.needs_twins(own_size.is_none()))
         });
-        if let Some(always) = needs_twins {
-            let kept = always || own_size.is_none();
+        if route == Route::Pages {
             self.invalidator.twins().write(ino, request, range.start, data, kept);
             self.limit_twins(kept);
         }
@@ -266,18 +276,22 @@ impl PageCache {
     }
 
     /// See [`SizeBounds::truncation_risk`](size::SizeBounds::truncation_risk).
-    pub(crate) fn truncation_risk(&self, file: &FileHandle) -> Option<bool> {
+    pub(crate) fn truncation_risk(&self, file: &FileHandle) -> Risk {
         let own_size = self.own_size(file);
-        self.file(file.ino(), |file| file.size.truncation_risk(own_size))
+        self.file(file.ino(), |file| Some(file.size.truncation_risk(own_size))).unwrap_or(Risk::None)
     }
 
     /// Records the writeback of mapped pages.
     pub(crate) fn writeback_begins(&self, ino: Ino, offset: u64, data: &[u8]) -> Writeback {
-        let (in_flight, has_lapsed) =
-            self.file(ino, |file| (Some(file.writeback_waits()), file.has_lapsed_pages));
+        let in_flight = self.file(ino, |file| Some(file.writeback_waits()));
         let twins = self.invalidator.twins().write_back(ino, offset, data);
         let stretches = twins.unwrap_or_else(|| vec![Stretch { range: 0..data.len(), base: None }]);
-        Writeback { stretches, has_lapsed, in_flight }
+        Writeback { stretches, in_flight }
+    }
+
+    /// Returns whether the file's pages without twins may be from an earlier session.
+    pub(crate) fn has_lapsed(&self, ino: Ino) -> bool {
+        self.file(ino, |file| file.has_lapsed)
     }
 
     /// Records that pages have stores that are not in the file. They are dropped once their writeback has its reply.
@@ -320,11 +334,13 @@ impl PageCache {
             return true;
         }
         // The reset cannot be awaited, because `SEEK_END` holds the inode's lock. An undisturbed reply has the same effect.
-        if route.is_some() && self.invalidator.shrink(ino, attr.size, requested).is_some() {
+        if route.is_some() && self.invalidator.shrinks(ino, attr.size, requested) {
+            drop(self.invalidator.reset(ino));
             return !self.file(ino, |file| file.is_touched_since(requested));
         }
         let is_shared = self.is_shared(ino);
-        let is_current = || !self.file(ino, |file| file.is_truncated_since(requested));
+        let size = attr.size;
+        let is_current = || !self.file(ino, |file| file.is_outdated(size, requested));
         if !is_current() {
             return false;
         }
@@ -367,12 +383,6 @@ impl PageCache {
         let is_disturbed = self.file(ino, CachedFile::truncated) | self.invalidator.void_refreshes(ino);
         self.invalidator.until_raised(ino).await;
         is_disturbed
-    }
-
-    /// Prepares the reply to the client's [own call](own_call). Returns its size, which must not expose more of the last page.
-    pub(crate) async fn before_reset(&self, attr: &Attr) -> u64 {
-        self.invalidator.until_raised(attr.ino).await;
-        attr.size.min(self.file(attr.ino, |file| file.size.ceiling()))
     }
 
     /// Calls `respond` with the size for the reply to a setattr, a link or a creation by the thread `pid`.

@@ -16,6 +16,8 @@ const BUFFER_BYTES_MAX: u64 = 4 << 30;
 /// Cached names may take this fraction of the memory, up to about 8 million entries.
 const NAME_PARTS: u64 = 8;
 const NAME_BYTES_MAX: u64 = 4 << 30;
+/// Copies of the pages of shared files may take this fraction of the memory.
+const TWIN_PARTS: u64 = 8;
 /// The index of the disk cache may take this fraction of the memory.
 const CACHE_INDEX_PARTS: u64 = 16;
 const DISK_CACHE_BYTES: u64 = 100 << 30;
@@ -52,6 +54,11 @@ pub(crate) fn spare_heap_bytes(options: &Options) -> i32 {
 /// Returns the memory for cached names and their inodes.
 pub(crate) fn name_bytes() -> u64 {
     (dfs_daemon::memory_limit::available() / NAME_PARTS).min(NAME_BYTES_MAX)
+}
+
+/// Returns the memory for the copies of pages that mappings can change.
+pub(crate) fn twin_bytes() -> usize {
+    usize::try_from(dfs_daemon::memory_limit::available() / TWIN_PARTS).unwrap_or(usize::MAX)
 }
 
 pub(crate) fn disk_cache_limits(options: &Options) -> Limits {

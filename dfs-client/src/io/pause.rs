@@ -1,7 +1,7 @@
 //! Pauses buffered changes while the master takes a snapshot.
 //!
 //! Invariant: once a pause is reported as flushed, every change to its files that has returned is on the replicas and
-//! committed. Changes that bypass the write buffer continue, and commit before they return.
+//! committed. Changes that bypass the write buffer continue. They are on the replicas when they return.
 //!
 //! Stores into mappings are written back first, because a pause would block their writeback.
 //!
@@ -66,8 +66,11 @@ impl<N: Net> Pauses<N> {
     /// Returns whether the file is paused. The caller holds the inode's lock, so the pause's flush covers whatever it
     /// changes after a `false`.
     pub(super) fn is_paused(&self, inode: &Inode, _locked: &State) -> bool {
-        self.any.load(Ordering::Acquire)
-            && self.all.lock().values().any(|entry| entry.blocks_writers && entry.inos.contains(&inode.ino))
+        self.any.load(Ordering::Acquire) && self.blocks(inode.ino)
+    }
+
+    fn blocks(&self, ino: Ino) -> bool {
+        self.all.lock().values().any(|entry| entry.blocks_writers && entry.inos.contains(&ino))
     }
 
     /// Ends all pauses.
@@ -101,8 +104,9 @@ impl<N: Net> Io<N> {
     pub(crate) fn pause_writers(self: &Arc<Self>, Pause { number, inos }: Pause) {
         let (running, expires) =
             (Flush::Running(self.env.number()), self.env.net.now().plus_ms(PAUSE_LEASE_MS));
-        let mapped: Vec<Ino> =
-            inos.iter().copied().filter(|ino| self.env.upcalls.may_be_dirty(*ino)).collect();
+        // The writeback of a file that another pause blocks would wait for that one.
+        let needs_writeback = |ino: &Ino| self.env.upcalls.may_be_dirty(*ino) && !self.pauses.blocks(*ino);
+        let mapped: Vec<Ino> = inos.iter().copied().filter(needs_writeback).collect();
         let before = {
             let mut all = self.pauses.all.lock();
             self.pauses.any.store(true, Ordering::Release);

@@ -15,6 +15,7 @@ use crate::io::Write;
 use crate::net::Net;
 
 /// With more runs of changed bytes, whole words are written. An array of small numbers would otherwise take one request for each 2 KiB.
+/// A simultaneous plain write into such a word can be undone.
 const EXACT_RUNS_MAX: usize = 8 * RANGES_MAX;
 const WORD: usize = 8;
 

@@ -104,7 +104,7 @@ impl Appends {
         });
     }
 
-    /// Removes the rest of the file's last call, for a request that holds the inode's lock. That belongs to the call, or follows its end.
+    /// Removes the rest of the file's last call, for a request that holds the inode's lock. Such a request either continues the call, or proves that it has ended.
     pub(super) fn take_rest(&self, ino: Ino) -> Option<Rest> {
         let mut rests = self.rests.lock();
         if rests.is_empty() { None } else { rests.remove(&ino) }

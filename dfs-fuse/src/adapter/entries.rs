@@ -21,7 +21,7 @@ use super::programs::unless_running;
 use super::retries::Cause;
 use super::{GENERATION, Shared, empty, link_code, resets};
 use crate::inodes::NameHash;
-use crate::page_cache::own_call;
+use crate::page_cache::{Risk, own_call};
 
 /// The unit of sizes in statfs, in bytes.
 const STATFS_UNIT: u32 = 4096;
@@ -280,6 +280,7 @@ pub(crate) fn setattr(
     reply: ReplyAttr,
 ) {
     shared.pages.change_requested(ino, set.size);
+    shared.appends.take_rest(ino);
     if own_call::is_own(caller.pid) {
         return resets::setattr(shared, caller, ino, reply);
     }
@@ -298,10 +299,10 @@ pub(crate) fn setattr(
     }
     let file = fh.and_then(|fh| shared.files.get(fh.0));
     let (changer, fs) = (Arc::clone(shared), Arc::clone(shared));
-    let risk = file.as_ref().filter(|_| truncates).and_then(|file| shared.pages.truncation_risk(file));
+    let risk = file.as_ref().filter(|_| truncates).map(|file| shared.pages.truncation_risk(file));
     let operation = async move {
-        if let Some(follows_failure) = risk {
-            Box::pin(resets::refuse_undo(caller.pid, follows_failure)).await?;
+        if let Some(risk @ (Risk::Lagging | Risk::LaggingAfterFailure)) = risk {
+            Box::pin(resets::refuse_undo(caller.pid, risk)).await?;
         }
         let result =
             unless_running(|| changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid)).await;

@@ -75,7 +75,7 @@ impl Features {
         unmet([
             (
                 self.flags.contains(InitFlags::FUSE_MAX_PAGES),
-                "appends of over 32 pages can interleave with other clients' (FUSE_MAX_PAGES, Linux 4.20)",
+                "large reads and writes are slower (FUSE_MAX_PAGES, Linux 4.20)",
             ),
             (
                 self.may_cache_attrs(),

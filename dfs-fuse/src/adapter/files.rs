@@ -20,7 +20,7 @@ use super::tasks::{Interrupts, code};
 use super::{GENERATION, Shared, empty};
 use crate::device::RESENT;
 use crate::inodes::NameHash;
-use crate::page_cache::{Fill, Route, Transfer, Work};
+use crate::page_cache::{Fill, Mark, Route, Transfer, Work};
 use crate::saved::{Entry, Record, flag};
 
 /// The kernel-internal flag of an open for execve(2), which FUSE passes on.
@@ -77,6 +77,7 @@ pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, r
     // Executing needs no read permission. The kernel has checked execute permission, which an open request cannot express.
     let (executes, request) = (flags & FMODE_EXEC != 0, Interrupts::current());
     let caller = if executes { shared.as_root(caller) } else { caller };
+    let requested = shared.pages.mark(ino);
     let operation = async move {
         let file = if executes {
             Box::pin(unless_running(|| opener.client.open_program(ino, caller))).await?
@@ -87,7 +88,7 @@ pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, r
             unless_running(|| opener.client.open(ino, access(flags), false, caller)).await?
         };
         let append_only = opener.check_open(&file, flags).await?;
-        opener.invalidate_stale(&file).await;
+        opener.invalidate_stale(&file, requested).await;
         Ok((file, append_only))
     };
     let respond = move |result: Result<(OpenFile, bool), Errno>| match result
@@ -114,7 +115,7 @@ impl Shared {
     }
 
     /// Invalidates stale attributes and pages in the kernel before the application gets its descriptor.
-    async fn invalidate_stale(&self, file: &OpenFile) {
+    async fn invalidate_stale(&self, file: &OpenFile, requested: Mark) {
         let ino = file.ino();
         self.pages.before_copy(file).await;
         // Without a grant no comparison is possible, because other clients may write at any time.
@@ -124,7 +125,7 @@ impl Shared {
             self.inodes.attrs_invalidated(ino);
             self.callbacks.invalidate_attrs(ino).await;
         }
-        self.pages.before_open(file, is_wrong).await;
+        self.pages.before_open(file, requested, is_wrong).await;
     }
 
     /// Records an open before its reply is sent, and returns the handle and flags for the reply.
@@ -224,6 +225,9 @@ pub(crate) fn create(
         let (exclusive, truncate) = (flags & libc::O_EXCL != 0, flags & libc::O_TRUNC != 0);
         let create = || opener.client.create(parent, &name, mode, access(flags), exclusive, truncate, caller);
         let (attr, file) = unless_running(create).await?;
+        if truncate && !file.cached() {
+            opener.pages.truncated(attr.ino).await;
+        }
         opener.pages.before_attrs(&attr).await;
         // Another client may have created the file first.
         let append_only = attr.xattrs && !exclusive && Box::pin(opener.check_open(&file, flags)).await?;

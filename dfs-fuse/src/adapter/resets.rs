@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use dfs_client::{Caller, Error};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::Attr;
 use fuser::{Errno, Generation, ReplyAttr, ReplyEntry};
 
 use super::Shared;
+use crate::page_cache::Risk;
 use crate::procfs::call::{self, Kind};
 
 /// Serves the lookup that precedes the client's own call.
@@ -37,23 +37,25 @@ pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: Repl
 
 /// Serves the setattr of the client's own call.
 pub(super) fn setattr(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: ReplyAttr) {
-    shared.appends.take_rest(ino);
     let (fetcher, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
         let attr = fetcher.client.getattr(ino).await?.attr;
-        Ok(Attr { size: fetcher.pages.before_reset(&attr).await, ..attr })
+        fetcher.pages.invalidator.until_raised(ino).await;
+        Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| fs.reply_setattr(ino, result, caller, reply));
 }
 
-/// Fails if a truncation is the kernel's attempt to undo a write. `follows_failure` says that a write with `O_DIRECT` has just failed.
+/// Fails with EAGAIN if a truncation is the kernel's attempt to undo a write.
 ///
-/// If the call is unknown, an application's truncation after such a failure is refused too. It succeeds when it is repeated.
-pub(super) async fn refuse_undo(pid: u32, follows_failure: bool) -> Result<(), Error> {
+/// If the call is unknown, an application's truncation after a failed write is refused too. It succeeds when it is repeated.
+pub(super) async fn refuse_undo(pid: u32, risk: Risk) -> Result<(), Error> {
     let is_undo = match call::kind(pid).await {
         Some(Kind::Write | Kind::WriteVector | Kind::WriteWithFlags | Kind::SubmitAio) => true,
         Some(Kind::Ftruncate) => false,
-        Some(Kind::Rename | Kind::RenameAt | Kind::Syncfs | Kind::Other) | None => follows_failure,
+        Some(Kind::Rename | Kind::RenameAt | Kind::Syncfs | Kind::Other) | None => {
+            risk == Risk::LaggingAfterFailure
+        }
     };
-    if is_undo { Err(Error::Io) } else { Ok(()) }
+    if is_undo { Err(Error::Locked) } else { Ok(()) }
 }

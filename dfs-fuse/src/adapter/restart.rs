@@ -190,7 +190,7 @@ impl Shared {
                 Entry::Unsynced { ino, risk } => self.risks.unsynced.lock().inherit(ino, risk, record),
                 Entry::File { handle, request, ino, .. } => match files.remove(&handle) {
                     Some(file) => {
-                        self.inodes.inherit_open(ino, file.access());
+                        self.inodes.inherit_open(ino, file.access(), inherited.has_crashed);
                         self.files.insert(handle, Opened::new(file, record));
                         opened_by.insert(request, OpenedBy::File(handle));
                     }
@@ -218,9 +218,6 @@ impl Shared {
         *self.opened_by.lock() = opened_by;
         inherited.held.iter().for_each(|attr| self.inodes.inherit_attr(attr));
         self.pages.invalidator.twins().restore(inherited.twins);
-        if inherited.has_crashed {
-            self.inodes.session_opened();
-        }
         self.review_soon();
         unanswered
     }

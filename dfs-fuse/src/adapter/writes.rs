@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_client::{AppendLock, Caller, Error, Merged};
+use dfs_client::{AppendLock, CacheState, Caller, Error, Merged};
 use fuser::{Errno, FileHandle, ReplyWrite};
 
 use super::Shared;
@@ -100,10 +100,10 @@ pub(super) fn write_back(shared: &Arc<Shared>, request: Request, data: &[u8], re
         return reply.error(Errno::EPERM);
     }
     let (ino, offset, len) = (file.ino(), request.offset, data.len());
-    let Writeback { stretches, has_lapsed, in_flight } = shared.pages.writeback_begins(ino, offset, data);
+    let Writeback { stretches, in_flight } = shared.pages.writeback_begins(ino, offset, data);
     let is_guarded = shared.may_be_foreign_index(&file);
     if stretches.iter().all(|stretch| stretch.base.is_none())
-        && !has_lapsed
+        && !shared.pages.has_lapsed(ino)
         && !is_guarded
         && let Some(result) = shared.client.try_write(&file, offset, data, false)
     {
@@ -112,7 +112,7 @@ pub(super) fn write_back(shared: &Arc<Shared>, request: Request, data: &[u8], re
     }
     let (data, fs) = (Bytes::copy_from_slice(data), Arc::clone(shared));
     let operation = async move {
-        let write = fs.write_stretches(&file, offset, &data, stretches, has_lapsed);
+        let write = fs.write_stretches(&file, offset, &data, stretches);
         let result =
             if is_guarded { Box::pin(fs.write_index_pages(&file, len, write)).await } else { write.await };
         fs.note_written(&file, &request, Ok(0));
@@ -144,11 +144,10 @@ impl Shared {
     ) -> Result<usize, Error> {
         let (Request { caller, offset, .. }, ino, len) = (request, file.ino(), data.len() as u64);
         let mut call = None;
-        // From here on, a recall waits for the call.
+        // If the grant is recalled after this check, other clients still get the file only after the call.
         if rest.is_some() || write.may_append && self.pages.own_size(file) != Some(offset) {
-            call = Box::pin(call::write(caller.pid, request.has(libc::O_DIRECT)))
-                .await
-                .filter(|call| call.bytes >= len);
+            let direct = request.has(libc::O_DIRECT).then(|| self.numbers.number(ino).0);
+            call = Box::pin(call::write(caller.pid, len, direct)).await;
             self.pages.catch_up(file);
         }
         // Only an asynchronous call sends several requests at once.
@@ -184,14 +183,13 @@ impl Shared {
         result
     }
 
-    /// Stores written-back pages. Those with twins contribute only their changes. `has_lapsed` says that the others may be out of date.
+    /// Stores written-back pages. Those with twins contribute only their changes.
     async fn write_stretches(
         &self,
         file: &Opened,
         offset: u64,
         data: &Bytes,
         stretches: Vec<Stretch>,
-        has_lapsed: bool,
     ) -> Result<usize, Error> {
         let (ino, mut result) = (file.ino(), Ok(data.len()));
         for Stretch { range, base } in stretches {
@@ -201,7 +199,7 @@ impl Shared {
                     log::error!(ino:%; "a store into a shared mapping is lost: another mount has changed the byte at offset {at} too");
                     result = Err(Error::Io);
                 }
-            } else if has_lapsed && Box::pin(self.is_changed_elsewhere(file, offset, &data)).await? {
+            } else if Box::pin(self.may_undo_others(file, offset)).await? {
                 log::error!(ino:%; "stores into a shared mapping are lost: after this client's crash or outage, they could undo another mount's writes");
                 result = Err(Error::Io);
             } else {
@@ -211,10 +209,15 @@ impl Shared {
         result
     }
 
-    /// Returns whether pages of an earlier session differ from a file that another client has open.
-    async fn is_changed_elsewhere(&self, file: &Opened, offset: u64, pages: &Bytes) -> Result<bool, Error> {
-        // The read also reopens the file, which shows whether it is shared.
-        let current = self.client.read(file, offset, u32::try_from(pages.len()).unwrap_or(u32::MAX)).await?;
-        Ok(current != pages && self.pages.own_size(file).is_none())
+    /// Returns whether pages without twins are from an earlier session, while another client has the file open.
+    async fn may_undo_others(&self, file: &Opened, offset: u64) -> Result<bool, Error> {
+        let is_granted =
+            matches!(self.client.cache_state(file.ino()), CacheState::Granted(left) if !left.is_zero());
+        if is_granted && !self.pages.has_lapsed(file.ino()) {
+            return Ok(false);
+        }
+        // The read waits through an outage, and reopens the file.
+        self.client.read(file, offset, 1).await?;
+        Ok(self.pages.has_lapsed(file.ino()) && self.pages.own_size(file).is_none())
     }
 }

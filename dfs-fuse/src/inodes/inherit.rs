@@ -27,8 +27,8 @@ impl Inodes {
     }
 
     /// Restores a descriptor. See [`Inodes::opened`].
-    pub(crate) fn inherit_open(&self, ino: Ino, access: Access) {
-        self.state.lock().held(ino).file.inherited();
+    pub(crate) fn inherit_open(&self, ino: Ino, access: Access, has_crashed: bool) {
+        self.state.lock().held(ino).file.inherited(has_crashed);
         self.opened(ino, access);
     }
 

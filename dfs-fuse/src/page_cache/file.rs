@@ -45,8 +45,10 @@ pub(crate) struct CachedFile {
     pub(super) last_write: u64,
     /// A direct write has met a descriptor that can be mapped.
     has_direct_writes: bool,
-    /// The kernel may have pages that it has kept through the end of a session.
-    pub(super) has_lapsed_pages: bool,
+    /// The kernel may have dirty pages from an earlier session.
+    pub(super) has_lapsed: bool,
+    /// The size in the last callback, or the one before a truncation whose callback may be still to come.
+    pub(super) called_size: u64,
     pages: Pages,
     pub(crate) size: SizeBounds,
     /// The size up to which the kernel's needs no raise.
@@ -92,6 +94,7 @@ pub(crate) struct Mark {
     touches: u32,
     /// Truncations, by any client.
     truncations: u32,
+    callbacks: u32,
     /// Sessions that began while the file was open.
     sessions: u32,
     /// The largest size that the kernel may have had. A file that is found shorter afterwards has been truncated.
@@ -112,13 +115,13 @@ impl CachedFile {
     pub(crate) fn released(&mut self, access: Access) -> bool {
         self.opens = self.opens.saturating_sub(1);
         self.mappable = self.mappable.saturating_sub(u32::from(access.read && access.write));
-        if self.mappable == 0 {
-            (self.has_direct_writes, self.has_lapsed_pages) = (false, false);
-        }
+        // The next direct write sets it again.
+        self.has_direct_writes &= !access.write;
+        self.has_lapsed &= self.mappable > 0;
         if self.opens == 0 {
             // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
             (self.reads, self.writebacks, self.raises, self.raised_to) = (None, None, None, 0);
-            self.size.take_appends();
+            self.size.may_continue = false;
         }
         self.mappable > 0
     }
@@ -128,9 +131,9 @@ impl CachedFile {
         !std::mem::replace(&mut self.has_direct_writes, self.mappable > 0) && self.may_be_dirty()
     }
 
-    /// Returns `None` if new pages need no twins. Otherwise returns whether they need them even while the file is not shared.
-    pub(super) fn needs_twins(&self) -> Option<bool> {
-        (self.mappable > 0).then_some(self.has_direct_writes)
+    /// Returns whether a new page needs a twin. One that follows a lapse must be told from the older pages.
+    pub(super) fn needs_twins(&self, is_shared: bool) -> bool {
+        self.mappable > 0 && (is_shared || self.has_direct_writes || self.has_lapsed)
     }
 
     pub(super) fn read_waits(&mut self) -> InFlight {
@@ -144,7 +147,8 @@ impl CachedFile {
     }
 
     /// Records that a predecessor has served the file, so that the kernel may have any pages and any size.
-    pub(crate) fn inherited(&mut self) {
+    pub(crate) fn inherited(&mut self, has_crashed: bool) {
+        self.has_lapsed = has_crashed;
         (self.last_fill, self.pages) = (Some(0), Pages::Unknown);
         self.size.may_reach(u64::MAX);
     }
@@ -221,7 +225,8 @@ impl CachedFile {
 
     /// Records that other clients may have changed the file without a callback.
     pub(crate) fn callbacks_missed(&mut self) {
-        (self.pages, self.has_lapsed_pages) = (Pages::Unknown, self.may_be_dirty());
+        self.pages = Pages::Unknown;
+        self.has_lapsed |= self.may_be_dirty();
         self.mark.sessions = self.mark.sessions.wrapping_add(1);
     }
 
@@ -240,17 +245,28 @@ impl CachedFile {
     /// must follow.
     pub(super) fn shrinks_to(&mut self, size: u64, requested: Mark) -> bool {
         let shrinks =
-            size < requested.ceiling && !self.is_truncated_since(requested) && self.size.shrinks_to(size);
+            size < requested.ceiling && !self.is_outdated(size, requested) && self.size.shrinks_to(size);
         if shrinks {
             self.truncated();
+            self.called_size = requested.ceiling;
             (self.size_min, self.covered) = (self.size_min.min(size), self.covered.min(size));
         }
         shrinks
     }
 
-    /// Returns whether attributes fetched after `requested` may predate a truncation.
+    /// Records the size in a callback.
+    pub(super) fn called_back(&mut self, size: u64) {
+        (self.mark.callbacks, self.called_size) = (self.mark.callbacks.wrapping_add(1), size);
+    }
+
     pub(super) fn is_truncated_since(&self, requested: Mark) -> bool {
         self.mark.truncations != requested.truncations
+    }
+
+    /// Returns whether a size that was fetched after `requested` may predate a truncation. That need not have gone below the kernel's size.
+    pub(super) fn is_outdated(&self, size: u64, requested: Mark) -> bool {
+        self.is_truncated_since(requested)
+            || self.mark.callbacks != requested.callbacks && self.called_size < size
     }
 
     /// Returns whether the kernel discards the reply to a getattr that it sent at `requested`.
@@ -309,7 +325,7 @@ impl CachedFile {
     /// Announces a raise to a size that was fetched after `requested`. Returns the pending reply that could lower it
     /// again.
     pub(super) fn will_raise(&mut self, size: u64, requested: Mark) -> Option<ForcedReply> {
-        if self.is_truncated_since(requested) {
+        if self.is_outdated(size, requested) {
             return None;
         }
         self.raised_to = self.raised_to.max(size);
@@ -341,7 +357,7 @@ impl CachedFile {
     /// truncation that may be newer.
     pub(super) fn must_raise(&mut self, size: u64, requested: Mark, is_shared: bool) -> bool {
         let may_be_short = size > self.size_min && (is_shared || self.may_be_behind());
-        let raises = may_be_short && !self.is_truncated_since(requested);
+        let raises = may_be_short && !self.is_outdated(size, requested);
         if raises {
             self.touch(size);
         }
@@ -452,6 +468,14 @@ mod tests {
         file.sent(first);
         file.applied(first);
         assert_eq!([file.unapplied(first), file.unapplied(second)], [None, Some(second)]);
+    }
+
+    #[test]
+    fn callback_with_a_lower_size_voids_a_raise() {
+        let mut file = CachedFile::default();
+        let requested = file.mark();
+        file.called_back(10);
+        assert_eq!([11, 10].map(|size| file.must_raise(size, requested, true)), [false, true]);
     }
 
     #[test]

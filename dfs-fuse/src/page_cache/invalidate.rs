@@ -85,7 +85,8 @@ struct Run {
 
 impl Invalidator {
     pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify, runtime: Handle) -> Invalidator {
-        let (inodes, in_progress, twins) = (Arc::clone(inodes), Mutex::default(), Twins::default());
+        let (inodes, in_progress, twins) =
+            (Arc::clone(inodes), Mutex::default(), Twins::new(crate::sizing::twin_bytes()));
         Invalidator(Arc::new(Shared { inodes, notify, runtime, in_progress, twins, queue: OnceLock::new() }))
     }
 
@@ -134,7 +135,7 @@ impl Invalidator {
     pub(crate) async fn invalidate(&self, ino: Ino) {
         // Later reads use a new channel, so they cannot prolong the wait.
         let (fill, reads, has_lapsed) =
-            self.file(ino, |file| (file.last_fill(), file.reads.take(), file.has_lapsed_pages));
+            self.file(ino, |file| (file.last_fill(), file.reads.take(), file.has_lapsed));
         if let Some(reads) = reads {
             reads.closed().await;
         }
@@ -143,7 +144,7 @@ impl Invalidator {
         if timeout(REFRESH_TIMEOUT, self.until_written_back(ino)).await.is_ok() {
             self.file(ino, |file| {
                 file.emptied(fill);
-                file.has_lapsed_pages &= !has_lapsed;
+                file.has_lapsed &= !has_lapsed;
             });
             fill.into_iter().for_each(|request| self.0.twins.dropped(ino, request));
         }
@@ -183,7 +184,7 @@ impl Invalidator {
     }
 
     /// Waits until the kernel has been sent the raises that have begun.
-    pub(super) async fn until_raised(&self, ino: Ino) {
+    pub(crate) async fn until_raised(&self, ino: Ino) {
         if let Some(raises) = self.file(ino, |file| file.raises.clone()) {
             drop(timeout(RAISE_TIMEOUT, raises.closed()).await);
         }
@@ -191,8 +192,7 @@ impl Invalidator {
 
     /// Returns whether a reset is on its way that will lower the kernel's size.
     pub(super) fn awaits_reset(&self, ino: Ino) -> bool {
-        self.file(ino, |file| file.size.overshoots())
-            && self.0.in_progress.lock().contains_key(&(ino, Task::Reset))
+        self.overshoots(ino) && self.0.in_progress.lock().contains_key(&(ino, Task::Reset))
     }
 
     /// Waits until the kernel has the size of a truncation, after a read that has ended early. The reset itself cannot be awaited,
@@ -230,12 +230,21 @@ impl Invalidator {
     /// Refreshes a file that another client has written and that now has this size. The refresh completes in the background. The
     /// returned future resolves then, or when the kernel has taken too long for this file.
     pub(super) fn refresh(&self, ino: Ino, size: u64) -> impl Future<Output = ()> + Send + use<> {
+        // A truncation below this size must void the raise.
+        self.file(ino, |file| file.size.may_reach(size));
         self.schedule(ino, Task::Refresh, size)
     }
 
     /// Drops the pages. The future is like that of [`Invalidator::refresh`].
     pub(super) fn evict(&self, ino: Ino) -> impl Future<Output = ()> + Send + use<> {
         self.schedule(ino, Task::Evict, 0)
+    }
+
+    /// Drops the pages that have twins.
+    pub(crate) async fn evict_twins(&self) {
+        for evicted in Vec::from_iter(self.0.twins.files().into_iter().map(|ino| self.evict(ino))) {
+            evicted.await;
+        }
     }
 
     /// Makes the kernel take the file's current size. The future is like that of [`Invalidator::refresh`].
@@ -263,30 +272,37 @@ impl Invalidator {
             .is_some()
     }
 
-    /// Records a size that was fetched after `requested`. If it reveals a truncation, starts a reset and returns its future.
-    pub(super) fn shrink(
-        &self,
-        ino: Ino,
-        size: u64,
-        requested: Mark,
-    ) -> Option<impl Future<Output = ()> + Send + use<>> {
+    /// Records a size that was fetched after `requested`. Returns whether it reveals a truncation, so that a reset must follow.
+    pub(super) fn shrinks(&self, ino: Ino, size: u64, requested: Mark) -> bool {
         let shrinks = !ino.is_in_snapshot() && self.file(ino, |file| file.shrinks_to(size, requested));
-        shrinks.then(|| (self.void_refreshes(ino), self.reset(ino)).1)
+        if shrinks {
+            self.void_refreshes(ino);
+        }
+        shrinks
+    }
+
+    pub(super) fn overshoots(&self, ino: Ino) -> bool {
+        self.file(ino, |file| file.size.overshoots())
     }
 
     /// Returns a future that resolves once no append is in progress, if there may be one.
     pub(crate) fn after_appends(&self, ino: Ino) -> Option<Work<'static>> {
-        let may_append = self.file(ino, |file| file.size.take_appends() && !file.is_truncating());
+        let may_append = self.file(ino, |file| file.size.may_continue && !file.is_truncating());
         may_append.then(|| Box::pin(self.reset(ino)) as Work<'static>)
     }
 
     /// Starts to update the files in a callback. Call it in the order of the callbacks. Their writers wait for the future.
     pub(crate) fn called_back(&self, files: &[(Ino, u64)]) -> impl Future<Output = ()> + Send + use<> {
         let start = |&(ino, size): &(Ino, u64)| {
-            let open = self.file(ino, |file| file.is_open().then(|| (file.mark(), file.is_truncating())));
-            // A local truncation holds the lock that the reset needs, and may be waiting for this very writer.
-            let reset =
-                open.and_then(|(now, is_truncating)| self.shrink(ino, size, now).filter(|_| !is_truncating));
+            // The reset needs the inode's lock, whose holder may be waiting for this very writer. Only a truncation therefore waits for it,
+            // and not if one on this mount is that holder.
+            let (waits, now) = self.file(ino, |file| {
+                let is_truncation = size < file.called_size || !file.size.overshoots();
+                (is_truncation && !file.is_truncating(), file.mark())
+            });
+            let is_due = self.shrinks(ino, size, now) || waits && self.overshoots(ino);
+            self.file(ino, |file| file.called_back(size));
+            let reset = is_due.then(|| self.reset(ino)).filter(|_| waits);
             (self.refresh(ino, size), reset)
         };
         let started: Vec<_> = files.iter().map(start).collect();
@@ -321,7 +337,7 @@ impl Invalidator {
         }
     }
 
-    /// Begins the next run. The mark precedes it, so that it is void unless [`Invalidator::void_refreshes`] has seen it.
+    /// Begins the next run. The mark is taken first: a truncation then either outdates it, or still finds the run in the queue.
     fn take_next(&self, ino: Ino, task: Task) -> Option<(Run, Mark)> {
         let (requested, mut all) = (self.file(ino, |file| file.mark()), self.0.in_progress.lock());
         let next = all.remove(&(ino, task))?.next?;

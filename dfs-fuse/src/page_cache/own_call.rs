@@ -26,8 +26,8 @@ static THREADS: RwLock<Vec<u32>> = RwLock::new(Vec::new());
 
 /// Starts a thread for [`reset_size`], and returns a function that has it make one call.
 ///
-/// The thread gives up its share of the process's descriptors. If the process is killed during a call, the device is therefore closed,
-/// which ends that call. The thread can use neither the log nor the runtime.
+/// The thread gives up its share of the process's descriptors. If an unsupervised client is killed during a call, the device is
+/// therefore closed, which ends that call. The thread can use neither the log nor the runtime.
 pub(super) fn start(mount_point: &Path) -> io::Result<impl FnMut(Ino) -> io::Result<()> + use<>> {
     let (mount_point, (calls, inos), (done, results)) = (mount_point.to_owned(), channel(), channel());
     std::thread::Builder::new().name("own-call".into()).spawn(move || {
@@ -53,7 +53,8 @@ pub(crate) fn target(pid: u32, name: &OsStr) -> Option<Ino> {
     (name.len() > NAME_MAX && is_own(pid)).then(|| name.to_str()?.parse().ok().map(Ino))?
 }
 
-/// Makes the call. It waits for the inode's lock, and for the requests that hold pages beyond the new end.
+/// Makes the call. It waits for the inode's lock, and for the requests that hold pages beyond the new end. A read-only mount
+/// refuses it, so a stat is repeated there until the kernel has applied its reply.
 fn reset_size(mount_point: &Path, ino: Ino) -> io::Result<()> {
     let path = mount_point.join(format!("{:01$}", ino.0, NAME_MAX + 1));
     let file = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;

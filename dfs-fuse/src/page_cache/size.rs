@@ -16,6 +16,15 @@ enum Reset {
     Requested,
 }
 
+/// Whether a truncation to the kernel's size could remove other clients' data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Risk {
+    None,
+    Lagging,
+    /// It also follows a failed write with `O_DIRECT`.
+    LaggingAfterFailure,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct SizeBounds {
     floor: u64,
@@ -25,8 +34,8 @@ pub(crate) struct SizeBounds {
     has_lagged: bool,
     /// A write with `O_DIRECT` has failed since the last setattr.
     has_failed: bool,
-    /// A write may have been an append since [`SizeBounds::take_appends`].
-    has_appends: bool,
+    /// The last write under a grant may have been a part of an append, and not its last.
+    pub(super) may_continue: bool,
 }
 
 impl SizeBounds {
@@ -82,13 +91,7 @@ impl SizeBounds {
     /// Records the reply to this request.
     pub(super) fn forced(&mut self, size: u64) {
         let reset = if self.reset == Reset::Due { Reset::Due } else { Reset::Needless };
-        *self = SizeBounds {
-            floor: size,
-            ceiling: size,
-            reset,
-            has_appends: self.has_appends,
-            ..SizeBounds::default()
-        };
+        *self = SizeBounds { floor: size, ceiling: size, reset, ..SizeBounds::default() };
     }
 
     pub(super) fn was_reset(&mut self) {
@@ -100,7 +103,6 @@ impl SizeBounds {
         let may_append =
             has_append_flag || offset >= self.floor && (offset <= self.ceiling || self.overshoots());
         self.has_lagged |= size.is_none_or(|size| self.may_be_below(size));
-        self.has_appends |= may_append;
         may_append
     }
 
@@ -108,15 +110,13 @@ impl SizeBounds {
         self.has_failed = true;
     }
 
-    pub(super) fn take_appends(&mut self) -> bool {
-        std::mem::take(&mut self.has_appends)
-    }
-
-    /// Returns `None` if a truncation to the kernel's size would remove no data of other clients. Otherwise returns whether a write
-    /// with `O_DIRECT` has failed since the last call. `size` is as for [`SizeBounds::write_begins`].
-    pub(super) fn truncation_risk(&mut self, size: Option<u64>) -> Option<bool> {
-        let has_failed = std::mem::take(&mut self.has_failed);
-        (self.has_lagged || size.is_none_or(|size| self.may_be_below(size))).then_some(has_failed)
+    /// Returns what a truncation to the kernel's size could do. `size` is as for [`SizeBounds::write_begins`].
+    pub(super) fn truncation_risk(&mut self, size: Option<u64>) -> Risk {
+        match std::mem::take(&mut self.has_failed) {
+            _ if !self.has_lagged && size.is_some_and(|size| !self.may_be_below(size)) => Risk::None,
+            false => Risk::Lagging,
+            true => Risk::LaggingAfterFailure,
+        }
     }
 }
 
@@ -156,11 +156,14 @@ mod tests {
         size.write_begins(10, false, Some(10));
         assert_eq!(
             [Some(10), Some(11), None].map(|it| size.truncation_risk(it)),
-            [None, Some(false), Some(false)]
+            [Risk::None, Risk::Lagging, Risk::Lagging]
         );
         size.write_begins(30, false, Some(20));
         size.reaches(40);
         size.direct_write_failed();
-        assert_eq!([(); 2].map(|()| size.truncation_risk(Some(40))), [Some(true), Some(false)]);
+        assert_eq!(
+            [(); 2].map(|()| size.truncation_risk(Some(40))),
+            [Risk::LaggingAfterFailure, Risk::Lagging]
+        );
     }
 }

@@ -12,11 +12,10 @@ use parking_lot::Mutex;
 use rustix::param::page_size;
 use serde::{Deserialize, Serialize};
 
-/// Above this size of all twins, the file with the most loses its pages.
-const BYTES_MAX: usize = 64 << 20;
-
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Twins {
+    /// Above this size of all twins, the file with the most loses its pages.
+    bytes_max: usize,
     /// The number of twins, which spares most requests the lock.
     count: AtomicUsize,
     /// No other lock is taken under it.
@@ -56,6 +55,14 @@ fn pages_of(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>,
 }
 
 impl Twins {
+    pub(super) fn new(bytes_max: usize) -> Twins {
+        Twins { bytes_max, count: AtomicUsize::new(0), files: Mutex::default() }
+    }
+
+    pub(super) fn files(&self) -> Vec<Ino> {
+        self.files.lock().0.keys().copied().collect()
+    }
+
     /// Changes a file's twins. Does nothing if no file has any, unless the change `adds` some.
     fn update<T>(&self, ino: Ino, adds: bool, change: impl FnOnce(&mut Pages) -> T) -> Option<T> {
         if !adds && self.count.load(Ordering::Acquire) == 0 {
@@ -142,7 +149,7 @@ impl Twins {
     /// Returns the file whose pages must be dropped, if the twins are too many.
     pub(super) fn excess(&self) -> Option<Ino> {
         let largest = || self.files.lock().0.iter().max_by_key(|(_, pages)| pages.len()).map(|(ino, _)| *ino);
-        (self.count.load(Ordering::Relaxed) * page_size() > BYTES_MAX).then(largest)?
+        (self.count.load(Ordering::Relaxed) * page_size() > self.bytes_max).then(largest)?
     }
 
     pub(crate) fn save(&self) -> SavedTwins {
@@ -159,10 +166,11 @@ mod tests {
     use super::*;
 
     const INO: Ino = Ino(7);
+    const BYTES_MAX: usize = 1 << 20;
 
     #[test]
     fn twin_follows_writes_holes_and_writebacks() {
-        let (twins, page) = (Twins::default(), page_size());
+        let (twins, page) = (Twins::new(BYTES_MAX), page_size());
         twins.fill(INO, 4, (0, 2 * page), b"abcdef", true);
         twins.write(INO, 2, 0, b"overtaken", true);
         twins.write(INO, 6, page as u64 - 1, b"xy", true);
@@ -178,7 +186,7 @@ mod tests {
 
     #[test]
     fn twins_end_with_their_pages_and_are_bounded() {
-        let (twins, page) = (Twins::default(), page_size());
+        let (twins, page) = (Twins::new(BYTES_MAX), page_size());
         twins.fill(INO, 2, (0, BYTES_MAX - page), b"", true);
         twins.write(Ino(8), 4, 0, &vec![1; page], true);
         assert_eq!(twins.excess(), None);

@@ -26,9 +26,12 @@ static ANY: Reader = Reader(OnceLock::new());
 /// Inspects the callers of requests. They wait for their reply, so its reads hardly ever block.
 pub(super) static CALLERS: Reader = Reader(OnceLock::new());
 
+/// Reads their memory, for which any other thread of their process can make it wait.
+pub(super) static MEMORY: Reader = Reader(OnceLock::new());
+
 /// Starts the threads. Call it before serving requests, because a move between cgroups also blocks the creation of threads.
 pub(crate) fn start() -> io::Result<()> {
-    for reader in [&ANY, &CALLERS] {
+    for reader in [&ANY, &CALLERS, &MEMORY] {
         let (queue, reads) = sync_channel::<Read>(QUEUED_MAX);
         std::thread::Builder::new()
             .name("procfs".into())

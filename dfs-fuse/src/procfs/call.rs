@@ -7,10 +7,11 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use libc::c_long;
+use tokio::time::timeout;
 
-use super::blocking::CALLERS;
+use super::blocking::{CALLERS, MEMORY};
 
-/// The longest wait for a thread's call.
+/// The longest wait for a thread's call, and for its memory.
 const LIMIT: Duration = Duration::from_secs(2);
 /// Attempts before the first pause. A thread falls asleep microseconds after it has sent its request, unless it loses its processor.
 const QUICK_TRIES: u32 = 4;
@@ -82,7 +83,7 @@ struct Call {
     pointer_bytes: usize,
 }
 
-/// A call that writes. Its requests find equal values.
+/// A call that writes. All requests of one call get equal values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WriteCall {
     pub(crate) bytes: u64,
@@ -109,60 +110,64 @@ impl Call {
     }
 
     /// Reads the process's memory. The result is shorter if the mapping ends.
-    fn memory(&self, address: u64, len: usize) -> Option<Vec<u8>> {
-        let mut bytes = vec![0; len];
-        let len = File::open(format!("/proc/{}/mem", self.pid)).ok()?.read_at(&mut bytes, address).ok()?;
-        bytes.truncate(len);
-        Some(bytes)
+    async fn memory(&self, address: u64, len: usize) -> Option<Vec<u8>> {
+        let (path, mut bytes) = (format!("/proc/{}/mem", self.pid), vec![0; len]);
+        let read = MEMORY.run(move || {
+            let len = File::open(path).ok()?.read_at(&mut bytes, address).ok()?;
+            bytes.truncate(len);
+            Some(bytes)
+        });
+        timeout(LIMIT, read).await.ok()?.ok()?
     }
 
-    fn as_write(self) -> Option<WriteCall> {
+    /// Returns the sum of the lengths in a vector of buffers.
+    async fn vector_bytes(&self, address: u64, count: u64) -> Option<u64> {
+        let (word, count) = (self.pointer_bytes, usize::try_from(count.min(IOVECS_MAX)).ok()?);
+        // Each has an address and a length, in little-endian order.
+        let iovecs = self.memory(address, count * 2 * word).await?;
+        let number = |bytes: &[u8]| bytes.iter().rfold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        Some(iovecs.chunks_exact(2 * word).map(|iovec| number(&iovec[word..])).fold(0, u64::saturating_add))
+    }
+
+    /// Interprets the call as the origin of a request of `len` bytes.
+    async fn as_write(self, len: u64) -> Option<WriteCall> {
         let [_, address, count, _, _, flags] = self.arguments;
         let bytes = match self.kind {
             Kind::Write => count,
             Kind::WriteVector | Kind::WriteWithFlags => {
-                let (word, count) = (self.pointer_bytes, usize::try_from(count.min(IOVECS_MAX)).ok()?);
-                // Each is an address and a length, in little-endian order.
-                let iovecs = self.memory(address, count * 2 * word)?;
-                let number = |bytes: &[u8]| bytes.iter().rfold(0, |sum, byte| sum << 8 | u64::from(*byte));
-                iovecs.chunks_exact(2 * word).map(|iovec| number(&iovec[word..])).fold(0, u64::saturating_add)
+                self.vector_bytes(address, count).await.unwrap_or(len)
             }
             _ => return None,
         };
         let has =
             |flag: i32| self.kind == Kind::WriteWithFlags && flags & u64::from(flag.cast_unsigned()) != 0;
         let appends = (has(libc::RWF_APPEND) || has(libc::RWF_NOAPPEND)).then(|| has(libc::RWF_APPEND));
-        Some(WriteCall { bytes: bytes.min(CALL_BYTES_MAX), appends, call: self })
+        (bytes >= len).then_some(WriteCall { bytes: bytes.min(CALL_BYTES_MAX), appends, call: self })
     }
 
-    /// Returns whether the descriptor in the first argument has `O_DIRECT`.
-    fn is_direct(&self) -> bool {
+    /// Returns whether the descriptor in the first argument has `O_DIRECT` and this inode number. Before Linux 5.14, any number matches.
+    fn is_direct(&self, number: u64) -> bool {
         let info = super::read(self.pid, &format!("fdinfo/{}", self.arguments[0])).unwrap_or_default();
         let flags = super::field(&info, "flags:").and_then(|octal| i32::from_str_radix(octal.trim(), 8).ok());
         flags.is_some_and(|flags| flags & libc::O_DIRECT != 0)
+            && super::field(&info, "ino:").is_none_or(|ino| ino.trim().parse() == Ok(number))
     }
 
-    fn path(&self, argument: usize) -> Option<Vec<u8>> {
-        let mut bytes = self.memory(self.arguments[argument], PATH_MAX)?;
+    async fn path(&self, argument: usize) -> Option<Vec<u8>> {
+        let mut bytes = self.memory(self.arguments[argument], PATH_MAX).await?;
         bytes.truncate(bytes.iter().position(|byte| *byte == 0)?);
         Some(bytes)
     }
 }
 
-/// Applies `inspect` to the thread's call, once the thread sleeps.
-async fn with_call<T: Send + 'static>(
-    pid: u32,
-    inspect: impl Fn(Call) -> Option<T> + Copy + Send + 'static,
-) -> Option<T> {
-    let attempt = move || match super::read(pid, "syscall") {
-        Some(line) if line.starts_with("running") => Err(()),
-        line => Ok(line.and_then(|line| Call::parse(pid, &line)).and_then(inspect)),
-    };
+/// Returns the thread's call, once the thread sleeps.
+async fn current(pid: u32) -> Option<Call> {
     let attempts = async {
         let mut ran_before = None;
         for tries in 1.. {
-            if let Ok(found) = CALLERS.run(attempt).await.ok()? {
-                return found;
+            let line = CALLERS.run(move || super::read(pid, "syscall")).await.ok()??;
+            if !line.starts_with("running") {
+                return Call::parse(pid, &line);
             }
             if tries >= QUICK_TRIES {
                 if super::time_if_running(pid)
@@ -175,27 +180,28 @@ async fn with_call<T: Send + 'static>(
         }
         None
     };
-    if pid == 0 { None } else { tokio::time::timeout(LIMIT, attempts).await.ok().flatten() }
+    if pid == 0 { None } else { timeout(LIMIT, attempts).await.ok()? }
 }
 
 pub(crate) async fn kind(pid: u32) -> Option<Kind> {
-    with_call(pid, |call| Some(call.kind)).await
+    Some(current(pid).await?.kind)
 }
 
-/// Returns the call behind a write request. `is_direct` says that the request's descriptor has `O_DIRECT`. It may then be asynchronous,
-/// and its thread may be writing to another file by now.
-pub(crate) async fn write(pid: u32, is_direct: bool) -> Option<WriteCall> {
-    with_call(pid, move |call| call.as_write().filter(|_| !is_direct || call.is_direct())).await
+/// Returns the call behind a write request of `len` bytes. `direct` is the file's inode number if the request has `O_DIRECT`. It may
+/// then be asynchronous, and its thread may be writing to another file by now.
+pub(crate) async fn write(pid: u32, len: u64, direct: Option<u64>) -> Option<WriteCall> {
+    let write = current(pid).await?.as_write(len).await?;
+    direct.is_none_or(|number| write.call.is_direct(number)).then_some(write)
 }
 
 /// Returns the old and the new path if the thread is in a rename.
 pub(crate) async fn rename(pid: u32) -> Option<[Vec<u8>; 2]> {
-    let paths = |call: Call| match call.kind {
-        Kind::Rename => Some([call.path(0)?, call.path(1)?]),
-        Kind::RenameAt => Some([call.path(1)?, call.path(3)?]),
+    let call = current(pid).await?;
+    match call.kind {
+        Kind::Rename => Some([call.path(0).await?, call.path(1).await?]),
+        Kind::RenameAt => Some([call.path(1).await?, call.path(3).await?]),
         _ => None,
-    };
-    with_call(pid, paths).await
+    }
 }
 
 #[cfg(test)]
@@ -207,18 +213,23 @@ mod tests {
         Call::parse(std::process::id(), &format!("{number}{}\n", String::from_iter(values)))
     }
 
-    #[test]
-    fn vector_is_summed_and_flags_override_the_descriptor() {
+    #[tokio::test]
+    async fn vector_is_summed_and_flags_override_the_descriptor() {
+        super::super::blocking::start().unwrap();
         let iovecs: [u64; 4] = [0, 5, 0, 70_000];
-        let write = |number, flags: i32| {
+        let write = async |number, flags: i32, len| {
             let arguments = [3, iovecs.as_ptr() as u64, 2, 0, 0, flags.cast_unsigned().into()];
-            call(number, arguments, 1 << 46, 1 << 22)?.as_write().map(|call| (call.bytes, call.appends))
+            call(number, arguments, 1 << 46, 1 << 22)?
+                .as_write(len)
+                .await
+                .map(|call| (call.bytes, call.appends))
         };
-        assert_eq!(write(libc::SYS_pwritev2, libc::RWF_APPEND), Some((70_005, Some(true))));
-        assert_eq!(write(libc::SYS_pwritev2, libc::RWF_NOAPPEND), Some((70_005, Some(false))));
-        assert_eq!(write(libc::SYS_writev, libc::RWF_APPEND), Some((70_005, None)));
-        assert_eq!(write(libc::SYS_write, libc::RWF_APPEND), Some((2, None)));
-        assert_eq!(write(libc::SYS_io_submit, 0), None);
+        assert_eq!(write(libc::SYS_pwritev2, libc::RWF_APPEND, 1).await, Some((70_005, Some(true))));
+        assert_eq!(write(libc::SYS_pwritev2, libc::RWF_NOAPPEND, 1).await, Some((70_005, Some(false))));
+        assert_eq!(write(libc::SYS_writev, libc::RWF_APPEND, 1).await, Some((70_005, None)));
+        assert_eq!(write(libc::SYS_write, libc::RWF_APPEND, 2).await, Some((2, None)));
+        assert_eq!(write(libc::SYS_write, 0, 3).await, None, "the request is from an earlier call");
+        assert_eq!(write(libc::SYS_io_submit, 0, 1).await, None);
     }
 
     #[test]

@@ -121,6 +121,8 @@ pub(super) async fn hand_over<T>(
             tokio::join!(timeout(PREPARE_LIMIT, shared.callbacks.suspend_caching()), relays_end);
         suspended.map_err(|_| anyhow!("the kernel's caches could not be invalidated"))?;
         let checked = check.await?;
+        // The handover has the twins of the pages that are read from here on.
+        shared.pages.invalidator.evict_twins().await;
         let unflushed = |_| anyhow!(shared.client.handover_obstacle().unwrap_or("the flush did not finish"));
         timeout(PREPARE_LIMIT, shared.client.flush_all()).await.map_err(unflushed)?;
         if let Some(cache) = &shared.disk_cache {

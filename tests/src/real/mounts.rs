@@ -33,3 +33,10 @@ pub fn detach(selected: impl Fn(&Path) -> bool) {
         }
     }
 }
+
+/// Returns whether this machine runs at least that version of Linux.
+#[must_use]
+pub fn is_kernel_at_least(major: u32, minor: u32) -> bool {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()).ge([major, minor])
+}

@@ -9,3 +9,4 @@ mod locks;
 mod page_cache;
 mod programs;
 mod races;
+mod shared_files;

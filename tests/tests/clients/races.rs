@@ -11,7 +11,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -146,23 +146,35 @@ fn open_dir_is_empty_after_rmdir_by_another_client() {
 /// Workers claim jobs from a queue this way, and mail readers their messages.
 #[test]
 fn exactly_one_of_two_racing_renames_succeeds() {
-    const NAMES: usize = 150;
+    const NAMES: usize = 420;
     let cluster = Cluster::shared();
     let second = cluster.mount_again();
-    for dir in ["new", "taken"] {
+    for dir in ["new", "taken", "links"] {
         fs::create_dir(cluster.path(dir)).unwrap();
     }
+    let names =
+        |n| [format!("new/{n}"), if n % 2 == 0 { format!("taken/{n}") } else { format!("new/{n}.taken") }];
     for n in 0..NAMES {
-        let path = cluster.path(&format!("new/{n}"));
-        if n % 3 == 0 { fs::create_dir(path) } else { fs::write(path, "") }.unwrap();
+        // In two of three cases, the new name exists.
+        for path in names(n).iter().take(if n % 3 == 0 { 1 } else { 2 }).map(|name| cluster.path(name)) {
+            match n % 7 {
+                0 | 1 => fs::create_dir(&path),
+                2 => std::os::unix::fs::symlink("target", &path),
+                _ => fs::write(&path, ""),
+            }
+            .unwrap();
+        }
+        if n % 7 == 3 {
+            fs::hard_link(cluster.path(&names(n)[0]), cluster.path(&format!("links/{n}"))).unwrap();
+        }
     }
-    let together = Barrier::new(2);
+    let (together, current) = (Barrier::new(2), AtomicUsize::new(0));
     let take_all = |mount: &Path| -> Vec<_> {
         let take = |n| {
-            let from = mount.join(format!("new/{n}"));
-            let to = mount.join(if n % 2 == 0 { format!("taken/{n}") } else { format!("new/{n}.taken") });
+            let [from, to] = names(n).map(|name| mount.join(name));
             // Put some of the names into the kernel's cache first.
-            let known = if n % 5 < 3 { fs::metadata(&from).map(drop) } else { Ok(()) };
+            let known = if n % 5 < 3 { fs::symlink_metadata(&from).map(drop) } else { Ok(()) };
+            current.store(n, Ordering::Relaxed);
             together.wait();
             known.and_then(|()| fs::rename(from, to)).map_err(|error| error.kind())
         };
@@ -170,6 +182,16 @@ fn exactly_one_of_two_racing_renames_succeeds() {
     };
     let (here, there) = thread::scope(|scope| {
         let there = scope.spawn(|| take_all(&second.0));
+        // Another process watches the new names of the later half.
+        scope.spawn(|| {
+            let began = Instant::now();
+            while let n @ ..NAMES = current.load(Ordering::Relaxed) + 1
+                && began.elapsed() < Duration::from_secs(200)
+            {
+                _ = (n > NAMES / 2).then(|| fs::symlink_metadata(cluster.path(&names(n - 1)[1])));
+                thread::sleep(Duration::from_micros(200));
+            }
+        });
         (late(|| take_all(&cluster.mount())), there.join().unwrap())
     });
     let lost = Err(io::ErrorKind::NotFound);

@@ -6,7 +6,6 @@
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, SecondMount, binaries, sh};
-use dfs_tests::real::clock::within;
+use dfs_tests::real::{clock::within, mapping::Mapping};
 
 const SHORT_LEASE: &[&str] = &["--", "master", "--session-lease-ms", "5000"];
 const PAGE: usize = 4096;
@@ -114,35 +113,8 @@ fn errno<T>(result: io::Result<T>) -> Option<i32> {
     result.err()?.raw_os_error()
 }
 
-/// A shared, writable mapping of a file's first page.
-struct Mapping(*mut u8);
-
-impl Mapping {
-    fn new(file: &File) -> Mapping {
-        let access = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: the kernel chooses the address.
-        let at =
-            unsafe { libc::mmap(std::ptr::null_mut(), PAGE, access, libc::MAP_SHARED, file.as_raw_fd(), 0) };
-        assert_ne!(at, libc::MAP_FAILED);
-        Mapping(at.cast())
-    }
-
-    fn get(&self) -> u8 {
-        // SAFETY: the page is mapped and the file is not empty.
-        unsafe { self.0.read_volatile() }
-    }
-
-    fn set(&self, byte: u8) {
-        // SAFETY: as in `get`.
-        unsafe { self.0.write_volatile(byte) }
-    }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: no reference to the page exists.
-        unsafe { libc::munmap(self.0.cast(), PAGE) };
-    }
+fn map(file: &File) -> Mapping {
+    Mapping::new(file, 0, PAGE).unwrap()
 }
 
 #[test]
@@ -235,19 +207,27 @@ fn mappings_and_running_programs_survive() {
     let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
     assert_eq!(output.next().unwrap().unwrap(), "ready");
     let file = rig.create("dirty", b"a");
-    let (dirty, clean) = (Mapping::new(&file), Mapping::new(&rig.create("clean", b"a")));
-    assert_eq!((dirty.get(), clean.get()), (b'a', b'a'));
+    let (dirty, clean) = (map(&file), map(&rig.create("clean", b"a")));
+    let (contested, mut rival) = (map(&rig.create("contested", b"aa")), None);
+    assert_eq!(contested.get(0), b'a');
+    assert_eq!((dirty.get(0), clean.get(0)), (b'a', b'a'));
     rig.outage(
         || (),
         || {
-            dirty.set(b'd');
+            dirty.store(0, b"d");
+            contested.store(0, b"d");
+            rival.insert(open(&rig.near("contested"))).write_all_at(b"r", 1).unwrap();
             open(&rig.near("clean")).write_all_at(b"c", 0).unwrap();
             fs::set_permissions(rig.near("private"), Permissions::from_mode(0o000)).unwrap();
         },
     );
-    within(Duration::from_secs(30), "the mapping shows the other mount's write", || clean.get() == b'c');
+    within(Duration::from_secs(30), "the mapping shows the other mount's write", || clean.get(0) == b'c');
     file.sync_all().unwrap();
     assert_eq!(fs::read(rig.near("dirty")).unwrap(), b"d");
+    assert_eq!(
+        (contested.sync(), contents(&rival.unwrap()).unwrap()),
+        (Err(rustix::io::Errno::IO), "ar".into())
+    );
     drop(child.stdin.take());
     assert_eq!(output.next().unwrap().unwrap(), "secret");
     assert!(child.wait().unwrap().success());

@@ -21,9 +21,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, binaries};
-use dfs_tests::real::clock;
+use dfs_tests::real::{clock, mapping::Mapping, mounts};
 use rustix::fs::FlockOperation;
-use rustix::mm::{MapFlags, MsyncFlags, ProtFlags};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The limit for any step, on a busy or emulated machine.
@@ -40,9 +39,7 @@ fn rounds(usual: u32) -> u32 {
 
 /// Returns whether the kernel can resend requests, which came with Linux 6.9.
 fn can_resend() -> bool {
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let mut numbers = release.split(['.', '-']).map(|number| number.parse::<u32>().unwrap());
-    (numbers.next().unwrap(), numbers.next().unwrap()) >= (6, 9)
+    mounts::is_kernel_at_least(6, 9)
 }
 
 #[track_caller]
@@ -81,42 +78,10 @@ fn waits_for_a_lock() -> bool {
     fs::read_dir("/proc/self/task").unwrap().flatten().any(in_flock)
 }
 
-/// A shared mapping of a file's first page.
-struct Mapping(*mut u8);
-
-impl Mapping {
-    fn of(file: &File) -> Mapping {
-        file.set_len(PAGE as u64).unwrap();
-        let access = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: the kernel chooses an unused range.
-        Mapping(
-            unsafe { rustix::mm::mmap(std::ptr::null_mut(), PAGE, access, MapFlags::SHARED, file, 0) }
-                .unwrap()
-                .cast(),
-        )
-    }
-
-    fn set(&self, value: u64) {
-        // SAFETY: the page is mapped and aligned.
-        unsafe { self.0.cast::<u64>().write_volatile(value) }
-    }
-
-    fn get(&self) -> u64 {
-        // SAFETY: as above.
-        unsafe { self.0.cast::<u64>().read_volatile() }
-    }
-
-    fn sync(&self) {
-        // SAFETY: the page is mapped.
-        unsafe { rustix::mm::msync(self.0.cast(), PAGE, MsyncFlags::SYNC) }.unwrap();
-    }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: the page is mapped, and no reference into it exists.
-        unsafe { rustix::mm::munmap(self.0.cast(), PAGE) }.unwrap();
-    }
+/// Gives the file one page, and maps that.
+fn map(file: &File) -> Mapping {
+    file.set_len(PAGE as u64).unwrap();
+    Mapping::new(file, 0, PAGE).unwrap()
 }
 
 /// A shell that runs commands on request. A process that the test started later would flush its open files.

@@ -67,7 +67,15 @@ pub(crate) enum Op {
         at: u64,
         data: Data,
     },
+    /// Writes through a shared mapping, and syncs it.
+    Store {
+        at: u64,
+        data: Data,
+    },
+    /// Uses `RWF_APPEND` unless the descriptor has `O_APPEND`, and many buffers for data with an odd stamp.
     Append(Data),
+    /// Makes an asynchronous write past the end, from an unmapped buffer. It succeeds if that fails with EFAULT.
+    FailWrite,
     Truncate(u64),
     /// Extends the file to at least this size.
     Allocate(u64),

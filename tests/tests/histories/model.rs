@@ -34,10 +34,11 @@ pub(crate) fn is_change(call: &Call) -> bool {
     call.result.is_ok()
         && match call.op {
             Op::Open(_, flags) => flags.intersects(OFlags::CREATE | OFlags::TRUNC),
-            Op::Write { .. } | Op::Append(_) | Op::Truncate(_) | Op::Allocate(_) | Op::Punch { .. } => true,
+            Op::Write { .. } | Op::Store { .. } | Op::Append(_) => true,
+            Op::Truncate(_) | Op::Allocate(_) | Op::Punch { .. } => true,
             Op::Chmod(..) | Op::Utime(..) | Op::SetXattr(..) | Op::TryLock(_) => true,
             Op::Rename(..) | Op::Link(..) | Op::Unlink(_) | Op::Publish(..) | Op::PublishSymlink(..) => true,
-            Op::Close | Op::Sync | Op::Lock(_) | Op::Unlock(_) => false,
+            Op::Close | Op::Sync | Op::FailWrite | Op::Lock(_) | Op::Unlock(_) => false,
             Op::Read { .. } | Op::Fstat | Op::SeekEnd | Op::Stat(_) | Op::List(_) => false,
             Op::GetXattr(_) | Op::Fetch(_) | Op::ReadLink(_) => false,
         }
@@ -53,7 +54,7 @@ impl Model {
                 return self.names.insert(name.clone());
             }
             Op::Open(..) => self.resize(0),
-            Op::Write { at, data } => self.write(*at, data),
+            Op::Write { at, data } | Op::Store { at, data } => self.write(*at, data),
             Op::Append(data) => self.write(self.size, data),
             Op::Truncate(size) => self.resize(*size),
             Op::Allocate(size) => self.resize(self.size.max(*size)),

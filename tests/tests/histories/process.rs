@@ -1,16 +1,16 @@
 //! An application that makes calls on one mount, and records them in a history.
 
 use std::fs::File;
-use std::io::Read;
-use std::os::fd::{AsRawFd, IntoRawFd};
+use std::io::{IoSlice, Read};
+use std::os::fd::{AsFd, AsRawFd, IntoRawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dfs_tests::real::{clock, threads};
+use dfs_tests::real::{aio, clock, mapping::Mapping, mounts, threads};
 use rustix::fs::{
     self, AtFlags, CWD, FallocateFlags, Mode, OFlags, SeekFrom, Timespec, Timestamps, XattrFlags,
 };
-use rustix::io::{Errno, Result};
+use rustix::io::{Errno, ReadWriteFlags, Result};
 
 use crate::history::{Attr, Call, Data, History, LockKind, Op, Reply};
 use crate::model::MODE;
@@ -155,7 +155,12 @@ fn run_on(file: &File, op: &Op) -> Result<Reply> {
         Op::Sync => fs::fsync(file)?,
         Op::Read { at, len } => return fill(*len, |buffer| rustix::io::pread(file, buffer, *at)),
         Op::Write { at, data } => whole(data, rustix::io::pwrite(file, &data.0, *at)?)?,
-        Op::Append(data) => whole(data, rustix::io::write(file, &data.0)?)?,
+        Op::Store { at, data } => store(file, *at, data)?,
+        Op::Append(data) => append(file, data)?,
+        Op::FailWrite => match aio::write_unreadable(file.as_fd(), 1 << 30) {
+            Err(Errno::FAULT) => {}
+            other => return Err(other.err().unwrap_or(Errno::MSGSIZE)),
+        },
         Op::Truncate(size) => fs::ftruncate(file, *size)?,
         Op::Allocate(size) => fs::fallocate(file, FallocateFlags::empty(), size - 1, 1)?,
         Op::Punch { at, len } => {
@@ -167,6 +172,31 @@ fn run_on(file: &File, op: &Op) -> Result<Reply> {
         _ => unreachable!("{op:?} uses no descriptor"),
     }
     Ok(Reply::Done)
+}
+
+fn store(file: &File, at: u64, data: &Data) -> Result<()> {
+    /// A multiple of every page size.
+    const ALIGNMENT: u64 = 1 << 16;
+    let within = usize::try_from(at % ALIGNMENT).expect("a small offset");
+    match Mapping::new(file, at - at % ALIGNMENT, within + data.0.len()) {
+        Ok(mapping) => (mapping.store(within, &data.0), mapping.sync()).1,
+        // Such a kernel maps only descriptors that were opened before the file became shared.
+        Err(Errno::NODEV) if !mounts::is_kernel_at_least(6, 6) => {
+            whole(data, rustix::io::pwrite(file, &data.0, at)?)
+        }
+        Err(errno) => Err(errno),
+    }
+}
+
+fn append(file: &File, data: &Data) -> Result<()> {
+    let buffers = if data.stamp_at(0).is_some_and(|stamp| stamp % 2 == 1) { 400 } else { 1 };
+    let parts: Vec<_> = data.0.chunks(data.0.len().div_ceil(buffers)).map(IoSlice::new).collect();
+    let written = match (fs::fcntl_getfl(file)?.contains(OFlags::APPEND), buffers) {
+        (true, 1) => rustix::io::write(file, &data.0),
+        (true, _) => rustix::io::writev(file, &parts),
+        (false, _) => rustix::io::pwritev2(file, &parts, 0, ReadWriteFlags::APPEND),
+    };
+    whole(data, written?)
 }
 
 fn open(path: &Path, flags: OFlags) -> Result<File> {

@@ -214,9 +214,9 @@ fn client_with_a_thread_stuck_in_the_kernel_is_replaced() {
     let cluster = Cluster::production(&[]);
     let mount = Installed::mount(&cluster, "a", "supervise");
     let file = open(&mount.path("f"));
-    let mapping = Mapping::of(&file);
+    let mapping = map(&file);
     file.sync_all().unwrap();
-    mapping.set(7);
+    mapping.store(0, &[7]);
     let masters = ["master1", "master2", "master3"];
     masters.iter().for_each(|master| cluster.send_signal(master, Signal::STOP));
     // The successor's invalidation waits for the writeback of the dirty page, and that for a master.

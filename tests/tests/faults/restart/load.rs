@@ -138,13 +138,13 @@ impl Load {
 
     /// Keeps a mapped page dirty.
     fn map(&self) {
-        let (mapping, mut value) = (Mapping::of(&open(&self.roots[0].join("mapped"))), 0);
+        let (mapping, mut value) = (map(&open(&self.roots[0].join("mapped"))), 0);
         while self.runs() {
-            assert_eq!(mapping.get(), value);
+            assert_eq!(u64::from_ne_bytes(std::array::from_fn(|at| mapping.get(at))), value);
             value += 1;
-            mapping.set(value);
+            mapping.store(0, &value.to_ne_bytes());
         }
-        mapping.sync();
+        mapping.sync().unwrap();
         assert_eq!(fs::read(self.roots[1].join("mapped")).unwrap()[..8], value.to_ne_bytes());
     }
 

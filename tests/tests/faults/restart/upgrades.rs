@@ -38,18 +38,18 @@ fn open_files_locks_mappings_and_listings_continue() {
     rustix::fs::fcntl_lock(&buffered, FlockOperation::LockExclusive).unwrap();
     fs::remove_file(mount.path("gone")).unwrap();
     let unnamed = temporary_file(&mount.at);
-    let mapping = Mapping::of(&open(&mount.path("mapped")));
+    let mapping = map(&open(&mount.path("mapped")));
     let mut listing = fs::read_dir(mount.path("list")).unwrap().map(|entry| entry.unwrap().file_name());
     let mut listed: Vec<_> = listing.by_ref().take(10).collect();
     let processes = [mount.client(), mount.supervisor()];
 
     for round in 1..=3_u8 {
         [&buffered, &unlinked, &unnamed].into_iter().for_each(|mut file| file.write_all(&[round]).unwrap());
-        mapping.set(round.into());
+        mapping.store(0, &[round]);
         mount.install();
         assert!(mount.restart().unwrap().contains("restarted with dfs-fuse"));
         until("new binary in both processes", || processes.iter().all(|pid| mount.runs_installed(*pid)));
-        assert_eq!(mapping.get(), u64::from(round));
+        assert_eq!(mapping.get(0), round);
     }
 
     assert!(is_locked(&cluster.path("held")));
@@ -62,7 +62,7 @@ fn open_files_locks_mappings_and_listings_continue() {
     rustix::fs::linkat(CWD, by_descriptor(&unnamed), CWD, mount.path("named"), AtFlags::SYMLINK_FOLLOW)
         .unwrap();
     assert_eq!(fs::read(cluster.path("named")).unwrap(), [1, 2, 3]);
-    mapping.sync();
+    mapping.sync().unwrap();
     assert_eq!(fs::read(cluster.path("mapped")).unwrap()[0], 3);
     listed.extend(listing);
     assert_eq!((listed.len(), listed.iter().collect::<BTreeSet<_>>().len()), (400, 400));
@@ -238,4 +238,24 @@ fn restart_all_reaches_the_mounts_of_other_users() {
     fs::write(mount.dir.join("script"), script).unwrap();
     let output = sh(&mount.dir, "unshare --mount --propagation private bash -eu script");
     assert_eq!(output, "mnt: restarted\nuser/mnt: restarted\n1\n1\n");
+}
+
+#[test]
+fn stores_into_a_shared_page_survive_a_restart_and_are_reported_after_a_crash() {
+    let cluster = Cluster::production(&[]);
+    let mut mount = Installed::mount(&cluster, "a", "supervise");
+    let (other, file) = (open(&cluster.path("f")), open(&mount.path("f")));
+    let (theirs, ours) = (map(&other), Mapping::new(&file, 0, PAGE).unwrap());
+    ours.store(0, b"a");
+    theirs.store(1, b"b");
+    // Reaches the file, but not yet the other mount's page.
+    drop(theirs);
+    mount.restart().unwrap();
+    ours.sync().unwrap();
+    other.sync_all().unwrap();
+    assert_eq!(content(&other).unwrap()[..2], *b"ab");
+    ours.store(2, b"c");
+    mount.crash();
+    assert_eq!(ours.sync(), Err(rustix::io::Errno::IO));
+    assert_eq!(content(&other).unwrap()[..3], *b"ab\0");
 }

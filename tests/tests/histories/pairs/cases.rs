@@ -179,10 +179,9 @@ impl Racer {
         self.case.actions[usize::from(self.nth)]
     }
 
-    /// Returns the name that a rename or a link creates. Each caller has its own, because identical renames on two mounts
-    /// can both succeed.
+    /// Returns the name that a rename or a link creates. Two renames are identical.
     fn new_name(&self) -> String {
-        format!("name{}", self.nth)
+        format!("name{}", if self.case.actions == [Action::Rename; 2] { 0 } else { self.nth })
     }
 
     fn open(&mut self) -> bool {

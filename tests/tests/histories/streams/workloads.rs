@@ -18,8 +18,19 @@ const RANGES: [(u64, usize); 5] =
     [(0, 104), (104, 104), (4000, 200), ((1 << 20) - 100, 200), ((64 << 20) - 4096, 8192)];
 const MESSAGES: usize = 12;
 
-pub(crate) const ALL: [&Workload; 7] =
-    [&LOG, &REGISTERS, &COUNTER, &MAILDIR, &FILE_NAME, &SYMLINK_NAME, &MTIME];
+pub(crate) const ALL: [&Workload; 11] = [
+    &LOG,
+    &LARGE_RECORDS,
+    &REGISTERS,
+    &MAPPED,
+    &TRUNCATED,
+    &COUNTER,
+    &MAILDIR,
+    &JOBS,
+    &FILE_NAME,
+    &SYMLINK_NAME,
+    &MTIME,
+];
 
 #[derive(Debug)]
 pub(crate) struct Workload {
@@ -47,6 +58,21 @@ impl Round {
     pub(super) fn new(rng: &mut Rng) -> Round {
         let lock = pick(rng, &[LockKind::Flock, LockKind::Posix, LockKind::OpenFile]);
         Round { turns: Default::default(), delivered: AtomicUsize::new(0), lock }
+    }
+
+    /// Overwrites registers, each time with one of these calls.
+    fn write_registers(&self, process: &mut Process, rng: &mut Rng, calls: &[fn(u64, Data) -> Op]) {
+        let (flags, period) = (OFlags::RDWR | caching(rng), pick(rng, &[1, 5, 50]));
+        for _ in 0..40 / calls.len() {
+            let nth = below(rng, RANGES.len());
+            process.open(FILE, flags);
+            let turn = self.turns[nth].lock();
+            process.call(pick(rng, calls)(RANGES[nth].0, process.history.new_data(RANGES[nth].1)));
+            drop(turn);
+            let (at, len) = pick(rng, &RANGES);
+            process.read(at, len);
+            end_step(process, rng, period);
+        }
     }
 
     /// Changes a register in bursts, for which a client gets the directory's grant.
@@ -90,6 +116,11 @@ fn caching(rng: &mut Rng) -> OFlags {
     if rng.below(4) == 0 { OFlags::DIRECT } else { OFlags::empty() }
 }
 
+/// Returns the flags of an appender. Through the page cache, a reader could see an append at the kernel's offset before dfs gets it.
+fn appending(rng: &mut Rng) -> OFlags {
+    OFlags::WRONLY | pick(rng, &[OFlags::APPEND, OFlags::APPEND | OFlags::DIRECT, OFlags::DIRECT])
+}
+
 /// Ends a writer's step: it may sync the file, and closes it once in `period` steps.
 fn end_step(process: &mut Process, rng: &mut Rng, period: u64) {
     if rng.below(30) == 0 {
@@ -123,9 +154,12 @@ pub(crate) const LOG: Workload = Workload {
     name: "log",
     prepare: |process| create(process, &[]),
     write: |_, process, rng| {
-        let period = pick(rng, &[1, 5, 50]);
-        for _ in 0..60 {
-            process.open(FILE, OFlags::WRONLY | OFlags::APPEND);
+        let (flags, period) = (appending(rng), pick(rng, &[1, 5, 50]));
+        for step in 0..60 {
+            process.open(FILE, flags);
+            if step % 20 == 19 {
+                process.call(Op::FailWrite);
+            }
             process.append(pick(rng, &[100, 1600, 4800]));
             end_step(process, rng, period);
         }
@@ -150,30 +184,71 @@ pub(crate) const LOG: Workload = Workload {
     check: check_log,
 };
 
+/// A log whose records take several requests.
+pub(crate) const LARGE_RECORDS: Workload = Workload {
+    name: "large-records",
+    write: |_, process, rng| {
+        let flags = appending(rng);
+        for _ in 0..3 {
+            process.open(FILE, flags);
+            process.append(pick(rng, &[(1 << 20) + 8, 2 << 20]));
+            end_step(process, rng, 2);
+        }
+    },
+    audit: |process| read_ranges(process, &[(0, 20 << 20)]),
+    ..LOG
+};
+
 /// Ranges of one file that are overwritten in place.
 pub(crate) const REGISTERS: Workload = Workload {
     name: "registers",
     prepare: |process| create(process, &RANGES),
-    write: |round, process, rng| {
-        let (flags, period) = (OFlags::RDWR | caching(rng), pick(rng, &[1, 5, 50]));
-        for _ in 0..40 {
-            let nth = below(rng, RANGES.len());
-            process.open(FILE, flags);
-            let turn = round.turns[nth].lock();
-            process.write(RANGES[nth].0, RANGES[nth].1);
-            drop(turn);
-            let (at, len) = pick(rng, &RANGES);
-            process.read(at, len);
-            end_step(process, rng, period);
-        }
-    },
+    write: |round, process, rng| round.write_registers(process, rng, &[|at, data| Op::Write { at, data }]),
     read: |reader, process, rng| reader.read(process, pick(rng, &RANGES)),
     audit: |process| read_ranges(process, &RANGES),
     check: |calls| {
         RANGES.iter().try_for_each(|(start, _)| {
-            check_part(calls, |op| !matches!(op, Op::Read { at, .. } | Op::Write { at, .. } if at != start))
+            check_part(calls, |op| !matches!(op, Op::Read { at, .. } | Op::Write { at, .. } | Op::Store { at, .. } if at != start))
         })
     },
+};
+
+/// The same ranges, which are also written through shared mappings.
+pub(crate) const MAPPED: Workload = Workload {
+    name: "mapped",
+    write: |round, process, rng| {
+        round.write_registers(
+            process,
+            rng,
+            &[|at, data| Op::Store { at, data }, |at, data| Op::Write { at, data }],
+        );
+    },
+    ..REGISTERS
+};
+
+/// A file that grows and shrinks. Its readers also make calls that change nothing, but make the kernel discard replies.
+pub(crate) const TRUNCATED: Workload = Workload {
+    name: "truncated",
+    prepare: |process| create(process, &[(0, 9000)]),
+    write: |round, process, rng| {
+        let flags = pick(rng, &[OFlags::WRONLY, OFlags::RDWR]);
+        for _ in 0..15 {
+            process.open(FILE, flags);
+            let turn = round.turns[0].lock();
+            process.write(0, 9000);
+            process.call(Op::Truncate(pick(rng, &[100, 4096, 5000])));
+            drop(turn);
+            process.call(Op::SeekEnd);
+            end_step(process, rng, 10);
+        }
+    },
+    read: |reader, process, rng| {
+        process.open(FILE, reader.flags | OFlags::RDWR);
+        process.call([Op::Allocate(10), Op::SeekEnd, Op::Fstat][below(rng, 3)].clone());
+        reader.read(process, (0, 9000));
+    },
+    audit: |process| read_ranges(process, &[(0, 9000)]),
+    check: |calls| check_part(calls, |op| !matches!(op, Op::Allocate(_))),
 };
 
 /// A number that writers increment under a lock. Readers take no lock.
@@ -224,6 +299,22 @@ pub(crate) const MAILDIR: Workload = Workload {
             })
         })
     },
+};
+
+/// The same messages, which all readers rename to one name.
+pub(crate) const JOBS: Workload = Workload {
+    name: "jobs",
+    read: |reader, process, _| {
+        let name = format!("new/message.{}", reader.at % MESSAGES as u64);
+        if process.call(Op::Stat(name.clone())).is_some() {
+            process.call(Op::Rename(name, "cur/claimed".into()));
+        }
+        process.call(Op::Stat("cur/claimed".into()));
+        reader.at += u64::from(
+            process.call(Op::Stat(format!("new/message.{}", (reader.at + 1) % MESSAGES as u64))).is_some(),
+        );
+    },
+    ..MAILDIR
 };
 
 /// Tries to claim a message. Returns whether it was listed.
