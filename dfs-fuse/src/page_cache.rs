@@ -80,6 +80,7 @@ pub(crate) struct Write {
     transfer: Transfer,
     /// The file's previous write through the pages.
     previous: u64,
+    was_granted: bool,
     /// It has `O_APPEND`, or its offset may be the kernel's size.
     pub(crate) may_append: bool,
     /// Dirty pages must be written back before it, because their writeback would undo it.
@@ -213,11 +214,8 @@ impl PageCache {
         let Transfer { request, route, ref range, .. } = transfer;
         let (may_append, previous, follows_writeback, kept) = self.file(ino, |file| {
             let may_append = file.size.write_begins(range.start, has_append_flag, own_size);
-            let may_be_split = range.end - range.start >= REQUEST_PAGES_MIN
-                || route == Route::Pages && range.end % 4096 == 0;
-            if own_size.is_some() {
-                file.size.may_continue = may_append && may_be_split;
-            }
+            // This call has the inode's lock, so the last setattr has ended.
+            file.forced().into_iter().for_each(|reply| file.applied(reply));
             if route == Route::Direct {
                 return (may_append, 0, file.direct_write_begins(), false);
             }
@@ -230,7 +228,18 @@ impl PageCache {
             self.invalidator.twins().write(ino, request, range.start, data, kept);
             self.limit_twins(kept);
         }
-        Write { transfer, previous, may_append: may_append || has_append_flag, follows_writeback }
+        Write {
+            transfer,
+            previous,
+            was_granted: own_size.is_some(),
+            may_append: may_append || has_append_flag,
+            follows_writeback,
+        }
+    }
+
+    /// Records an append through the pages, until the result is dropped.
+    pub(crate) fn append_waits(&self, ino: Ino) -> Option<InFlight> {
+        self.file(ino, |file| Some(file.appends.get_or_insert_default().subscribe()))
     }
 
     /// Returns the invalidation that an applied write needs. A read that begins later fetches the new data.
@@ -241,6 +250,11 @@ impl PageCache {
         appends: bool,
     ) -> Option<Work<'static>> {
         let (ino, range) = (file.ino(), write.transfer.range.clone());
+        let is_last_part = range.end - range.start < REQUEST_PAGES_MIN
+            && (write.transfer.route == Route::Direct || range.end % 4096 != 0);
+        if write.was_granted && is_last_part {
+            self.file(ino, |file| file.size.may_continue = false);
+        }
         // The kernel assumes that an append has landed at the requested offset.
         let size = if appends { file.known_size() } else { range.end };
         match write.transfer.route {

@@ -116,6 +116,11 @@ fn has_state(status: &str, state: char) -> bool {
     field(status, "State:").is_some_and(|text| text.trim_start().starts_with(state))
 }
 
+/// Returns whether the thread waits for a lock in the kernel, or is hidden.
+pub(crate) fn may_be_blocked(pid: u32) -> bool {
+    status(pid).is_none_or(|text| has_state(&text, 'D'))
+}
+
 /// Returns the CPU time of a thread that is running or runnable. Returns `None` otherwise, or if that is unknown.
 pub(crate) fn time_if_running(pid: u32) -> Option<Duration> {
     status(pid).filter(|text| has_state(text, 'R'))?;

@@ -51,6 +51,8 @@ pub(crate) struct Write<'a> {
     /// The parts of `data` to store, in order. The file keeps its bytes between them.
     pub(crate) runs: &'a [Range<usize>],
     pub(crate) append: bool,
+    /// For a later part of an append, the end of the previous one. If a truncation has removed that, it removes this part too.
+    pub(crate) follows: Option<u64>,
     /// A size epoch in which the data lies within the file. If it is written through in that epoch, its commit is left to the next flush.
     pub(crate) within: Option<SizeEpoch>,
 }
@@ -103,6 +105,11 @@ impl Placed {
     /// Returns whether no piece can have reached the replicas.
     pub(crate) fn is_empty(&self) -> bool {
         self.pieces.is_empty() && !self.is_in_doubt
+    }
+
+    /// Returns the offset of an append that was written through.
+    pub(crate) fn appended_at(&self) -> Option<u64> {
+        self.append_epoch.map(|_| self.at)
     }
 
     /// Returns the end of the pieces that no truncation up to `epoch` has followed. A piece with a higher epoch stems
@@ -221,7 +228,9 @@ impl<N: Net> Io<N> {
             let tails_lost = inode.lock().size.tails_lost();
             if append {
                 let map = self.chunks.fetch_map(inode, ChunkIndex(0), 1, until).await?;
-                if done.precedes_truncation(len_of(data.len())?, &map) {
+                if done.precedes_truncation(len_of(data.len())?, &map)
+                    || write.follows.is_some_and(|end| map.size < end)
+                {
                     break;
                 }
                 done.seek_end(&map);

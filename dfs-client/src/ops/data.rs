@@ -20,17 +20,21 @@ use crate::net::Net;
 use crate::pacing::Moved;
 
 /// Keeps other appends, on any client, from coming between the parts of one. Dropping it lets them continue.
-pub struct AppendLock<N: Net>(Option<Reserved<N>>);
+pub struct AppendLock<N: Net> {
+    reserved: Option<Reserved<N>>,
+    /// The end of the last part that was written through.
+    end: Option<u64>,
+}
 
 impl<N: Net> Default for AppendLock<N> {
     fn default() -> AppendLock<N> {
-        AppendLock(None)
+        AppendLock { reserved: None, end: None }
     }
 }
 
 impl<N: Net> std::fmt::Debug for AppendLock<N> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("AppendLock").field(&self.0.is_some()).finish()
+        f.debug_struct("AppendLock").field("end", &self.end).finish_non_exhaustive()
     }
 }
 
@@ -99,8 +103,12 @@ impl<N: Net> Client<N> {
         lock: &mut AppendLock<N>,
     ) -> Result<usize> {
         let whole = 0..data.len();
-        self.write_runs(handle, Write { offset, data: &data, runs: &[whole], append, within: None }, lock)
-            .await
+        self.write_runs(
+            handle,
+            Write { offset, data: &data, runs: &[whole], append, follows: lock.end, within: None },
+            lock,
+        )
+        .await
     }
 
     pub(super) async fn write_runs(
@@ -114,13 +122,16 @@ impl<N: Net> Client<N> {
         let until = env.default_deadline();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
-            match self.shared.io.write_in_session(&open, write, &mut lock.0, &mut done, until).await {
+            match self.shared.io.write_in_session(&open, write, &mut lock.reserved, &mut done, until).await {
                 // A new session must not repeat what may have taken effect: another client may have overwritten it since.
                 Err(error) if done.is_empty() => {
-                    lock.0 = None;
+                    lock.reserved = None;
                     Box::pin(self.shared.files.recover(handle, &open, error, until)).await?;
                 }
-                result => return result.inspect(|len| env.count(Moved::Written(*len as u64), prepaid)),
+                result => {
+                    lock.end = done.appended_at().map(|at| at + write.data.len() as u64).or(lock.end);
+                    return result.inspect(|len| env.count(Moved::Written(*len as u64), prepaid));
+                }
             }
         }
     }

@@ -28,17 +28,24 @@ pub enum Merged {
     Conflict(u64),
 }
 
-/// Returns the runs of bytes that differ. The unit of comparison is `unit` bytes.
-fn differences(old: &[u8], new: &[u8], unit: usize) -> Vec<Range<usize>> {
-    let mut runs: Vec<Range<usize>> = Vec::new();
-    let units = (0..).step_by(unit).zip(old.chunks(unit).zip(new.chunks(unit)));
-    for (at, (part, _)) in units.filter(|(_, (old, new))| old != new) {
-        match runs.last_mut().filter(|last| last.end == at) {
-            Some(last) => last.end += part.len(),
-            None => runs.push(at..at + part.len()),
+/// Returns the runs of bytes that differ, compared in units of `N` bytes. Returns `None` if there are more than `most`.
+fn differences<const N: usize>(old: &[u8], new: &[u8], most: usize) -> Option<Vec<Range<usize>>> {
+    let ((old_units, old_rest), (new_units, new_rest)) = (old.as_chunks::<N>(), new.as_chunks::<N>());
+    let mut differ = old_units
+        .iter()
+        .zip(new_units)
+        .map(|(old, new)| old != new)
+        .chain([old_rest != new_rest])
+        .enumerate();
+    let mut runs = Vec::new();
+    while let Some((start, _)) = differ.find(|(_, differs)| *differs) {
+        if runs.len() == most {
+            return None;
         }
+        let end = differ.find(|(_, differs)| !differs).map_or(new.len(), |(end, _)| end * N);
+        runs.push(start * N..end);
     }
-    runs
+    Some(runs)
 }
 
 /// Applies the changes from `base` to `ours` to a copy of `current`. Also returns the first byte that both sides have changed.
@@ -76,12 +83,17 @@ impl<N: Net> Client<N> {
         let current = self.read(handle, offset, len).await?;
         let (merged, conflict) = combine(base, data, &current);
         // A plain write takes no lock, so the bytes that have not changed are left alone.
-        let mut runs = differences(&current, &merged, 1);
-        if runs.len() > EXACT_RUNS_MAX {
-            runs = differences(&current, &merged, WORD);
-        }
+        let words = || differences::<WORD>(&current, &merged, usize::MAX);
+        let runs = differences::<1>(&current, &merged, EXACT_RUNS_MAX).or_else(words).unwrap_or_default();
         if !runs.is_empty() {
-            let write = Write { offset, data: &Bytes::from(merged), runs: &runs, append: false, within };
+            let write = Write {
+                offset,
+                data: &Bytes::from(merged),
+                runs: &runs,
+                append: false,
+                follows: None,
+                within,
+            };
             self.write_runs(handle, write, &mut AppendLock::default()).await?;
         }
         Ok(conflict.map_or(Merged::All, |at| Merged::Conflict(offset + at as u64)))
@@ -103,7 +115,8 @@ mod tests {
     #[test]
     fn runs_cover_the_changed_bytes_or_their_words() {
         let (old, new) = (b"...................", b"ab.c..............d");
-        assert_eq!(differences(old, new, 1), [0..2, 3..4, 18..19]);
-        assert_eq!(differences(old, new, WORD), [0..8, 16..19]);
+        assert_eq!(differences::<1>(old, new, 3), Some(vec![0..2, 3..4, 18..19]));
+        assert_eq!(differences::<1>(old, new, 2), None);
+        assert_eq!(differences::<WORD>(old, new, 2), Some(vec![0..8, 16..19]));
     }
 }

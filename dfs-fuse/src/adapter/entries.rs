@@ -316,8 +316,9 @@ pub(crate) fn setattr(
             attr = current.attr;
         }
         changer.sync_inode(ino, file.as_ref()).await?;
-        // A truncation adds only zeros, and blocks the writeback that an invalidation may need.
-        if !truncates {
+        // A truncation adds only zeros, and blocks the writeback that an invalidation may need. Before a reset, the last page is
+        // being read again, and that read waits for this call's lock.
+        if !truncates && !changer.pages.invalidator.overshoots(ino) {
             changer.pages.before_attrs(&attr).await;
         }
         Ok(attr)

@@ -165,7 +165,9 @@ impl Shared {
         if write.follows_writeback {
             self.pages.drop_pages(ino).await;
         }
+        let holds_page = (append && !file.direct).then(|| self.pages.append_waits(ino));
         let result = self.client.write_part(file, offset, data, append, &mut lock).await;
+        drop(holds_page);
         match call.filter(|_| append && result.is_ok() && bytes > len) {
             Some(call) => {
                 let (handle, offset, bytes) = (request.fh.0, offset + len, bytes - len);

@@ -39,6 +39,8 @@ pub(crate) struct CachedFile {
     pub(super) reads: Option<watch::Sender<u32>>,
     /// The same for the writebacks of mapped pages.
     pub(super) writebacks: Option<watch::Sender<u32>>,
+    /// The same for the appends through the pages, which can hold one while they wait for another client's append.
+    pub(super) appends: Option<watch::Sender<u32>>,
     /// The same for the notifications that raise the size.
     pub(super) raises: Option<watch::Sender<u32>>,
     /// The last write through the pages.
@@ -120,7 +122,8 @@ impl CachedFile {
         self.has_lapsed &= self.mappable > 0;
         if self.opens == 0 {
             // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
-            (self.reads, self.writebacks, self.raises, self.raised_to) = (None, None, None, 0);
+            (self.reads, self.writebacks, self.appends, self.raises, self.raised_to) =
+                (None, None, None, None, 0);
             self.size.may_continue = false;
         }
         self.mappable > 0
@@ -368,7 +371,7 @@ impl CachedFile {
     pub(super) fn raised(&mut self, size: u64, requested: Mark) {
         if !self.is_truncated_since(requested) {
             self.size_min = self.size_min.max(size);
-            self.size.reaches(size);
+            self.size.raised(size);
         }
     }
 

@@ -32,6 +32,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that a truncation waits for a raise of the size. The kernel takes the size at once, but the call may then wait for a
 /// page whose read waits for this truncation.
 const RAISE_TIMEOUT: Duration = Duration::from_millis(250);
+/// The time that a callback waits while an append may hold a page. That append may be waiting for the callback's writer.
+const APPEND_TIMEOUT: Duration = Duration::from_millis(5);
 /// A thread that has run this long since its wake-up has applied its reply, which takes microseconds.
 const APPLY_TIME: Duration = Duration::from_millis(1);
 
@@ -202,6 +204,11 @@ impl Invalidator {
             while self.awaits_reset(ino)
                 || self.file(ino, |file| file.ends_at_new_size(&read) && file.is_truncating())
             {
+                // A setattr that has changed the size waits for these pages too, and holds the lock that the reset needs.
+                let setter = self.file(ino, |file| file.forced()).filter(|reply| reply.is_sent);
+                if setter.is_some_and(|reply| procfs::may_be_blocked(reply.thread)) {
+                    return;
+                }
                 sleep(APPLY_TIME).await;
             }
             if let Some(reply) = self.file(ino, |file| file.forced()) {
@@ -281,7 +288,7 @@ impl Invalidator {
         shrinks
     }
 
-    pub(super) fn overshoots(&self, ino: Ino) -> bool {
+    pub(crate) fn overshoots(&self, ino: Ino) -> bool {
         self.file(ino, |file| file.size.overshoots())
     }
 
@@ -303,12 +310,15 @@ impl Invalidator {
             let is_due = self.shrinks(ino, size, now) || waits && self.overshoots(ino);
             self.file(ino, |file| file.called_back(size));
             let reset = is_due.then(|| self.reset(ino)).filter(|_| waits);
-            (self.refresh(ino, size), reset)
+            (ino, self.refresh(ino, size), reset)
         };
-        let started: Vec<_> = files.iter().map(start).collect();
+        let (this, started): (_, Vec<_>) = (self.clone(), files.iter().map(start).collect());
         async move {
-            for (refresh, reset) in started {
-                refresh.await;
+            for (ino, refresh, reset) in started {
+                let is_appending =
+                    || this.file(ino, |file| file.appends.as_ref().is_some_and(|it| !it.is_closed()));
+                let mut refresh = std::pin::pin!(refresh);
+                while timeout(APPEND_TIMEOUT, &mut refresh).await.is_err() && !is_appending() {}
                 if let Some(reset) = reset {
                     reset.await;
                 }

@@ -28,13 +28,15 @@ pub(crate) enum Risk {
 #[derive(Debug, Default)]
 pub(crate) struct SizeBounds {
     floor: u64,
+    /// The floor after the next write request. Its call may have taken its offset before a notification raised the size.
+    next_floor: u64,
     ceiling: u64,
     reset: Reset,
     /// A write has begun while the file may have had more data than the kernel knew of.
     has_lagged: bool,
     /// A write with `O_DIRECT` has failed since the last setattr.
     has_failed: bool,
-    /// The last write under a grant may have been a part of an append, and not its last.
+    /// An append that began under a grant may be in progress.
     pub(super) may_continue: bool,
 }
 
@@ -53,7 +55,7 @@ impl SizeBounds {
 
     /// Records a size that the kernel may take.
     pub(super) fn may_become(&mut self, size: u64) {
-        self.floor = self.floor.min(size);
+        (self.floor, self.next_floor) = (self.floor.min(size), self.next_floor.min(size));
         self.may_reach(size);
     }
 
@@ -67,11 +69,16 @@ impl SizeBounds {
         self.may_reach(size);
     }
 
+    /// Records a notification that has raised the size.
+    pub(super) fn raised(&mut self, size: u64) {
+        self.next_floor = self.next_floor.max(size);
+    }
+
     /// Records that the file has this size. Returns whether the kernel's may be larger, so that a reset must follow.
     pub(super) fn shrinks_to(&mut self, size: u64) -> bool {
         let shrinks = size < self.ceiling;
         if shrinks {
-            (self.floor, self.ceiling, self.reset) = (0, size, Reset::Due);
+            (self.floor, self.next_floor, self.ceiling, self.reset) = (0, 0, size, Reset::Due);
         }
         shrinks
     }
@@ -103,6 +110,8 @@ impl SizeBounds {
         let may_append =
             has_append_flag || offset >= self.floor && (offset <= self.ceiling || self.overshoots());
         self.has_lagged |= size.is_none_or(|size| self.may_be_below(size));
+        self.floor = self.floor.max(std::mem::take(&mut self.next_floor));
+        self.may_continue |= may_append && size.is_some();
         may_append
     }
 
@@ -134,6 +143,14 @@ mod tests {
             [false, true, true, false]
         );
         assert!(size.shrinks_to(5) && size.write_begins(20, false, None));
+    }
+
+    #[test]
+    fn write_may_have_its_offset_from_before_a_raise() {
+        let mut size = SizeBounds::default();
+        size.may_reach(20);
+        size.raised(20);
+        assert_eq!([(); 2].map(|()| size.write_begins(10, false, None)), [true, false]);
     }
 
     #[test]

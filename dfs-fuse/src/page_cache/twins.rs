@@ -126,13 +126,15 @@ impl Twins {
         self.update(ino, false, |pages| {
             let mut stretches: Vec<Stretch> = Vec::new();
             for (page, within, range) in pages_of(offset, data.len()) {
-                let base = pages
-                    .get_mut(&page)
-                    .map(|twin| twin.bytes.splice(within, data[range.clone()].iter().copied()).collect());
+                let base = pages.get_mut(&page).map(|twin| {
+                    let mut base = data[range.clone()].to_vec();
+                    twin.bytes[within].swap_with_slice(&mut base);
+                    base
+                });
                 match stretches.last_mut().filter(|last| last.base.is_some() == base.is_some()) {
                     Some(last) => {
                         last.range.end = range.end;
-                        last.base.iter_mut().zip(base).for_each(|(all, more): (_, Vec<u8>)| all.extend(more));
+                        last.base.iter_mut().zip(base).for_each(|(all, more)| all.extend(more));
                     }
                     None => stretches.push(Stretch { range, base }),
                 }

@@ -16,8 +16,8 @@ const LIMIT: Duration = Duration::from_secs(2);
 /// Attempts before the first pause. A thread falls asleep microseconds after it has sent its request, unless it loses its processor.
 const QUICK_TRIES: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(1);
-/// A thread that has run for this long is not waiting for the request.
-const RUNS_ON: Duration = Duration::from_millis(1);
+/// A thread that has run for this long is not waiting for the request. The kernel adds up a running thread's time only every 10 ms or less.
+const RUNS_ON: Duration = Duration::from_millis(25);
 /// The most bytes that the kernel transfers in one call.
 const CALL_BYTES_MAX: u64 = 0x7fff_f000;
 const IOVECS_MAX: u64 = 1024;

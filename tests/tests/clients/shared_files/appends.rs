@@ -4,8 +4,9 @@ use std::fs;
 use std::io::IoSlice;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use dfs_tests::real::mounts::is_kernel_at_least;
+use dfs_tests::real::{clock, mounts::is_kernel_at_least};
 use dfs_tests::stop::SetOnDrop;
 use rustix::io::{Errno, ReadWriteFlags, pwritev2, writev};
 
@@ -85,9 +86,7 @@ fn append_stays_together_when_another_mount_opens_the_file_meanwhile() {
                         has_begun.store(true, Ordering::SeqCst);
                     }
                 } else {
-                    dfs_tests::real::clock::eventually("the first append", || {
-                        has_begun.load(Ordering::SeqCst)
-                    });
+                    clock::eventually("the first append", || has_begun.load(Ordering::SeqCst));
                     let file = team.open(1, name, libc::O_WRONLY | libc::O_APPEND);
                     (0..5).for_each(|_| assert_eq!(rustix::io::write(&file, b"b"), Ok(1)));
                 }
@@ -99,4 +98,45 @@ fn append_stays_together_when_another_mount_opens_the_file_meanwhile() {
             );
         });
     }
+}
+
+/// The first descriptor uses the page cache, so its appends hold a page that the other mount's must drop.
+#[test]
+fn simultaneous_appends_by_flag_lose_nothing_and_do_not_deadlock() {
+    const COUNT: usize = 150;
+    let team = &Team::up();
+    for (name, flags) in [("write-only", libc::O_WRONLY), ("read-write", 0)] {
+        as_user(|| {
+            drop(team.open(0, name, 0));
+            let open = |mount| {
+                fs::File::options().read(flags == 0).write(true).open(team.path(mount, name)).unwrap()
+            };
+            let (files, began) = ([0, 1].map(open), clock::now());
+            on_both(|side| {
+                let append = || {
+                    pwritev2(&files[side], &[IoSlice::new(&[b"ab"[side]; 100])], 0, ReadWriteFlags::APPEND)
+                };
+                (0..COUNT).for_each(|_| assert_eq!(append(), Ok(100)));
+            });
+            assert!(clock::now() - began < Duration::from_secs(60), "{name}: each deadlock takes 2 s");
+            let log = fs::read(team.path(1, name)).unwrap();
+            assert_eq!((log.len(), torn(&log, |_| 100)), (2 * COUNT * 100, 0), "{name}");
+        });
+    }
+}
+
+#[test]
+fn truncation_by_another_mount_removes_a_long_append_whole_or_not_at_all() {
+    const BUFFERS: usize = 1024;
+    let team = &Team::up();
+    as_user(|| {
+        let (log, rotator) = (team.open(0, "log", libc::O_WRONLY | libc::O_APPEND), team.open(1, "log", 0));
+        for round in 0..15 {
+            on_both(|side| match side {
+                0 => assert_eq!(writev(&log, &[IoSlice::new(b"a"); BUFFERS]), Ok(BUFFERS)),
+                _ => (std::thread::sleep(Duration::from_millis(round)), rotator.set_len(0).unwrap()).1,
+            });
+            assert_eq!(rotator.metadata().unwrap().len() % BUFFERS as u64, 0, "round {round}");
+        }
+    });
 }
