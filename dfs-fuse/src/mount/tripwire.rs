@@ -88,6 +88,8 @@ impl Tripwire {
         Arc::clone(&server).spawn(&requests)?;
         let backing =
             File::options().read(true).write(true).open(format!("/proc/self/fd/{}", root.as_raw_fd()))?;
+        // Earlier kernels give a loop device the size that they have cached of its file, which is 0 until a stat.
+        backing.metadata()?;
         let complete = move |block: File| {
             let tripwire = Tripwire::new([requests.into(), block.into()])?;
             Ok(Tripwire { server: Some(server), ..tripwire })
