@@ -25,13 +25,19 @@ fn failed_asynchronous_write_removes_nothing() {
         let direct = team.open(1, "small/log", libc::O_WRONLY | libc::O_DIRECT);
         let size = || fs::metadata(team.path(0, "small/log")).unwrap().len();
         log.write_all(&[1; PAGE]).unwrap();
-        assert_eq!((aio::write(direct.as_fd(), &vec![2; MIB / 2], 8 << 20), size()), (Err(Errno::DQUOT), 4096));
+        assert_eq!(
+            (aio::write(direct.as_fd(), &vec![2; MIB / 2], 8 << 20), size()),
+            (Err(Errno::DQUOT), 4096)
+        );
         log.write_all(&[1; PAGE]).unwrap();
         assert_eq!((aio::write_unreadable(direct.as_fd(), 8 << 20), size()), (Err(Errno::FAULT), 8192));
         // The kernel's size is still behind when the file is no longer shared.
         log.write_all(&[1; PAGE]).unwrap();
         drop(log);
-        assert_eq!((aio::write(direct.as_fd(), &vec![2; MIB / 2], 8 << 20), size()), (Err(Errno::DQUOT), 12_288));
+        assert_eq!(
+            (aio::write(direct.as_fd(), &vec![2; MIB / 2], 8 << 20), size()),
+            (Err(Errno::DQUOT), 12_288)
+        );
         // An application's own truncation after a failure takes effect.
         assert!(direct.write_at(&vec![2; MIB / 2], 8 << 20).is_err());
         direct.set_len(0).unwrap();
@@ -71,8 +77,9 @@ fn read_or_seek(file: &File, round: usize) -> u64 {
 /// The kernel discards a reply with the new size if any other call on the file overlaps it.
 #[test]
 fn read_and_seek_end_where_another_mount_has_truncated() {
+    type Noise = fn(&File);
     let team = &Team::up();
-    let noises: [(&str, fn(&File)); 6] = [
+    let noises: [(&str, Noise); 6] = [
         ("read", |file| drop(file.read_at(&mut [0], PAGE as u64))),
         ("fstat", |file| drop(file.metadata())),
         ("open", |file| drop(File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file))))),
