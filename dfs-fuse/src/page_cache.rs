@@ -174,8 +174,8 @@ impl PageCache {
     }
 
     /// Prepares the reply to a read into pages. If the data is short, the kernel adds zeros, and returns them up to the size that it knows.
-    /// If that may be too large, this returns work after which the read must be repeated. `may_reset` is false on a read-only mount.
-    pub(crate) fn before_fill(&self, fill: &mut Fill, data: &[u8], may_reset: bool) -> Option<Work<'static>> {
+    /// If that may be too large, this returns work after which the read must be repeated.
+    pub(crate) fn before_fill(&self, fill: &mut Fill, data: &[u8]) -> Option<Work<'static>> {
         let (ino, wanted) = (fill.ino, fill.read.range.clone());
         let found = wanted.start..wanted.start + data.len() as u64;
         if found != wanted && fill.tries < FILL_TRIES {
@@ -184,7 +184,7 @@ impl PageCache {
                 drop(self.invalidator.reset(ino));
             }
             let is_overtaken = || self.file(ino, |file| file.is_truncated_since(fill.requested));
-            if is_set || may_reset && (self.invalidator.awaits_reset(ino) || is_overtaken()) {
+            if is_set || self.invalidator.overshoots(ino) || is_overtaken() {
                 (fill.requested, fill.tries) = (self.mark(ino), fill.tries + 1);
                 return Some(Box::pin(self.invalidator.clone().until_size_is_set(ino, found)));
             }

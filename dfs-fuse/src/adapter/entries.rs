@@ -44,7 +44,7 @@ impl AttrReply {
         }
     }
 
-    fn error(self, code: Errno) {
+    pub(super) fn error(self, code: Errno) {
         match self {
             AttrReply::Stat(reply) => reply.error(code),
             AttrReply::Statx(reply) => reply.error(code),
@@ -124,7 +124,7 @@ impl Shared {
         reply.entry_with_ttls(&Duration::ZERO, &ttl, &negative, GENERATION);
     }
 
-    fn reply_attr(&self, attr: &CachedAttr, viewer: u32, reply: AttrReply) {
+    pub(super) fn reply_attr(&self, attr: &CachedAttr, viewer: u32, reply: AttrReply) {
         self.inodes.attributes_requested(attr);
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.kernel_attr_for(attr, viewer));
     }
@@ -216,6 +216,9 @@ pub(crate) fn getattr(
     fh: Option<FileHandle>,
     reply: AttrReply,
 ) {
+    if ino != shared.numbers.root && own_call::is_own(caller.pid) {
+        return resets::getattr(shared, caller, ino, reply);
+    }
     // In this order, attributes of a new session cannot pass a check that predates it.
     if let Some(attr) = shared.client.try_getattr(ino)
         && shared.pages.is_ready_for(&attr, fh.is_some())

@@ -349,7 +349,7 @@ pub(crate) fn read(
 
 impl Shared {
     fn before_fill(&self, fill: &mut Option<Fill>, data: &[u8]) -> Option<Work<'static>> {
-        self.pages.before_fill(fill.as_mut()?, data, !self.mount_flags.get().read_only)
+        self.pages.before_fill(fill.as_mut()?, data)
     }
 
     /// Returns whether a direct read could miss stores into a mapping, or their writeback could undo a direct write.

@@ -1,4 +1,4 @@
-//! Serves the setattr requests that no application has made. Neither kind changes the file.
+//! Serves the requests about a file's size that no application has made. None changes the file.
 //!
 //! - The client's [own call](crate::page_cache::own_call) gets the current size.
 //! - After an asynchronous write past the end has failed, the kernel truncates the file to its cached size (`fuse_do_truncate`). That would
@@ -12,6 +12,7 @@ use dfs_proto::ids::Ino;
 use fuser::{Errno, Generation, ReplyAttr, ReplyEntry};
 
 use super::Shared;
+use super::entries::AttrReply;
 use crate::page_cache::Risk;
 use crate::procfs::call::{self, Kind};
 
@@ -32,6 +33,18 @@ pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: Repl
             }
             Err(code) => reply.error(code),
         }
+    });
+}
+
+/// Serves the client's own `stat`. It waits for no page, because the reads that hold them wait for it.
+pub(super) fn getattr(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: AttrReply) {
+    let (client, fs) = (shared.client.clone(), Arc::clone(shared));
+    shared.tasks.run(caller.pid, async move { client.getattr(ino).await }, move |result| match result {
+        Ok(attr) => {
+            fs.inodes.cached_file(ino, |file| file.stat_thread = Some(caller.pid));
+            fs.reply_attr(&attr, caller.uid, reply);
+        }
+        Err(code) => reply.error(code),
     });
 }
 

@@ -62,6 +62,8 @@ pub(crate) struct CachedFile {
     raised_to: u64,
     /// The reply to that request, until the kernel is known to have applied it.
     forced: Option<ForcedReply>,
+    /// The client's own thread that has got the size by a `stat`, until its call ends.
+    pub(crate) stat_thread: Option<u32>,
     /// The size that this request sets, for as long.
     setting_size: Option<u64>,
 }

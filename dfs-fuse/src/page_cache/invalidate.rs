@@ -23,6 +23,7 @@ use super::Work;
 use super::file::{CachedFile, ForcedReply, Mark};
 use super::notify::Notify;
 use super::overtaken::Overtaken;
+use super::own_call::Call;
 use super::twins::Twins;
 use crate::inodes::Inodes;
 use crate::procfs;
@@ -67,6 +68,8 @@ enum Task {
     Evict,
     /// [Lowers the size](super::own_call), once no write call is in progress.
     Reset,
+    /// Lowers it without the inode's lock, if no local change gets in the way.
+    Stat,
 }
 
 /// A task that is running for a file.
@@ -192,23 +195,16 @@ impl Invalidator {
         }
     }
 
-    /// Returns whether a reset is on its way that will lower the kernel's size.
-    pub(super) fn awaits_reset(&self, ino: Ino) -> bool {
-        self.overshoots(ino) && self.0.in_progress.lock().contains_key(&(ino, Task::Reset))
-    }
-
-    /// Waits until the kernel has the size of a truncation, after a read that has ended early. The reset itself cannot be awaited,
-    /// because it waits for the pages of this read.
+    /// Waits until the kernel has the size of a truncation, after a read that has ended early.
     pub(super) async fn until_size_is_set(self, ino: Ino, read: Range<u64>) {
         let is_set = async {
-            while self.awaits_reset(ino)
-                || self.file(ino, |file| file.ends_at_new_size(&read) && file.is_truncating())
-            {
-                // A setattr that has changed the size waits for these pages too, and holds the lock that the reset needs.
-                let setter = self.file(ino, |file| file.forced()).filter(|reply| reply.is_sent);
-                if setter.is_some_and(|reply| procfs::may_be_blocked(reply.thread)) {
-                    return;
+            if self.overshoots(ino) {
+                tokio::select! {
+                    () = self.schedule(ino, Task::Stat, 0) => {}
+                    () = self.until_lowered(ino) => {}
                 }
+            }
+            while self.file(ino, |file| file.ends_at_new_size(&read) && file.is_truncating()) {
                 sleep(APPLY_TIME).await;
             }
             if let Some(reply) = self.file(ino, |file| file.forced()) {
@@ -217,6 +213,18 @@ impl Invalidator {
             }
         };
         drop(timeout(REFRESH_TIMEOUT, is_set).await);
+    }
+
+    /// Waits for a reply that lowers the size. Its call cannot be awaited: once it has changed the size, it waits for the pages of reads.
+    async fn until_lowered(&self, ino: Ino) {
+        let threads = |file: &mut CachedFile| {
+            [file.stat_thread, file.forced().filter(|reply| reply.is_sent).map(|reply| reply.thread)]
+        };
+        while self.overshoots(ino)
+            && !self.file(ino, threads).into_iter().flatten().any(procfs::may_be_blocked)
+        {
+            sleep(APPLY_TIME).await;
+        }
     }
 
     /// Waits until the kernel has applied the reply. The kernel does not report that, but the woken thread does it
@@ -337,12 +345,16 @@ impl Invalidator {
                     self.raise_size(ino, size, requested, true).await;
                 }
                 Task::Evict => self.invalidate(ino).await,
-                Task::Reset if self.0.notify.reset_size(ino).await => {
+                Task::Reset if self.0.notify.reset_size(ino, Call::Chown).await => {
                     self.file(ino, |file| {
                         (!file.is_truncated_since(requested)).then(|| file.size.was_reset())
                     });
                 }
                 Task::Reset => {}
+                Task::Stat => _ = self.0.notify.reset_size(ino, Call::Stat).await,
+            }
+            if matches!(task, Task::Reset | Task::Stat) {
+                self.file(ino, |file| file.stat_thread = None);
             }
         }
     }

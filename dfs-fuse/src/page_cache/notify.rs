@@ -19,7 +19,7 @@ use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::own_call;
+use super::own_call::{self, Call};
 
 /// The kernel's caches of this mount.
 pub(crate) trait KernelCache: Send + Sync + 'static {
@@ -39,14 +39,14 @@ pub(crate) const THREAD_NAME: &str = "dfs-notify";
 pub(crate) struct Notify {
     /// Unbounded, but there is only one job per recalled grant and per waiting request.
     notifications: mpsc::Sender<Job<Action>>,
-    calls: mpsc::Sender<Job<()>>,
+    calls: mpsc::Sender<Job<Call>>,
 }
 
 /// The receiving end, before [`Jobs::serve`].
 #[derive(Debug)]
 pub(crate) struct Jobs {
     notifications: mpsc::Receiver<Job<Action>>,
-    calls: mpsc::Receiver<Job<()>>,
+    calls: mpsc::Receiver<Job<Call>>,
 }
 
 #[derive(Debug)]
@@ -89,10 +89,10 @@ impl Notify {
     }
 
     /// See [`own_call`]. Returns whether it has succeeded.
-    pub(super) async fn reset_size(&self, ino: Ino) -> bool {
+    pub(super) async fn reset_size(&self, ino: Ino, call: Call) -> bool {
         // The file may have been closed, or the mount detached.
         let failed = |error: &io::Error| log::debug!(ino:%; "cannot reset the kernel's file size: {error}");
-        submit(&self.calls, ino, ()).await.inspect_err(failed).is_ok()
+        submit(&self.calls, ino, call).await.inspect_err(failed).is_ok()
     }
 
     async fn submit(&self, ino: Ino, action: Action) {
@@ -118,8 +118,8 @@ impl Jobs {
             (Arc::new(Mutex::new(self.notifications)), Arc::new(Mutex::new(self.calls)));
         let cache = Arc::new(cache);
         for _ in 0..THREADS {
-            let (cache, mut reset_size) = (Arc::clone(&cache), own_call::start(mount_point)?);
-            start(Arc::clone(&calls), move |ino, ()| reset_size(ino))?;
+            let (cache, reset_size) = (Arc::clone(&cache), own_call::start(mount_point)?);
+            start(Arc::clone(&calls), reset_size)?;
             start(Arc::clone(&notifications), move |ino, action| match action {
                 Action::InvalidatePages { offset, len } => cache.invalidate_pages(ino, offset, len),
                 Action::RaiseSize(size) => cache.raise_size(ino, size),

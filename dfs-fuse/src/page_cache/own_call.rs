@@ -4,6 +4,9 @@
 //! applies the reply to a setattr. A thread of this process therefore calls `fchownat(-1, -1)`, and the client replies without changing
 //! anything. That call also takes the inode's lock, so its request proves that no write call is in progress.
 //!
+//! A read-only mount refuses that call, and a read that holds a page cannot wait for the lock, whose holder may need that page. In those
+//! cases, the thread repeats a `stat` until the kernel has applied its reply. Without local changes, few calls race with it.
+//!
 //! The thread finds the file under a name in the mount's root that is too long for a real one, and that no other thread can look up.
 //! Unlike a file handle, this needs no privilege.
 
@@ -18,27 +21,33 @@ use parking_lot::RwLock;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, chownat, open, statx};
 use rustix::io::Errno;
 
-/// The most attempts on a read-only mount.
+/// The most attempts with `stat`.
 const TRIES: usize = 100;
 
 /// The IDs of the threads that make the calls.
 static THREADS: RwLock<Vec<u32>> = RwLock::new(Vec::new());
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Call {
+    Chown,
+    Stat,
+}
+
 /// Starts a thread for [`reset_size`], and returns a function that has it make one call.
 ///
 /// The thread gives up its share of the process's descriptors. If an unsupervised client is killed during a call, the device is
 /// therefore closed, which ends that call. The thread can use neither the log nor the runtime.
-pub(super) fn start(mount_point: &Path) -> io::Result<impl FnMut(Ino) -> io::Result<()> + use<>> {
-    let (mount_point, (calls, inos), (done, results)) = (mount_point.to_owned(), channel(), channel());
+pub(super) fn start(mount_point: &Path) -> io::Result<impl FnMut(Ino, Call) -> io::Result<()> + use<>> {
+    let (mount_point, (calls, queued), (done, results)) = (mount_point.to_owned(), channel(), channel());
     std::thread::Builder::new().name("own-call".into()).spawn(move || {
         THREADS.write().push(rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned());
         // SAFETY: the call closes only copies, in a table that it creates for this thread.
         unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
-        inos.into_iter().try_for_each(|ino| done.send(reset_size(&mount_point, ino)))
+        queued.into_iter().try_for_each(|(ino, call)| done.send(reset_size(&mount_point, ino, call)))
     })?;
-    Ok(move |ino| {
+    Ok(move |ino, call| {
         let _in_progress = crate::device::begin_notification();
-        calls.send(ino).map_err(io::Error::other)?;
+        calls.send((ino, call)).map_err(io::Error::other)?;
         results.recv().map_err(io::Error::other)?
     })
 }
@@ -53,16 +62,16 @@ pub(crate) fn target(pid: u32, name: &OsStr) -> Option<Ino> {
     (name.len() > NAME_MAX && is_own(pid)).then(|| name.to_str()?.parse().ok().map(Ino))?
 }
 
-/// Makes the call. It waits for the inode's lock, and for the requests that hold pages beyond the new end. A read-only mount
-/// refuses it, so a stat is repeated there until the kernel has applied its reply.
-fn reset_size(mount_point: &Path, ino: Ino) -> io::Result<()> {
+/// Makes the call. If that changes the size, it waits for the requests that hold pages of the file.
+fn reset_size(mount_point: &Path, ino: Ino, call: Call) -> io::Result<()> {
     let path = mount_point.join(format!("{:01$}", ino.0, NAME_MAX + 1));
     let file = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    match chownat(&file, "", None, None, AtFlags::EMPTY_PATH) {
-        Err(Errno::ROFS) => {}
-        result => return Ok(result?),
+    if call == Call::Chown {
+        match chownat(&file, "", None, None, AtFlags::EMPTY_PATH) {
+            Err(Errno::ROFS) => {}
+            result => return Ok(result?),
+        }
     }
-    // Without local changes, few calls race with a getattr.
     let size = |how| statx(&file, "", AtFlags::EMPTY_PATH | how, StatxFlags::SIZE).map(|it| it.stx_size);
     for _ in 0..TRIES {
         if size(AtFlags::STATX_FORCE_SYNC)? >= size(AtFlags::STATX_DONT_SYNC)? {

@@ -5,9 +5,10 @@ use std::io::Write;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use dfs_tests::cluster::sh;
-use dfs_tests::real::aio;
+use dfs_tests::real::{aio, clock};
 use dfs_tests::stop::SetOnDrop;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
@@ -94,6 +95,33 @@ fn read_and_seek_end_where_another_mount_has_truncated() {
         })
     });
     assert!(wrong.iter().all(|(_, wrong)| *wrong == 0), "{wrong:?}");
+}
+
+/// These calls hold the inode's lock while they wait for the page of a read, which waits for the new size.
+#[test]
+fn truncation_does_not_deadlock_a_read_with_another_call() {
+    /// Three times the wait that would end a deadlock.
+    const DEADLOCK: Duration = Duration::from_secs(6);
+    let team = &Team::up();
+    as_user(|| {
+        let [reader, direct, writer] =
+            [(0, 0), (0, libc::O_DIRECT), (1, 0)].map(|(mount, flags)| team.open(mount, "file", flags));
+        let calls: [&(dyn Fn() + Sync); 4] = [
+            &|| _ = seek(&reader, SeekFrom::End(0)).unwrap(),
+            &|| reader.write_all_at(b"x", 0).unwrap(),
+            &|| direct.write_all_at(b"x", 0).unwrap(),
+            &|| rustix::fs::fchmod(&reader, 0o644.into()).unwrap(),
+        ];
+        let timed_read = || {
+            let began = clock::now();
+            read_or_seek(&reader, 0);
+            assert!(clock::now() - began < DEADLOCK);
+        };
+        for call in calls {
+            let both = || on_both(|side| if side == 0 { call() } else { timed_read() });
+            assert_eq!(wrong_ends(&writer, |_| writer.metadata().unwrap().len(), both), 0);
+        }
+    });
 }
 
 #[test]
