@@ -42,7 +42,7 @@ pub(super) fn start(mount_point: &Path) -> io::Result<impl FnMut(Ino, Call) -> i
     std::thread::Builder::new().name("own-call".into()).spawn(move || {
         THREADS.write().push(rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned());
         // SAFETY: the call closes only copies, in a table that it creates for this thread.
-        unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+        unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
         queued.into_iter().try_for_each(|(ino, call)| done.send(reset_size(&mount_point, ino, call)))
     })?;
     Ok(move |ino, call| {

@@ -20,6 +20,8 @@ use crate::{clock, procfs};
 const TICK: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 /// The pause between checks for the exit of a client that has closed its descriptors.
 const EXIT_RECHECK: Duration = Duration::from_millis(1);
+/// How many of those pauses an exit may take. They add up to a tick.
+const EXIT_RECHECKS: u32 = 250;
 /// The number of pings per watchdog period.
 pub(crate) const PINGS: u32 = 3;
 /// The time after which a termination signal without effect is sent again.
@@ -67,9 +69,9 @@ impl Client {
 impl Supervisor {
     /// Returns when the client has ended.
     pub(super) fn watch(&mut self, client: &mut Client) -> ExitReason {
-        let (mut heard, mut is_closed) = (clock::now(), false);
+        let (mut heard, mut checks_since_close) = (clock::now(), 0);
         loop {
-            let has_report = self.wait(client, is_closed);
+            let has_report = self.wait(client, checks_since_close > 0);
             if let Some(child) = client.starting.take_if(|_| has_report) {
                 (client.outcome, heard) = (child.report(), clock::now());
                 client.outcome.iter().for_each(|outcome| self.forward(outcome));
@@ -78,11 +80,12 @@ impl Supervisor {
             let ended =
                 client.starting.is_none().then(|| daemon::exit_of(client.pid, WaitOptions::NOHANG)).flatten();
             let is_dying = ended.is_none() && procfs::is_dying(client.pid.cast_unsigned(), READER_NAME);
-            is_closed = self.read_messages(client, &mut heard).is_err();
+            checks_since_close += u32::from(self.read_messages(client, &mut heard).is_err());
+            let is_exiting = (1..EXIT_RECHECKS).contains(&checks_since_close);
             match ended {
                 Some(reason) => return reason,
-                // Its descriptors are still open, so a thread is stuck in the kernel.
-                None if is_dying && !is_closed && self.held.is_some() && self.was_dying(client) => {
+                // A thread is stuck in the kernel, with the client's descriptors or without them.
+                None if is_dying && !is_exiting && self.held.is_some() && self.was_dying(client) => {
                     return ExitReason::Unknown;
                 }
                 None => {}
