@@ -62,8 +62,14 @@ pub(crate) fn process(pid: u32) -> Option<Process> {
 /// reply. `stat` is therefore read only if `status`, which never blocks, shows no file table. An exec still has its
 /// table.
 pub(crate) fn killed(pid: u32) -> bool {
-    let exiting = || stat(pid).is_some_and(|text| parse_exiting(&text));
-    status(pid).is_some_and(|text| parse_killed(&text) || parse_has_no_file_table(&text) && exiting())
+    status(pid).is_some_and(|text| {
+        parse_killed(&text) || parse_has_no_file_table(&text) && fatal_signal(pid).is_some()
+    })
+}
+
+/// Returns the signal that ends an exiting thread. See [`killed`] for when this can block.
+pub(crate) fn fatal_signal(pid: u32) -> Option<i32> {
+    parse_fatal_signal(&stat(pid)?)
 }
 
 pub(crate) fn has_name(pid: u32, name: &str) -> bool {
@@ -143,18 +149,18 @@ fn parse_has_no_file_table(text: &str) -> bool {
     field(text, "FDSize:").is_some_and(|size| size.trim() == "0")
 }
 
-/// Returns whether the thread is exiting because of a signal. A thread that exits normally waits until its data is
+/// Returns the signal because of which the thread is exiting. A thread that exits normally waits until its data is
 /// written.
 ///
 /// The ninth field holds the thread's flags. The last one holds its exit status, whose low bits name a signal. The name
 /// in the second field can contain spaces and parentheses.
-fn parse_exiting(text: &str) -> bool {
+fn parse_fatal_signal(text: &str) -> Option<i32> {
     const PF_EXITING: u64 = 0x4;
     const SIGNAL: u64 = 0x7f;
     let fields = text.rsplit_once(')').map_or("", |(_, fields)| fields);
     let number = |nth| fields.split_whitespace().nth(nth).and_then(|field| field.parse::<u64>().ok());
     let (flags, code) = (number(6).unwrap_or(0), number(49).unwrap_or(0));
-    flags & PF_EXITING != 0 && code & SIGNAL != 0
+    i32::try_from(code & SIGNAL).ok().filter(|signal| flags & PF_EXITING != 0 && *signal != 0)
 }
 
 fn status(pid: u32) -> Option<String> {
@@ -218,10 +224,10 @@ mod tests {
     #[test]
     fn reads_a_stat() {
         let stat = |flags, code| format!("7 (a (b) c) D 1 7 7 0 -1 {flags} {}{code}", "5 ".repeat(42));
-        assert!(parse_exiting(&stat(4_194_316, 9)));
-        assert!(!parse_exiting(&stat(4_194_316, 256)), "a normal exit with code 1");
-        assert!(!parse_exiting(&stat(4_194_304, 9)));
-        assert!(!parse_exiting(""));
+        assert_eq!(parse_fatal_signal(&stat(4_194_316, 9)), Some(9));
+        assert_eq!(parse_fatal_signal(&stat(4_194_316, 256)), None, "a normal exit with code 1");
+        assert_eq!(parse_fatal_signal(&stat(4_194_304, 9)), None);
+        assert_eq!(parse_fatal_signal(""), None);
     }
 
     #[test]

@@ -86,7 +86,8 @@ impl Supervisor {
                 Some(reason) => return reason,
                 // A thread is stuck in the kernel, with the client's descriptors or without them.
                 None if is_dying && !is_exiting && self.held.is_some() && self.was_dying(client) => {
-                    return ExitReason::Unknown;
+                    let signal = procfs::fatal_signal(client.pid.cast_unsigned());
+                    return signal.map_or(ExitReason::Unknown, ExitReason::Signal);
                 }
                 None => {}
             }
