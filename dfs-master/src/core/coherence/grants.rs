@@ -149,22 +149,19 @@ impl Grants {
     /// Returns whether the session has the inode open. With `write`, only opens for writing count.
     #[must_use]
     pub(crate) fn is_open(&self, ino: Ino, session: SessionId, write: bool) -> bool {
-        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
-        opens.iter().any(|open| open.session == session && (open.write || !write))
+        self.opens_of(ino).iter().any(|open| open.session == session && (open.write || !write))
     }
 
     /// Returns whether the session has a handle of the inode that is not write-only.
     #[must_use]
     pub(crate) fn is_open_to_read(&self, ino: Ino, session: SessionId) -> bool {
-        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
-        opens.iter().any(|open| open.session == session && (open.read || !open.write))
+        self.opens_of(ino).iter().any(|open| open.session == session && (open.read || !open.write))
     }
 
     /// Returns whether the handle is open for writing.
     #[must_use]
     pub(crate) fn writes(&self, ino: Ino, session: SessionId, handle: Handle) -> bool {
-        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
-        opens.iter().any(|open| open.session == session && open.handle == handle && open.write)
+        self.opens_of(ino).iter().any(|open| open.session == session && open.handle == handle && open.write)
     }
 
     /// Returns the sessions that have the inode open or hold a grant on it.
@@ -255,8 +252,7 @@ impl Grants {
     /// Returns whether another session runs the file as a program.
     #[must_use]
     pub(crate) fn is_executed_by_other(&self, ino: Ino, session: SessionId) -> bool {
-        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
-        opens.iter().any(|open| open.session != session && open.handle.executes())
+        self.opens_of(ino).iter().any(|open| open.session != session && open.handle.executes())
     }
 
     /// Returns whether the session has the inode open or holds a grant on it.
@@ -295,16 +291,18 @@ impl Grants {
         self.is_open(ino, writer, true).then_some(writer)
     }
 
+    fn opens_of(&self, ino: Ino) -> &[OpenFile] {
+        self.inodes.get(&ino).map_or(&[], |inode| &inode.opens)
+    }
+
     /// Returns the session and the last refresh of each handle that is open for reading.
     pub(super) fn readers(&self, ino: Ino) -> impl Iterator<Item = (SessionId, Option<Refresh>)> + '_ {
-        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
-        opens.iter().filter(|open| open.read).map(|open| (open.session, open.refresh))
+        self.opens_of(ino).iter().filter(|open| open.read).map(|open| (open.session, open.refresh))
     }
 
     /// Returns the session of each handle that is open for writing.
     pub(super) fn writers(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
-        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
-        opens.iter().filter(|open| open.write).map(|open| open.session)
+        self.opens_of(ino).iter().filter(|open| open.write).map(|open| open.session)
     }
 
     /// Sets the last refresh on all of the session's handles of the inode.
@@ -324,8 +322,10 @@ impl Grants {
 
     /// Returns whether the session has set the inode's mtime after its last write, as `cp -p` does.
     pub(super) fn keeps_mtime(&self, ino: Ino, session: SessionId) -> bool {
-        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
-        opens.iter().filter(|open| open.session == session && open.write).all(|open| open.keeps_mtime)
+        self.opens_of(ino)
+            .iter()
+            .filter(|open| open.session == session && open.write)
+            .all(|open| open.keeps_mtime)
     }
 
     /// Returns the session's grant on the inode, or [`NO_GRANT`].
