@@ -66,10 +66,8 @@ enum Task {
     Refresh,
     /// Only drops the pages.
     Evict,
-    /// [Lowers the size](super::own_call), once no write call is in progress.
-    Reset,
-    /// Lowers it without the inode's lock, if no local change gets in the way.
-    Stat,
+    /// [Lowers the size](super::own_call).
+    Reset(Call),
 }
 
 /// A task that is running for a file.
@@ -200,7 +198,7 @@ impl Invalidator {
         let is_set = async {
             if self.overshoots(ino) {
                 tokio::select! {
-                    () = self.schedule(ino, Task::Stat, 0) => {}
+                    () = self.schedule(ino, Task::Reset(Call::Stat), 0) => {}
                     () = self.until_lowered(ino) => {}
                 }
             }
@@ -264,7 +262,7 @@ impl Invalidator {
 
     /// Makes the kernel take the file's current size. The future is like that of [`Invalidator::refresh`].
     pub(super) fn reset(&self, ino: Ino) -> impl Future<Output = ()> + Send + use<> {
-        self.schedule(ino, Task::Reset, 0)
+        self.schedule(ino, Task::Reset(Call::Chown), 0)
     }
 
     fn schedule(&self, ino: Ino, task: Task, size: u64) -> impl Future<Output = ()> + Send + use<> {
@@ -345,16 +343,15 @@ impl Invalidator {
                     self.raise_size(ino, size, requested, true).await;
                 }
                 Task::Evict => self.invalidate(ino).await,
-                Task::Reset if self.0.notify.reset_size(ino, Call::Chown).await => {
+                Task::Reset(call) => {
+                    let is_reset = self.0.notify.reset_size(ino, call).await && call == Call::Chown;
                     self.file(ino, |file| {
-                        (!file.is_truncated_since(requested)).then(|| file.size.was_reset())
+                        if is_reset && !file.is_truncated_since(requested) {
+                            file.size.was_reset();
+                        }
+                        file.stat_thread = None;
                     });
                 }
-                Task::Reset => {}
-                Task::Stat => _ = self.0.notify.reset_size(ino, Call::Stat).await,
-            }
-            if matches!(task, Task::Reset | Task::Stat) {
-                self.file(ino, |file| file.stat_thread = None);
             }
         }
     }

@@ -27,9 +27,11 @@ const TRIES: usize = 100;
 /// The IDs of the threads that make the calls.
 static THREADS: RwLock<Vec<u32>> = RwLock::new(Vec::new());
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Call {
+    /// Takes effect once no write call is in progress.
     Chown,
+    /// Needs no lock, but takes effect only if no local change gets in the way.
     Stat,
 }
 

@@ -21,7 +21,6 @@ const RUNS_ON: Duration = Duration::from_millis(25);
 /// The most bytes that the kernel transfers in one call.
 const CALL_BYTES_MAX: u64 = 0x7fff_f000;
 const IOVECS_MAX: u64 = 1024;
-const PATH_MAX: usize = 4096;
 
 /// The calls that requests need to tell apart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -154,7 +153,7 @@ impl Call {
     }
 
     async fn path(&self, argument: usize) -> Option<Vec<u8>> {
-        let mut bytes = self.memory(self.arguments[argument], PATH_MAX).await?;
+        let mut bytes = self.memory(self.arguments[argument], libc::PATH_MAX as usize).await?;
         bytes.truncate(bytes.iter().position(|byte| *byte == 0)?);
         Some(bytes)
     }
