@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{Read, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
@@ -188,4 +188,37 @@ fn attribute_change_does_not_hide_a_remote_extension() {
         })
     });
     assert!(short.iter().all(|(_, short)| *short == 0), "of {ROUNDS} ended early: {short:?}");
+}
+
+/// Only a reply can reduce the kernel's cached size. The kernel discards that reply if any other update arrives while
+/// it waits.
+#[test]
+fn remote_truncation_is_visible_despite_concurrent_reads_and_stats() {
+    const ROUNDS: usize = 150;
+    type ConcurrentCall = fn(&File);
+    let concurrent_calls: [(&str, ConcurrentCall); 2] =
+        [("read", |file| drop(file.read_at(&mut [0], PAGE as u64))), ("fstat", |file| drop(file.metadata()))];
+    let cluster = Cluster::shared();
+    let second = cluster.mount_again();
+    let long = concurrent_calls.map(|(name, concurrent_call)| {
+        let path = cluster.path(name);
+        fs::write(&path, "a").unwrap();
+        let (reader, writer) = (open(&path, 0), open(&second.0.join(name), 0));
+        let is_long = |_: &usize| {
+            writer.write_all_at(b"b", PAGE as u64).unwrap();
+            assert_eq!(reader.read_at(&mut [0], PAGE as u64).unwrap(), 1);
+            writer.set_len(PAGE as u64).unwrap();
+            (&reader).seek(SeekFrom::End(0)).unwrap() != PAGE as u64
+        };
+        thread::scope(|scope| {
+            let rounds = scope.spawn(|| (0..ROUNDS).filter(is_long).count());
+            late(|| {
+                while !rounds.is_finished() {
+                    concurrent_call(&reader);
+                }
+            });
+            (name, rounds.join().unwrap())
+        })
+    });
+    assert!(long.iter().all(|(_, long)| *long == 0), "of {ROUNDS} had the old end: {long:?}");
 }
