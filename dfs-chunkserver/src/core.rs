@@ -37,6 +37,7 @@ mod integrity;
 mod backfill;
 mod data;
 mod moves;
+mod versions;
 mod faults;
 mod damage;
 mod heat;
@@ -61,6 +62,7 @@ use crate::core::membership::Membership;
 use crate::core::moves::Moves;
 use crate::core::node::Node;
 use crate::core::replica::table::Replicas;
+use crate::core::versions::Versions;
 use crate::core::work::Work;
 use crate::core::work::jobs::Jobs;
 use crate::core::work::timers::Timers;
@@ -81,6 +83,7 @@ pub struct Core {
     data: DataPath,
     restrictions: Restrictions,
     moves: Moves,
+    versions: Versions,
     faults: Faults,
     damage: Damage,
     heat: Heat,
@@ -106,6 +109,7 @@ impl Core {
             data: DataPath::default(),
             restrictions: Restrictions::default(),
             moves: Moves::default(),
+            versions: Versions::default(),
             faults: Faults::default(),
             damage: Damage::default(),
             heat: Heat::default(),

@@ -83,7 +83,10 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         ),
         DiskOp::Table { chunk, range } => or_fault(store.entries(*chunk, *range).map(DiskDone::Table)),
         DiskOp::Reconcile { chunk, settle } => reconcile(store, *chunk, *settle),
-        DiskOp::BeginLearner { header, keep } => done(begin_learner(store, context, header, *keep)),
+        DiskOp::BeginLearner { header, keep, seed } => {
+            or_fault(begin_learner(store, context, header, *keep, *seed))
+        }
+        DiskOp::Share { chunk, versions } => done(store.share(*chunk, versions)),
         DiskOp::Compare { chunk, offset, entries } => {
             or_fault(store.compare(*chunk, *offset, entries).map(DiskDone::Hashes))
         }
@@ -118,8 +121,8 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         DiskOp::Trash { chunk, at_once: false } => done(store.trash(*chunk, context.now_s)),
         DiskOp::Trash { chunk, at_once: true } => done(store.discard(*chunk)),
         DiskOp::Export { chunk } => or_fault(store.export(*chunk).map(|it| DiskDone::Exported(it.into()))),
-        DiskOp::Stage { replica, runs } => {
-            done(store.stage(replica, runs.iter().map(|run| (run.range.offset, &run.data[..]))))
+        DiskOp::Stage { replica, runs, seed } => {
+            done(store.stage(replica, *seed, runs.iter().map(|run| (run.range.offset, &run.data[..]))))
         }
         DiskOp::Unstage { chunk } => {
             store.unstage(*chunk);
@@ -285,7 +288,8 @@ fn begin_learner<D: Disk>(
     context: Context,
     header: &ReplicaHeader,
     keep: bool,
-) -> Result<(), StoreError> {
+    seed: Option<ChunkId>,
+) -> Result<DiskDone, StoreError> {
     if keep {
         // Must be durable before the first block changes: a mix of old and new blocks is not a valid replica.
         let change = HeaderChange {
@@ -300,7 +304,7 @@ fn begin_learner<D: Disk>(
             ..HeaderChange::default()
         };
         match store.set_header(header.chunk, &change, Durability::Synced) {
-            Ok(_) => return Ok(()),
+            Ok(_) => return Ok(DiskDone::Done),
             Err(error) => {
                 log::warn!(chunk:% = header.chunk; "cannot reuse the stale replica, so the whole chunk will be copied: {error}")
             }
@@ -313,7 +317,10 @@ fn begin_learner<D: Disk>(
     if store.contains(header.chunk) {
         store.trash(header.chunk, context.now_s)?;
     }
-    store.create(header)
+    if seed.is_some_and(|seed| store.seed(seed, header.clone())) {
+        return Ok(DiskDone::Seeded);
+    }
+    store.create(header).map(|()| DiskDone::Done)
 }
 
 fn fence<D: Disk>(store: &Store<D>, items: &[FenceItem]) -> DiskDone {

@@ -165,6 +165,7 @@ fn build_server(
         setups.push(DiskSetup {
             id: store.label().disk,
             free_bytes: store.space().map_or(0, |space| space.free),
+            reflinks: store.traits().reflinks,
             scrub: exec::scrub_mark(&store, clock::wall_s()),
         });
         lists.push(opened);

@@ -45,6 +45,7 @@ mod record;
 mod recover;
 mod replicas;
 mod resting;
+mod sharing;
 mod space;
 mod summary;
 mod scan;

@@ -12,6 +12,7 @@ pub mod read_only;
 pub mod real;
 
 use std::io::{self, IoSlice};
+use std::ops::Range;
 
 /// The file whose flock is the tree's exclusive lock. [`Disk::sync_all`] also writes its probe there.
 pub const LOCK_FILE: &str = ".lock";
@@ -42,6 +43,15 @@ pub struct Entry {
 pub struct Space {
     pub total: u64,
     pub free: u64,
+}
+
+/// The features by which a filesystem stores files in less space than their lengths.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Traits {
+    /// [`DiskFile::copy_to`] shares blocks instead of copying them.
+    pub reflinks: bool,
+    /// It can compress data, unless the file has preallocated space.
+    pub compresses: bool,
 }
 
 /// A directory tree on one device. Cloning is cheap, and clones refer to the same tree.
@@ -89,6 +99,10 @@ pub trait Disk: Clone + Send + Sync + 'static {
         }
     }
     fn space(&self) -> io::Result<Space>;
+    /// Returns the filesystem's features. The first call may block on the disk.
+    fn traits(&self) -> Traits {
+        Traits::default()
+    }
     /// Takes the tree's exclusive lock for this process, until the disk's last clone is dropped. Returns `WouldBlock`
     /// if another process holds it.
     fn lock(&self) -> io::Result<()>;
@@ -138,6 +152,18 @@ pub trait DiskFile: Send + Sync + 'static {
         Self: Sized,
     {
         copy_bytes(self, to, offset, len)
+    }
+    /// Makes another file of the disk share a range of at most 16 MiB with this one, if the filesystem finds the same bytes
+    /// in both. No contents change. Returns whether the range is now shared.
+    fn share_with(&self, _other: &Self, _offset: u64, _len: u64) -> io::Result<bool>
+    where
+        Self: Sized,
+    {
+        Ok(false)
+    }
+    /// Returns the ranges whose blocks other files use too, in ascending order. Returns none if that is unknown.
+    fn shared_ranges(&self) -> Vec<Range<u64>> {
+        Vec::new()
     }
 }
 

@@ -4,24 +4,29 @@
 //! opened relative to the root's descriptor, so renaming the root or mounting over it cannot redirect writes to another
 //! filesystem.
 
+mod reflinks;
+
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use crate::descriptors::retry;
-use crate::{Disk, DiskFile, Entry, LOCK_FILE, Open, Space};
+use crate::{Disk, DiskFile, Entry, LOCK_FILE, Open, Space, Traits};
 
 /// The most buffers that one pwritev accepts (Linux's UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
 /// The alignment of offsets, lengths and memory for O_DIRECT: the largest logical block size of a drive.
 const PAGE: usize = 4096;
+/// The magic numbers of filesystems in statfs(2).
+const BTRFS: u32 = 0x9123_683E;
+const XFS: u32 = 0x5846_5342;
 
 /// A directory tree on a mounted filesystem.
 #[derive(Clone, Debug)]
@@ -35,6 +40,7 @@ struct Root {
     lock: Mutex<Option<File>>,
     /// Cleared permanently once the filesystem reports that it does not support RWF_NOWAIT.
     nowait: AtomicBool,
+    traits: OnceLock<Traits>,
 }
 
 /// An open file of a [`RealDisk`].
@@ -60,6 +66,7 @@ impl RealDisk {
             path: root.to_path_buf(),
             lock: Mutex::new(None),
             nowait: AtomicBool::new(true),
+            traits: OnceLock::new(),
         })))
     }
 
@@ -238,6 +245,15 @@ impl Disk for RealDisk {
         Ok(with_inodes(space, stat.f_files, stat.f_favail))
     }
 
+    fn traits(&self) -> Traits {
+        *self.0.traits.get_or_init(|| {
+            let magic =
+                rustix::fs::fstatfs(&self.0.dir).ok().and_then(|stat| u32::try_from(stat.f_type).ok());
+            let reflinks = reflinks::probe(&self.0.dir).unwrap_or(matches!(magic, Some(BTRFS | XFS)));
+            Traits { reflinks, compresses: magic == Some(BTRFS) }
+        })
+    }
+
     fn lock(&self) -> io::Result<()> {
         let mut held = self.0.lock.lock();
         if held.is_some() {
@@ -393,6 +409,7 @@ impl DiskFile for RealFile {
     /// Copies inside the kernel. On filesystems with reflinks (XFS, btrfs), the files share the range until one is
     /// written.
     fn copy_to(&self, to: &RealFile, offset: u64, len: u64) -> io::Result<()> {
+        reflinks::copy_by_block([&self.file, &to.file]);
         let end = offset.saturating_add(len);
         let (mut from_at, mut to_at) = (offset, offset);
         while from_at < end {
@@ -409,6 +426,15 @@ impl DiskFile for RealFile {
             }
         }
         Ok(())
+    }
+
+    fn share_with(&self, other: &RealFile, offset: u64, len: u64) -> io::Result<bool> {
+        reflinks::copy_by_block([&self.file, &other.file]);
+        reflinks::deduplicate(&self.file, &other.file, offset, len)
+    }
+
+    fn shared_ranges(&self) -> Vec<std::ops::Range<u64>> {
+        reflinks::shared_ranges(&self.file)
     }
 }
 

@@ -455,6 +455,9 @@ pub struct AddLearner {
     /// copies the rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lane: Option<Lane>,
+    /// Another version of the chunk's data, from whose replica the learner starts if it has one. This is only a hint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seed: Option<ChunkId>,
 }
 request!(AddLearner => Done);
 

@@ -126,7 +126,7 @@ impl Core {
         // The count of disk operations keeps deletions, fences and other builds away until the build ends.
         (replica.state, replica.learner, replica.disk_ops) = (MemberState::Unconfirmed, true, 1);
         replica.note = target.note.map(Box::new);
-        let op = DiskOp::BeginLearner { header: replica.header(), keep: false };
+        let op = DiskOp::BeginLearner { header: replica.header(), keep: false, seed: None };
         replica.note = None;
         self.replicas.insert(replica);
         self.work.disk(disk, DiskWork::Build { job, step: None }, op, out);

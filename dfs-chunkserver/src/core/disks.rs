@@ -20,6 +20,7 @@ pub(crate) struct Disks(Vec<Disk>);
 #[derive(Debug)]
 struct Disk {
     id: DiskId,
+    reflinks: bool,
     total_bytes: u64,
     /// Free space at the last measurement.
     free_bytes: u64,
@@ -76,6 +77,7 @@ impl Disks {
     pub(crate) fn add(&mut self, setup: &DiskSetup) -> DiskIx {
         self.0.push(Disk {
             id: setup.id,
+            reflinks: setup.reflinks,
             total_bytes: 0,
             free_bytes: setup.free_bytes,
             added_bytes: 0,
@@ -147,6 +149,10 @@ impl Disks {
 
     pub(crate) fn set_slow(&mut self, disk: DiskIx, is_slow: bool) {
         self.get_mut(disk).into_iter().for_each(|disk| disk.is_slow = is_slow);
+    }
+
+    pub(crate) fn has_reflinks(&self, disk: DiskIx) -> bool {
+        self.get(disk).is_some_and(|disk| disk.reflinks)
     }
 
     pub(crate) fn is_slow(&self, disk: DiskIx) -> bool {

@@ -45,10 +45,11 @@ pub struct PeerToken(pub u64);
 pub struct DiskIx(pub u16);
 
 /// A disk's state at startup.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DiskSetup {
     pub id: DiskId,
     pub free_bytes: u64,
+    pub reflinks: bool,
     /// The scrub progress of the previous process.
     pub scrub: ScrubMark,
 }
@@ -364,9 +365,11 @@ pub enum DiskOp {
     /// Checks that a write only overwrites blocks, or else that the disk has `min_free` bytes free now, if that is given.
     /// Result: `Done`, or `NoSpace`.
     Fits { chunk: ChunkId, ranges: Vec<Range>, min_free: Option<u64> },
-    /// Prepares a learner's replica. With `keep`, durably marks the existing replica as a learner. Otherwise creates an
-    /// empty one, and moves any old one to the trash. Result: `Done`.
-    BeginLearner { header: ReplicaHeader, keep: bool },
+    /// Prepares a learner's replica. With `keep`, durably marks the existing replica as a learner. Otherwise moves any old
+    /// one to the trash, and creates a clone of `seed` or else an empty one. Result: `Seeded` for a clone, or `Done`.
+    BeginLearner { header: ReplicaHeader, keep: bool, seed: Option<ChunkId> },
+    /// Shares the replica's blocks with other versions that have the same. No contents change. Result: `Done`.
+    Share { chunk: ChunkId, versions: Vec<ChunkId> },
     /// Reads the blocks from `offset` and compares them with another replica's table. Punches holes where that replica
     /// has them. Result: `Hashes`, of the blocks with equal checksums.
     Compare { chunk: ChunkId, offset: u32, entries: Vec<u32> },
@@ -405,8 +408,8 @@ pub enum DiskOp {
     Trash { chunk: ChunkId, at_once: bool },
     /// Describes a replica for a move to another disk. Result: `Exported`.
     Export { chunk: ChunkId },
-    /// Adds blocks to the partial copy of a moving replica. Result: `Done`.
-    Stage { replica: Arc<Exported>, runs: Vec<BlockRun> },
+    /// Adds blocks to the partial copy of a moving replica, and shares those that `seed` has too. Result: `Done`.
+    Stage { replica: Arc<Exported>, runs: Vec<BlockRun>, seed: Option<ChunkId> },
     /// Removes the partial copy. Result: `Done`.
     Unstage { chunk: ChunkId },
     /// Turns the copy into a durable replica. Result: `Done`.
@@ -444,6 +447,7 @@ impl DiskOp {
             | DiskOp::Reconcile { .. }
             | DiskOp::CheckFiles { .. }
             | DiskOp::BeginLearner { .. }
+            | DiskOp::Share { .. }
             | DiskOp::Compare { .. }
             | DiskOp::SaveBlocks { .. }
             | DiskOp::ReadContents { .. }
@@ -509,6 +513,7 @@ pub type FinalContents = (u128, u32, u32);
 #[derive(Clone, PartialEq, Debug)]
 pub enum DiskDone {
     Done,
+    Seeded,
     Failed(DiskFault),
     Synced(Vec<Result<(), DiskFault>>),
     Fenced(Vec<Result<FencedReplica, DiskFault>>),

@@ -72,7 +72,7 @@ struct Move {
 enum Reason {
     Balance,
     Drain,
-    /// A write or a clone does not fit on the replica's disk.
+    /// A write or a clone does not fit on the replica's disk, or a clone would be smaller on another.
     Space,
     /// The start found the replica on both disks.
     Duplicate,
@@ -188,15 +188,29 @@ impl Core {
             replica.disk = to;
             return Ok(false);
         }
-        let others = self.moves.running.values().filter(|it| it.from == from && it.reason == Reason::Space);
         // The replica's previous move may still be removing a partial copy. The bound is for a disk that hangs meanwhile.
         let interrupted_at = self.moves.running.get(&chunk).and_then(|it| it.interrupted_at);
-        if others.filter(|it| it.phase.holds()).count() >= FOR_SPACE_MAX
+        if self.moves_for_space(from) >= FOR_SPACE_MAX
             || interrupted_at.is_some_and(|at| now.ms_since(at) < RETRY_MS)
         {
             return Err(Status::Overloaded);
         }
         Ok(self.begin_move(now, chunk, to, Reason::Space, true))
+    }
+
+    /// Moves a replica that is about to be cloned to a disk with reflinks, if its own has none. That takes as long as the copy
+    /// that it saves. Returns whether it is moving.
+    pub(crate) fn move_to_reflinks(&mut self, now: Micros, chunk: ChunkId, from: DiskIx) -> bool {
+        let (disks, bytes) = (&self.disks, 2 * u64::from(self.node.chunk_size()));
+        let is_fit = |to| disks.has_reflinks(to) && !disks.is_slow(to) && disks.has_room(to, bytes);
+        let is_wanted = !disks.has_reflinks(from) && self.moves_for_space(from) < FOR_SPACE_MAX;
+        let to = self.best_target(from, |to| is_wanted && is_fit(to));
+        to.is_some_and(|to| self.begin_move(now, chunk, to, Reason::Space, true))
+    }
+
+    fn moves_for_space(&self, from: DiskIx) -> usize {
+        let is_counted = |it: &&Move| it.from == from && it.reason == Reason::Space && it.phase.holds();
+        self.moves.running.values().filter(is_counted).count()
     }
 
     /// Returns whether a move holds the replica's operations.
@@ -306,7 +320,9 @@ impl Core {
             (Phase::Exporting, DiskDone::Exported(replica)) => self.exported(now, replica, out),
             (Phase::Copying { replica, next }, DiskDone::Blocks(runs)) => {
                 let phase = Phase::Copying { replica: Arc::clone(replica), next: *next };
-                self.move_step(chunk, phase, DiskOp::Stage { replica: Arc::clone(replica), runs }, out);
+                let recent = self.slot_of(chunk).map_or(&[][..], |slot| self.versions.recent(slot, to));
+                let seed = recent.first().copied().filter(|_| self.disks.has_reflinks(to));
+                self.move_step(chunk, phase, DiskOp::Stage { replica: Arc::clone(replica), runs, seed }, out);
             }
             (Phase::Copying { replica, next }, DiskDone::Done) => {
                 self.copy_from(Arc::clone(replica), *next, out)
@@ -316,6 +332,9 @@ impl Core {
             }
             (Phase::Importing, DiskDone::Done) => {
                 self.replicas.get_mut(&chunk).into_iter().for_each(|replica| replica.disk = to);
+                self.slot_of(chunk)
+                    .into_iter()
+                    .for_each(|slot| self.versions.record_arrival(slot, to, chunk));
                 self.move_step(chunk, Phase::Evicting, DiskOp::Evict { chunk, to_trash: false }, out);
             }
             // The copy may exist nevertheless, so it is now the one to remove.
@@ -371,11 +390,11 @@ impl Core {
 
     fn exported(&mut self, now: Micros, replica: Arc<Exported>, out: &mut Vec<Effect>) {
         let chunk = replica.chunk();
-        if !self.admit_move(now, chunk, replica.bytes()) {
+        if !self.admit_move(now, &replica) {
             return self.fail_move(now, chunk, out);
         }
         if replica.needs_staging() {
-            let op = DiskOp::Stage { replica: Arc::clone(&replica), runs: Vec::new() };
+            let op = DiskOp::Stage { replica: Arc::clone(&replica), runs: Vec::new(), seed: None };
             self.move_step(chunk, Phase::Copying { replica, next: 0 }, op, out);
         } else {
             self.move_step(chunk, Phase::Importing, DiskOp::Import(replica), out);
@@ -386,7 +405,7 @@ impl Core {
     fn copy_from(&mut self, replica: Arc<Exported>, offset: u32, out: &mut Vec<Effect>) {
         let chunk = replica.chunk();
         let Some(offset) = replica.next_data(offset) else {
-            let op = DiskOp::Stage { replica: Arc::clone(&replica), runs: Vec::new() };
+            let op = DiskOp::Stage { replica: Arc::clone(&replica), runs: Vec::new(), seed: None };
             return self.move_step(chunk, Phase::Syncing(replica), op, out);
         };
         let step = if self.moves.running[&chunk].urgent_until.is_some() { URGENT_STEP } else { IO_MAX };

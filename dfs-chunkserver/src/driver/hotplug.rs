@@ -19,7 +19,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::clock;
 use crate::config::Config;
-use crate::core::io::{DiskIx, DiskSetup, Input, ScrubMark};
+use crate::core::io::{DiskIx, DiskSetup, Input};
 use crate::driver::disks::{DiskHandle, Ticket, Tuning};
 use crate::driver::server::Server;
 use crate::driver::startup::{disk_ix, open_added};
@@ -182,7 +182,8 @@ impl Hotplug {
         };
         let (store, root) = spawn_blocking(open).await??;
         let ix = disk_ix(self.server.with_core(|core| core.count_replicas().len()));
-        let setup = DiskSetup { id: store.label().disk, free_bytes: 0, scrub: ScrubMark::default() };
+        let setup =
+            DiskSetup { id: store.label().disk, reflinks: store.traits().reflinks, ..DiskSetup::default() };
         let disk =
             DiskHandle::start(store.into(), (path.to_owned(), ix), self.os_boot, Tuning::of(&self.config));
         let disk = Arc::new(disk.context("cannot start its I/O thread")?);

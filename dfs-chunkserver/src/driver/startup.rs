@@ -386,6 +386,9 @@ pub(crate) fn disk_report(disk: &DiskHandle, core: &Core) -> DiskReport {
         slow: false,
         garbage_bytes: space.garbage,
         wants_budget: core.wants_budget(disk.ix),
+        reflinks: Some(disk.store.traits().reflinks),
+        compresses: disk.store.traits().compresses,
+        encrypted: None,
     }
 }
 

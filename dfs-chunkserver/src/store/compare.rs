@@ -1,4 +1,4 @@
-//! Compares part of a replica with another replica's checksum table, for a backfill that starts from a stale replica.
+//! Compares part of a replica with another replica's checksum table, for a backfill that starts from a stale replica or a seed.
 
 use dfs_disk::Disk;
 use dfs_proto::chunk::Range;
@@ -42,6 +42,9 @@ impl<D: Disk> Store<D> {
         for ((block, hash), (own, entry)) in blocks.zip(&mut hashes).zip(own.into_iter().zip(entries)) {
             if own != *entry && *entry == HOLE {
                 self.repair_hole(id, block)?;
+                let mut state = chunk.write();
+                let end = state.body.as_ref().map_or(0, |body| body.table.extent() * BLOCK_SIZE);
+                state.header.extent = state.header.extent.min(end);
                 *hash = BlockHash::HOLE;
             } else if own != *entry {
                 *hash = BlockHash::UNKNOWN;

@@ -194,6 +194,8 @@ pub(super) fn load<D: Disk>(
         config,
         disk,
     };
+    // Later callers must not block.
+    store.traits();
     store.trash.bytes.store(trash_bytes(&store.disk), Ordering::Relaxed);
     store.apply_fences(&fences, &mut replicas);
     store.note_cached_writes(&replicas);
@@ -272,7 +274,7 @@ fn trash_bytes<D: Disk>(disk: &D) -> u64 {
         Vec::new()
     });
     let ours = entries.iter().filter(|entry| trash_number(&entry.name).is_some());
-    ours.map(trashed_bytes).sum()
+    ours.map(|entry| trashed_bytes(disk, entry)).sum()
 }
 
 /// The outcome for the files that are not replicas.

@@ -3,7 +3,7 @@
 //! The copy appears at once, complete and durable. A large one is written under `incoming` and then renamed, and a packed
 //! one is a single record. The caller must keep all changes away from the source meanwhile.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -21,6 +21,7 @@ use super::header::{Header, Slots};
 use super::layout::{BLOCK, INCOMING, chunk_dir, chunk_path, data_at, index, small};
 use super::packed::{Cause, write_blocks};
 use super::read::{ReadMode, matches};
+use super::sharing::write_beside;
 use super::table::{HOLE, Table};
 
 /// A replica as its copy must be.
@@ -33,6 +34,8 @@ pub struct Exported {
     packed: Option<Bytes>,
     /// The time of the last change. A rebuild of the namespace takes a file's path from its newest replica.
     modified: Option<SystemTime>,
+    /// Other files use some of its blocks.
+    pub is_shared: bool,
 }
 
 impl Exported {
@@ -98,6 +101,7 @@ impl<D: Disk> Store<D> {
                 Some(SystemTime::UNIX_EPOCH + Duration::from_secs(state.header.written_s.into()))
             }
         };
+        let is_shared = matches!(&**file, ChunkFile::Own(file) if !file.shared_ranges().is_empty());
         let entries = (0..state.blocks.max(table.extent())).map(|block| table.get(block)).collect();
         let len = table.extent() * BLOCK_SIZE;
         let (mut header, is_packed) = (state.header.clone(), state.packed.is_some() && len > 0);
@@ -107,17 +111,18 @@ impl<D: Disk> Store<D> {
         drop(state);
         self.limit_open_files();
         let packed = is_packed.then(|| self.read(id, 0, len, ReadMode::MayBlock)).transpose()?;
-        Ok(Exported { header, entries, modified, packed: packed.map(|blocks| blocks.data) })
+        Ok(Exported { header, entries, modified, is_shared, packed: packed.map(|blocks| blocks.data) })
     }
 
     /// Writes runs of whole blocks, each with its offset, to the partial copy. The first call creates it, and a later one
-    /// without runs syncs it.
+    /// without runs syncs it. Blocks that the replica `seed` has too are shared with it.
     ///
     /// # Errors
     /// `BadChecksum` if a block is not the replica's. After any error, the caller must call [`Store::unstage`].
     pub fn stage<'a>(
         &self,
         replica: &Exported,
+        seed: Option<ChunkId>,
         runs: impl Iterator<Item = (u32, &'a [u8])>,
     ) -> Result<(), StoreError> {
         let (id, cannot) = (replica.chunk(), StoreError::full_or_io("cannot write a replica's copy"));
@@ -127,6 +132,7 @@ impl<D: Disk> Store<D> {
             return self.sync_file(file).map_err(&cannot);
         }
         let file = known.map_or_else(|| self.begin_staging(id), Ok).map_err(&cannot)?;
+        let seed = seed.and_then(|seed| self.file_and_table(seed)).filter(|(file, _)| file.view().is_none());
         for (offset, bytes) in runs {
             let first = offset / BLOCK_SIZE;
             let is_right = |(block, bytes): (u32, &[u8])| {
@@ -136,7 +142,7 @@ impl<D: Disk> Store<D> {
                 return Err(StoreError::BadChecksum { chunk: id, offset });
             }
             self.space_budget.take(&self.disk, bytes.len() as u64)?;
-            file.write_at(&[IoSlice::new(bytes)], data_at(first)).map_err(&cannot)?;
+            write_beside(&*file, seed.as_ref().map(|(file, _)| &**file), first, bytes).map_err(&cannot)?;
             // Only a hint, which keeps the final sync short.
             let _ = file.start_writeback(data_at(first), bytes.len() as u64);
         }

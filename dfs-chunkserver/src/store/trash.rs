@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dfs_disk::{Disk, Entry, Space};
+use dfs_disk::{Disk, DiskFile, Entry, Open, Space};
 use dfs_proto::ids::ChunkId;
 use parking_lot::Mutex;
 
@@ -39,9 +39,20 @@ pub(super) struct Trash {
 }
 
 /// Returns the bytes that a file in the trash counts for.
-pub(super) fn trashed_bytes(entry: &Entry) -> u64 {
-    let blocks = u64::from(blocks_of_len(entry.len));
-    if entry.name.ends_with(".pack") { entry.len } else { blocks * u64::from(dfs_proto::units::BLOCK_SIZE) }
+pub(super) fn trashed_bytes<D: Disk>(disk: &D, entry: &Entry) -> u64 {
+    if entry.name.ends_with(".pack") {
+        entry.len
+    } else {
+        own_bytes(disk, &entry.name, blocks_of_len(entry.len))
+    }
+}
+
+/// Returns the size of a chunk file in the trash, without the blocks that other files keep in use.
+fn own_bytes<D: Disk>(disk: &D, name: &str, blocks: u32) -> u64 {
+    let file = disk.traits().reflinks.then(|| disk.open(&format!("{TRASH}/{name}"), Open::Existing).ok());
+    let shared = file.flatten().iter().flat_map(DiskFile::shared_ranges).map(|it| it.end - it.start).sum();
+    let block = u64::from(dfs_proto::units::BLOCK_SIZE);
+    (u64::from(blocks) * block).saturating_sub(shared).max(block * u64::from(blocks.min(1)))
 }
 
 impl<D: Disk> Store<D> {
@@ -53,11 +64,9 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the replica is missing or cannot be moved. In the second case it stays.
     pub fn trash(&self, id: ChunkId, now_s: u64) -> Result<(), StoreError> {
-        let blocks =
-            self.remove_replica(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
-        self.trash
-            .bytes
-            .fetch_add(u64::from(blocks) * u64::from(dfs_proto::units::BLOCK_SIZE), Ordering::Relaxed);
+        let name = self.new_name(now_s, id);
+        let blocks = self.remove_replica(id, &format!("{TRASH}/{name}"), true)?.unwrap_or(0);
+        self.trash.bytes.fetch_add(own_bytes(&self.disk, &name, blocks), Ordering::Relaxed);
         Ok(())
     }
 
@@ -168,13 +177,16 @@ impl<D: Disk> Store<D> {
         let mut unlinked = 0;
         for entry in self.disk.list(TRASH).map_err(StoreError::io("cannot list the trash"))? {
             if trash_number(&entry.name).is_some_and(|number| number < mark) {
+                let data = trashed_bytes(&self.disk, &entry);
                 self.disk
                     .remove(&format!("{TRASH}/{}", entry.name))
                     .map_err(StoreError::io("cannot unlink a chunk"))?;
-                let data = trashed_bytes(&entry);
                 let less = |bytes: u64| Some(bytes.saturating_sub(data));
                 let _ = self.trash.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, less);
                 unlinked += 1;
+            } else if trash_number(&entry.name).is_some() && self.traits().reflinks {
+                // A file's own bytes grow while it is in the trash. A count of 0 would keep a full disk from emptying it.
+                self.trash.bytes.fetch_max(1, Ordering::Relaxed);
             }
         }
         Ok(unlinked)

@@ -26,7 +26,7 @@ fn copy_keeps_the_time_of_the_last_change() {
 
     to.import(&from.export(packed).unwrap()).unwrap();
     let exported = from.export(large).unwrap();
-    to.stage(&exported, [(0, &pattern(1, 32 << 10)[..])].into_iter()).unwrap();
+    to.stage(&exported, None, [(0, &pattern(1, 32 << 10)[..])].into_iter()).unwrap();
     to.import(&exported).unwrap();
     assert_eq!(to.header(packed).unwrap().written_s, 1_000);
     assert_eq!(std::fs::metadata(dirs[1].path().join(path(large))).unwrap().modified().unwrap(), then);

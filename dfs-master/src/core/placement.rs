@@ -34,6 +34,22 @@ pub struct Candidate {
     pub stalled: bool,
     /// All of its disks with space are far slower than their peers.
     pub slow: bool,
+    /// One of its disks with space has reflinks.
+    pub reflinks: bool,
+}
+
+/// The servers that a chunk prefers, where failure domains leave a choice.
+#[derive(Clone, Copy, Debug)]
+pub struct Wish<'a> {
+    pub class: Option<&'a str>,
+    /// Snapshots will keep versions of the chunk, which reflinks make small.
+    pub reflinks: bool,
+}
+
+impl<'a> From<Option<&'a str>> for Wish<'a> {
+    fn from(class: Option<&'a str>) -> Wish<'a> {
+        Wish { class, reflinks: false }
+    }
 }
 
 /// A server gets no new replicas when less than 1/`FULL_PARTS` of it is free. It also refuses writes from that point.
@@ -99,9 +115,10 @@ impl Candidate {
         class.is_some() && self.class.as_deref() != class
     }
 
-    /// Ranks the server for another replica, lowest first. Failure domains come before the class, and that before speed.
-    fn rank(&self, taken: &[&Candidate], class: Option<&str>) -> (u8, bool, bool) {
-        (self.shares(taken), self.is_outside(class), self.slow)
+    /// Ranks the server for another replica, lowest first. Failure domains come before the class, then speed and reflinks.
+    fn rank(&self, taken: &[&Candidate], wish: Wish<'_>) -> (u8, bool, bool, bool) {
+        let lacks_reflinks = wish.reflinks && !(self.reflinks && self.has_spare_space());
+        (self.shares(taken), self.is_outside(wish.class), self.slow, lacks_reflinks)
     }
 
     /// Returns whether it has the space for work that can wait, and for taking over from a full server.
@@ -186,7 +203,7 @@ pub fn choose(
 
 /// Like [`choose`], for a chunk whose predecessors in the file are on the servers `before`, nearest first. It prefers the
 /// least recently used servers, so that readers of a large file can use all servers at once. Among servers in equally
-/// good failure domains, it prefers those of `class`.
+/// good failure domains, it prefers those of the `wish`.
 ///
 /// # Errors
 /// If fewer than `least` servers are available.
@@ -194,11 +211,12 @@ pub fn choose_after<'a>(
     cluster: impl Iterator<Item = &'a Candidate> + Clone,
     holders: &[ServerNum],
     before: &[ServerNum],
-    class: Option<&str>,
+    wish: impl Into<Wish<'a>>,
     want: usize,
     least: usize,
     rng: &mut Rng,
 ) -> Result<Vec<ServerNum>, NoTarget> {
+    let wish = wish.into();
     let up = cluster.clone().filter(|candidate| !holders.contains(&candidate.server));
     let mut taken: Vec<&Candidate> =
         cluster.clone().filter(|candidate| holders.contains(&candidate.server)).collect();
@@ -209,13 +227,9 @@ pub fn choose_after<'a>(
     }
     let mut chosen = Vec::with_capacity(want);
     while chosen.len() < want {
-        let Some(best) = left.iter().map(|candidate| candidate.rank(&taken, class)).min() else { break };
-        let mut equals: Vec<usize> = left
-            .iter()
-            .enumerate()
-            .filter(|(_, c)| c.rank(&taken, class) == best)
-            .map(|(at, _)| at)
-            .collect();
+        let Some(best) = left.iter().map(|candidate| candidate.rank(&taken, wish)).min() else { break };
+        let mut equals: Vec<usize> =
+            left.iter().enumerate().filter(|(_, c)| c.rank(&taken, wish) == best).map(|(at, _)| at).collect();
         if !before.is_empty() {
             let avoided = chosen.first().map(|primary| recent_partners(*primary, before, want));
             keep_least_recent(&mut equals, &left, before, &avoided.unwrap_or_default());
@@ -316,12 +330,13 @@ pub fn prefer<'a>(
     cluster: impl Iterator<Item = &'a Candidate> + Clone,
     holders: &[ServerNum],
     preferred: &[ServerNum],
-    class: Option<&str>,
+    wish: impl Into<Wish<'a>>,
 ) -> Option<ServerNum> {
+    let wish = wish.into();
     let taken: Vec<&Candidate> = cluster.clone().filter(|c| holders.contains(&c.server)).collect();
     let left = || cluster.clone().filter(|c| c.has_space() && !holders.contains(&c.server));
-    let best = left().map(|candidate| candidate.rank(&taken, class)).min()?;
-    let fit = left().filter(|c| c.rank(&taken, class) == best && !c.stalled && preferred.contains(&c.server));
+    let best = left().map(|candidate| candidate.rank(&taken, wish)).min()?;
+    let fit = left().filter(|c| c.rank(&taken, wish) == best && !c.stalled && preferred.contains(&c.server));
     fit.max_by_key(|candidate| candidate.score()).map(|candidate| candidate.server)
 }
 
@@ -364,6 +379,7 @@ mod tests {
             utilisation_permille: 100,
             stalled: false,
             slow: false,
+            reflinks: false,
         }
     }
 

@@ -36,6 +36,15 @@ pub struct DiskReport {
     /// Replicas should move to the server's emptier disks, and wait for [`DiskOrders::budget_bytes`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_budget: bool,
+    /// The versions of a chunk share their unchanged blocks on it. `None` from a release that does not report this.
+    #[serde(default)]
+    pub reflinks: Option<bool>,
+    /// Its filesystem compresses data.
+    #[serde(default)]
+    pub compresses: bool,
+    /// Whether its device is encrypted; `None` if unknown.
+    #[serde(default)]
+    pub encrypted: Option<bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -293,7 +293,7 @@ impl Server {
                 .map_err(|error| format!("{}: {error}", self.num()))?;
             let free_bytes = store.space().map_err(|error| error.to_string())?.free;
             let scrub = exec::scrub_mark(&store, fabric.now_us() / 1_000_000);
-            setups.push(DiskSetup { id: store.label().disk, free_bytes, scrub });
+            setups.push(DiskSetup { id: store.label().disk, free_bytes, reflinks: true, scrub });
             found.extend(exec::found(&opened, ix, self.os_boot));
             disks.push(OpenDisk::new(ix, partition, store));
         }

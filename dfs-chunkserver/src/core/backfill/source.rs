@@ -22,7 +22,7 @@ mod pipeline;
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardMeta, ForwardSyncChunk, Member};
 use dfs_proto::control::{AddLearner, LearnerReady};
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, SessionId};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -80,7 +80,10 @@ impl Core {
         let meta = base_forward(replica, None);
         let work = PeerWork::Backfill(BackfillId { chunk: body.chunk, attempt, part: None });
         let done = if replica.finalized { FINALIZED } else { meta.done };
-        let meta = ForwardMeta { create: vec![body.learner], done, ..meta };
+        // Nothing is compared for a replica without a file, and a lane is copied in full.
+        let seed = body.seed.filter(|_| replica.has_file && body.lane.is_none());
+        let session = SessionId(seed.map_or(0, |seed| seed.0));
+        let meta = ForwardMeta { create: vec![body.learner], done, session, ..meta };
         self.work.forward(body.learner, work, meta, Bytes::new(), out);
         send_reply(call, Reply::Done, out);
     }

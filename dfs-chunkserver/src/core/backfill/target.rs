@@ -1,6 +1,7 @@
 //! The learner's side of a backfill.
 //!
-//! The learner starts from the existing replica or an empty one. It reports the blocks that it lacks, and receives them
+//! The learner starts from the existing replica, from a clone of another version of the chunk (its *seed*), or empty.
+//! It reports the blocks that it lacks, and receives them
 //! and the primary's op table. Until a configuration names it as a member, it serves only the copied blocks of a
 //! finalized chunk (R6).
 
@@ -11,7 +12,7 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
-use super::FINALIZED;
+use super::{FINALIZED, seed_of};
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
@@ -63,7 +64,7 @@ impl Core {
             Some(old) if old.has_file && !self.disks.has_failed(old.disk) && !may_move(old) => {
                 Err(Status::NoSpace)
             }
-            Some(_) | None => self.disks.choose_for_new(),
+            Some(_) | None => self.disk_of_versions(meta).map_or_else(|| self.disks.choose_for_new(), Ok),
         };
         match disk {
             Ok(disk) => self.start_learner(call, meta, disk, out),
@@ -71,10 +72,27 @@ impl Core {
         }
     }
 
+    /// Returns the seed and its disk, if this server has it.
+    fn find_seed(&self, meta: &ForwardMeta) -> Option<(ChunkId, DiskIx)> {
+        let seed = self.replicas.get(&seed_of(meta).filter(|seed| *seed != meta.chunk)?)?;
+        (seed.has_file && seed.state != MemberState::Failed).then_some((seed.chunk, seed.disk))
+    }
+
+    /// Returns the disk that has the seed or is receiving another version, if it can take the replica.
+    fn disk_of_versions(&self, meta: &ForwardMeta) -> Option<DiskIx> {
+        let expected = || seed_of(meta).and(self.versions.disk_of((meta.ino, meta.index)));
+        let disk = self.find_seed(meta).map(|(_, disk)| disk).or_else(expected)?;
+        (self.disks.takes_new(disk) && self.disks.is_healthy(disk)).then_some(disk)
+    }
+
     fn start_learner(&mut self, call: CallToken, meta: &ForwardMeta, disk: DiskIx, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
         let old = self.replicas.get(&chunk).filter(|old| old.has_file);
         let keep = old.is_some_and(|old| old.disk == disk && may_start_from(&old));
+        let seed = self.find_seed(meta).filter(|(_, on)| *on == disk).map(|(seed, _)| seed);
+        if seed_of(meta).is_some() {
+            self.versions.expect((meta.ino, meta.index), disk);
+        }
 
         let mut learner_state = Box::new(LearnerState::new(meta.seq));
         if meta.done == FINALIZED {
@@ -103,7 +121,12 @@ impl Core {
         replica.disk_ops = 1;
         let header = replica.header();
         self.replicas.insert_learner(replica);
-        self.work.disk(disk, DiskWork::Begin { chunk, call }, DiskOp::BeginLearner { header, keep }, out);
+        self.work.disk(
+            disk,
+            DiskWork::Begin { chunk, call },
+            DiskOp::BeginLearner { header, keep, seed },
+            out,
+        );
     }
 
     pub(crate) fn learner_begun(
@@ -118,7 +141,11 @@ impl Core {
                 self.fail_replica(chunk, *fault, out);
                 refuse(call, fault.status(), out);
             }
-            _ => send_reply(call, Reply::Done, out),
+            _ => {
+                let seeded = self.replicas.get_mut(&chunk).filter(|_| *done == DiskDone::Seeded);
+                seeded.into_iter().for_each(|replica| replica.has_file = true);
+                send_reply(call, Reply::Done, out);
+            }
         }
     }
 

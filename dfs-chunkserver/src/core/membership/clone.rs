@@ -79,7 +79,10 @@ impl Core {
             return Err(Status::Recovering);
         }
         let disk = source.disk;
-        if self.make_room(now, body.from)? || self.is_moving(body.from) {
+        if self.make_room(now, body.from)?
+            || self.is_moving(body.from)
+            || self.move_to_reflinks(now, body.from, disk)
+        {
             return Ok(None);
         }
         self.disks.check_space(disk)?;

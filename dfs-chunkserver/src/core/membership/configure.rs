@@ -73,6 +73,9 @@ impl Core {
         if let Some(primary) = replica.primary.as_mut() {
             primary.backfills.retain(|backfill| !is_finished(backfill));
         }
+        if before.learner {
+            self.share_with_versions(chunk, disk, out);
+        }
         self.replicas.index_sessions(chunk);
         self.replicas.clear_fence(chunk);
         // If this disk goes missing later, a stale file must not pass for this member's replica. The next process finds

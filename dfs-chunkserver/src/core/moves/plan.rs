@@ -1,7 +1,8 @@
 //! Chooses the replicas that move to even out the disks' usage, or to drain a disk.
 //!
 //! Usage is what each filesystem reports, so sparse files and other programs' data count as what they occupy. Balancing
-//! moves only finalized replicas, and takes their bytes from the master's replication budget. A drain moves all.
+//! moves only finalized replicas, and takes their bytes from the master's replication budget. It leaves replicas that
+//! share blocks, because moving one frees almost nothing. A drain moves all, and the versions of a chunk in turn to one disk.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +15,7 @@ use crate::core::Core;
 use crate::core::io::DiskIx;
 use crate::core::replica::MemberState;
 use crate::core::work::timers::Timer;
+use crate::store::Exported;
 
 /// Balancing starts when the usage of two disks differs by more than the first, and stops at the second.
 const BEGIN_PERMILLE: u64 = 50;
@@ -27,6 +29,8 @@ const SEARCH_MAX: usize = 512;
 const SEARCH_PAUSE_MS: u64 = 10;
 /// The pause of a disk's search after a pass over all replicas, and after a failed move.
 const PASS_PAUSE_MS: u64 = 1_000;
+/// The pause after a pass that found only replicas with shared blocks. Each pass reads their files' extents.
+const SHARED_PAUSE_MS: u64 = 600_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Planner {
@@ -43,6 +47,8 @@ struct Search {
     paused_until: Micros,
     /// This pass began during the drain, and has met no replica on the disk.
     is_empty: bool,
+    /// Whether all replicas that this pass has tried to balance share blocks; `None` before the first.
+    are_shared: Option<bool>,
 }
 
 fn signed(bytes: u64) -> i64 {
@@ -155,8 +161,15 @@ impl Core {
                 Reason::Drain => replica.disk_ops == 0 && !replica.learner,
                 _ => is_finalized && replica.has_file && replica.disk_ops == 0,
             };
+            let is_version = |other: &ChunkId| self.slot_of(*other) == Some((replica.ino, replica.index));
             // The copy would fail at a corrupt block.
             if replica.disk == from && is_wanted && !self.damage.is_damaged(replica.chunk) {
+                if self.moves.running.iter().any(|(other, it)| it.phase.holds() && is_version(other)) {
+                    // The end of that move continues the search.
+                    search.cursor = replica.chunk;
+                    self.moves.planner.searches.insert(from, search);
+                    return;
+                }
                 found = Some((replica.chunk, replica.has_file, replica.digest.is_none()));
                 break;
             }
@@ -175,7 +188,8 @@ impl Core {
             if reason == Reason::Drain && search.is_empty {
                 self.finish_drain(from);
             }
-            next = now.plus_ms(PASS_PAUSE_MS);
+            let is_futile = reason == Reason::Balance && search.are_shared == Some(true);
+            next = now.plus_ms(if is_futile { SHARED_PAUSE_MS } else { PASS_PAUSE_MS });
             search = Search { paused_until: next, ..Search::default() };
         }
         self.moves.planner.searches.insert(from, search);
@@ -196,8 +210,26 @@ impl Core {
     }
 
     /// Decides whether a move continues now that its size is known, and charges the budget for it.
-    pub(super) fn admit_move(&mut self, now: Micros, chunk: ChunkId, bytes: u64) -> bool {
+    pub(super) fn admit_move(&mut self, now: Micros, replica: &Exported) -> bool {
+        let (chunk, bytes) = (replica.chunk(), replica.bytes());
         let Move { from, mut to, reason, .. } = self.moves.running[&chunk];
+        let slot = self.slot_of(chunk);
+        if reason == Reason::Balance {
+            let are_shared = &mut self.moves.planner.searches.entry(from).or_default().are_shared;
+            *are_shared = Some(replica.is_shared && *are_shared != Some(false));
+            if replica.is_shared {
+                return false;
+            }
+        } else {
+            // The other versions are on one disk, and the first of them needs one with reflinks.
+            let is_fit = |disk| disk != from && self.disks.has_reflinks(disk) && self.has_room(disk, bytes);
+            let first = || self.best_target(from, is_fit).filter(|_| replica.is_shared && !is_fit(to));
+            to = slot
+                .and_then(|slot| self.versions.disk_of(slot))
+                .filter(|disk| is_fit(*disk))
+                .or_else(first)
+                .unwrap_or(to);
+        }
         if !self.has_room(to, bytes) {
             let Some(other) = self.best_target(from, |other| self.has_room(other, bytes)) else {
                 return false;
@@ -211,6 +243,7 @@ impl Core {
             }
             self.moves.planner.credit -= signed(bytes);
         }
+        slot.filter(|_| replica.is_shared).into_iter().for_each(|slot| self.versions.expect(slot, to));
         self.moves.running.entry(chunk).and_modify(|running| (running.to, running.bytes) = (to, Some(bytes)));
         self.plan_moves_at(now);
         true

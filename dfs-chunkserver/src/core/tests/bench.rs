@@ -209,7 +209,7 @@ impl Bench {
         let identity =
             Identity { boot, generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
         let scrub = exec::scrub_mark(&store, CONTEXT.now_s);
-        let setup = DiskSetup { id: label.disk, free_bytes: 1 << 30, scrub };
+        let setup = DiskSetup { id: label.disk, free_bytes: 1 << 30, reflinks: true, scrub };
         let mut core = Core::new(identity, vec![setup; 1 + second.iter().len()], found);
         core.set_recent_max(0);
         self.nodes
@@ -416,6 +416,7 @@ impl Bench {
         upstream: Option<u16>,
     ) {
         let body = AddLearner {
+            seed: None,
             upstream: upstream.map(num),
             term: TERM,
             chunk: CHUNK,

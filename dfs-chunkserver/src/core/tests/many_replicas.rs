@@ -46,7 +46,8 @@ fn started_with(count: u64, disk_of: fn(u64) -> u16) -> Bench {
     let node = bench.nodes.get_mut(&num(1)).unwrap();
     let identity =
         Identity { boot: node.boot, generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
-    let disk = |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, scrub: ScrubMark::default() };
+    let disk =
+        |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, reflinks: false, scrub: ScrubMark::default() };
     node.core = Core::new(identity, vec![disk(1), disk(2)], found);
     bench.register(num(1));
     bench.beat(num(1));

@@ -24,7 +24,8 @@ const BOOT: BootId = BootId(1);
 fn core(found: &[FoundReplica]) -> Core {
     let identity =
         Identity { boot: BOOT, generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
-    let disk = |id| DiskSetup { id: DiskId(id), free_bytes: TOTAL, scrub: ScrubMark::default() };
+    let disk =
+        |id| DiskSetup { id: DiskId(id), free_bytes: TOTAL, reflinks: false, scrub: ScrubMark::default() };
     Core::new(identity, vec![disk(10), disk(11)], found.to_vec())
 }
 

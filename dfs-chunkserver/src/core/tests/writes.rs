@@ -422,7 +422,8 @@ fn full_secondary_is_reported_and_full_primary_fails_its_replica() {
 fn hung_disk_gets_a_new_replica_only_as_a_last_resort() {
     let identity =
         Identity { boot: BootId(1), generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
-    let disk = |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, scrub: ScrubMark::default() };
+    let disk =
+        |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, reflinks: false, scrub: ScrubMark::default() };
     let mut core = Core::new(identity, vec![disk(1), disk(2)], []);
     let space = |disk, free_bytes| Input::DiskSpace {
         disk: DiskIx(disk),

@@ -74,7 +74,8 @@ async fn hung_disk_is_excluded_while_another_works_until_it_responds() {
     let (_dirs, disks): (Vec<_>, Vec<_>) = [disk(1), disk(2)].into_iter().unzip();
     let identity =
         Identity { boot: BootId(1), generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
-    let setup = |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, scrub: ScrubMark::default() };
+    let setup =
+        |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, reflinks: false, scrub: ScrubMark::default() };
     let load = LoadMeter::new(None, At { now: clock::now(), cpu: clock::cpu(), ..At::default() });
     let (reports, _reports) = tokio::sync::mpsc::channel(1);
     let core = Core::new(identity, vec![setup(1), setup(2)], []);

@@ -15,6 +15,7 @@
 //! least useful surplus replica that was not added for load.
 
 mod plan;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -150,6 +151,9 @@ impl Core {
         }
         let pieces = meta.layout.pieces(self.state.replica_bytes(meta));
         for (from, bytes) in pieces.filter(|(server, _)| rebalancer.sources.contains(server)) {
+            if self.cluster.has_reflinks(from) && self.follows_version(chunk, meta, true) {
+                continue;
+            }
             let read_milli = self.balancing.load.read_milli(chunk);
             offers.offer(Movable {
                 chunk,
@@ -272,6 +276,7 @@ impl Core {
                 Stage::Planned(since) if now.ms_since(since) > BEGIN_MS => self.remove_move(chunk),
                 Stage::Planned(_) => {}
                 Stage::Copying(_) if has_new => {
+                    self.plan_next_version(&step, &meta);
                     self.balancing.rebalance.arrived.push_back((now, step));
                     self.enter_stage(chunk, Stage::Leaving(now));
                 }
@@ -370,6 +375,7 @@ impl Core {
         self.cluster.candidate(step.to).is_some_and(|target| target.usable_bytes() > step.bytes)
             && self.replicas().can_accept_replica(step.to, step.chunk, meta)
             && meta.layout.is_held_by(step.from)
+            && !self.would_expand(step, meta)
             && meta.layout.stripe().is_none_or(|stripe| self.may_move_fragment(stripe, step.from, step.to))
     }
 

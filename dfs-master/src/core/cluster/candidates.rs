@@ -11,7 +11,7 @@ use super::liveness::{Incarnation, Inventory, LiveServer, Liveness};
 use super::memo::Memos;
 use super::{Cluster, LargePath};
 use crate::core::Core;
-use crate::core::placement::{self, Candidate, FragmentRule, NoTarget, Topology};
+use crate::core::placement::{self, Candidate, FragmentRule, NoTarget, Topology, Wish};
 use crate::core::state::State;
 use crate::core::state::servers::Server;
 
@@ -107,7 +107,7 @@ impl Cluster {
         want: usize,
         least: usize,
     ) -> Result<Vec<ServerNum>, Status> {
-        self.choose_after(holders, &[], None, want, least)
+        self.choose_after(holders, &[], None.into(), want, least)
     }
 
     /// Like [`Self::choose_after`] without predecessors, among the servers that pass `is_fit`.
@@ -123,19 +123,19 @@ impl Cluster {
         placement::choose_after(fit.iter().copied(), holders, &[], class, want, least, &mut rng).ok()
     }
 
-    /// Chooses servers for a chunk whose predecessors in the file are on `before`, nearest first. It prefers those of `class`.
+    /// Chooses servers for a chunk whose predecessors in the file are on `before`, nearest first.
     pub(crate) fn choose_after(
         &mut self,
         holders: &[ServerNum],
         before: &[ServerNum],
-        class: Option<&str>,
+        wish: Wish<'_>,
         want: usize,
         least: usize,
     ) -> Result<Vec<ServerNum>, Status> {
         let mut rng = self.rng;
-        let fit = self.shortlist(|_| true, holders, class, want, &mut rng);
+        let fit = self.shortlist(|_| true, holders, wish.class, want, &mut rng);
         let chosen =
-            placement::choose_after(fit.iter().copied(), holders, before, class, want, least, &mut rng);
+            placement::choose_after(fit.iter().copied(), holders, before, wish, want, least, &mut rng);
         self.rng = rng;
         chosen.map_err(|why| match why {
             NoTarget::Servers => Status::NoServers,
@@ -201,6 +201,7 @@ impl Core {
                 utilisation_permille: live.load.utilisation_permille,
                 stalled: live.usable_disks().all(|disk| disk.stalled),
                 slow: live.is_slow(),
+                reflinks: live.usable_disks().any(|disk| disk.reflinks == Some(true) && disk.free_bytes > 0),
             });
         }
         if candidates.len() != count {

@@ -65,6 +65,11 @@ impl Cluster {
         up.flat_map(|(_, live)| &live.disks)
     }
 
+    /// Returns whether a disk of the server shares the blocks that a chunk's versions have in common.
+    pub(crate) fn has_reflinks(&self, server: ServerNum) -> bool {
+        self.servers.get(server).is_some_and(|live| live.disks.iter().any(|disk| disk.reflinks == Some(true)))
+    }
+
     /// Returns the number of the server's usable disks, and at least 1.
     pub(crate) fn disk_count(&self, server: ServerNum) -> usize {
         self.servers.get(server).map_or(1, |live| live.usable_disks().count().max(1))

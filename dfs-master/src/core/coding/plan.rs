@@ -61,6 +61,8 @@ pub(super) enum NotCold {
     Small,
     Deleted,
     Written,
+    /// It shares blocks with another version, so a stripe would take more space than it frees.
+    Versioned,
     /// Its newest file turns cold in this many seconds.
     Young(u64),
     /// Its replicas are above the goal, or are changing.
@@ -120,6 +122,17 @@ impl Core {
         };
         if let Some(left_s @ 1..) = meta.slots().filter_map(|slot| left_s(slot.ino)).max() {
             return Err(NotCold::Young(left_s));
+        }
+        let shares_blocks = |version: ChunkMeta| {
+            version
+                .layout
+                .replicas()
+                .iter()
+                .any(|it| meta.layout.is_held_by(it) && self.cluster.has_reflinks(it))
+        };
+        let neighbours = self.state.ns.neighbours(chunk, meta);
+        if neighbours.by_distance().filter_map(|version| self.state.chunks.get(version)).any(shares_blocks) {
+            return Err(NotCold::Versioned);
         }
         let is_quiet = meta.learners.is_empty()
             && meta.leaving.is_none()

@@ -138,6 +138,11 @@ impl Core {
                 format!("it holds less than {} KiB, too little for {code}", self.cold_min_bytes() >> 10)
             }
             NotCold::Deleted => "its file is deleted".to_owned(),
+            NotCold::Versioned => {
+                format!(
+                    "it shares blocks with its versions in snapshots, and becomes {code} when those are gone"
+                )
+            }
             NotCold::Written => {
                 format!("it becomes {code} only after it is finalized and its file has no writer")
             }

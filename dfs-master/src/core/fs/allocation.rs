@@ -11,6 +11,7 @@ use dfs_proto::units::{ChunkIndex, Micros};
 use super::context::Context;
 use crate::core::Core;
 use crate::core::cluster::REPORT_LAG_MS;
+use crate::core::placement::Wish;
 use crate::core::state::command::{Command, NewChunk, Unused};
 use crate::core::state::min_write_for;
 
@@ -53,7 +54,8 @@ impl Core {
         let goal = self.state.goal_at(like);
         self.reclaim_for_new_chunk(goal)?;
         let class = self.state.settings_at(like).class.as_deref();
-        let members = self.cluster.choose_after(&[], before, class, goal, min_write_for(goal))?;
+        let wish = Wish { class, reflinks: self.state.ns.is_scheduled(like) };
+        let members = self.cluster.choose_after(&[], before, wish, goal, min_write_for(goal))?;
         Ok(NewChunk { id: self.new_id()?, members })
     }
 

@@ -90,6 +90,7 @@ mod tests {
             utilisation_permille: 0,
             stalled: false,
             slow: false,
+            reflinks: false,
         };
         (0..).zip(servers).map(candidate).collect()
     }

@@ -125,6 +125,7 @@ mod tests {
             utilisation_permille: 0,
             stalled: false,
             slow: false,
+            reflinks: false,
         };
         let all: Vec<Candidate> = (0..3000).map(candidate).collect();
         let topology = Topology::new(all.iter().map(|it| (it.server, it.site(), it.class.as_deref())));

@@ -7,6 +7,7 @@ mod learners;
 mod limits;
 mod rereplicate;
 mod target;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

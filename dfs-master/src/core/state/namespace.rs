@@ -44,6 +44,7 @@ mod unchanged;
 mod uploads;
 mod usage;
 mod varint;
+mod versions;
 mod view;
 mod xattr;
 

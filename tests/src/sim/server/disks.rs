@@ -166,7 +166,12 @@ impl Running {
             && disk.store.count() == 0
             && !disk.store.suspect()
         {
-            let setup = DiskSetup { id: disk.store.label().disk, free_bytes: 0, scrub: ScrubMark::default() };
+            let setup = DiskSetup {
+                id: disk.store.label().disk,
+                free_bytes: 0,
+                reflinks: true,
+                scrub: ScrubMark::default(),
+            };
             disk.ix = self.core.add_disk(now, setup);
         }
         let disk = disk.ix;

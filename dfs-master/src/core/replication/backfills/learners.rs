@@ -114,7 +114,8 @@ impl Core {
         let (version, config) = (meta.version, meta.config);
         let upstream = meta.learners.iter().copied().take_while(|learner| *learner != target).last();
         let lane = self.replication.backfills.copied_lane(chunk, target);
-        let request = AddLearner { term: self.term(), chunk, version, config, learner, upstream, lane };
+        let seed = self.replicas().seed_for(chunk, meta, target);
+        let request = AddLearner { term: self.term(), chunk, version, config, learner, upstream, lane, seed };
         let pending_call = PendingCall::AddLearner { chunk, learner };
         if !self.call(source, &request, pending_call, CALL_DEADLINE_MS, index) {
             self.drop_learner(chunk, target);

@@ -31,6 +31,8 @@ pub(super) struct Repair {
     pub(super) is_source_serving: bool,
     /// It has all its replicas, and no writer waits for it.
     pub(super) is_drain_only: bool,
+    /// It is one failure from being lost, or a writer waits for it.
+    pub(super) is_urgent: bool,
     /// A writer waits for the replica to leave a full disk.
     is_awaited: bool,
     /// It may stay as it is if its replicas cannot be compared.
@@ -58,12 +60,15 @@ impl ReplicaView<'_> {
         let source = meta.layout.replicas().primary().ok_or(Step::Done)?;
         let is_awaited = self.lacks_space(chunk, source);
         let has_goal = !meta.layout.is_below(self.state.goal_of(&meta));
+        let is_optional = has_goal && !self.has_refusing_disk(chunk, &meta);
+        let is_last = !is_optional && meta.layout.is_below(self.state.min_write(&meta).max(2));
         Ok(Repair {
             source,
             is_source_serving: self.serves(chunk, &meta, 0, source),
             is_drain_only: !is_awaited && has_goal && self.all_serve(chunk, &meta, None),
             is_awaited,
-            is_optional: has_goal && !self.has_refusing_disk(chunk, &meta),
+            is_urgent: is_awaited || is_last,
+            is_optional,
             meta,
         })
     }

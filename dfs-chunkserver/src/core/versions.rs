@@ -1,0 +1,73 @@
+//! Remembers where the versions of a chunk arrive, so that later ones go to the same disk and share their blocks.
+//!
+//! The versions of a chunk are the chunks at the same index of a file and of its snapshots. All of this is only a hint, and
+//! is not saved: after a restart, the next version that moves between disks is copied in full.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::units::ChunkIndex;
+
+use crate::core::Core;
+use crate::core::io::{DiskIx, DiskOp, Effect};
+use crate::core::work::DiskWork;
+
+/// Most slots that are remembered: 16 TiB of files, in about 30 MB.
+const SLOTS_MAX: usize = 1 << 18;
+/// The versions that are remembered for each slot: as many as the master copies to a disk at once.
+const RECENT: usize = 4;
+
+/// A file and a chunk index in it.
+pub(crate) type Slot = (Ino, ChunkIndex);
+
+/// For each slot, its disk and the versions that arrived there last, the latest first.
+#[derive(Debug, Default)]
+pub(crate) struct Versions(BTreeMap<Slot, (DiskIx, Vec<ChunkId>)>);
+
+impl Versions {
+    /// Records that a version is being copied to the disk.
+    pub(crate) fn expect(&mut self, slot: Slot, disk: DiskIx) {
+        if self.disk_of(slot) != Some(disk) {
+            if self.0.len() >= SLOTS_MAX {
+                self.0.pop_first();
+            }
+            self.0.insert(slot, (disk, Vec::new()));
+        }
+    }
+
+    pub(crate) fn disk_of(&self, slot: Slot) -> Option<DiskIx> {
+        self.0.get(&slot).map(|(disk, _)| *disk)
+    }
+
+    /// Returns the versions that arrived on the disk last, the latest first.
+    pub(crate) fn recent(&self, slot: Slot, disk: DiskIx) -> &[ChunkId] {
+        self.0.get(&slot).filter(|(on, _)| *on == disk).map_or(&[], |(_, recent)| recent)
+    }
+
+    /// Records that an expected version has arrived.
+    pub(crate) fn record_arrival(&mut self, slot: Slot, disk: DiskIx, chunk: ChunkId) {
+        if let Some((_, recent)) = self.0.get_mut(&slot).filter(|(on, _)| *on == disk) {
+            recent.retain(|other| *other != chunk);
+            recent.insert(0, chunk);
+            recent.truncate(RECENT);
+        }
+    }
+}
+
+impl Core {
+    pub(crate) fn slot_of(&self, chunk: ChunkId) -> Option<Slot> {
+        self.replicas.get(&chunk).map(|replica| (replica.ino, replica.index))
+    }
+
+    /// Shares a promoted learner's blocks with the versions that were copied at the same time, and so could not be its seed.
+    pub(crate) fn share_with_versions(&mut self, chunk: ChunkId, disk: DiskIx, out: &mut Vec<Effect>) {
+        let Some(slot) = self.slot_of(chunk).filter(|_| self.disks.has_reflinks(disk)) else { return };
+        self.versions.record_arrival(slot, disk, chunk);
+        if let [_, others @ ..] = self.versions.recent(slot, disk)
+            && !others.is_empty()
+        {
+            let op = DiskOp::Share { chunk, versions: others.to_vec() };
+            self.work.disk_as(true, disk, DiskWork::Nothing, op, out);
+        }
+    }
+}
