@@ -29,12 +29,12 @@ use self::history::History;
 use self::raises::Raise;
 use self::record::Seen;
 use self::usage::{Pass, Writes};
+use crate::core::Core;
 use crate::core::policy::{
     CostRate, Decision, Held, Kind, Limits, Memory, Pace, Profile, RequestSize, Seconds, ServerView,
     TokenBucket, decide, observe_load,
 };
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::{Core, placement};
 
 /// A server's peak utilisation decays by one part in this many per second: to about five sixths in 5 s.
 const PEAK_DECAY_PART: u16 = 32;
@@ -257,6 +257,9 @@ impl Core {
                 format!("raise, to {}: {why}", targets.join(" "))
             }
             Kind::Lower { server } => {
+                let server = self.state.chunks.get(chunk).map_or(server, |meta| {
+                    self.replicas().spare_versions(chunk, &meta, meta.layout.replicas().as_slice(), server)
+                });
                 self.replication.begin_lower(chunk, server, now);
                 format!("lower, on {}: {why}", self.server_name(server))
             }
@@ -325,8 +328,7 @@ impl Core {
         };
         let shed = || {
             let sheds = self.replication.intents().is_shed(chunk);
-            let goes =
-                || placement::least_useful(self.cluster.candidates(), meta.layout.replicas().as_slice());
+            let goes = || self.replicas().least_useful(chunk, meta, meta.layout.replicas().as_slice());
             sheds.then(goes).flatten()
         };
         decided.filter(member).or_else(shed)

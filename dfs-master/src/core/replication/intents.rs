@@ -60,13 +60,50 @@ impl Intents {
         {
             return None;
         }
-        placement::least_useful(cx.cluster.candidates(), &members.collect::<Vec<_>>())
+        cx.least_useful(chunk, meta, &members.collect::<Vec<_>>())
     }
 
     /// Returns the old server of a move whose new server has become a member.
     pub(crate) fn moved_off(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
         let (from, to) = *self.moves.get(&chunk)?;
         (meta.layout.replicas().contains(to) && meta.layout.replicas().contains(from)).then_some(from)
+    }
+}
+
+impl Context<'_> {
+    pub(crate) fn least_useful(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        members: &[ServerNum],
+    ) -> Option<ServerNum> {
+        let chosen = placement::least_useful(self.cluster.candidates(), members)?;
+        Some(self.spare_versions(chunk, meta, members, chosen))
+    }
+
+    /// Returns the surplus member to remove instead of `chosen`, if that shares blocks with the chunk's nearest version. Its
+    /// removal would free almost nothing, and leave a full copy on another member.
+    pub(crate) fn spare_versions(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        members: &[ServerNum],
+        chosen: ServerNum,
+    ) -> ServerNum {
+        let version = self
+            .state
+            .ns
+            .neighbours(chunk, meta)
+            .by_distance()
+            .next()
+            .and_then(|it| self.state.chunks.get(it));
+        let shares = |server: ServerNum| {
+            version.as_ref().is_some_and(|it| it.layout.replicas().contains(server))
+                && self.cluster.has_reflinks(server)
+        };
+        // Those that share were placed together, so they span the failure domains by themselves.
+        let suffice = members.iter().filter(|it| shares(**it)).count() >= self.state.goal_of(meta);
+        members.iter().skip(1).copied().find(|it| suffice && shares(chosen) && !shares(*it)).unwrap_or(chosen)
     }
 }
 
