@@ -103,6 +103,8 @@ pub struct Outcome {
     pub unpackings: u64,
     /// Replicas that moved between the disks of a server.
     pub disk_moves: u64,
+    /// Backfills that started from a corrupt clone of another replica.
+    pub corrupt_seeds: u64,
     /// Heartbeats between the parts of an inventory, not counting those after failovers.
     pub beats_during_inventory: u64,
     /// Changes of the serving master.

@@ -176,6 +176,7 @@ pub struct Fabric {
     /// Counters for the run's [`Outcome`](super::Outcome), which outlive the servers' processes.
     pub unpackings: u64,
     pub disk_moves: u64,
+    pub corrupt_seeds: u64,
     /// The events that only checked whether a disk still hangs. They are the simulator's work, not the cluster's.
     pub hang_polls: u64,
     /// The labels of each server that has any.
@@ -220,6 +221,7 @@ impl Fabric {
             unpackings: 0,
             hang_polls: 0,
             disk_moves: 0,
+            corrupt_seeds: 0,
             labels: BTreeMap::new(),
             ordered_deletions: Vec::new(),
             audit: Default::default(),

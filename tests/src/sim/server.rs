@@ -6,6 +6,7 @@ mod master_link;
 mod mirror;
 mod oracle;
 mod requests;
+mod seeds;
 
 use std::collections::BTreeMap;
 
@@ -464,6 +465,7 @@ impl Running {
             Todo::Disk(task) => {
                 let execute = |store| exec::execute(store, self.context, &task.op);
                 let done = self.store(task.disk).map_or(DiskDone::Failed(DiskFault::Missing), execute);
+                self.corrupt_seed(fabric, &task, &done);
                 fabric.disk_moves +=
                     u64::from(matches!((&task.op, &done), (DiskOp::Import(_), DiskDone::Done)));
                 // A stale file on the other disk is deleted when a backfill has replaced it.

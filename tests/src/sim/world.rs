@@ -842,6 +842,7 @@ impl World {
             cache_use: self.caches.used,
             unpackings: self.fabric.unpackings,
             disk_moves: self.fabric.disk_moves,
+            corrupt_seeds: self.fabric.corrupt_seeds,
             beats_during_inventory: self.fabric.beats_during_inventory,
             failovers: self.masters.failovers,
             revoked_calls: self.revocations.late_calls,

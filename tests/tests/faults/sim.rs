@@ -68,7 +68,7 @@ fn seeds_violate_no_guarantee() {
     let (mut conversions, mut mirroring, mut large_paths) =
         (Conversions::default(), Mirroring::default(), [false; 5]);
     let (mut unpackings, mut beats_during_inventory, mut handovers, mut takeovers) = (0, 0, 0, 0);
-    let (mut disk_moves, mut queues_sent) = (0, 0);
+    let (mut disk_moves, mut queues_sent, mut corrupt_seeds) = (0, 0, 0);
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
         let replay = format!("cargo run --release -p dfs-tests --bin simulate -- --seed {seed}");
@@ -84,6 +84,7 @@ fn seeds_violate_no_guarantee() {
         queues_sent += outcome.successors.queues_sent;
         unpackings += outcome.unpackings;
         disk_moves += outcome.disk_moves;
+        corrupt_seeds += outcome.corrupt_seeds;
         beats_during_inventory += outcome.beats_during_inventory;
         failovers += outcome.failovers;
         revoked_calls += outcome.revoked_calls;
@@ -115,6 +116,7 @@ fn seeds_violate_no_guarantee() {
     assert!(takeovers > 0, "no seed replaced a crashed client");
     assert!(queues_sent > 0, "no seed sent the queue of a crashed client");
     assert!(disk_moves > 0, "no seed moved a replica between two disks");
+    assert!(corrupt_seeds > 0, "no backfill started from a corrupt replica");
     assert!(unpackings > 0, "no seed changed a packed replica");
     assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");
     assert!(failovers > 0, "no seed changed its leader");

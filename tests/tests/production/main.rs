@@ -9,3 +9,4 @@ mod disks;
 mod large_io;
 mod rig;
 mod users;
+mod versions;

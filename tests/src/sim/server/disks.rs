@@ -30,6 +30,10 @@ impl Partition {
         roots.map(|root| Partition { device: device.clone(), root }).collect()
     }
 
+    pub(super) fn flip_bit(&self, path: &str, offset: u64) -> bool {
+        self.device.flip_bit(&self.locate(path), offset, 0)
+    }
+
     /// Returns the path on the device.
     pub(super) fn locate(&self, path: &str) -> String {
         format!("{}/{path}", self.root).trim_matches('/').to_owned()

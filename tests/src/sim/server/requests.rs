@@ -76,7 +76,8 @@ impl Running {
             }
         };
         match input {
-            Decoded::Input(input) => {
+            Decoded::Input(mut input) => {
+                self.replace_seed(fabric, &mut input);
                 self.oracle.on_request(call, &input);
                 self.step(fabric, input);
             }
