@@ -2,15 +2,17 @@
 //!
 //! Reading order: [`kernel`], [`machine`] (FUSE, clock, mounts), [`processes`] (ports, limits and certificates), [`disks`]
 //! (the configured disks of chunk servers), [`cluster`] (the master's reports), [`masters`] (the group), [`network`]
-//! (connections to and between chunk servers).
+//! (connections to and between chunk servers), [`snapshots`] (the empty directories that they keep), [`encryption`] (plain disks, caches and swap).
 
 mod cluster;
 pub(crate) mod disks;
+mod encryption;
 mod kernel;
 mod machine;
 mod masters;
 mod network;
 mod processes;
+mod snapshots;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -80,12 +82,14 @@ impl Findings {
 pub(crate) fn findings(target: &Target, etc: &Path) -> Findings {
     let mut findings = Findings::default();
     kernel::check(&dfs_daemon::kernel::Kernel::running(), &mut findings);
-    machine::check(etc, &mut findings);
+    let caches = machine::check(etc, &mut findings);
     processes::limits(&mut findings);
     processes::master(etc, &mut findings);
     processes::certificates(etc, &mut findings);
     let status = cluster::check(target, &mut findings);
+    snapshots::check(target, status.as_ref(), &mut findings);
     disks::check(etc, status.as_ref(), &mut findings);
+    encryption::check(etc, status.as_ref(), &caches, &mut findings);
     findings
 }
 

@@ -21,6 +21,7 @@ use crate::clock;
 use crate::connect::{Connection, Target, status_of};
 use crate::location::{Location, Resolver};
 use crate::output::{Table, bytes, counted, print_json, shown, warn};
+use crate::snapshot::space;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -48,6 +49,8 @@ struct Row {
     usage: Usage,
     /// Set with `--older`.
     unchanged: Option<Usage>,
+    /// The data that only snapshots hold, if known.
+    held: Option<u64>,
     /// The levels of subdirectories to show below it.
     depth: u32,
 }
@@ -83,7 +86,7 @@ impl Report {
         let _progress = Progress::show("reading the totals");
         let depth = args.depth.unwrap_or(if args.top.is_some() { u32::MAX } else { 0 });
         let usage = fetch(conn, ino, None).with_context(|| shown(path))?.usage;
-        let mut row = Row { path: path.clone(), ino, usage, unchanged: None, depth };
+        let mut row = Row { path: path.clone(), ino, usage, unchanged: None, held: None, depth };
         let unreadable = self.walk(conn, &mut row).with_context(|| shown(path))?;
         if unreadable > 0 {
             let dirs = counted(unreadable, "directory", "directories");
@@ -92,7 +95,7 @@ impl Report {
         // No directory is larger than its parent, so --top lists only those that it shows. Without it, a directory's
         // subdirectories come before its siblings, because their level is higher.
         let mut queue = BTreeMap::from([((0, 0, Reverse(path.clone())), row)]);
-        let mut left = args.top.unwrap_or(usize::MAX);
+        let (mut left, first) = (args.top.unwrap_or(usize::MAX), self.rows.len());
         while let Some((_, row)) = queue.pop_last() {
             let children = if left > 0 { self.children(conn, &row) } else { Ok(Vec::new()) };
             for child in children.with_context(|| shown(&row.path))? {
@@ -104,6 +107,9 @@ impl Report {
             let Some(fewer) = left.checked_sub(1) else { break };
             left = fewer;
         }
+        let rows = &mut self.rows[first..];
+        let held = space::count(conn, &Vec::from_iter(rows.iter().map(|row| row.ino)));
+        rows.iter_mut().zip(held).for_each(|(row, held)| row.held = held);
         Ok(())
     }
 
@@ -122,7 +128,7 @@ impl Report {
             };
             for (name, ino, usage) in page.subdirectories {
                 let path = row.path.join(OsStr::from_bytes(&name));
-                let mut child = Row { path, ino, usage, unchanged: None, depth: row.depth - 1 };
+                let mut child = Row { path, ino, usage, unchanged: None, held: None, depth: row.depth - 1 };
                 match self.walk(conn, &mut child) {
                     // The walk of the whole path has reported it.
                     Err(error) if is_denied(&error) => child.unchanged = Some(Usage::default()),
@@ -169,17 +175,18 @@ impl Report {
                 &serde_json::json!({ "paths": Vec::from_iter(self.rows.iter().map(Row::json)) }),
             );
         }
-        let mut table = Table::new(match self.changed_before {
-            Some(_) => &["UNCHANGED", "UNCHANGED INODES", "USED", "INODES", "PATH"],
-            None => &["USED", "LENGTH", "INODES", "TRASH", "PATH"],
-        });
-        for Row { path, usage, unchanged, .. } in &self.rows {
+        let mut table = match self.changed_before {
+            Some(_) => Table::new(&["UNCHANGED", "UNCHANGED INODES", "USED", "INODES", "PATH"]),
+            None => Table::new(&["USED", "LENGTH", "INODES", "TRASH", "SNAPSHOTS", "PATH"]),
+        };
+        for Row { path, usage, unchanged, held, .. } in &self.rows {
             let (used, inodes, path) = (bytes(usage.bytes), usage.inodes.to_string(), shown(path));
             let trash = if usage.trash_inodes == 0 { "-".to_owned() } else { bytes(usage.trash_bytes) };
-            table.plain_row(match unchanged {
-                Some(old) => [bytes(old.bytes), old.inodes.to_string(), used, inodes, path],
-                None => [used, bytes(usage.length), inodes, trash, path],
-            });
+            let held = if *held == Some(0) { "-".to_owned() } else { space::cell(*held) };
+            match unchanged {
+                Some(old) => table.plain_row([bytes(old.bytes), old.inodes.to_string(), used, inodes, path]),
+                None => table.plain_row([used, bytes(usage.length), inodes, trash, held, path]),
+            }
         }
         table.print();
         Ok(())
@@ -190,6 +197,7 @@ impl Row {
     fn json(&self) -> serde_json::Value {
         let mut row = serde_json::json!(self.usage);
         row["path"] = self.path.to_string_lossy().into();
+        row["snapshot_bytes"] = self.held.into();
         if let Some(Usage { inodes, length, bytes, .. }) = self.unchanged {
             row["unchanged"] = serde_json::json!({ "inodes": inodes, "length": length, "bytes": bytes });
         }

@@ -2,13 +2,16 @@
 
 mod diff;
 mod limit;
+mod remove;
 mod restore;
+pub(crate) mod space;
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow, ensure};
 use clap::Subcommand;
 use dfs_manage::diff::Diff;
 use dfs_manage::progress::Progress;
@@ -16,8 +19,8 @@ use dfs_manage::retry::new_token;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{
-    CreateSnapshot, DeleteSnapshot, ListSnapshots, Pairing, SNAPSHOTS_DIR, Schedule, SetSchedule,
-    SnapshotCreated, SnapshotKind, SnapshotList, SnapshotReport,
+    CopyingDisks, CreateSnapshot, DeleteSnapshot, ListSnapshots, Pairing, SNAPSHOTS_DIR, Schedule,
+    SetSchedule, SnapshotCreated, SnapshotKind, SnapshotList, SnapshotReport,
 };
 use dfs_proto::words::{in_words, path_in_words, printable_bytes, shell_word};
 
@@ -29,10 +32,10 @@ use crate::output::{Table, bytes, counted, date, from_root, print_json, say, sho
 pub(crate) enum Command {
     /// Take an atomic snapshot. It appears read-only at DIR/.snapshots/NAME
     Create(Named),
-    /// Remove a snapshot, and free the data that only it uses
+    /// Remove snapshots, and free the data that only they use
     #[command(visible_alias = "delete")]
-    Remove(Named),
-    /// List a directory's snapshots, oldest first
+    Remove(remove::Args),
+    /// List a directory's snapshots, oldest first, with the data that removing each would free
     List {
         /// A directory on a dfs mount
         #[arg(default_value = ".")]
@@ -81,16 +84,22 @@ pub(crate) struct ScheduleArgs {
     /// Take a snapshot every Monday at 00:00 UTC, and keep the last N
     #[arg(long, value_name = "N")]
     weekly: Option<u16>,
+    /// Take a snapshot on the first of every month at 00:00 UTC, and keep the last N
+    #[arg(long, value_name = "N")]
+    monthly: Option<u16>,
     /// Remove the schedule. Its snapshots stay
-    #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly"])]
+    #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly", "monthly"])]
     off: bool,
+    /// With --off, also remove the schedules of the directories below that have snapshots
+    #[arg(long, requires = "off", conflicts_with_all = ["hourly", "daily", "weekly", "monthly"])]
+    recursive: bool,
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     let at = |dir| Resolver::new(target).follow(dir);
     match command {
         Command::Create(Named { dir, name }) => create(target, &at(dir)?, name),
-        Command::Remove(Named { dir, name }) => delete(target, &at(dir)?, name),
+        Command::Remove(args) => remove::run(target, &at(&args.dir)?, args),
         Command::List { dir, recursive } => list(target, &at(dir)?, *recursive),
         Command::Diff(args) => diff::run(target, &at(&args.dir)?, args),
         Command::Schedule(args) => schedule(target, &at(&args.dir)?, args),
@@ -181,35 +190,33 @@ pub(crate) fn list_all(conn: &Connection, request: ListSnapshots) -> anyhow::Res
 
 fn find(dir: &Location, name: &OsStr) -> anyhow::Result<SnapshotReport> {
     let found = fetch(dir, false, 0)?.snapshots.into_iter().find(|one| *one.name == *name.as_bytes());
-    found.with_context(|| {
-        let (name, word) = (shown(name), shell_word(&dir.given));
-        format!("{} has no snapshot named {name}; see `dfs snapshot list {word}`", dir.name())
-    })
+    found.ok_or_else(|| not_found(dir, name))
 }
 
-fn delete(target: &Target, dir: &Location, name: &OsStr) -> anyhow::Result<()> {
-    let (snapshot, path) = (find(dir, name)?, shown(path_of(&dir.given, name)));
-    dir.conn
-        .call_protect(&DeleteSnapshot { id: snapshot.id })
-        .with_context(|| format!("cannot delete {path}"))?;
-    if target.json {
-        return print_json(&serde_json::json!({ "snapshot": json(&snapshot) }));
-    }
-    say!("Deleted {path}.");
-    Ok(())
+fn not_found(dir: &Location, name: &OsStr) -> anyhow::Error {
+    let (name, word) = (shown(name), shell_word(&dir.given));
+    anyhow!("{} has no snapshot named {name}; see `dfs snapshot list {word}`", dir.name())
 }
 
 fn list(target: &Target, dir: &Location, recursive: bool) -> anyhow::Result<()> {
+    let top = dir.directory()?;
+    space::count(&dir.conn, &[]);
     let SnapshotList { schedule, snapshots, .. } = fetch(dir, recursive, 0)?;
     if target.json {
-        let snapshots = Vec::from_iter(snapshots.iter().map(json));
+        let with_used = |one: &SnapshotReport| {
+            let mut row = json(one);
+            row["used_bytes"] = one.used_bytes.into();
+            row
+        };
+        let snapshots = Vec::from_iter(snapshots.iter().map(with_used));
         return print_json(&serde_json::json!({ "schedule": schedule, "snapshots": snapshots }));
     }
-    let mut table = Table::new(&["NAME", "KIND", "CREATED", "INODES", "SIZE", "DIRECTORY"]);
+    let mut table = Table::new(&["NAME", "KIND", "CREATED", "INODES", "SIZE", "USED", "DIRECTORY"]);
     for one in &snapshots {
         let (name, kind, inodes) =
             (printable_bytes(&one.name), kind(one.kind).to_owned(), one.inodes.to_string());
-        table.plain_row([name, kind, date(one.created.sec), inodes, bytes(one.bytes), from_root(&one.path)]);
+        let (size, used) = (bytes(one.bytes), space::cell(one.used_bytes));
+        table.plain_row([name, kind, date(one.created.sec), inodes, size, used, from_root(&one.path)]);
     }
     if snapshots.is_empty() {
         let word = shell_word(&dir.given);
@@ -220,6 +227,12 @@ fn list(target: &Target, dir: &Location, recursive: bool) -> anyhow::Result<()> 
         }
     } else {
         table.print();
+        say!(
+            "USED is the file data that removing only that snapshot frees, without replicas. Disks with reflinks free less."
+        );
+    }
+    if snapshots.iter().any(|one| one.keeps_directory && one.ino.live() == top) {
+        say!("{} is empty, but cannot be removed while it has snapshots.", dir.name());
     }
     if schedule != Schedule::default() {
         say!("{}", describe(dir, schedule));
@@ -228,25 +241,55 @@ fn list(target: &Target, dir: &Location, recursive: bool) -> anyhow::Result<()> 
 }
 
 fn schedule(target: &Target, dir: &Location, args: &ScheduleArgs) -> anyhow::Result<()> {
-    let old = if args.off { Schedule::default() } else { fetch(dir, false, u64::MAX)?.schedule };
+    let old = if args.off { SnapshotList::default() } else { fetch(dir, false, u64::MAX)? };
     let schedule = Schedule {
-        hourly: args.hourly.unwrap_or(old.hourly),
-        daily: args.daily.unwrap_or(old.daily),
-        weekly: args.weekly.unwrap_or(old.weekly),
+        hourly: args.hourly.unwrap_or(old.schedule.hourly),
+        daily: args.daily.unwrap_or(old.schedule.daily),
+        weekly: args.weekly.unwrap_or(old.schedule.weekly),
+        monthly: args.monthly.unwrap_or(old.schedule.monthly),
     };
-    if args.off || args.hourly.or(args.daily).or(args.weekly).is_some() {
-        let set = dir.conn.call_protect(&SetSchedule { dir: dir.directory()?, schedule });
-        set.with_context(|| format!("cannot change the schedule of {}", dir.name()))?;
+    let set = |ino, name: &str| {
+        let result = dir.conn.call_protect(&SetSchedule { dir: ino, schedule });
+        result.with_context(|| format!("cannot change the schedule of {name}"))
+    };
+    if args.off || args.hourly.or(args.daily).or(args.weekly).or(args.monthly).is_some() {
+        set(dir.directory()?, &dir.name())?;
+        // A master of 0.5.0 ignores the field.
+        let has_monthly = schedule.monthly == 0 || fetch(dir, false, u64::MAX)?.schedule.monthly > 0;
+        ensure!(
+            has_monthly,
+            "the schedule of {} keeps no monthly snapshots; upgrade the masters first",
+            dir.name()
+        );
     }
+    if args.recursive {
+        let mut ended = BTreeSet::from([dir.directory()?]);
+        for one in fetch(dir, true, 0)?.snapshots.iter().filter(|one| ended.insert(one.ino.live())) {
+            set(one.ino.live(), &from_root(&one.path))?;
+        }
+    }
+    let copying = old.copying.filter(|_| schedule != Schedule::default());
     if target.json {
-        return print_json(&serde_json::json!({ "schedule": schedule }));
+        let cost = copying.map(describe_cost);
+        return print_json(
+            &serde_json::json!({ "schedule": schedule, "without_reflinks": copying, "warning": cost }),
+        );
     }
     say!("{}", describe(dir, schedule));
+    copying.into_iter().for_each(|copying| say!("{}", describe_cost(copying)));
     Ok(())
 }
 
-fn describe(dir: &Location, Schedule { hourly, daily, weekly }: Schedule) -> String {
-    let periods = [(hourly, "hourly"), (daily, "daily"), (weekly, "weekly")];
+fn describe_cost(CopyingDisks { disks, all_disks, chunk_bytes }: CopyingDisks) -> String {
+    format!(
+        "Disks without reflinks: {disks} of {all_disks}. On those, a small change after a snapshot copies its whole chunk, so one \
+         appended line can take {} per snapshot and replica. XFS and btrfs store only the changed blocks.",
+        bytes(chunk_bytes)
+    )
+}
+
+fn describe(dir: &Location, Schedule { hourly, daily, weekly, monthly }: Schedule) -> String {
+    let periods = [(hourly, "hourly"), (daily, "daily"), (weekly, "weekly"), (monthly, "monthly")];
     let kept: Vec<_> = periods
         .iter()
         .filter(|(count, _)| *count > 0)
@@ -268,6 +311,7 @@ fn kind(kind: SnapshotKind) -> &'static str {
         SnapshotKind::Hourly => "hourly",
         SnapshotKind::Daily => "daily",
         SnapshotKind::Weekly => "weekly",
+        SnapshotKind::Monthly => "monthly",
         SnapshotKind::Temporary => "temporary",
     }
 }

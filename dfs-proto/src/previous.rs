@@ -9,6 +9,7 @@ use crate::conn::channel::{Channel, Failure};
 use crate::conn::{PeerInfo, PeerSaid, Role, too_old};
 use crate::frame::{Frame, Outgoing};
 use crate::header::CallId;
+use crate::protect::SnapshotKind;
 use crate::request::Op;
 use crate::status::Status;
 
@@ -76,6 +77,19 @@ const RECORD_VERSION: u8 = 17;
 #[must_use]
 pub fn is_gateway(session_name: &str, version: Option<&str>) -> bool {
     session_name.contains("dfs-gateway[") && version.is_none_or(|version| version == VERSION)
+}
+
+/// Returns whether a listener is of 0.5.0 and does not know the operation. It would close the connection instead of refusing the request.
+#[must_use]
+pub fn lacks(listener: &PeerInfo, op: Op) -> bool {
+    op == Op::ReadHashes && matches!(&listener.said, PeerSaid::Welcome(welcome) if welcome.level.is_none())
+}
+
+/// Returns the kind to report to a tool of this version. One of 0.5.0 cannot decode a listing that has a monthly snapshot.
+#[must_use]
+pub fn snapshot_kind(kind: SnapshotKind, version: Option<&str>) -> SnapshotKind {
+    let is_previous = version.is_none_or(|version| version == VERSION);
+    if is_previous && kind == SnapshotKind::Monthly { SnapshotKind::Weekly } else { kind }
 }
 
 /// Returns whether a listener without a level is older than 0.5.0. It is sent an operation of 0.5.0 in place of HELLO, on a new

@@ -17,8 +17,10 @@ use dfs_proto::admin::{
 };
 use dfs_proto::group::{GroupReport, ListMasters, MasterRole};
 use dfs_proto::ids::{Ino, NodeId};
+use dfs_proto::protect::{CountSnapshots, ListSnapshots, SnapshotReport};
 use dfs_proto::request::Request;
 use dfs_proto::users::{GroupBy, ListRateLimits, ShowActivity};
+use dfs_proto::words::path_in_words;
 use serde::{Deserialize, Serialize};
 
 use super::role::{self, Refusal};
@@ -97,6 +99,7 @@ pub(super) fn routes(client: CoreClient) -> Router {
         .route("/api/v1/limits", report(ListRateLimits {}))
         .route("/api/v1/changes", get(changes))
         .route("/api/v1/damaged", get(damaged))
+        .route("/api/v1/snapshots", get(snapshots))
         .route("/api/v1/event-log", get(event_log))
         .with_state(client)
 }
@@ -130,6 +133,27 @@ async fn event_log(State(client): State<CoreClient>, Query(query): Query<LimitQu
 
 async fn damaged(State(client): State<CoreClient>, Query(query): Query<PageQuery>) -> Response {
     json_response(client.call(Damaged { ino: query.inode.map(Ino), from: query.from.unwrap_or(0) }).await)
+}
+
+async fn snapshots(State(client): State<CoreClient>, Query(query): Query<PageQuery>) -> Response {
+    let list = ListSnapshots {
+        dir: query.inode.map_or(Ino::ROOT, Ino),
+        recursive: true,
+        from: query.from.unwrap_or(0),
+    };
+    let row = |it: &SnapshotReport| {
+        serde_json::json!({
+            "id": it.id, "name": String::from_utf8_lossy(&it.name), "kind": it.kind, "created_s": it.created.sec,
+            "directory": path_in_words(&it.path), "inodes": it.inodes, "bytes": it.bytes, "used_bytes": it.used_bytes,
+        })
+    };
+    let replies = client.call_all(|driver| async move {
+        Ok((driver.call(&CountSnapshots::default()).await?, driver.call(&list).await?))
+    });
+    json_response(replies.await.map(|(space, page)| {
+        let snapshots = Vec::from_iter(page.snapshots.iter().map(row));
+        serde_json::json!({ "snapshots": snapshots, "counted_ago_ms": space.age_ms, "next": page.next })
+    }))
 }
 
 /// The body of an error response.

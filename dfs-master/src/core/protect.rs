@@ -10,6 +10,7 @@ mod excess;
 mod expiry;
 mod finalizing;
 mod mirrors;
+mod passes;
 mod paths;
 mod pauses;
 mod quotas;
@@ -28,18 +29,18 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use self::barrier::Barrier;
-use self::charges::Charges;
 use self::copy::Copies;
 use self::diffs::Diffs;
 use self::excess::Excess;
 use self::expiry::Expiry;
+use self::passes::Passes;
 use self::schedules::Scheduler;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
 use crate::core::state::audit::Requester;
 use crate::core::state::command::{Command, CommandResult};
-use crate::core::state::namespace::{Authority, Caller as User, Setting, SubtreeId};
+use crate::core::state::namespace::{Authority, Caller as User, HeldSpace, Holdings, Setting, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
 
@@ -55,7 +56,9 @@ const SHORT_OF_MEMORY: &str = "the master is near its memory limit, or its disk 
 #[derive(Debug, Default)]
 pub(crate) struct Protection {
     barrier: Barrier,
-    charges: Charges,
+    /// Separate from the slower count of `space`, because users' new snapshots wait for it.
+    charges: Passes<Holdings>,
+    space: Passes<HeldSpace>,
     copies: Copies,
     diffs: Diffs,
     excess: Excess,
@@ -188,6 +191,7 @@ impl Core {
             Op::CreateSnapshot => self.create_snapshot(&request, decode(body)?),
             Op::DeleteSnapshot => self.delete_snapshot(&request, decode(body)?),
             Op::ListSnapshots => self.list_snapshots(&request, decode(body)?),
+            Op::CountSnapshots => self.count_snapshots(&request, decode(body)?),
             Op::DiffSnapshots => self.diff_snapshots(&request, &decode(body)?),
             Op::SetSchedule => self.set_schedule(&request, decode(body)?),
             Op::CopyTree => self.copy_tree(request, &decode(body)?),
@@ -238,7 +242,7 @@ impl Core {
     /// Proposes the change of a setting, unless a higher authority protects it.
     fn propose_setting(&mut self, request: &Request, setting: Setting, step: Step) -> Result<(), Refusal> {
         let what = match setting {
-            Setting::Schedule(..) => "the schedule was set",
+            Setting::Schedule(..) | Setting::MonthlySchedule(..) => "the schedule was set",
             Setting::Retention(..) | Setting::DefaultRetention(_) => {
                 "the retention that applies here was set"
             }
@@ -337,7 +341,8 @@ impl Core {
 
     pub(crate) fn protect_tick(&mut self) {
         self.protection.barrier.wake();
-        self.charges_tick();
+        self.protection.charges.tick(&self.state, self.now.mono);
+        self.protection.space.tick(&self.state, self.now.mono);
         self.protection.diffs.expire(self.now.mono);
         if self.engine.hold().is_active() || self.protection.in_flight > 0 {
             return;

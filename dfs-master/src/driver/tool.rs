@@ -35,7 +35,8 @@ impl Tool {
 }
 
 fn connected() -> Input {
-    let peer = Peer { authn: Authn::LocalAdmin, ..Peer::new(Role::Tool, "admin port") };
+    let version = Some(env!("CARGO_PKG_VERSION").to_owned());
+    let peer = Peer { authn: Authn::LocalAdmin, version, ..Peer::new(Role::Tool, "admin port") };
     Input::Connected { conn: CONN, peer }
 }
 

@@ -9,7 +9,7 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 38] = [
+pub const EVENT_KINDS: [&str; 39] = [
     "command",
     "crash-loss",
     "credential-joined",
@@ -35,6 +35,7 @@ pub const EVENT_KINDS: [&str; 38] = [
     "replica-damaged",
     "replicas-compared",
     "replicas-differ",
+    "rmdir-refused",
     "security-mode",
     "server-down",
     "server-joined",

@@ -63,6 +63,7 @@ pub enum SnapshotKind {
     Daily,
     Weekly,
     Temporary,
+    Monthly,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -79,6 +80,12 @@ pub struct SnapshotReport {
     /// The directory's usage at that time.
     pub inodes: u64,
     pub bytes: u64,
+    /// In a listing, the [`Freed::bytes`] of this snapshot alone, as of the last [`CountSnapshots`].
+    #[serde(default)]
+    pub used_bytes: Option<u64>,
+    /// Its directory has no entries, so only snapshots prevent its removal.
+    #[serde(default)]
+    pub keeps_directory: bool,
 }
 
 /// Succeeds also if the snapshot is gone.
@@ -104,6 +111,53 @@ pub struct SnapshotList {
     pub schedule: Schedule,
     pub snapshots: Vec<SnapshotReport>,
     pub next: Option<u64>,
+    #[serde(default)]
+    pub copying: Option<CopyingDisks>,
+}
+
+/// The disks without reflinks, on which the first write after a snapshot copies a whole chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CopyingDisks {
+    pub disks: u64,
+    pub all_disks: u64,
+    pub chunk_bytes: u64,
+}
+
+/// The most inodes in a [`CountSnapshots`].
+pub const COUNTED_INOS_MAX: usize = 256;
+
+/// Has the master count the data that only snapshots hold. It counts in the background, and replies from its last count.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CountSnapshots {
+    pub inos: Vec<Ino>,
+    /// Snapshots that the caller may delete. If there are any, the request fails with `Recovering` until a new count has ended.
+    pub removed: Vec<u64>,
+}
+request!(CountSnapshots => SnapshotSpace);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SnapshotSpace {
+    /// The time since the last count ended; `None` before the first.
+    pub age_ms: Option<u64>,
+    /// For each inode, the earlier data at or below it that only snapshots hold; `None` if that is unknown.
+    pub held: Vec<Option<u64>>,
+    /// For the removal of all of `removed`.
+    pub freed: Freed,
+}
+
+/// The logical size of the chunks that a removal of snapshots frees. Replicas do not count, and shared blocks count in full.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Freed {
+    pub bytes: u64,
+    /// Further data that deleted files use too. It is freed once they have left the trash and are closed.
+    pub trash_bytes: u64,
+}
+
+impl Freed {
+    #[must_use]
+    pub fn plus(self, other: Freed) -> Freed {
+        Freed { bytes: self.bytes + other.bytes, trash_bytes: self.trash_bytes + other.trash_bytes }
+    }
 }
 
 /// How many snapshots to keep for each period. 0 takes none and deletes none. The master's log stores this type.
@@ -112,6 +166,8 @@ pub struct Schedule {
     pub hourly: u16,
     pub daily: u16,
     pub weekly: u16,
+    #[serde(default)]
+    pub monthly: u16,
 }
 
 /// Replaces a directory's schedule. The default removes it.

@@ -115,6 +115,7 @@ ops! {
     Sync = 98:              Other  Safe     No      Serve    No     Handler No      CLIENT | ADMIN | OPEN;
     DataMap = 99:           Other  Reads    No      Serve    No     Handler Chunk   CLIENT | ADMIN | OPEN;
     CopyRange = 100:        Other  Safe     No      Serve    No     Handler No      CLIENT | ADMIN | OPEN;
+    ReadHashes = 101:       Other  Reads    No      Serve    No     Handler Chunk   CLIENT | ADMIN | OPEN;
 
     // Chunk server to chunk server.
     //                      route  retry    audit   hold     freeze export  subject callers
@@ -210,6 +211,7 @@ ops! {
     SetSchedule = 242:      Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
     CopyTree = 243:         Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
     SnapshotLimit = 244:    Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
+    CountSnapshots = 189:   Tool   Reads    No      Serve    No     Handler No      CLIENT | ADMIN | MONITOR | OPEN;
     SetStorage = 245:       Tool   Safe     Command Serve    No     Path    No      CLIENT | ADMIN | OPEN;
     AdoptStripe = 246:      Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
     DiffSnapshots = 247:    Tool   Reads    No      Serve    No     Handler No      CLIENT | ADMIN | OPEN;

@@ -137,7 +137,7 @@ fn owners_manage_snapshots_and_schedules() {
         kinds() { json '[.snapshots[].kind] | unique | join(" ")' snapshot list d; }
         eventually is 'daily hourly manual weekly' kinds
         is open cat d/.snapshots/weekly-*/open
-        restart_master; is '{"daily":1,"hourly":2,"weekly":4}' json .schedule snapshot schedule d
+        restart_master; is '{"daily":1,"hourly":2,"monthly":0,"weekly":4}' json .schedule snapshot schedule d
         says 'has no schedule' dfs snapshot schedule d --off; is 'daily hourly manual weekly' kinds
         exits 2 'cannot be used with' dfs snapshot schedule d --off --daily 1"#,
     );

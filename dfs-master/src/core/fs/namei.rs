@@ -1,6 +1,7 @@
 //! Serves requests for names and attributes: turns changes into namespace commands, and answers reads from
 //! the namespace.
 
+use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{self, FsStats};
 use dfs_proto::protect::{OPEN_FILES_MAX, RemoveName, Remover, StatfsAt};
@@ -104,12 +105,28 @@ impl Core {
         let RemoveName { parent, name, creds, remover, has_listed, open } = request;
         let (now, by) = (self.now.wall, By::from(&creds));
         let remover = remover_in(&self.fs_context(), parent, remover, has_listed, &open);
-        let command = if client.caller.op == Op::Rmdir {
-            NsCommand::Rmdir(ops::Rmdir { parent, name, now, by })
-        } else {
-            NsCommand::Unlink(ops::Unlink { parent, name, now, by })
-        };
-        self.change_by(client, command, remover)
+        if client.caller.op != Op::Rmdir {
+            return self.change_by(client, NsCommand::Unlink(ops::Unlink { parent, name, now, by }), remover);
+        }
+        let dir = self.state.ns.child(parent, &name).map(|(dir, _)| dir);
+        let result = self.change_by(client, NsCommand::Rmdir(ops::Rmdir { parent, name, now, by }), remover);
+        if let Some(dir) =
+            dir.filter(|dir| result == Err(Status::NotEmpty) && self.state.ns.entry_count(*dir) == Ok(0))
+        {
+            self.explain_kept_directory(dir);
+        }
+        result
+    }
+
+    /// Records that only snapshots keep a directory, which the errno cannot say. Retries add no further event.
+    fn explain_kept_directory(&mut self, dir: Ino) {
+        let message = format!(
+            "{} is empty, but cannot be removed while it has snapshots; see `dfs snapshot remove --all`",
+            self.path_label(dir)
+        );
+        if !self.state.events.iter().any(|event| event.message == message) {
+            self.event(Severity::Info, "rmdir-refused", &message);
+        }
     }
 
     /// Checks a change of the namespace and proposes it.

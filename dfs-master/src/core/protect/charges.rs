@@ -10,11 +10,12 @@ use dfs_proto::protect::{
     SNAPSHOTS_PER_DIR_MAX, SnapshotCharge, SnapshotCharges, SnapshotKind, SnapshotLimit, Subject,
 };
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
 
+use super::passes::Totals;
 use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
 use crate::core::Core;
-use crate::core::state::namespace::{Held, Holdings, SNAPSHOTS_MAX, Setting};
+use crate::core::state::State;
+use crate::core::state::namespace::{Cursor, Held, Holdings, SNAPSHOTS_MAX, Setting};
 use crate::core::state::protect::NewSnapshot;
 
 /// Users leave this fraction of the cluster's snapshots, and of each directory's, to root. Their clones may use half of it.
@@ -24,23 +25,13 @@ const TEMPORARY_MAX: usize = 16;
 /// The most snapshots that wait for their turn: of one user, and of all users.
 const QUEUED_MAX: usize = 4;
 const ALL_QUEUED_MAX: usize = 128;
-/// Steps of the count in one tick.
-const SLICE: u64 = 65_536;
-/// A finished count is valid for this long.
-const VALID_MS: u64 = 5_000;
 /// The most users in a report.
 const REPORTED_MAX: usize = 1024;
 
-#[derive(Debug, Default)]
-pub(super) struct Charges {
-    /// The position and the totals of the pass in progress.
-    running: Option<(u64, Holdings)>,
-    /// The number of passes that have ended, and the time and result of the last one.
-    passes: u64,
-    ended: Micros,
-    holdings: Holdings,
-    /// The pass that each user waits for.
-    awaited: BTreeMap<u32, u64>,
+impl Totals for Holdings {
+    fn count(&mut self, state: &State, from: Cursor, spent: &mut u64) -> Option<Cursor> {
+        state.ns.count_holdings(from, spent, self)
+    }
 }
 
 fn limit_reached(why: String) -> Refusal {
@@ -48,38 +39,6 @@ fn limit_reached(why: String) -> Refusal {
 }
 
 impl Core {
-    /// Continues the count while a request waits for it.
-    pub(super) fn charges_tick(&mut self) {
-        let (charges, now) = (&mut self.protection.charges, self.now.mono);
-        if charges.awaited.values().all(|pass| *pass <= charges.passes) {
-            if now.ms_since(charges.ended) > VALID_MS {
-                charges.awaited.clear();
-            }
-            return;
-        }
-        let (from, mut holdings) = charges.running.take().unwrap_or_default();
-        match self.state.ns.count_holdings(from, SLICE, &mut holdings) {
-            Some(next) => charges.running = Some((next, holdings)),
-            None => (charges.passes, charges.ended, charges.holdings) = (charges.passes + 1, now, holdings),
-        }
-    }
-
-    /// Fails with `Recovering` until a count has ended that began after the user's first attempt.
-    fn await_count(&mut self, uid: u32) -> Result<(), Status> {
-        let charges = &mut self.protection.charges;
-        let is_idle = charges.running.is_none();
-        let pass = *charges.awaited.entry(uid).or_insert(charges.passes + if is_idle { 1 } else { 2 });
-        if is_idle && pass > charges.passes {
-            self.charges_tick();
-        }
-        let charges = &mut self.protection.charges;
-        if pass > charges.passes {
-            return Err(Status::Recovering);
-        }
-        charges.awaited.remove(&uid);
-        Ok(())
-    }
-
     /// Checks that the snapshot's creator may have it. `gid` selects the group quota that applies.
     pub(super) fn check_snapshot_limits(&mut self, new: &NewSnapshot, gid: u32) -> Result<(), Refusal> {
         self.check_memory(new.creator).map_err(|status| refusal(status, SHORT_OF_MEMORY))?;
@@ -91,7 +50,7 @@ impl Core {
         if new.kind == SnapshotKind::Temporary {
             return Ok(());
         }
-        self.await_count(new.creator)?;
+        self.protection.charges.await_new(new.creator, &self.state, self.now.mono)?;
         self.check_holdings(new.root, new.creator, gid)
     }
 
@@ -133,7 +92,7 @@ impl Core {
     }
 
     fn check_holdings(&self, root: Ino, uid: u32, gid: u32) -> Result<(), Refusal> {
-        let (ns, holdings) = (&self.state.ns, &self.protection.charges.holdings);
+        let (ns, holdings) = (&self.state.ns, self.protection.charges.totals());
         let held_under = |subject| {
             let counts = |(creator, root): &(u32, Ino)| match subject {
                 Subject::Directory(dir) => ns.is_below(dir, *root),
@@ -205,7 +164,7 @@ impl Core {
                 Step::Limited(request.caller, per_user),
             );
         }
-        self.await_count(request.user.uid)?;
+        self.protection.charges.await_new(request.user.uid, &self.state, self.now.mono)?;
         let mut users = BTreeMap::<u32, SnapshotCharge>::new();
         for uid in
             self.state.ns.creators.snapshots.values().filter(|uid| is_admin || **uid == request.user.uid)
@@ -215,7 +174,7 @@ impl Core {
                 .or_insert(SnapshotCharge { uid: *uid, ..SnapshotCharge::default() })
                 .snapshots += 1;
         }
-        for ((uid, _), held) in &self.protection.charges.holdings {
+        for ((uid, _), held) in self.protection.charges.totals() {
             if let Some(user) = users.get_mut(uid) {
                 (user.bytes, user.metadata_bytes) =
                     (user.bytes + held.bytes, user.metadata_bytes + held.metadata);

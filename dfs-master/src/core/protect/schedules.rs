@@ -15,7 +15,7 @@ use dfs_proto::units::Micros;
 use dfs_proto::words::printable_bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Refusal, Request, Step, refusal};
+use super::{AUTHORITY_VERSION, Refusal, Request, Step, refusal};
 use crate::core::Core;
 use crate::core::state::namespace::{Guarded, Namespace, Setting, Snapshot};
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
@@ -43,17 +43,18 @@ impl Scheduler {
     }
 }
 
-fn counts(schedule: Schedule) -> [(SnapshotKind, u16); 3] {
-    let Schedule { hourly, daily, weekly } = schedule;
-    [(SnapshotKind::Hourly, hourly), (SnapshotKind::Daily, daily), (SnapshotKind::Weekly, weekly)]
+fn counts(schedule: Schedule) -> [(SnapshotKind, u16); 4] {
+    use SnapshotKind::{Daily, Hourly, Monthly, Weekly};
+    let Schedule { hourly, daily, weekly, monthly } = schedule;
+    [(Hourly, hourly), (Daily, daily), (Weekly, weekly), (Monthly, monthly)]
 }
 
 pub(super) fn kept_by(schedule: Schedule) -> usize {
     counts(schedule).iter().map(|(_, count)| usize::from(*count)).sum()
 }
 
-/// Returns the names of the hourly, daily and weekly snapshots for a time, in UTC.
-fn names_at(unix_s: i64) -> [Name; 3] {
+/// Returns the names of the hourly, daily, weekly and monthly snapshots for a time, in UTC.
+fn names_at(unix_s: i64) -> [Name; 4] {
     let now_s = u64::try_from(unix_s).unwrap_or(0).clamp(FIRST_MONDAY_S, LAST_S);
     let date =
         |seconds| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string();
@@ -62,6 +63,7 @@ fn names_at(unix_s: i64) -> [Name; 3] {
         format!("hourly-{:.13}", date(now_s)),
         format!("daily-{:.10}", date(now_s)),
         format!("weekly-{:.10}", date(monday_s)),
+        format!("monthly-{:.7}", date(now_s)),
     ];
     names.map(Name::from)
 }
@@ -94,18 +96,25 @@ impl Core {
     pub(super) fn set_schedule(&mut self, request: &Request, set: SetSchedule) -> Result<(), Refusal> {
         let SetSchedule { dir, schedule } = set;
         self.check_owner(request, dir)?;
-        // A new snapshot is taken before the oldest is deleted.
-        let most = SNAPSHOTS_PER_DIR_MAX - counts(schedule).len();
+        let Schedule { hourly, daily, weekly, monthly } = schedule;
+        if monthly > 0 && !self.state.group.accepts(AUTHORITY_VERSION) {
+            return Err(refusal(Status::NotSupported, "monthly snapshots need all masters to be upgraded"));
+        }
+        // Each period's new snapshot is taken before its oldest is deleted.
+        let most = SNAPSHOTS_PER_DIR_MAX - counts(schedule).len() + usize::from(monthly == 0);
         if kept_by(schedule) > most {
             return Err(refusal(Status::Invalid, format!("a schedule can keep {most} snapshots in total")));
         }
         self.check_schedule_limits(dir, request.user.uid, kept_by(schedule))?;
-        let Schedule { hourly, daily, weekly } = schedule;
+        let (setting, more) = match monthly {
+            0 => (Setting::Schedule(dir, schedule), String::new()),
+            _ => (Setting::MonthlySchedule(dir, schedule), format!(" --monthly {monthly}")),
+        };
         let event = format!(
-            "snapshot schedule {} --hourly {hourly} --daily {daily} --weekly {weekly}",
+            "snapshot schedule {} --hourly {hourly} --daily {daily} --weekly {weekly}{more}",
             self.path_label(dir)
         );
-        self.propose_setting(request, Setting::Schedule(dir, schedule), Step::Reply(request.caller, event))?;
+        self.propose_setting(request, setting, Step::Reply(request.caller, event))?;
         self.protection.scheduler.failed.remove(&dir);
         Ok(())
     }
@@ -215,8 +224,10 @@ mod tests {
     fn names_change_at_the_start_of_each_period() {
         let monday = 1_798_416_000;
         let names = |unix_s| names_at(unix_s).map(|name| String::from_utf8(name.into_vec()).unwrap());
-        assert_eq!(names(monday), ["hourly-2026-12-28T00", "daily-2026-12-28", "weekly-2026-12-28"]);
-        assert_eq!(names(monday - 1), ["hourly-2026-12-27T23", "daily-2026-12-27", "weekly-2026-12-21"]);
+        assert_eq!(names(monday)[..3], ["hourly-2026-12-28T00", "daily-2026-12-28", "weekly-2026-12-28"]);
+        assert_eq!(names(monday - 1)[..3], ["hourly-2026-12-27T23", "daily-2026-12-27", "weekly-2026-12-21"]);
+        let new_year = monday + 4 * 86_400;
+        assert_eq!((&*names(new_year - 1)[3], &*names(new_year)[3]), ("monthly-2026-12", "monthly-2027-01"));
         assert_eq!((&*names(i64::MIN)[2], &*names(i64::MAX)[1]), ("weekly-1970-01-05", "daily-9999-12-31"));
     }
 }

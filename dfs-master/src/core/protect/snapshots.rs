@@ -1,21 +1,27 @@
-//! Serves the requests that create, delete and list snapshots.
+//! Serves the requests that create, delete, list and measure snapshots.
+
+use std::collections::BTreeSet;
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Done;
+use dfs_proto::previous;
 use dfs_proto::protect::{
-    CreateSnapshot, DeleteSnapshot, ListSnapshots, SNAPSHOTS_DIR, SNAPSHOTS_PER_DIR_MAX, SnapshotCreated,
-    SnapshotKind, SnapshotList, SnapshotReport,
+    COUNTED_INOS_MAX, CopyingDisks, CountSnapshots, CreateSnapshot, DeleteSnapshot, ListSnapshots,
+    SNAPSHOTS_DIR, SNAPSHOTS_PER_DIR_MAX, SnapshotCreated, SnapshotKind, SnapshotList, SnapshotReport,
+    SnapshotSpace,
 };
 use dfs_proto::status::Status;
 use dfs_proto::words::printable_bytes;
 
 use super::barrier::Job;
+use super::passes::Totals;
 use super::paths::Paths;
 use super::{Refusal, Request, Step, protected_by, refusal};
 use crate::core::Core;
 use crate::core::engine::request::Caller;
-use crate::core::state::namespace::{Guarded, READ, SEARCH, SNAPSHOTS_MAX, Snapshot};
+use crate::core::state::State;
+use crate::core::state::namespace::{Cursor, Guarded, HeldSpace, READ, SEARCH, SNAPSHOTS_MAX, Snapshot};
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
 /// Snapshots in one reply.
@@ -36,22 +42,31 @@ pub(super) fn explain(status: Status) -> Refusal {
     }
 }
 
-fn report(snapshot: &Snapshot, paths: &mut Paths<'_>) -> SnapshotReport {
-    let Snapshot { id, root, kind, created, usage, .. } = *snapshot;
-    let (name, path) = (snapshot.name.clone(), paths.shown(root).into());
-    SnapshotReport {
-        id,
-        name,
-        kind,
-        created,
-        path,
-        ino: snapshot.ino(),
-        inodes: usage.inodes,
-        bytes: usage.bytes,
+impl Totals for HeldSpace {
+    fn count(&mut self, state: &State, from: Cursor, spent: &mut u64) -> Option<Cursor> {
+        state.count_space(from, spent, self)
     }
 }
 
 impl Core {
+    fn snapshot_report(&self, caller: Caller, snapshot: &Snapshot, paths: &mut Paths<'_>) -> SnapshotReport {
+        let Snapshot { id, root, kind, created, usage, .. } = *snapshot;
+        let version = self.engine.link(caller.conn).and_then(|link| link.peer.version.as_deref());
+        let space = &self.protection.space;
+        SnapshotReport {
+            id,
+            name: snapshot.name.clone(),
+            kind: previous::snapshot_kind(kind, version),
+            created,
+            path: paths.shown(root).into(),
+            ino: snapshot.ino(),
+            inodes: usage.inodes,
+            bytes: usage.bytes,
+            used_bytes: space.ended().map(|_| space.totals().only_in(snapshot)),
+            keeps_directory: root != Ino::ROOT && self.state.ns.entry_count(root) == Ok(0),
+        }
+    }
+
     pub(super) fn create_snapshot(
         &mut self,
         request: &Request,
@@ -124,7 +139,7 @@ impl Core {
             return self.fail(caller, Status::NotFound);
         };
         let unresponsive = snapshot.unresponsive.clone();
-        let snapshot = report(snapshot, &mut Paths::new(ns, [new.root]));
+        let snapshot = self.snapshot_report(caller, snapshot, &mut Paths::new(ns, [new.root]));
         let created = SnapshotCreated {
             snapshot,
             unresponsive,
@@ -138,26 +153,67 @@ impl Core {
         request: &Request,
         DeleteSnapshot { id }: DeleteSnapshot,
     ) -> Result<(), Refusal> {
-        let Some(Snapshot { root, kind, name, .. }) = self.state.ns.snapshots().get(id).cloned() else {
+        let Some(snapshot) = self.state.ns.snapshots().get(id) else {
             self.reply_when_durable(request.caller, &Done {});
             return Ok(());
         };
-        let event = if kind == SnapshotKind::Temporary {
-            self.check_clone_source(request, root)?;
-            String::new()
-        } else {
-            self.check_owner(request, root)?;
-            format!("snapshot delete {} {}", self.path_label(root), printable_bytes(&name))
+        self.check_deletion(request, snapshot)?;
+        let event = match snapshot.kind {
+            SnapshotKind::Temporary => String::new(),
+            _ => format!(
+                "snapshot delete {} {}",
+                self.path_label(snapshot.root),
+                printable_bytes(&snapshot.name)
+            ),
         };
-        let needed = self.state.ns.authority_of(Guarded::Snapshot(id));
-        request
-            .authority
-            .require(needed)
-            .map_err(|needed| protected_by(needed, "it was taken or scheduled"))?;
         self.propose_step(
             ProtectCommand::DeleteSnapshots { ids: vec![id] },
             Step::Reply(request.caller, event),
         )
+    }
+
+    fn check_deletion(&self, request: &Request, snapshot: &Snapshot) -> Result<(), Refusal> {
+        if snapshot.kind == SnapshotKind::Temporary {
+            self.check_clone_source(request, snapshot.root)?;
+        } else {
+            self.check_owner(request, snapshot.root)?;
+        }
+        let needed = self.state.ns.authority_of(Guarded::Snapshot(snapshot.id));
+        request.authority.require(needed).map_err(|needed| protected_by(needed, "it was taken or scheduled"))
+    }
+
+    pub(super) fn count_snapshots(
+        &mut self,
+        request: &Request,
+        count: CountSnapshots,
+    ) -> Result<(), Refusal> {
+        let (inos, removed) = (count.inos, BTreeSet::from_iter(count.removed));
+        if inos.len() > COUNTED_INOS_MAX {
+            return Err(Status::TooBig.into());
+        }
+        let mut snapshots = removed.iter().filter_map(|id| self.state.ns.snapshots().get(*id));
+        snapshots.try_for_each(|snapshot| self.check_deletion(request, snapshot))?;
+        let counted = self.protection.space.await_new(request.user.uid, &self.state, self.now.mono);
+        if !removed.is_empty() {
+            counted?;
+        }
+        let (totals, ended) = (self.protection.space.totals(), self.protection.space.ended());
+        // These are the inodes whose usage the caller may see.
+        let held = |ino| ended.and(self.check_visible(request, ino).ok()).map(|()| totals.at_or_below(ino));
+        let space = SnapshotSpace {
+            age_ms: ended.map(|ended| self.now.mono.ms_since(ended)),
+            held: inos.into_iter().map(held).collect(),
+            freed: totals.freed_by(&self.state.ns, &removed),
+        };
+        self.reply(request.caller, &space);
+        Ok(())
+    }
+
+    fn copying_disks(&self) -> Option<CopyingDisks> {
+        let all = || self.cluster.disks_up(self.now.mono).filter(|disk| disk.failed.is_none());
+        let disks = all().filter(|disk| disk.reflinks == Some(false)).count() as u64;
+        let chunk_bytes = u64::from(self.state.ns.chunk_size().bytes());
+        (disks > 0).then(|| CopyingDisks { disks, all_disks: all().count() as u64, chunk_bytes })
     }
 
     pub(super) fn list_snapshots(&mut self, request: &Request, list: ListSnapshots) -> Result<(), Refusal> {
@@ -176,11 +232,16 @@ impl Core {
             |it: &&Snapshot| it.kind != SnapshotKind::Temporary && (it.root == dir || is_below(it.root));
         let page: Vec<&Snapshot> = ns.snapshots().iter_from(from).filter(is_listed).take(PAGE).collect();
         let mut paths = Paths::new(ns, page.iter().map(|snapshot| snapshot.root));
-        let snapshots: Vec<SnapshotReport> =
-            page.into_iter().map(|snapshot| report(snapshot, &mut paths)).collect();
+        let snapshots: Vec<SnapshotReport> = page
+            .into_iter()
+            .map(|snapshot| self.snapshot_report(request.caller, snapshot, &mut paths))
+            .collect();
         let next = snapshots.get(PAGE - 1).map(|last| last.id + 1);
         let schedule = ns.snapshots().schedules.get(&dir).copied().unwrap_or_default();
-        self.reply(request.caller, &SnapshotList { schedule, snapshots, next });
+        self.reply(
+            request.caller,
+            &SnapshotList { schedule, snapshots, next, copying: self.copying_disks() },
+        );
         Ok(())
     }
 }

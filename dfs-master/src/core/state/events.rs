@@ -13,13 +13,14 @@ const SHARES: [usize; 3] = [700, 100, CAPACITY - 800];
 /// The master appends this and the user ID to every caller but an administrator.
 pub(crate) const AS_UID: &str = " as uid ";
 /// The kinds that a user can cause at will.
-const CAUSED_BY_USERS: [&str; 11] = [
+const CAUSED_BY_USERS: [&str; 12] = [
     "command",
     "metadata-limit",
     "quota-reached",
     "repair-finished",
     "repair-stalled",
     "repair-started",
+    "rmdir-refused",
     "shared-database",
     "snapshot-created",
     "snapshot-expired",

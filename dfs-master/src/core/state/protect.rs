@@ -47,6 +47,7 @@ pub enum ProtectCommand {
     Sweep,
     SetSchedule {
         dir: Ino,
+        #[serde(with = "super::namespace::without_monthly")]
         schedule: Schedule,
     },
     /// Stops at the first step that fails. Unlike in any other command, the steps before it stay in effect.
@@ -59,6 +60,7 @@ pub enum ProtectCommand {
     /// [`ProtectCommand::SetSchedule`] with snapshots that are charged to a user.
     SetUserSchedule {
         dir: Ino,
+        #[serde(with = "super::namespace::without_monthly")]
         schedule: Schedule,
         uid: u32,
     },
@@ -96,7 +98,9 @@ impl ProtectCommand {
     pub(crate) fn without_authority(self) -> ProtectCommand {
         match self {
             ProtectCommand::Set { setting, uid, .. } => match setting {
-                Setting::Schedule(dir, schedule) => ProtectCommand::SetUserSchedule { dir, schedule, uid },
+                Setting::Schedule(dir, schedule) | Setting::MonthlySchedule(dir, schedule) => {
+                    ProtectCommand::SetUserSchedule { dir, schedule, uid }
+                }
                 Setting::Retention(dir, keep_s) => ProtectCommand::SetRetention { dir, keep_s },
                 Setting::DefaultRetention(keep_s) => {
                     ProtectCommand::SetRetention { dir: Ino::ROOT, keep_s: Some(keep_s) }

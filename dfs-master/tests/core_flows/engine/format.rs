@@ -323,7 +323,10 @@ fn protection_samples() -> Vec<ProtectCommand> {
         ProtectCommand::Undelete { entries, by: Caller { uid: 1, gid: 2, groups: None } },
         ProtectCommand::DeleteSnapshots { ids: vec![13] },
         ProtectCommand::Sweep,
-        ProtectCommand::SetSchedule { dir, schedule: Schedule { hourly: 24, daily: 14, weekly: 8 } },
+        ProtectCommand::SetSchedule {
+            dir,
+            schedule: Schedule { hourly: 24, daily: 14, weekly: 8, monthly: 0 },
+        },
         ProtectCommand::Copy { steps, uid: 14 },
     ];
     let quotas = subjects.map(|subject| ProtectCommand::SetQuota { subject, limit });
@@ -445,7 +448,7 @@ fn safety_samples() -> Vec<Command> {
         ProtectCommand::CreateUserSnapshot(snapshot, 4),
         ProtectCommand::SetUserSchedule {
             dir,
-            schedule: Schedule { hourly: 1, daily: 2, weekly: 3 },
+            schedule: Schedule { hourly: 1, daily: 2, weekly: 3, monthly: 0 },
             uid: 5,
         },
         ProtectCommand::LimitUserSnapshots { per_user: 6 },
@@ -1023,7 +1026,11 @@ fn authority_records_and_checkpoint_match_their_fixtures() {
     let samples = [
         set(Setting::DefaultRetention(9), 0, Authority::Root),
         set(Setting::Retention(Ino::ROOT, Some(60)), 0, Authority::Root),
-        set(Setting::Schedule(dir, Schedule { hourly: 1, daily: 2, weekly: 3 }), 4, Authority::User),
+        set(
+            Setting::Schedule(dir, Schedule { hourly: 1, daily: 2, weekly: 3, monthly: 0 }),
+            4,
+            Authority::User,
+        ),
         set(Setting::Quota(Subject::User(6), limit), 0, Authority::Admin),
         set(Setting::SnapshotLimit(7), 0, Authority::Admin),
         // These two were proposed before the administrator's were applied.
@@ -1049,6 +1056,25 @@ fn authority_records_and_checkpoint_match_their_fixtures() {
         [
             include_str!("../../fixtures/record-authority.v18"),
             include_str!("../../fixtures/checkpoint-authority.v18")
+        ],
+        [hex_lines(18, samples), checkpoint_lines(&state)]
+    );
+}
+
+#[test]
+fn monthly_schedule_record_and_checkpoint_match_their_fixtures() {
+    use dfs_master::core::state::namespace::{Authority, Setting};
+
+    let schedule = Schedule { hourly: 1, daily: 2, weekly: 3, monthly: 4 };
+    let setting = Setting::MonthlySchedule(Ino::ROOT, schedule);
+    let samples = [Command::Protect(ProtectCommand::Set { setting, uid: 5, by: Authority::User })];
+    let mut state = directory_state();
+    apply_all(&mut state, samples.iter().cloned());
+    assert_eq!(Vec::from_iter(state.ns.snapshots().schedules()), [(Ino::ROOT, schedule)]);
+    assert_eq!(
+        [
+            include_str!("../../fixtures/record-monthly.v18"),
+            include_str!("../../fixtures/checkpoint-monthly.v18")
         ],
         [hex_lines(18, samples), checkpoint_lines(&state)]
     );

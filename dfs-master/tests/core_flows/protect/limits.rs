@@ -310,7 +310,7 @@ fn number_of_snapshots_is_limited_per_user_across_restarts() {
     site.snapshot_as(ALICE, home, 4).unwrap();
     let users = |site: &mut Site, uid| site.order_as(uid, &SnapshotLimit { set: None }).unwrap().users.len();
     assert_eq!((users(&mut site, 0), users(&mut site, BOB)), (2, 1));
-    let schedule = |hourly| SetSchedule { dir: other, schedule: Schedule { hourly, daily: 0, weekly: 0 } };
+    let schedule = |hourly| SetSchedule { dir: other, schedule: Schedule { hourly, ..Schedule::default() } };
     assert_eq!(site.order_as(BOB, &schedule(3)), Err(Status::Quota));
     site.order_as(BOB, &schedule(2)).unwrap();
     site.cluster.run(3_000);

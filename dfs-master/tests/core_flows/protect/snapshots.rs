@@ -98,7 +98,7 @@ fn schedule_keeps_the_newest_snapshots_of_each_period_and_leaves_manual_ones() {
     let mut site = Site::new();
     set_date(&mut site, MONDAY_S);
     site.order(&create("manual")).unwrap();
-    let schedule = Schedule { hourly: 2, daily: 3, weekly: 2 };
+    let schedule = Schedule { hourly: 2, daily: 3, weekly: 2, monthly: 0 };
     site.order(&SetSchedule { dir: Ino::ROOT, schedule }).unwrap();
     site.cluster.run(DUE_MS);
     assert_eq!(names(&mut site), ["daily-2026-12-28", "hourly-2026-12-28T00", "manual", "weekly-2026-12-28"]);
@@ -124,6 +124,25 @@ fn schedule_keeps_the_newest_snapshots_of_each_period_and_leaves_manual_ones() {
     set_date(&mut site, MONDAY_S + 1_000 * HOUR_S);
     assert_eq!(names(&mut site), expected, "without a schedule, none is taken or deleted");
     site.cluster.core.state().check().unwrap();
+}
+
+#[test]
+fn monthly_schedule_survives_restarts_and_is_listed_for_tools_of_the_previous_release() {
+    let mut site = Site::new();
+    set_date(&mut site, MONDAY_S);
+    site.order(&SetSchedule { dir: Ino::ROOT, schedule: Schedule { monthly: 2, ..Schedule::default() } })
+        .unwrap();
+    for day in [0, 3, 4, 34, 35] {
+        set_date(&mut site, MONDAY_S + day * 24 * HOUR_S);
+        if day == 3 {
+            site.cluster.restart_from_checkpoint();
+        }
+        site.restart();
+    }
+    assert_eq!(names(&mut site), ["monthly-2027-01", "monthly-2027-02"]);
+    // This tool names no version, like one of 0.5.0.
+    let list = site.order(&ListSnapshots { dir: Ino::ROOT, recursive: false, from: 0 }).unwrap();
+    assert!(list.snapshots.iter().all(|it| it.kind == dfs_proto::protect::SnapshotKind::Weekly));
 }
 
 #[test]

@@ -60,7 +60,7 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         TellSize TestLock Unlink CreateStaged PathOf Publish ReaddirXattr ApplyChanges GrantDir LeaseDir
         ListKeys UnlinkIf RecallDirs RenewDirs ChargeUpload JoinUpload FinalizeWritten;
     protect: CopyTree CreateSnapshot DeleteSnapshot ListQuotas ListSnapshots ListTrash Pause Paused PurgeTrash
-        DiffSnapshots QuotaNotice ReturnAllowances
+        CountSnapshots DiffSnapshots QuotaNotice ReturnAllowances
         Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage SnapshotLimit StatfsAt TrackFile Unpause;
     security: CreateToken ExportAuthority IssueTicket Join ListCredentials Renew Revoke SetSecurity TrustChanged
         GetSealingKeys WatchTrust;

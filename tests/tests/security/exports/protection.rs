@@ -3,9 +3,9 @@
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Getattr, Lookup, MapRead, Open};
 use dfs_proto::protect::{
-    CopyTree, CreateSnapshot, DeleteSnapshot, DiffCursor, DiffSnapshots, Limit, ListQuotas, ListSnapshots,
-    ListTrash, Pairing, PurgeTrash, RestoreTrash, Schedule, SetQuota, SetSchedule, SetTrash, ShowUsage,
-    SnapshotReport, Subject, TrashEntry, Undelete,
+    CopyTree, CountSnapshots, CreateSnapshot, DeleteSnapshot, DiffCursor, DiffSnapshots, Limit, ListQuotas,
+    ListSnapshots, ListTrash, Pairing, PurgeTrash, RestoreTrash, Schedule, SetQuota, SetSchedule, SetTrash,
+    ShowUsage, SnapshotReport, Subject, TrashEntry, Undelete,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -118,10 +118,13 @@ fn quotas_trash_and_snapshots_stay_inside_an_export() {
         outside.diff_in(outside.dir),
         outside.diff_in(inside.dir),
         message(&ShowUsage::exact(outside.snapshot.ino, None)),
+        message(&CountSnapshots { inos: Vec::new(), removed: vec![outside.snapshot.id] }),
         message(&CreateSnapshot { root: outside.dir, name: None, token: unique() }),
     ];
     assert_all(&root, &[outside.settings(), others].concat(), Status::NotFound);
     assert_all(&root, &[inside.diff_in(inside.dir)], Status::Ok);
+    let count = CountSnapshots { inos: vec![inside.dir, outside.dir, Ino::ROOT], removed: Vec::new() };
+    assert_eq!(root.call(&count).unwrap().held, [Some(0), None, None]);
     assert!(!is_restored(&root, &outside.restore_into(inside.dir)));
     assert!(!is_restored(&root, &inside.restore_into(outside.dir)));
     for request in outside.removals() {

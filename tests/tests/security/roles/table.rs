@@ -75,10 +75,10 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         SetGoal | SetStorage | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
         | SetSchedule | CopyTree | DiffSnapshots | SnapshotLimit => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         FileInfo | ShowGoal | ExplainChunk | ShowUsage | ListQuotas
-        | ListSnapshots => (AT_MASTER, &[CLIENT, ADMIN, MONITOR, PLAIN]),
+        | ListSnapshots | CountSnapshots => (AT_MASTER, &[CLIENT, ADMIN, MONITOR, PLAIN]),
 
         Read => (AT_SERVER, &[CLIENT, ADMIN, SERVER, PLAIN]),
-        Write | Sync | DataMap | CopyRange => (AT_SERVER, &[CLIENT, ADMIN, PLAIN]),
+        Write | Sync | DataMap | CopyRange | ReadHashes => (AT_SERVER, &[CLIENT, ADMIN, PLAIN]),
         Forward | Committed | ForwardSync | AskMend => (AT_SERVER, &[SERVER, PLAIN]),
         ListHeaders | ListCopies | ReadCopy => (AT_SERVER, &[ADMIN, PLAIN]),
 

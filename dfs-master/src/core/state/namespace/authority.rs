@@ -45,20 +45,24 @@ pub(crate) enum Guarded {
 /// A change of a setting. The log stores this type, so variants and fields are append-only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Setting {
-    Schedule(Ino, Schedule),
+    Schedule(Ino, #[serde(with = "super::without_monthly")] Schedule),
     /// `None` inherits.
     Retention(Ino, Option<u64>),
     /// Returns the root directory to this default, which has no authority.
     DefaultRetention(u64),
     Quota(Subject, Limit),
     SnapshotLimit(u32),
+    /// A schedule that keeps monthly snapshots.
+    MonthlySchedule(Ino, Schedule),
 }
 
 impl Setting {
     /// Returns what it changes, and whether it removes that.
     fn target(self) -> (Guarded, bool) {
         match self {
-            Setting::Schedule(dir, schedule) => (Guarded::Schedule(dir), schedule == Schedule::default()),
+            Setting::Schedule(dir, schedule) | Setting::MonthlySchedule(dir, schedule) => {
+                (Guarded::Schedule(dir), schedule == Schedule::default())
+            }
             Setting::Retention(dir, keep_s) => (Guarded::Retention(dir), keep_s.is_none()),
             Setting::DefaultRetention(_) => (Guarded::Retention(Ino::ROOT), true),
             Setting::Quota(subject, limit) => (Guarded::Quota(subject), limit == Limit::default()),

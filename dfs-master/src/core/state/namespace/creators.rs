@@ -2,16 +2,17 @@
 //! listed, and neither are those from before format 8.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
-use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
+use dfs_proto::units::ChunkIndex;
 
 use super::footprint::{INODE_BYTES, ROW_BYTES, xattr_bytes};
 use super::history::Past;
 use super::node::Node;
-use super::{Authority, Guarded, Namespace};
+use super::{Authority, Cursor, Guarded, Namespace};
 
 /// The snapshots that a user may have until an administrator sets another limit.
 pub const USER_SNAPSHOTS_DEFAULT: u32 = 256;
@@ -59,23 +60,21 @@ impl Namespace {
         self.creators.limit.unwrap_or(USER_SNAPSHOTS_DEFAULT)
     }
 
-    /// Adds the holdings of users' snapshots for the inodes from `from` on, in about `budget` steps. Returns where to
-    /// continue.
-    pub(crate) fn count_holdings(&self, from: u64, mut budget: u64, holdings: &mut Holdings) -> Option<u64> {
+    /// Adds the holdings of users' snapshots for a part of the history, as in [`Namespace::walk_history`].
+    pub(crate) fn count_holdings(
+        &self,
+        from: Cursor,
+        spent: &mut u64,
+        holdings: &mut Holdings,
+    ) -> Option<Cursor> {
         if self.creators.snapshots.is_empty() {
             return None;
         }
-        for (ino, past) in self.history.pasts.iter_from(from) {
-            if budget == 0 {
-                return Some(ino);
-            }
-            budget = budget.saturating_sub(1 + self.count_past(Ino(ino), past, holdings));
-        }
-        None
+        self.walk_history(from, spent, |ino, past, indices| self.count_past(ino, past, indices, holdings))
     }
 
     /// Returns the steps that it took.
-    fn count_past(&self, ino: Ino, past: &Past, holdings: &mut Holdings) -> u64 {
+    fn count_past(&self, ino: Ino, past: &Past, indices: &Range<u64>, holdings: &mut Holdings) -> u64 {
         // The trash gives way to new data, so a file in it counts as gone.
         let live = self.node(ino).ok().filter(|node| node.inode.nlink > 0);
         let (mut newer, mut steps, mut all_users) = (live.as_ref(), 0, BTreeMap::new());
@@ -87,32 +86,44 @@ impl Namespace {
             let users: BTreeMap<u32, Ino> =
                 creators.inspect(|_| steps += 1).map(|((root, _), uid)| (*uid, *root)).collect();
             if !users.is_empty() {
-                let held = self.held_beyond(&version.node, newer);
-                steps += version.node.list.as_ref().map_or(0, |list| list.len());
+                let held = self.held_beyond(&version.node, newer, indices);
                 users.iter().for_each(|(uid, root)| add(holdings, (*uid, *root), held));
                 all_users.extend(users);
             }
             (newer, steps) = (Some(&version.node), steps + 1);
         }
-        let entries = Held { bytes: 0, metadata: past.entries.len() as u64 * 2 * ROW_BYTES };
-        all_users.into_iter().for_each(|key| add(holdings, key, entries));
+        if indices.start == 0 {
+            let entries = Held { bytes: 0, metadata: past.entries.len() as u64 * 2 * ROW_BYTES };
+            all_users.into_iter().for_each(|key| add(holdings, key, entries));
+        }
         steps
     }
 
     /// Returns the resources of a version that the next newer one does not share.
-    fn held_beyond(&self, node: &Node, newer: Option<&Node>) -> Held {
-        let mut held = Held { bytes: 0, metadata: INODE_BYTES };
-        // Equal attributes count too: a checkpoint stores them for each version.
-        held.metadata += xattr_bytes(node.xattrs.as_ref());
-        held.metadata += if node.inode.kind == FileKind::Symlink { node.inode.size } else { 0 };
-        for (index, chunk) in node.chunks(self.chunk_size, ChunkIndex(0)) {
+    fn held_beyond(&self, node: &Node, newer: Option<&Node>, indices: &Range<u64>) -> Held {
+        let mut held = Held::default();
+        if indices.start == 0 {
+            // Equal attributes count too: a checkpoint stores them for each version.
+            held.metadata = INODE_BYTES + xattr_bytes(node.xattrs.as_ref());
+            held.metadata += if node.inode.kind == FileKind::Symlink { node.inode.size } else { 0 };
+        }
+        for (index, chunk, bytes) in self.sized_chunks(node, indices) {
             if !newer.is_some_and(|newer| newer.has_chunk(self.chunk_size, index, chunk)) {
-                let blocks = node.block_count_at(index).unwrap_or(self.blocks_below(node.inode.size, index));
-                held =
-                    held.plus(Held { bytes: u64::from(blocks) * u64::from(BLOCK_SIZE), metadata: ROW_BYTES });
+                let is_appended = newer.is_some_and(|newer| self.extends(newer, node, index));
+                held = held.plus(Held { bytes: if is_appended { 0 } else { bytes }, metadata: ROW_BYTES });
             }
         }
         held
+    }
+
+    /// Returns whether the file has grown from an end inside this chunk, without a truncation.
+    ///
+    /// The master does not see writes, so it cannot tell whether the chunk was also overwritten.
+    fn extends(&self, newer: &Node, older: &Node, index: ChunkIndex) -> bool {
+        newer.inode.size > older.inode.size
+            && newer.inode.size_epoch == older.inode.size_epoch
+            && self.chunk_size.locate(older.inode.size).0 == index
+            && newer.chunks(self.chunk_size, index).next().is_some_and(|(at, _)| at == index)
     }
 }
 

@@ -36,6 +36,23 @@ pub struct Snapshot {
     pub unresponsive: Vec<String>,
 }
 
+/// Encodes a schedule as the records before format 18 do.
+pub(crate) mod without_monthly {
+    use dfs_proto::protect::Schedule;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    pub(crate) fn serialize<S: Serializer>(schedule: &Schedule, to: S) -> Result<S::Ok, S::Error> {
+        assert_eq!(schedule.monthly, 0, "this record cannot store a monthly schedule");
+        (schedule.hourly, schedule.daily, schedule.weekly).serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Schedule, D::Error> {
+        let (hourly, daily, weekly) = Deserialize::deserialize(from)?;
+        Ok(Schedule { hourly, daily, weekly, monthly: 0 })
+    }
+}
+
 fn tag_of(id: u64) -> u64 {
     id % (DIRECTORY_TAG - 1) + 1
 }
@@ -104,6 +121,11 @@ impl Snapshots {
     pub(crate) fn between(&self, root: Ino, first: u64, last: u64) -> impl Iterator<Item = &Snapshot> {
         let from_first = self.table.by_root.range((root, first)..);
         from_first.take_while(move |key| **key <= (root, last)).filter_map(|(_, id)| self.get(*id))
+    }
+
+    /// Returns the id of the newest snapshot of `root` up to `last`.
+    pub(super) fn newest_until(&self, root: Ino, last: u64) -> Option<u64> {
+        self.table.by_root.range((root, 0)..=(root, last)).next_back().map(|(_, id)| *id)
     }
 
     /// Returns the entries of the directory's `.snapshots`, oldest first.

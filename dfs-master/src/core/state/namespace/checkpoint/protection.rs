@@ -45,7 +45,7 @@ enum Kind {
     Retention(Ino, u64),
     Trashed(u64, Trashed),
     Snapshot(Snapshot),
-    Schedule(Ino, Schedule),
+    Schedule(Ino, #[serde(with = "super::super::without_monthly")] Schedule),
     Since(Ino, u64),
     /// The versions of an inode come newest first.
     Version(Ino, StoredVersion),
@@ -66,9 +66,10 @@ enum Kind {
     Client(Arc<str>, Vec<u64>),
     /// A share link's key and its file. It arrived in format 18.
     TrackedFile(u64, Ino),
-    /// This variant and the next arrived in format 18.
+    /// This variant and those below arrived in format 18.
     Authority(Guarded, Authority),
     TrashAuthority(u64, Authority),
+    MonthlySchedule(Ino, Schedule),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -124,7 +125,10 @@ impl Namespace {
             .chain(trash.retention.iter().map(|(dir, keep_s)| Kind::Retention(*dir, *keep_s)))
             .chain(trash.iter_from(0).map(|(id, entry)| Kind::Trashed(id, entry.clone())))
             .chain(snapshots.iter_from(0).map(|snapshot| Kind::Snapshot(snapshot.clone())))
-            .chain(snapshots.schedules().map(|(dir, schedule)| Kind::Schedule(dir, schedule)))
+            .chain(snapshots.schedules().map(|(dir, schedule)| match schedule.monthly {
+                0 => Kind::Schedule(dir, schedule),
+                _ => Kind::MonthlySchedule(dir, schedule),
+            }))
             .chain(self.history.pasts.iter().flat_map(|(ino, past)| self.past_entries(Ino(ino), past)))
             .chain(trash.iter_from(0).filter_map(|(id, entry)| Some(Kind::Remover(id, entry.remover?))))
             .chain(self.creators.snapshots.iter().map(|((_, id), uid)| Kind::SnapshotCreator(*id, *uid)))
@@ -192,7 +196,9 @@ impl Namespace {
                 require(self.snapshots.of_inode(snapshot.ino()).is_none())?;
                 self.snapshots.insert(snapshot);
             }
-            Kind::Schedule(dir, schedule) => self.snapshots.set_schedule(dir, schedule),
+            Kind::Schedule(dir, schedule) | Kind::MonthlySchedule(dir, schedule) => {
+                self.snapshots.set_schedule(dir, schedule);
+            }
             Kind::Since(ino, since) => {
                 require(ino.0 < INO_END && since <= self.snapshots.last_id)?;
                 self.past_mut(ino).since = since;
