@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use dfs_admin::{AdminArgs, BadAdmin};
+use dfs_daemon::encryption::Requirement;
 use dfs_daemon::settings::FileArgs;
 use dfs_proto::conn::{BadEndpoint, Endpoint, MasterList, host_name, port};
 use dfs_proto::values;
@@ -80,6 +81,8 @@ pub struct Args {
     #[arg(long)]
     pub trust_syncfs: bool,
     #[command(flatten)]
+    pub encryption: Requirement,
+    #[command(flatten)]
     pub admin: AdminArgs,
     #[command(flatten)]
     pub file: FileArgs,
@@ -115,6 +118,7 @@ pub struct Config {
     /// `None` if the capacity is to be estimated.
     pub capacity_bytes_per_s: Option<u64>,
     pub scrub_period_ms: u64,
+    pub encryption: Requirement,
     pub admin: AdminArgs,
 }
 
@@ -186,6 +190,7 @@ impl Args {
             threads: self.threads.unwrap_or_else(threads_for_cores),
             capacity_bytes_per_s: self.capacity.filter(|rate| *rate > 0),
             scrub_period_ms: self.scrub_period_ms,
+            encryption: self.encryption,
             admin: self.admin,
         })
     }

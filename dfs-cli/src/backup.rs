@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use dfs_daemon::encryption::Requirement;
 use dfs_manage::progress::Progress;
 use dfs_proto::control::{ListLog, LogListing};
 
@@ -17,6 +18,8 @@ pub(crate) struct BackupArgs {
     /// secure cluster it receives the CA's key, and must be kept secret
     #[arg(value_name = "DIR")]
     to: PathBuf,
+    #[command(flatten)]
+    encryption: Requirement,
 }
 
 #[derive(Debug, clap::Args)]
@@ -27,6 +30,8 @@ pub(crate) struct RestoreArgs {
     /// Master data directory to create, which must be new or empty. Without this flag, only verify the backup
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
+    #[command(flatten)]
+    encryption: Requirement,
 }
 
 pub(crate) fn backup(target: &Target, args: &BackupArgs) -> ExitCode {
@@ -34,6 +39,7 @@ pub(crate) fn backup(target: &Target, args: &BackupArgs) -> ExitCode {
 }
 
 fn copy_log(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
+    args.encryption.check(&args.to)?;
     let LogListing { snapshots, segments, .. } = target.connection(None)?.call(&ListLog {})?;
     // All addresses, not the leader's alone: it may fail before the master's binary has learned the others.
     let (masters, credential) = (target.addr(None)?, target.credential()?);
@@ -46,15 +52,19 @@ fn copy_log(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) fn restore(target: &Target, args: &RestoreArgs) -> ExitCode {
+    ended(load_backup(target, args), ExitCode::FAILURE)
+}
+
+fn load_backup(target: &Target, args: &RestoreArgs) -> anyhow::Result<ExitCode> {
+    args.to.iter().try_for_each(|dir| args.encryption.check(dir))?;
     let progress = Progress::of_bytes("checking the backup", bytes_in(&args.from));
     let written = |progress: &Progress| progress.at(args.to.as_deref().map_or(0, bytes_in));
-    let result = run_master(target, progress, written, |master| {
+    run_master(target, progress, written, |master| {
         master.arg("restore").arg("--backup").arg(&args.from);
         if let Some(dir) = &args.to {
             master.arg("--data").arg(dir);
         }
-    });
-    ended(result, ExitCode::FAILURE)
+    })
 }
 
 /// Returns the current total size of the files below `dir`.

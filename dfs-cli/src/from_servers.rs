@@ -19,12 +19,14 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
 }
 
 fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
+    args.to.iter().try_for_each(|dir| args.encryption.check(dir))?;
     let writer = crate::programs::find("dfs-master")?;
     let master = master(target, args, Command::new(writer));
     if args.servers.is_empty() {
         name_chosen_mirrors(&args.disks);
         return offline::pipe(&args.disks, &["--copies"], master);
     }
+    args.encryption.check(&args.scratch).context("--scratch")?;
     let scratch = tempfile::Builder::new().prefix("dfs-copies-").tempdir_in(&args.scratch);
     let scratch = scratch.with_context(|| format!("--scratch {}", args.scratch.display()))?;
     let keyring = online::keyring(target, args.ca.as_deref())?;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use dfs_auth::paths::default_credential;
 use dfs_auth::{CredentialFile, Joined, NONE, secret_file};
+use dfs_daemon::encryption::Requirement;
 use dfs_manage::progress::Progress;
 use dfs_proto::conn::{CredentialStore, Endpoint, MasterList, host_name};
 use dfs_proto::security::{Identity, PrincipalRole, Token};
@@ -40,6 +41,8 @@ pub(crate) struct Args {
     /// Replace an existing credential. This does not revoke it
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    encryption: Requirement,
 }
 
 /// Joins. `file` is the value of `--credential`. `DFS_CREDENTIAL` does not count, since it names a credential in use.
@@ -64,6 +67,7 @@ pub(crate) fn run(target: &Target, file: Option<&Path>, args: &Args) -> anyhow::
     );
     ensure!(file != Some(Path::new(NONE)), "for `dfs join`, --credential names the file to create");
     let path = file.map_or_else(|| default_credential(token.role), Path::to_owned);
+    args.encryption.check(&path)?;
     ensure!(args.force || !path.is_file(), already_joined(&path));
     let name = args.name.clone().unwrap_or_else(|| match token.role {
         PrincipalRole::Admin | PrincipalRole::Monitor => caller(),

@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
+use dfs_daemon::encryption::Requirement;
 use dfs_daemon::master_options::RebuildOptions;
 
 use crate::connect::Target;
@@ -31,6 +32,8 @@ pub(crate) struct Args {
     /// Saved CA of a secure cluster (security/ca.key of a backup), to authenticate to the chunk servers and keep the gateways' access keys
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
+    #[command(flatten)]
+    encryption: Requirement,
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
@@ -38,6 +41,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
 }
 
 fn rebuild(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
+    args.to.iter().try_for_each(|dir| args.encryption.check(dir))?;
     let writer = crate::programs::find("dfs-master")?;
     let mirrors = offline::count_mirrors(&args.disks);
     if mirrors > 0 && !target.json {

@@ -6,6 +6,7 @@ mod unknown;
 use std::path::PathBuf;
 
 use anyhow::bail;
+use dfs_daemon::encryption::Requirement;
 use dfs_proto::admin::{Recover, RecoverReport};
 use dfs_proto::ids::LogIndex;
 
@@ -59,6 +60,8 @@ pub(crate) struct Args {
     /// installed with --to
     #[arg(long, value_name = "FILE", requires = "from_servers")]
     pub(crate) ca: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) encryption: Requirement,
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {

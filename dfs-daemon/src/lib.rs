@@ -1,11 +1,13 @@
 //! Host integration for dfs's programs, independent of the cluster: options from a file or the command line
 //! ([`settings`]), the service manager ([`notify`], [`reload`]), logging ([`logging`]), memory ([`memory`], [`memory_limit`]),
 //! the allocator ([`heap`]), the kernel's features ([`kernel`]), descriptors that outlive a process ([`fd_store`]), and
-//! manual pages and completions for packages ([`pages`]). It also has the options that `dfs` passes on to `dfs-master`
-//! ([`master_options`]).
+//! manual pages and completions for packages ([`pages`]). It finds the disks under a directory ([`devices`]) and their
+//! [`encryption`]. It also has the options that `dfs` passes on to `dfs-master` ([`master_options`]).
 
 mod clock;
 pub mod descriptors;
+pub mod devices;
+pub mod encryption;
 pub mod fd_store;
 pub mod fstab;
 pub mod heap;

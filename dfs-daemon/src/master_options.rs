@@ -12,6 +12,8 @@ use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::units::ChunkSize;
 use dfs_proto::values;
 
+use crate::encryption::Requirement;
+
 /// The options of `dfs cluster create` and `dfs-master init`.
 #[derive(Debug, Args)]
 #[command(about = None, long_about = None)]
@@ -28,11 +30,14 @@ pub struct NewCluster {
     /// Address at which other machines reach this master, for tokens and the admin credential (default: the host name)
     #[arg(long, value_name = "HOST[:PORT]", value_parser = advertised)]
     pub advertise: Option<Endpoint>,
+    #[command(flatten)]
+    pub encryption: Requirement,
 }
 
 impl NewCluster {
     pub fn pass_to(&self, master: &mut Command) {
         master.arg("--data").arg(&self.data);
+        master.args(self.encryption.require_encryption.then_some("--require-encryption"));
         pass(master, "replicas", Some(self.replicas));
         pass(master, "chunk-size", Some(self.chunk_size.bytes()));
         pass(master, "advertise", self.advertise.as_ref());

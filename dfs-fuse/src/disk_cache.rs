@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_cache::{Hit, Limits, Reader};
 use dfs_client::data_cache::{DataCache, Pending};
+use dfs_daemon::encryption::Requirement;
 use dfs_daemon::mount_cache::CacheStatus;
 use dfs_disk::real::RealDisk;
 use dfs_proto::chunk::Range;
@@ -56,6 +57,7 @@ pub(crate) struct DiskCache {
 #[derive(Debug)]
 struct State {
     dir: PathBuf,
+    encryption: Requirement,
     limits: Limits,
     /// `None` while the store is not open.
     reader: RwLock<Option<Reader<RealDisk>>>,
@@ -85,10 +87,11 @@ impl Traffic {
 
 impl DiskCache {
     /// Starts the threads, which open the store in the background.
-    pub(crate) fn start(dir: PathBuf, limits: Limits) -> io::Result<Arc<DiskCache>> {
+    pub(crate) fn start(dir: PathBuf, encryption: Requirement, limits: Limits) -> io::Result<Arc<DiskCache>> {
         let state = Arc::new(State {
             health: Health::new(&dir),
             dir,
+            encryption,
             limits,
             reader: RwLock::new(None),
             is_starting: watch::Sender::new(true),

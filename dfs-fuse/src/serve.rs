@@ -225,7 +225,8 @@ impl Base {
         client.lease_directories(config.options.queueing());
         client.cache_large_directories(sizing::name_bytes());
         let disk_cache = config.options.cache_dir.clone().and_then(|dir| {
-            let started = DiskCache::start(dir, sizing::disk_cache_limits(&config.options));
+            let started =
+                DiskCache::start(dir, config.options.encryption, sizing::disk_cache_limits(&config.options));
             started.inspect_err(|error| log::warn!("cannot start the disk cache: {error}")).ok()
         });
         disk_cache.iter().for_each(|cache| client.cache_data_in(Arc::clone(cache) as _));

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use dfs_admin::AdminArgs;
+use dfs_daemon::encryption::Requirement;
 use dfs_daemon::master_options::{CaRecovery, NewCluster, PolicyOptions, RebuildOptions};
 use dfs_daemon::settings::FileArgs;
 use dfs_master::wal::LogConfig;
@@ -277,6 +278,8 @@ pub(crate) struct Run {
     #[arg(long, value_name = "INDEX")]
     pub(crate) accept_metadata_loss: Option<u64>,
     #[command(flatten)]
+    pub(crate) encryption: Requirement,
+    #[command(flatten)]
     pub(crate) audit: AuditArgs,
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
@@ -307,6 +310,11 @@ impl AuditArgs {
 }
 
 impl Run {
+    /// Returns the directories in which the master stores names or keys.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = PathBuf> {
+        std::iter::once(self.data.clone()).chain(self.audit.dir().map(|dir| self.data.join(dir)))
+    }
+
     /// Returns the address to announce, or `None` to keep the recorded host. `bound` is the listening port.
     pub(crate) fn announced(&self, bound: u16) -> Result<Option<Endpoint>, String> {
         let endpoint = match &self.advertise {

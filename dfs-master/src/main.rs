@@ -109,6 +109,7 @@ fn abort_on_panic() {
 
 fn serve(run: &mut Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     Kernel::running().admit(&[Feature::FsyncErrors])?;
+    run.directories().try_for_each(|dir| run.encryption.check(&dir))?;
     if !settings.is_given("listen") {
         start::apply_default_listen(run)?;
     }

@@ -83,6 +83,8 @@ pub(crate) struct DiskHandle {
     measured: AtomicU64,
     /// Seconds for which the disk has been unresponsive while another disk works, or 0.
     hangs_s: AtomicU64,
+    /// Whether the disk was encrypted when that was last known. `pvmove` and `btrfs device add` change it under a running server.
+    pub(crate) encrypted: Mutex<Option<bool>>,
     /// Device number of the filesystem, read once because a disk can hang.
     pub(crate) device: Option<u64>,
 }
@@ -126,14 +128,15 @@ impl DiskHandle {
         os_boot: OsBootId,
         tuning: Tuning,
     ) -> std::io::Result<DiskHandle> {
-        let device = rustix::fs::stat(&path).ok().map(|stat| stat.st_dev);
+        let device = dfs_daemon::mountinfo::device_of(&path);
         let is_rotating = match tuning.disk_type {
-            DiskType::Auto => device.is_some_and(device::is_rotating),
+            DiskType::Auto => device::is_rotating(&path),
             known => known == DiskType::Rotating,
         };
         let threads = tuning.io_threads.max(if is_rotating { 0 } else { FLASH_THREADS });
         Ok(DiskHandle {
             device,
+            encrypted: Mutex::default(),
             store,
             path,
             ix,
@@ -374,6 +377,9 @@ impl DiskHandle {
 
     /// Measures the disk's space. May block.
     pub(crate) fn measure(&self) -> Result<StoreSpace, String> {
+        if let Some(encrypted) = dfs_daemon::encryption::is_encrypted(&self.path) {
+            *self.encrypted.lock() = Some(encrypted);
+        }
         let space = self.store.space().map_err(|error| error.to_string());
         self.space.lock().clone_from(&space);
         self.measured.store(clock::now().0, Ordering::Relaxed);

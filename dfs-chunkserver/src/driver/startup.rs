@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_daemon::encryption::NotEncrypted;
 use dfs_daemon::notify::Startup;
 use dfs_disk::real::RealDisk;
 use dfs_proto::admin::ClusterStatus;
@@ -58,6 +59,8 @@ pub(crate) enum StartError {
          the disk; change the directory's owner only if it is meant to stay on its parent's filesystem"
     )]
     Bare(PathBuf),
+    #[error("{why}")]
+    NotEncrypted { why: NotEncrypted, is_new: bool },
     #[error("disk {0} is full: free some space, because the server writes to it at startup")]
     Full(PathBuf),
     #[error("disk {path} is too small: it has {total} bytes, and at least {DISK_MIN} are needed")]
@@ -109,6 +112,8 @@ impl StartError {
                 source.kind() != std::io::ErrorKind::NotADirectory && !is_resource_exhaustion(source)
             }
             StartError::Disk { source, .. } => source.is_disk_fault(),
+            // Leaving out a disk that is in use would turn a change of the configuration into a loss of replicas.
+            StartError::NotEncrypted { is_new, .. } => *is_new,
             StartError::Full(_) | StartError::NotMounted { .. } | StartError::Bare(_) => true,
             StartError::NoDisk(_)
             | StartError::TooSmall { .. }
@@ -388,7 +393,7 @@ pub(crate) fn disk_report(disk: &DiskHandle, core: &Core) -> DiskReport {
         wants_budget: core.wants_budget(disk.ix),
         reflinks: Some(disk.store.traits().reflinks),
         compresses: disk.store.traits().compresses,
-        encrypted: None,
+        encrypted: *disk.encrypted.lock(),
     }
 }
 

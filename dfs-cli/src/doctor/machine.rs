@@ -14,11 +14,12 @@ use crate::output::shown;
 /// A healthy mount responds in a fraction of this time.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) fn check(etc: &Path, findings: &mut Findings) {
+/// Returns the directories of the mounts' disk caches.
+pub(super) fn check(etc: &Path, findings: &mut Findings) -> Vec<PathBuf> {
     fuse(etc, findings);
     request_timeouts(|name| std::fs::read_to_string(format!("/proc/sys/fs/fuse/{name}")).ok(), findings);
     clock(findings);
-    mounts(findings);
+    mounts(findings)
 }
 
 fn fuse(etc: &Path, findings: &mut Findings) {
@@ -92,12 +93,14 @@ fn clock(findings: &mut Findings) {
     }
 }
 
-fn mounts(findings: &mut Findings) {
+fn mounts(findings: &mut Findings) -> Vec<PathBuf> {
+    let mut caches = Vec::new();
     for Mount { at, .. } in of_dfs().unwrap_or_default() {
         let subject = format!("mount {}", shown(&at));
         let probed = probe(at);
         if let Some(Ok(Some(status))) = &probed {
             super::kernel::mount_limits(&format!("kernel of {subject}"), &status.kernel_limits, findings);
+            caches.extend(status.cache.as_ref().map(|cache| PathBuf::from(&cache.directory)));
         }
         match probed {
             Some(Ok(Some(Status { lost_supervisor: true, .. }))) => findings.advice(
@@ -118,6 +121,7 @@ fn mounts(findings: &mut Findings) {
             ),
         }
     }
+    caches
 }
 
 /// Opens the mount's root on another thread, because the call blocks while the cluster is unreachable. Returns its

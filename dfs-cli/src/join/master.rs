@@ -17,6 +17,7 @@ use crate::output::{say, shown};
 
 pub(super) fn run(target: &Target, token: &Token, masters: &MasterList, args: &Args) -> anyhow::Result<()> {
     let (dir, name) = (directory(token, args.data.as_deref())?, args.name.clone().unwrap_or_else(host_name));
+    args.encryption.check(&dir.0)?;
     let (identity, next) = join(token, masters, &dir, (&name, args.advertise.as_ref()), args.force)?;
     let path = dir.files().credential();
     show(target, &identity, &path, masters)?;

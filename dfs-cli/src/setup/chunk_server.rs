@@ -4,10 +4,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use dfs_daemon::encryption::Requirement;
 use dfs_daemon::fstab::{self, is_mount_point};
 use dfs_daemon::kernel::{Feature, Kernel};
 use dfs_proto::ids::ClusterId;
 use dfs_proto::security::PrincipalRole;
+use dfs_proto::units::ChunkSize;
 
 use super::config_file::{self, ConfigFile, create_dirs};
 use super::{Plan, enrol, service};
@@ -42,6 +44,8 @@ pub(super) struct Args {
     /// Accept a kernel before Linux 5.8. This is safe only if its vendor has backported syncfs's reports of write errors
     #[arg(long)]
     trust_syncfs: bool,
+    #[command(flatten)]
+    encryption: Requirement,
 }
 
 pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> anyhow::Result<()> {
@@ -70,8 +74,10 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
             all.push(disk);
         }
     }
+    let encryption = config.require(args.encryption);
     for (at, disk) in all.iter().enumerate() {
         check_disk(disk, &all, &table, membership.cluster)?;
+        encryption.check(disk)?;
         // A configured directory without a label may be the mount point of a missing disk, which must stay root's.
         let is_new = at >= known || is_mount_point(disk) || disk == Path::new(FALLBACK);
         plan_disk(disk, is_new, user, &table, plan);
@@ -206,7 +212,10 @@ fn plan_disk(disk: &Path, is_new: bool, user: Option<(u32, u32)>, table: &[u8], 
         ));
     }
     if let Some(kind) = disks::unsupported_filesystem(mount) {
-        plan.note(format!("{name} is on {kind}, which is not supported; use ext4 or XFS"));
+        plan.note(format!("{name} is on {kind}, which is not supported; use XFS, btrfs or ext4"));
+    } else if disk.ancestors().find_map(disks::traits).is_some_and(|traits| !traits.reflinks) {
+        let cost = disks::snapshot_cost(ChunkSize::DEFAULT);
+        plan.note(format!("warning: {name} has no reflinks, so {cost}; {}", disks::USE_XFS));
     }
     if !is_new || disk.metadata().is_ok_and(|stat| user.is_none_or(|(uid, _)| uid == stat.uid())) {
         return plan.found(format!("disk {name}"));

@@ -8,6 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use dfs_daemon::encryption::Requirement;
 use dfs_daemon::settings;
 use dfs_proto::checksum::crc32c;
 use toml::{Table, Value};
@@ -113,6 +114,15 @@ impl ConfigFile {
 
     pub(super) fn is_on(&self, key: &str) -> bool {
         self.table.get(key).and_then(Value::as_bool) == Some(true)
+    }
+
+    /// Records `--require-encryption`, if it was given. Returns the requirement that the daemon will have.
+    pub(super) fn require(&mut self, given: Requirement) -> Requirement {
+        const KEY: &str = "require-encryption";
+        if given.require_encryption {
+            self.set(KEY, true);
+        }
+        Requirement { require_encryption: given.require_encryption || self.is_on(KEY) }
     }
 
     /// Returns a list of strings, which may be written as a single one.

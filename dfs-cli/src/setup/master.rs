@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use dfs_auth::paths::MASTER_DATA;
+use dfs_daemon::encryption::Requirement;
 use dfs_daemon::kernel::{Feature, Kernel};
 use dfs_proto::conn::{Endpoint, host_name, port};
 use dfs_proto::security::{PrincipalRole, Token};
@@ -31,6 +32,8 @@ pub(super) struct Args {
     /// For a new cluster: the default replication goal, from 1 to 16 (default: 3)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=16), conflicts_with = "token_file")]
     replicas: Option<u8>,
+    #[command(flatten)]
+    encryption: Requirement,
 }
 
 pub(super) fn plan<'a>(target: &'a Target, args: &'a Args, plan: &mut Plan<'a>) -> anyhow::Result<()> {
@@ -44,6 +47,9 @@ pub(super) fn plan<'a>(target: &'a Target, args: &'a Args, plan: &mut Plan<'a>) 
     if let Some(at) = dfs_daemon::fstab::missing_mount(&fstab, &dir.0) {
         bail!("the data directory {} is not mounted; mount {} first", shown(&dir.0), shown(at));
     }
+    let encryption = config.require(args.encryption);
+    encryption.check(&dir.0)?;
+    config.get("audit-log").into_iter().try_for_each(|log| encryption.check(&dir.0.join(log)))?;
     let is_new = dir.cluster()?.is_none();
     if let Some(user) = service::user(PROGRAM, plan)?.filter(|_| !dir.0.exists()) {
         let path = dir.0.clone();

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dfs_client::Queueing;
+use dfs_daemon::encryption::Requirement;
 use dfs_proto::security::{Export, Squash};
 use dfs_proto::values::{self, BadValue};
 
@@ -45,6 +46,8 @@ pub(crate) struct Options {
     pub(crate) cache_dir: Option<PathBuf>,
     /// The size of that cache; `None` is the default.
     pub(crate) cache_dir_bytes: Option<u64>,
+    /// Whether that cache stays off on a disk that is not encrypted.
+    pub(crate) encryption: Requirement,
     /// Worker threads; `None` follows the cores.
     pub(crate) threads: Option<u8>,
     pub(crate) max_background: u16,
@@ -210,6 +213,7 @@ impl Options {
             cache_bytes: None,
             cache_dir: None,
             cache_dir_bytes: None,
+            encryption: Requirement::default(),
             threads: None,
             max_background: MAX_BACKGROUND,
             busy_poll: true,
@@ -277,6 +281,7 @@ impl Options {
             "nowritebehind" => self.write_behind = false,
             "sharedwal" => self.shared_wal = true,
             "nosharedwal" => self.shared_wal = false,
+            "require-encryption" => self.encryption.require_encryption = true,
             "submounts" => self.submounts = true,
             "tcp" => self.tcp_only = true,
             "nonempty" => self.non_empty = true,

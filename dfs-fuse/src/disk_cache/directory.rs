@@ -6,15 +6,17 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
+use dfs_daemon::encryption::Requirement;
 use dfs_disk::real::RealDisk;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 /// Opens this user's subdirectory of `dir`. Creates both, but not the parent of `dir`, whose absence suggests an unmounted disk.
-pub(super) fn open(dir: &Path) -> io::Result<RealDisk> {
+pub(super) fn open(dir: &Path, encryption: Requirement) -> io::Result<RealDisk> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let uid = rustix::process::geteuid().as_raw();
     let own = dir.join(format!("dfs-cache-{uid}"));
+    encryption.check(&own).map_err(io::Error::other)?;
     for path in [dir, &own].into_iter().filter(|path| !path.exists()) {
         let parent = path.parent().unwrap_or(path);
         if !parent.exists() {

@@ -145,7 +145,7 @@ impl Keeper {
 
     fn open(&mut self) -> io::Result<()> {
         let state = &self.state;
-        let disk = directory::open(&state.dir)?;
+        let disk = directory::open(&state.dir, state.encryption)?;
         let (reader, writer) = loop {
             match dfs_cache::open(disk.clone(), state.limits, || state.health.note_keeper(true)) {
                 Err(error)

@@ -16,6 +16,7 @@ use crate::driver::{clock, start};
 
 pub(crate) fn run(args: &Init) -> anyhow::Result<()> {
     let at = shell_word(&args.data);
+    args.encryption.check(&args.data)?;
     let disk = start::prepare(&args.data)?;
     let identity = Identity {
         cluster: ClusterId(u128::from(start::random()?) << 64 | u128::from(start::random()?)),

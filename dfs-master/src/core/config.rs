@@ -103,6 +103,8 @@ pub struct CoreConfig {
     pub renew_after_ms: u64,
     /// Whether this master listens on an address other than loopback.
     pub beyond_loopback: bool,
+    /// Whether the data directory and the audit log are both encrypted at rest, if that is known.
+    pub encrypted: Option<bool>,
     /// Whether the policy emits a [`crate::core::io::Effect::LogLoad`] each second.
     pub load_log: bool,
     /// The human-readable version of this build.
@@ -160,6 +162,7 @@ impl CoreConfig {
             key_life_ms: 3_600_000,
             renew_after_ms: 30 * 86_400_000,
             beyond_loopback: false,
+            encrypted: None,
             load_log: false,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }

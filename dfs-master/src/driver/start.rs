@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
 use dfs_auth::MasterFiles;
+use dfs_daemon::encryption;
 use dfs_daemon::notify::Startup;
 use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
@@ -271,6 +272,7 @@ fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::
         checkpoint_bytes: run.snapshot_bytes,
         checkpoint_records: run.snapshot_records,
         renew_after_ms: run.renew_after_ms,
+        encrypted: encryption::all(run.directories().map(|dir| encryption::is_encrypted(&dir))),
         load_log: run.load_log_bytes > 0,
         seed: random()?,
         term_skip: term_skip()?,

@@ -24,6 +24,9 @@ pub struct Resources {
     /// `None` if this master keeps no audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audit: Option<AuditHealth>,
+    /// Whether the data directory and the audit log are both encrypted at rest. `None` if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypted: Option<bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

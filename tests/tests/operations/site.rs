@@ -3,6 +3,7 @@
 mod boot;
 mod disks;
 mod elections;
+mod encryption;
 mod first_master;
 mod setup;
 

@@ -54,7 +54,7 @@ pub(super) async fn check_directories<'a>(
 ) -> Result<Disks<'a>, StartError> {
     let began = clock::now();
     loop {
-        let checked: Vec<_> = config.disks.iter().map(|path| check_directory(path)).collect();
+        let checked: Vec<_> = config.disks.iter().map(|path| check_directory(config, path)).collect();
         let is_late = |error: &StartError| match error {
             StartError::Unusable { source, .. } => source.kind() == ErrorKind::PermissionDenied,
             StartError::NotMounted { .. } | StartError::Bare(_) => true,
@@ -211,7 +211,7 @@ pub(crate) fn open_added(
     (label, os_boot): (Label, OsBootId),
     starts: u64,
 ) -> Result<Store<RealDisk>, StartError> {
-    let disk = check_directory(path)?;
+    let disk = check_directory(config, path)?;
     let disks = Disks { config, paths: vec![path.to_owned()], disks: vec![disk], missing: Vec::new() };
     let expect = Expect { cluster: label.cluster, server: Some(label.server), os_boot };
     let (store, opened) =
@@ -256,7 +256,7 @@ fn store_config(config: &Config) -> StoreConfig {
     StoreConfig { open_files: (most / config.disks.len().max(1)).max(4), ..all }
 }
 
-fn check_directory(path: &Path) -> Result<RealDisk, StartError> {
+fn check_directory(config: &Config, path: &Path) -> Result<RealDisk, StartError> {
     // Before the lock file is created in the directory.
     mounts::check(path)?;
     let unusable = |source: std::io::Error| match source.kind() {
@@ -267,6 +267,10 @@ fn check_directory(path: &Path) -> Result<RealDisk, StartError> {
         ErrorKind::NotFound => StartError::NoDisk(path.to_owned()),
         _ => unusable(source),
     })?;
+    config
+        .encryption
+        .check(path)
+        .map_err(|why| StartError::NotEncrypted { why, is_new: !path.join(LABEL).exists() })?;
     match disk.lock() {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::WouldBlock => {

@@ -63,6 +63,7 @@ impl Core {
             memory_used_bytes: memory.used,
             memory_limit_bytes: memory.limit,
             audit: self.engine.audit_health(),
+            encrypted: self.config.encrypted,
         })
     }
 
