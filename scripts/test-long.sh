@@ -9,8 +9,8 @@
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-parts=(simulator scale conversions protected mutations differential histories histories_6_1 caches writebehind upgrades mirrors kernels release
-  stress databases applications restarts gateway kubernetes reexports systemd install rustdoc)
+parts=(simulator scale conversions btrfs protected mutations differential histories histories_6_1 caches writebehind upgrades mirrors kernels release
+  stress databases applications restarts gateway kubernetes reexports encryption systemd install rustdoc)
 
 long_tests() { test_cargo test --profile dev --workspace --locked --quiet "$@"; }
 
@@ -27,6 +27,11 @@ part_simulator() {
 part_scale() { PROFILE=dev scripts/bench-scale.sh --servers 300 --clients 300 --files 100000 --seconds 3; }
 part_conversions() {
   for fs in ext4 xfs; do scripts/delay.sh 1 "$bin/powercut" --conversions --spread each --fs $fs --cuts 12; done
+}
+part_btrfs() {
+  need_packages btrfs-progs
+  DFS_TEST_BTRFS=1 long_tests --test faults -- --include-ignored --test-threads 2 full_disks:: on_btrfs
+  scripts/delay.sh 1 "$bin/powercut" --spread each --fs btrfs --cuts 24 --seed "$seed"
 }
 part_protected() {
   mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
@@ -83,6 +88,7 @@ part_reexports() {
   scripts/test-samba.sh
   scripts/test-nfs.sh
 }
+part_encryption() { scripts/test-encryption.sh; }
 part_systemd() { scripts/test-systemd.sh; }
 part_install() { scripts/test-install.sh; }
 part_rustdoc() { scripts/check.sh docs; }

@@ -45,6 +45,8 @@ DELEGATED = {
     **dict.fromkeys(["chmod 755 /usr/local/sbin/link-snapshots", "smbpasswd ", "smbcontrol ", "smbclient "], "scripts/test-samba.sh"),
     **dict.fromkeys(["sysctl -p /etc/sysctl.d/90-nfs.conf", "exportfs ", "mount -t nfs "], "scripts/test-nfs.sh"),
 }
+# Pages whose commands need more than a container offers, and the test that reads the page and runs all of them.
+DELEGATED_PAGES = {"docs/guide/encryption.md": "scripts/test-encryption.sh"}
 CRATES = {"dfs-client": "dfs-fuse", "dfs-tools": "dfs-cli"}
 PROMPT = re.compile(r"([\w\[\]-]*)# (.+)")
 TIMEOUT_S = 75
@@ -64,7 +66,8 @@ class Example:
     output: str = ""
 
     def delegate(self) -> str | None:
-        return next((test for prefix, test in DELEGATED.items() if self.command.startswith(prefix)), None)
+        by_prefix = (test for prefix, test in DELEGATED.items() if self.command.startswith(prefix))
+        return DELEGATED_PAGES.get(self.where.partition(":")[0]) or next(by_prefix, None)
 
 
 @dataclass
@@ -96,7 +99,7 @@ def parse_block(name: str, language: str, lines: list[tuple[int, str]]) -> Block
             in_heredoc = line != "EOF"
         elif language == "sh" or not examples or re.match(r"\S*[#$] (?!HELP |TYPE )", line):
             examples.append(parse_command(where, "# " + line if language == "sh" else line))
-            in_heredoc = line.endswith("<<EOF")
+            in_heredoc = line.endswith(("<<EOF", "<<'EOF'"))
         else:
             examples[-1].sample.append(number)
     return Block(examples)
@@ -144,7 +147,8 @@ def check_coverage(page: Path, blocks: list[Block]) -> list[str]:
     for example in (example for block in blocks for example in block.examples):
         if test := example.delegate():
             # No further arguments may follow, except a directory or a package revision.
-            if not re.search(re.escape(example.command) + r'(?m:"? *($|[>|;&)"\d]))', script_code(test)):
+            wanted = str(page.relative_to(ROOT)) if test in DELEGATED_PAGES.values() else example.command
+            if not re.search(re.escape(wanted) + r'(?m:"? *($|[>|;&)"\d]))', script_code(test)):
                 errors.append(f"{example.where}: {test} does not run `{example.command}`")
             callers = "".join(map(script_code, [".ci/run", "scripts/test.sh", "scripts/test-long.sh", "scripts/test-systemd.sh"]))
             if test != ".ci/run" and test.removeprefix("scripts") not in callers:
