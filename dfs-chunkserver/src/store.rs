@@ -407,12 +407,18 @@ impl<D: Disk> Store<D> {
         self.disk.sync_dir("")
     }
 
-    /// Reads the label past the page cache, so that the caller can time the device.
+    /// Reads a block past the page cache, so that the caller can time the device.
     ///
     /// # Errors
-    /// If the label cannot be read.
+    /// If the block cannot be read.
     pub fn probe(&self) -> std::io::Result<()> {
-        self.disk.open_past_cache(LABEL)?.read_at(&mut [0; layout::BLOCK], 0).map(drop)
+        // btrfs keeps a file as small as the label in its cached metadata, so the lock file gets a second block.
+        let (path, at) =
+            if self.traits().is_btrfs { (dfs_disk::LOCK_FILE, layout::BLOCK as u64) } else { (LABEL, 0) };
+        if self.disk.open_past_cache(path)?.read_at(&mut [0; layout::BLOCK], at)? == 0 && at > 0 {
+            self.disk.open(path, dfs_disk::Open::Existing)?.write_at(&[std::io::IoSlice::new(b"\n")], at)?;
+        }
+        Ok(())
     }
 
     /// Returns the counters, which start at zero when the disk is opened.

@@ -2,6 +2,9 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, StatxFlags};
 
 pub const PATH: &str = "/proc/self/mountinfo";
 /// The types of a dfs mount: with a block device, and without one.
@@ -43,6 +46,18 @@ impl Entry {
 /// Returns the entries in the table's order, without malformed lines.
 pub fn parse(table: &[u8]) -> impl DoubleEndedIterator<Item = Entry> {
     table.split(|byte| *byte == b'\n').filter_map(entry)
+}
+
+/// Returns the device number of the filesystem that holds `path`. Unlike `st_dev`, it is the same for all subvolumes of a btrfs.
+#[must_use]
+pub fn device_of(path: &Path) -> Option<u64> {
+    let id =
+        rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok().map(|stat| stat.stx_mnt_id);
+    let mount = parse(&std::fs::read(PATH).unwrap_or_default()).find(|mount| Some(mount.id.into()) == id);
+    // Linux reports a mount's ID since 5.8.
+    mount
+        .map(|mount| rustix::fs::makedev(mount.device.0, mount.device.1))
+        .or_else(|| Some(rustix::fs::stat(path).ok()?.st_dev))
 }
 
 /// Parses `ID PARENT MAJOR:MINOR ROOT POINT OPTIONS TAG... - TYPE SOURCE OPTIONS`.

@@ -50,8 +50,10 @@ pub struct Space {
 pub struct Traits {
     /// [`DiskFile::copy_to`] shares blocks instead of copying them.
     pub reflinks: bool,
-    /// It can compress data, unless the file has preallocated space.
+    /// It compresses new data.
     pub compresses: bool,
+    /// Every overwrite takes space, and a file that ever had preallocated space is not compressed.
+    pub is_btrfs: bool,
 }
 
 /// A directory tree on one device. Cloning is cheap, and clones refer to the same tree.
@@ -99,6 +101,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
         }
     }
     fn space(&self) -> io::Result<Space>;
+    /// Does a filesystem's periodic upkeep, with a recent result of [`Disk::space`]. May block.
+    fn refresh(&self, _space: Space) {}
     /// Returns the filesystem's features. The first call may block on the disk.
     fn traits(&self) -> Traits {
         Traits::default()

@@ -4,6 +4,7 @@
 //! opened relative to the root's descriptor, so renaming the root or mounting over it cannot redirect writes to another
 //! filesystem.
 
+mod btrfs;
 mod reflinks;
 
 use std::fs::File;
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use self::btrfs::Btrfs;
 use crate::descriptors::retry;
 use crate::{Disk, DiskFile, Entry, LOCK_FILE, Open, Space, Traits};
 
@@ -40,7 +42,8 @@ struct Root {
     lock: Mutex<Option<File>>,
     /// Cleared permanently once the filesystem reports that it does not support RWF_NOWAIT.
     nowait: AtomicBool,
-    traits: OnceLock<Traits>,
+    reflinks: OnceLock<bool>,
+    btrfs: Option<Btrfs>,
 }
 
 /// An open file of a [`RealDisk`].
@@ -62,11 +65,12 @@ impl RealDisk {
             rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         })?;
         Ok(RealDisk(Arc::new(Root {
+            btrfs: (magic(&dir) == Some(BTRFS)).then(|| Btrfs::new(&dir)),
             dir,
             path: root.to_path_buf(),
             lock: Mutex::new(None),
             nowait: AtomicBool::new(true),
-            traits: OnceLock::new(),
+            reflinks: OnceLock::new(),
         })))
     }
 
@@ -148,6 +152,10 @@ fn check_writable(fd: impl AsFd) -> io::Result<()> {
     }
 }
 
+fn magic(dir: &OwnedFd) -> Option<u32> {
+    u32::try_from(rustix::fs::fstatfs(dir).ok()?.f_type).ok()
+}
+
 fn to_off(value: u64) -> io::Result<i64> {
     i64::try_from(value).map_err(|_| Errno::FBIG.into())
 }
@@ -216,7 +224,9 @@ impl Disk for RealDisk {
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        Ok(rustix::fs::unlinkat(&self.0.dir, relative(path)?, AtFlags::empty())?)
+        rustix::fs::unlinkat(&self.0.dir, relative(path)?, AtFlags::empty())?;
+        self.0.btrfs.iter().for_each(Btrfs::note_removal);
+        Ok(())
     }
 
     fn exists(&self, path: &str) -> io::Result<bool> {
@@ -239,19 +249,27 @@ impl Disk for RealDisk {
     }
 
     fn space(&self) -> io::Result<Space> {
-        let stat = rustix::fs::fstatvfs(&self.0.dir)?;
-        // f_bavail excludes the blocks reserved for root, which the server must not fill even if it runs as root.
-        let space = Space { total: stat.f_blocks * stat.f_frsize, free: stat.f_bavail * stat.f_frsize };
-        Ok(with_inodes(space, stat.f_files, stat.f_favail))
+        let query = || {
+            let stat = rustix::fs::fstatvfs(&self.0.dir)?;
+            // f_bavail excludes the blocks reserved for root, which the server must not fill even if it runs as root.
+            let space = Space { total: stat.f_blocks * stat.f_frsize, free: stat.f_bavail * stat.f_frsize };
+            Ok(with_inodes(space, stat.f_files, stat.f_favail))
+        };
+        self.0.btrfs.as_ref().map_or_else(query, |btrfs| btrfs.space(&self.0.dir, query))
+    }
+
+    fn refresh(&self, space: Space) {
+        self.0.btrfs.iter().for_each(|btrfs| btrfs.refresh(&self.0.dir, space));
     }
 
     fn traits(&self) -> Traits {
-        *self.0.traits.get_or_init(|| {
-            let magic =
-                rustix::fs::fstatfs(&self.0.dir).ok().and_then(|stat| u32::try_from(stat.f_type).ok());
-            let reflinks = reflinks::probe(&self.0.dir).unwrap_or(matches!(magic, Some(BTRFS | XFS)));
-            Traits { reflinks, compresses: magic == Some(BTRFS) }
-        })
+        let Root { dir, btrfs, .. } = &*self.0;
+        let probe = || reflinks::probe(dir).unwrap_or_else(|| matches!(magic(dir), Some(BTRFS | XFS)));
+        Traits {
+            reflinks: *self.0.reflinks.get_or_init(probe),
+            compresses: btrfs.as_ref().is_some_and(Btrfs::compresses),
+            is_btrfs: btrfs.is_some(),
+        }
     }
 
     fn lock(&self) -> io::Result<()> {
@@ -274,6 +292,9 @@ impl RealFile {
         let mut memory = vec![0; len + PAGE];
         let shift = memory.as_ptr().align_offset(PAGE);
         let pages = memory.get_mut(shift..shift + len).ok_or(Errno::NOMEM)?;
+        if self.root.btrfs.is_some() {
+            btrfs::evict(&self.file, offset, buf.len() as u64);
+        }
         let mut done = 0;
         while done < len {
             match rustix::io::pread(&self.file, &mut pages[done..], offset - skip as u64 + done as u64) {
@@ -290,6 +311,22 @@ impl RealFile {
         let n = done.saturating_sub(skip).min(buf.len());
         buf[..n].copy_from_slice(&pages[skip..skip + n]);
         Ok(n)
+    }
+
+    /// Frees space for a write at `offset` that would need none on other filesystems. Returns whether to repeat the write.
+    fn make_space_for(&self, offset: u64) -> bool {
+        let overwrites = || self.len().is_ok_and(|len| offset < len.next_multiple_of(PAGE as u64));
+        self.root.btrfs.as_ref().is_some_and(|btrfs| overwrites() && btrfs.release_ballast())
+    }
+
+    /// Runs a call that may rewrite the block at `offset`.
+    fn rewriting(&self, offset: u64, call: impl Fn() -> Result<(), Errno>) -> io::Result<()> {
+        loop {
+            match call() {
+                Err(Errno::NOSPC) if self.make_space_for(offset) => {}
+                result => return Ok(result?),
+            }
+        }
     }
 }
 
@@ -346,6 +383,7 @@ impl DiskFile for RealFile {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(n) => n,
                 Err(Errno::INTR) => continue,
+                Err(Errno::NOSPC) if self.make_space_for(at) => continue,
                 Err(errno) => return Err(errno.into()),
             };
             at += n as u64;
@@ -372,7 +410,7 @@ impl DiskFile for RealFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        Ok(rustix::fs::ftruncate(&self.file, len)?)
+        self.rewriting(len, || rustix::fs::ftruncate(&self.file, len))
     }
 
     fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -381,7 +419,7 @@ impl DiskFile for RealFile {
 
     fn punch(&self, offset: u64, len: u64) -> io::Result<()> {
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(rustix::fs::fallocate(&self.file, how, offset, len)?)
+        self.rewriting(offset, || rustix::fs::fallocate(&self.file, how, offset, len))
     }
 
     fn start_writeback(&self, offset: u64, len: u64) -> io::Result<()> {

@@ -70,6 +70,14 @@ impl Sandbox {
         ));
     }
 
+    /// Like [`Sandbox::disk`], with a btrfs that compresses. Its metadata takes a further 80 MiB.
+    pub fn btrfs_disk(&self, name: &str, mib: u64) {
+        self.sh(&format!(
+            "truncate -s {}M {name}.img; mkfs.btrfs -q {name}.img; mkdir {name}; mount -o loop,compress=zstd:1 {name}.img {name}",
+            mib + 80
+        ));
+    }
+
     /// Starts a chunk server. It sees the file `NAME.hosts` as its hosts file, if that exists.
     pub fn server(&mut self, name: &str, options: &str) {
         let command = format!(

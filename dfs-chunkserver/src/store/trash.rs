@@ -198,6 +198,7 @@ impl<D: Disk> Store<D> {
     /// If the filesystem cannot report it.
     pub fn space(&self) -> Result<StoreSpace, StoreError> {
         let space = self.disk.space().map_err(StoreError::io("cannot query free space"))?;
+        self.disk.refresh(space);
         let Space { total, free } = space;
         Ok(StoreSpace {
             total,

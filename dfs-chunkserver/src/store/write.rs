@@ -7,7 +7,7 @@
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
-use dfs_disk::{Disk, DiskFile, Open};
+use dfs_disk::{Disk, DiskFile, Open, Traits};
 use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::ChunkId;
@@ -24,6 +24,7 @@ use super::pack::Data;
 use super::packed::Cause;
 use super::pieces::{Piece, Write};
 use super::read::{ReadMode, matches, read_unverified};
+use super::space::reserve_of;
 use super::table::{HOLE, Table, entry_of, sector_of};
 
 /// The largest preallocation step for a sequential writer: an eighth of a 64 MiB chunk.
@@ -85,6 +86,9 @@ impl<D: Disk> Store<D> {
         let (new, overwritten) = count(old.map(|body| &body.table), pieces);
         let new_bytes = u64::from(new) * u64::from(BLOCK_SIZE);
         self.space_budget.take(&self.disk, new_bytes).inspect_err(|_| self.counters.no_space.add(1))?;
+        if let Some(body) = old.filter(|_| overwritten > 0 && state.packed.is_none()) {
+            self.check_space_to_overwrite(body, overwritten)?;
+        }
         self.before_data_change(state)?;
         let is_new = state.lifecycle == Lifecycle::Uncreated;
         if is_new {
@@ -95,6 +99,7 @@ impl<D: Disk> Store<D> {
         if let Some(body) = &state.body
             && !is_new
             && new > 0
+            && !self.traits().is_btrfs
         {
             preallocate_for_write(body, pieces, overwritten > 0)
                 .inspect_err(|_| self.counters.no_space.add(1))?;
@@ -124,6 +129,22 @@ impl<D: Disk> Store<D> {
         let end = pieces.iter().map(|piece| piece.block() + piece.blocks()).max().unwrap_or(0);
         state.blocks = state.blocks.max(end);
         self.commit(state, Cause::Write)
+    }
+
+    /// Refuses an overwrite that would take new blocks from the last half of the reserve. Running out of space in the middle of
+    /// it would fail the replica.
+    fn check_space_to_overwrite(&self, body: &Body<D::File>, blocks: u32) -> Result<(), StoreError> {
+        let (ChunkFile::Own(file), Traits { reflinks: true, is_btrfs, .. }) = (&*body.file, self.traits())
+        else {
+            return Ok(());
+        };
+        let space = self.disk.space().map_err(StoreError::io("cannot query free space"))?;
+        let is_full = space.free < reserve_of(space) / 2 + u64::from(blocks) * u64::from(BLOCK_SIZE);
+        if is_full && (is_btrfs || !file.shared_ranges().is_empty()) {
+            self.counters.no_space.add(1);
+            return Err(StoreError::NoSpace);
+        }
+        Ok(())
     }
 
     /// Builds the partially written blocks. Each block's old data is verified before the new data is applied.
@@ -272,7 +293,7 @@ impl<D: Disk> Store<D> {
             return;
         }
         stream.next = range.end();
-        if stream.next > stream.attempted {
+        if stream.next > stream.attempted && !self.traits().is_btrfs {
             stream.step = stream.step.saturating_mul(2).min(STEP_MAX);
             let upto = stream.next.saturating_add(stream.step).min(self.config.chunk_size.bytes());
             let len = u64::from(upto - stream.next);

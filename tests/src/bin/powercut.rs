@@ -19,7 +19,7 @@ struct Cli {
     /// Number of power cuts
     #[arg(long, default_value_t = 10)]
     cuts: u64,
-    /// ext4 or xfs
+    /// ext4, xfs or btrfs
     #[arg(long, default_value = "ext4")]
     fs: FsKind,
     /// one: all state on one filesystem; each: one for every process, of which one or all are cut

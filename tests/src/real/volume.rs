@@ -16,7 +16,7 @@ use anyhow::{Context, bail};
 
 use super::clock;
 
-/// `FS_IOC_SHUTDOWN`, the same number for ext4 and xfs: `_IOR('X', 125, __u32)`.
+/// `FS_IOC_SHUTDOWN`, the same number for ext4, xfs and btrfs: `_IOR('X', 125, __u32)`.
 const SHUTDOWN: libc::c_ulong = 0x8004_587d;
 /// Shuts down without flushing the journal, like a power cut.
 const NO_LOG_FLUSH: u32 = 2;
@@ -29,6 +29,8 @@ const UNMOUNTED: Duration = Duration::from_secs(10);
 pub enum FsKind {
     Ext4,
     Xfs,
+    /// With compression. Cutting its power needs Linux 6.19.
+    Btrfs,
 }
 
 impl FromStr for FsKind {
@@ -38,7 +40,8 @@ impl FromStr for FsKind {
         match text {
             "ext4" => Ok(FsKind::Ext4),
             "xfs" => Ok(FsKind::Xfs),
-            _ => Err(format!("{text:?}: expected ext4 or xfs")),
+            "btrfs" => Ok(FsKind::Btrfs),
+            _ => Err(format!("{text:?}: expected ext4, xfs or btrfs")),
         }
     }
 }
@@ -48,6 +51,7 @@ impl std::fmt::Display for FsKind {
         f.write_str(match self {
             FsKind::Ext4 => "ext4",
             FsKind::Xfs => "xfs",
+            FsKind::Btrfs => "btrfs",
         })
     }
 }
@@ -73,6 +77,7 @@ impl Volume {
         match kind {
             FsKind::Ext4 => run("mkfs.ext4", &["-q", "-e", "remount-ro", "-E", "nodiscard", &image])?,
             FsKind::Xfs => run("mkfs.xfs", &["-q", "-K", &image])?,
+            FsKind::Btrfs => run("mkfs.btrfs", &["-q", "-K", &image])?,
         };
         let device = run("losetup", &["--find", "--show", &image])?.trim().to_owned();
         let mut volume = Volume { kind, device, at: at.to_owned(), mounted: false };
@@ -92,7 +97,11 @@ impl Volume {
     /// When it is already mounted, or the kernel rejects it.
     pub fn mount(&mut self) -> anyhow::Result<()> {
         let works = clock::poll(UNMOUNTED, || {
-            run("mount", &["-t", &self.kind.to_string(), &self.device, &self.at.display().to_string()])?;
+            let options = if self.kind == FsKind::Btrfs { "compress=zstd:1" } else { "defaults" };
+            run(
+                "mount",
+                &["-t", &self.kind.to_string(), "-o", options, &self.device, &self.at.display().to_string()],
+            )?;
             // A process that has just died may keep the shut-down filesystem alive. The mount then reuses that
             // instance, and does not replay the journal.
             if File::open(&self.at).and_then(|root| root.sync_all()).is_ok() {

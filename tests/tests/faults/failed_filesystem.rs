@@ -49,6 +49,12 @@ fn every_sync_fails_after_a_shutdown() {
 }
 
 #[test]
+#[ignore = "needs Linux 6.19; scripts/test-long.sh runs it"]
+fn every_sync_fails_after_a_shutdown_on_btrfs() {
+    assert_every_sync_fails(FsKind::Btrfs, Volume::cut);
+}
+
+#[test]
 fn sync_fails_on_a_read_only_superblock() {
     let (dir, volume) = volume(FsKind::Ext4);
     let disk = RealDisk::new(volume.path()).unwrap();

@@ -1,4 +1,5 @@
 //! Clusters with default settings on small ext4 disks: ENOSPC, reuse of freed space, and writes close to the limit.
+//! `DFS_TEST_BTRFS=1` gives them disks with btrfs and compression, so the data that fills a disk is random.
 
 use std::time::Duration;
 
@@ -7,10 +8,17 @@ use dfs_tests::sandbox::Sandbox;
 
 /// Starts a cluster with one replica on each of these disks, whose sizes are in MiB.
 fn cluster(disks: &[u64]) -> Sandbox {
+    cluster_on(
+        if std::env::var_os("DFS_TEST_BTRFS").is_some() { Sandbox::btrfs_disk } else { Sandbox::disk },
+        disks,
+    )
+}
+
+fn cluster_on(make_disk: fn(&Sandbox, &str, u64), disks: &[u64]) -> Sandbox {
     let mut sandbox = Sandbox::enter("127.0.0.1 localhost");
     sandbox.master(disks.len().try_into().expect("few disks"), "");
     for (n, mib) in (1..).zip(disks) {
-        sandbox.disk(&format!("cs{n}"), *mib);
+        make_disk(&sandbox, &format!("cs{n}"), *mib);
         sandbox.server(&format!("cs{n}"), "--master localhost:9400 --listen 127.0.0.1:0 --admin off");
     }
     sandbox.mount("mnt", "--master localhost:9400");
@@ -22,7 +30,7 @@ fn available_mib(sandbox: &Sandbox) -> u64 {
 }
 
 fn write(name: &str, mib: u64) -> String {
-    format!("dd if=/dev/zero of=mnt/{name} bs=1M count={mib} conv=fsync status=none")
+    format!("dd if=/dev/urandom of=mnt/{name} bs=1M count={mib} conv=fsync status=none")
 }
 
 fn assert_enospc(sandbox: &Sandbox, script: &str) {
@@ -54,10 +62,11 @@ fn timed_space_freed_by_rm_or_truncation_is_usable_at_once() {
     assert!(freed.abs_diff(empty) < empty / 5, "{freed} MiB of {empty}");
     // Without a writer's demand, the deletion would start after 60 s.
     assert_within(45, || sandbox.sh(&format!("fallocate -l 150M mnt/next; {}", write("next", 20))));
+    sandbox.sh("head -c 150M /dev/urandom > source");
     for _ in 0..4 {
-        sandbox.sh(&write("next", 150));
+        sandbox.sh("dd if=source of=mnt/next bs=1M conv=fsync status=none");
     }
-    sandbox.sh("cmp -n 150M mnt/next /dev/zero; grep keep mnt/keep");
+    sandbox.sh("cmp mnt/next source; grep keep mnt/keep");
     sandbox.sh("export DFS_MASTER=localhost
         dfs status | grep 'purged early'; dfs events --kind trash-purged | grep .");
     sandbox.wait_for("dfs --master localhost fsck");
@@ -121,7 +130,7 @@ fn space_of_deleted_small_files_is_usable_at_once() {
     sandbox.sh("cat mnt/new/* | cmp - part");
 
     // Another program takes the rest of the disk.
-    sandbox.sh("cat /dev/zero > cs1/ballast || true; dd if=/dev/zero of=cs1/rest bs=1k || true");
+    sandbox.sh("cat /dev/urandom > cs1/ballast || true; dd if=/dev/urandom of=cs1/rest bs=1k || true");
     sandbox.sh("truncate -s 100 mnt/new/0001; sync mnt/new/0001; rm mnt/new/0002; rm cs1/ballast cs1/rest");
     sandbox.sh("head -c 60100 part | cmp - <(cat mnt/new/000[01])");
     sandbox.sh("cmp -n 60000 -i 0:120000000 mnt/old/2000 source");
@@ -135,7 +144,7 @@ fn truncation_does_not_wait_for_space() {
     // Another program takes all free space, and that of the reserve.
     sandbox.sh("rm cs1/disk/packs/reserve
         fallocate -l $(( $(stat -f -c '%a * %S' cs1) - (1 << 20) )) cs1/filler
-        cat /dev/zero > cs1/ballast || true; dd if=/dev/zero of=cs1/rest bs=1k || true");
+        cat /dev/urandom > cs1/ballast || true; dd if=/dev/urandom of=cs1/rest bs=1k || true");
     sandbox.sh("timeout 30 truncate -s 59000 mnt/a mnt/b; head -c 59000 source | cmp - mnt/a");
     assert_enospc(&sandbox, "timeout 30 truncate -s 60000 mnt/a");
     assert_enospc(&sandbox, "timeout 30 dd if=source of=mnt/a oflag=append conv=notrunc,fsync");
@@ -170,4 +179,55 @@ fn allocated_space_is_kept_from_other_files() {
     assert_enospc(&sandbox, &write("other", before - 100));
     assert_enospc(&sandbox, &format!("for n in $(seq 20); do {}; done", write("small$n", 20)));
     sandbox.sh("dd if=/dev/urandom of=mnt/held bs=1M count=200 conv=notrunc,fsync status=none");
+}
+
+/// On btrfs, an overwrite and a header's update need space too.
+#[test]
+fn replicas_survive_when_another_program_fills_btrfs() {
+    let sandbox = cluster_on(Sandbox::btrfs_disk, &[200]);
+    sandbox.sh("head -c 3M /dev/urandom > source; for f in a b c; do cp source mnt/$f; done; sync mnt/?
+        cat /dev/urandom > cs1/ballast || true; sync -f cs1; dd if=/dev/urandom of=cs1/rest bs=4k oflag=dsync || true");
+    assert_enospc(&sandbox, "timeout 60 dd if=/dev/urandom of=mnt/a bs=1M count=2 conv=notrunc,fsync");
+    sandbox.sh("truncate -s 1000001 source mnt/b mnt/c; sync mnt/b mnt/c; cmp source mnt/b; cmp -n 1000001 source mnt/a; rm cs1/ballast; sync -f cs1");
+    sandbox.wait_for("dd if=source of=mnt/a conv=notrunc,fsync");
+    sandbox.sh("export DFS_MASTER=localhost; dfs --json status | jq -e '.replicas_failed_total == 0'; dfs server list | grep ' good '");
+    sandbox.wait_for("dfs --master localhost fsck");
+}
+
+#[test]
+fn repair_space_counts_only_where_a_copy_may_go() {
+    let cases = [
+        (["rack=a", "rack=b", "rack=a", "rack=b"], "", "without two copies in one rack"),
+        (["class=x", "class=x", "class=x", "class=y"], "--class x", "in class x"),
+    ];
+    for (labels, class, place) in cases {
+        let mut sandbox = Sandbox::enter("127.0.0.1 localhost");
+        sandbox.master(2, "--close-after 1");
+        sandbox.mount("mnt", "--master localhost:9400");
+        let start = |sandbox: &mut Sandbox, n: usize| {
+            let options = format!(
+                "--master localhost --listen 127.0.0.1:0 --admin off --label host=h{n} --label {}",
+                labels[n - 1]
+            );
+            sandbox.disk(&format!("cs{n}"), 320);
+            sandbox.server(&format!("cs{n}"), &options);
+        };
+        (1..=2).for_each(|n| start(&mut sandbox, n));
+        sandbox.wait_for(&format!("dfs goal set mnt 2 {class}"));
+        sandbox.sh(&write("file", 40));
+        (3..=4).for_each(|n| start(&mut sandbox, n));
+        let expect = |place: &str| {
+            sandbox.wait_for(&format!(
+                "[ \"$(dfs --master localhost --json status | jq -r .disks.shortfall.place)\" = '{place}' ]"
+            ))
+        };
+        // The free space of cs1 and cs2 is of no use for the chunk that they hold.
+        for (full, place) in [("cs3", place), ("cs4", "on the other servers")] {
+            sandbox.sh(&format!("fallocate -l $(( $(stat -f -c '(%a - %b * 6 / 100) * %S' {full}) - (10 << 20) )) {full}/filler"));
+            expect(place);
+        }
+        // A single replica has no source for a repair.
+        sandbox.sh("dfs goal set mnt/file 1");
+        expect("null");
+    }
 }

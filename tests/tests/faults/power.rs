@@ -38,6 +38,13 @@ fn synced_data_survives_cuts_of_everything_on_xfs() {
 }
 
 #[test]
+#[ignore = "needs Linux 6.19; scripts/test-long.sh runs it"]
+fn synced_data_survives_cuts_on_btrfs() {
+    three_cuts(FsKind::Btrfs, Spread::One, 3, 5);
+    three_cuts(FsKind::Btrfs, Spread::Each, 3, 2);
+}
+
+#[test]
 fn group_survives_cuts_of_its_leader_and_of_everything() {
     let report = three_cuts(FsKind::Ext4, Spread::Each, 3, 1);
     assert!(report.of_leader > 0 && report.of_all > 0, "{report}");

@@ -1,6 +1,7 @@
 //! What the server learns about the device behind a disk: whether it rotates, how fast it responds, and which streams it serves.
 
 use std::collections::VecDeque;
+use std::path::Path;
 
 use dfs_proto::chunk::{RUN_BYTES, Range};
 use dfs_proto::control::usual_latency_us;
@@ -13,14 +14,11 @@ const SAMPLES_MAX: usize = 64;
 /// Most runs of streams that are remembered.
 const RUNS_MAX: usize = 64;
 
-/// Returns whether the kernel takes the device for a rotating one. A filesystem without a block device counts as flash.
-pub(super) fn is_rotating(device: u64) -> bool {
-    let dir = format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    // A partition has its queue in its parent.
-    let flag = ["queue", "../queue"]
-        .iter()
-        .find_map(|queue| std::fs::read(format!("{dir}/{queue}/rotational")).ok());
-    flag.is_some_and(|flag| flag.starts_with(b"1"))
+/// Returns whether the kernel takes a device of the disk for a rotating one. A filesystem without a block device counts as flash.
+pub(super) fn is_rotating(disk: &Path) -> bool {
+    let mut flags =
+        dfs_daemon::devices::of(disk).into_iter().flat_map(|dir| std::fs::read(dir.join("queue/rotational")));
+    flags.any(|flag| flag.starts_with(b"1"))
 }
 
 /// The times of small reads. Each period has a probe's too, so a disk that clients avoid is still measured.
