@@ -14,7 +14,7 @@ need_packages python3
 runner=$root/scripts/test-manual.py
 [ "${1:-}" != check ] || exec python3 "$runner"
 [ "$(id -u)" = 0 ] || die "run as root: the test boots containers"
-need_packages acl curl jq openssl e2fsprogs util-linux rsync restic
+need_packages acl curl jq openssl e2fsprogs xfsprogs util-linux rsync restic
 need_fuse
 build_daemons --bin dfs-gateway
 make_tree
@@ -22,11 +22,11 @@ make_tree
 packages=$root/target/systemd/no-packages
 mkdir -p "$packages"
 
-# add_disk HOST DEVICE: gives the host a block device with an empty ext4.
+# add_disk HOST DEVICE [MKFS...]: gives the host a block device, which that command formats.
 add_disk() {
   local image=$work/$1/${2##*/}.img loop held
   truncate -s 4G "$image"
-  mkfs.ext4 -q -F -m 0 "$image"
+  [ $# = 2 ] || "${@:3}" "$image"
   loop=$(losetup --find --show "$image")
   # Detaching an open device is deferred, so it disappears however this script ends.
   # shellcheck disable=SC2034
@@ -36,14 +36,15 @@ add_disk() {
 }
 
 start_machines master1 chunk{1..4} client{1,2} laptop master{2,3}
-for host in chunk{1..4}; do
-  add_disk "$host" /dev/sdb1
-  on "$host" sh -ec 'umount /srv/dfs/disk1; mount /dev/sdb1 /srv/dfs/disk1; echo "/dev/sdb1 /srv/dfs/disk1 ext4 nofail 0 0" >>/etc/fstab'
-done
-add_disk chunk2 /dev/sdc1
-add_disk chunk4 /dev/sdc1
-add_disk chunk4 /dev/sdd1
-add_disk laptop /dev/sdb1
+for host in chunk{1..4}; do on "$host" umount /srv/dfs/disk1; done
+for host in chunk{1..3}; do add_disk "$host" /dev/sdb1; done
+# The manual converts this disk to XFS.
+add_disk chunk4 /dev/sdb1 mkfs.ext4 -q -F -m 0
+on chunk4 sh -ec 'mount /dev/sdb1 /srv/dfs/disk1; echo "/dev/sdb1 /srv/dfs/disk1 ext4 nofail 0 0" >>/etc/fstab'
+add_disk chunk2 /dev/sdc1 mkfs.xfs -q
+add_disk chunk4 /dev/sdc1 mkfs.xfs -q
+add_disk chunk4 /dev/sdd1 mkfs.xfs -q
+add_disk laptop /dev/sdb1 mkfs.ext4 -q -F -m 0
 on laptop mount /dev/sdb1 /var/tmp
 install -t "$work/laptop/root/usr/bin" "$bin"/dfs{,-master,-chunkserver,-fuse,-gateway}
 install -m 644 -t "$work/laptop/root/usr/lib/systemd/system" "$root"/packaging/systemd/dfs-mirror@.*
@@ -57,6 +58,7 @@ add_programs() {
 
 # The minimal Debian tree lacks these programs and the name localhost.
 add_programs laptop /usr/bin/{rsync,restic}
+for host in chunk{1..4}; do add_programs "$host" /usr/sbin/mkfs.xfs; done
 hosts=()
 for host in "${machines[@]}"; do
   add_programs "$host" /usr/bin/{curl,jq,openssl,setfacl}

@@ -248,7 +248,21 @@ fn list(target: &Target) -> anyhow::Result<()> {
 
 /// Returns the table of disk health. Scrub results are in `dfs scrub show`.
 fn disk_table(disks: &[(&str, &DiskReport)]) -> Table {
-    let mut table = Table::new(&["SERVER", "DISK", "HEALTH", "ERRORS", "REPLICAS", "FREE", "SIZE"]);
+    let mut table = Table::new(&[
+        "SERVER",
+        "DISK",
+        "HEALTH",
+        "ERRORS",
+        "REPLICAS",
+        "FREE",
+        "SIZE",
+        "REFLINKS",
+        "COMPRESSION",
+        "ENCRYPTION",
+    ]);
+    let has = |feature: Option<bool>| {
+        (feature.map_or("unknown", |has| if has { "yes" } else { "no" }).to_owned(), Tone::Plain)
+    };
     for (server, disk) in disks {
         let health = match &disk.failed {
             Some(why) => (format!("failed: {why}"), Tone::Bad),
@@ -267,6 +281,10 @@ fn disk_table(disks: &[(&str, &DiskReport)]) -> Table {
             (disk.replicas.to_string(), Tone::Plain),
             (bytes(disk.free_bytes), Tone::Plain),
             (bytes(disk.total_bytes), Tone::Plain),
+            has(disk.reflinks),
+            // A release that does not report the one does not report the other.
+            has(disk.reflinks.and(Some(disk.compresses))),
+            has(disk.encrypted),
         ]);
     }
     table

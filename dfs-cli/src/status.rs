@@ -1,11 +1,13 @@
 //! `dfs status`: summarises the cluster on one page.
 
+pub(crate) mod disks;
 pub(crate) mod protection;
 pub(crate) mod resources;
 pub(crate) mod storage;
 
 use dfs_proto::admin::{ClusterReport, ClusterStatus, LogCopy};
 use dfs_proto::group::{GroupReport, MasterUsage};
+use dfs_proto::units::RESERVE_PARTS;
 
 use crate::connect::Target;
 use crate::master::health;
@@ -62,10 +64,11 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         (
             "space",
             format!(
-                "{} used, {} free of {}",
+                "{} used, {} free of {} (physical; {} of the used space is a reserve)",
                 bytes(used),
                 bytes(report.free_bytes),
-                bytes(report.total_bytes)
+                bytes(report.total_bytes),
+                bytes(used.min(report.total_bytes / RESERVE_PARTS))
             ),
             Tone::Plain,
         ),
@@ -93,6 +96,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     lines.splice(2..2, report.group.iter().flat_map(group));
     lines.extend(crate::conflict::status_lines(&report.comparison, report.chunks));
     lines.extend(data_usage(&report));
+    lines.extend(disks::statements(&report.disks).into_iter().map(line_of));
     lines.extend(storage::statements(&report.storage).into_iter().map(line_of));
     if report.deletions_held > 0 {
         let text = format!("{} stale replicas; the hourly deletion limit was reached", report.deletions_held);
@@ -183,7 +187,11 @@ fn data_usage(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
     let stored = match data.is_counting {
         true => "being counted".to_owned(),
         false => {
-            format!("{} of file data, {} with replicas", bytes(data.stored_bytes), bytes(data.replica_bytes))
+            format!(
+                "{} of file data, {} with replicas (logical)",
+                bytes(data.stored_bytes),
+                bytes(data.replica_bytes)
+            )
         }
     };
     let mut deleting =
@@ -199,7 +207,6 @@ const NAMED: usize = 3;
 /// A mirror that lags for longer is highlighted.
 const BEHIND_MS: u64 = 60_000;
 
-/// Describes the goals that override the cluster's.
 /// Returns the lines about repair, rebalancing and slow disks.
 fn disk_work(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
     let mut lines = Vec::new();
@@ -222,6 +229,7 @@ fn disk_work(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
     lines
 }
 
+/// Describes the goals that override the cluster's.
 fn own_goals(count: u64, highest: u8) -> String {
     match count {
         0 => String::new(),

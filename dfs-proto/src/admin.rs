@@ -6,6 +6,7 @@
 mod cluster;
 mod conflicts;
 mod damage;
+mod disks;
 mod events;
 mod fsck;
 mod goal;
@@ -19,6 +20,7 @@ mod unknown;
 pub use cluster::*;
 pub use conflicts::*;
 pub use damage::*;
+pub use disks::*;
 pub use events::*;
 pub use fsck::*;
 pub use goal::*;

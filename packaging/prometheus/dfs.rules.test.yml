@@ -170,6 +170,19 @@ tests:
       - {expr: *firing, eval_time: 100m, exp_samples: []}
       - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="DfsCodingBlocked"}', value: 1}]}
 
+  - name: plain disks are encrypted one by one, and then the space for a repair runs out
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x150}
+      - {series: 'dfs_master_disks{instance="a", encrypted="no"}', values: 4x19 2x19 0x110}
+      - {series: 'dfs_master_disks{instance="a", encrypted="yes"}', values: 0x19 2x19 4x110}
+      - {series: 'dfs_master_repair_shortfall_bytes{instance="a"}', values: 0x49 9x100}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="DfsPartlyEncrypted"}', value: 1}]}
+      - {expr: *firing, eval_time: 100m, exp_samples: []}
+      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="DfsRepairSpaceLow"}', value: 1}]}
+
   - name: a master's memory rises to 69 % of its limit, then to 70 %, and falls again
     interval: 1m
     input_series:

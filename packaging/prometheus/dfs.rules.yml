@@ -138,6 +138,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Less than 10% of the cluster's space is free
+      - alert: DfsRepairSpaceLow
+        expr: max without (instance) (last_over_time(dfs_master_repair_shortfall_bytes[3m])) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The free space could not take the data of a lost chunk server
+      - alert: DfsPartlyEncrypted
+        expr: >-
+          max without (instance, encrypted) (last_over_time(dfs_master_disks{encrypted="no"}[3m])) > 0
+          and max without (instance, encrypted) (last_over_time(dfs_master_disks{encrypted="yes"}[3m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} disks are not encrypted, although others are"
       - alert: DfsDiskFull
         expr: dfs_chunkserver_disk_free_bytes / dfs_chunkserver_disk_size_bytes < 0.03
         for: 10m

@@ -17,7 +17,7 @@ use crate::master::leftovers;
 use crate::output::counted;
 use crate::secure::summary::{Statement, statements};
 use crate::session::version_of;
-use crate::status::{protection, resources, storage};
+use crate::status::{disks, protection, resources, storage};
 
 /// Checks the cluster, and returns its status if the master provided it.
 pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterReport> {
@@ -38,6 +38,7 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
             versions(&status, &servers, &sessions, findings);
             leftovers(target, &status, findings);
             record(protection::statements(&status.protection), "protection", findings);
+            record(disks::statements(&status.disks), "disks", findings);
             record(storage::statements(&status.storage), "erasure-coding", findings);
             record(statements(&status.security), "security", findings);
             if let Some(group) = &status.group {

@@ -5,11 +5,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use dfs_daemon::kernel::Feature;
+use dfs_daemon::mountinfo::device_of;
+use dfs_disk::real::RealDisk;
+use dfs_disk::{Disk, Traits};
 use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::port;
 use dfs_proto::ids::ClusterId;
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
+use dfs_proto::units::ChunkSize;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -19,15 +21,14 @@ use crate::programs::print_config;
 
 /// The unit may write here without a drop-in.
 pub(crate) const DEFAULT_DISK_DIR: &str = "/srv/dfs";
+pub(crate) const USE_XFS: &str =
+    "if you will take snapshots, use XFS, which keeps only the changed blocks; see docs/guide/disks.md";
 const UNIT: &str = "dfs-chunkserver@";
 const USER: &str = "dfs-chunkserver";
 
 /// The magic numbers of filesystems that lack features that the chunk store needs.
 const UNSUPPORTED: [(u64, &str); 4] =
     [(0x0102_1994, "tmpfs"), (0x794c_7630, "overlayfs"), (0x6969, "NFS"), (0x6573_5546, "FUSE")];
-
-/// The magic number of ext4, which has no reflinks.
-const EXT4: u64 = 0xEF53;
 
 /// The effective options that are checked.
 #[derive(Deserialize)]
@@ -75,9 +76,7 @@ pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut F
                 continue;
             }
             check_disk(&name, &disk, user, &writable, cluster, findings);
-            if let Some(status) = status {
-                check_reflinks(&disk, status, findings);
-            }
+            check_features(&disk, status.map_or(ChunkSize::DEFAULT, |status| status.chunk_size), findings);
         }
     }
 }
@@ -126,7 +125,7 @@ fn check_disk(
         }
     };
     if let Some(fs) = unsupported_filesystem(disk) {
-        return findings.wrong(&subject, format!("is on {fs}"), "use an ext4 or XFS filesystem");
+        return findings.wrong(&subject, format!("is on {fs}"), "use XFS, btrfs or ext4");
     }
     if !writable.iter().any(|dir| disk.starts_with(dir)) {
         let todo =
@@ -159,34 +158,40 @@ fn check_disk(
         }
         (Some(_) | None, _) => {}
     }
-    let above = disk.parent().and_then(|dir| std::fs::metadata(dir).ok());
-    if above.is_some_and(|above| above.dev() == meta.dev()) {
+    if disk.parent().is_some_and(|above| device_of(above) == device_of(disk)) {
         let todo = "mount a dedicated disk; other applications can fill a shared filesystem";
         return findings.advice(&subject, "is not a mount point", todo);
     }
     findings.good(&subject, "is usable");
 }
 
-/// Warns about a disk without reflinks if the cluster uses snapshots.
-fn check_reflinks(disk: &Path, status: &ClusterReport, findings: &mut Findings) {
-    let uses_snapshots = status.protection.snapshots > 0 || status.protection.snapshot_schedules > 0;
-    if uses_snapshots && lacks_reflinks(disk) {
-        let found = format!(
-            "not supported, so the first write to each chunk after a snapshot copies up to {}",
-            bytes(u64::from(status.chunk_size.bytes()))
+/// Explains what the disk's filesystem does with snapshots, and whether btrfs compresses.
+fn check_features(disk: &Path, chunk_size: ChunkSize, findings: &mut Findings) {
+    let Some(traits) = traits(disk) else { return };
+    let subject = |feature| format!("{feature} on {}", disk.display());
+    if !traits.reflinks {
+        findings.advice(
+            &subject("reflinks"),
+            format!("not supported, so {}", snapshot_cost(chunk_size)),
+            USE_XFS,
         );
-        let todo = "use XFS if databases or disk images are overwritten between snapshots";
-        findings.advice(&format!("reflinks on {}", disk.display()), found, todo);
+    }
+    if traits.compresses {
+        findings.good(&subject("compression"), "is on");
+    } else if traits.is_btrfs {
+        let todo = "to compress new data, mount the disk with the option compress-force=zstd:1; see docs/guide/disks.md";
+        findings.advice(&subject("compression"), "is off, although btrfs offers it", todo);
     }
 }
 
-/// Tries a reflink between two empty, unnamed files. Without write access, the filesystem's type decides.
-fn lacks_reflinks(disk: &Path) -> bool {
-    let unnamed = || rustix::fs::open(disk, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR);
-    match (unnamed(), unnamed()) {
-        (Ok(to), Ok(from)) => rustix::fs::ioctl_ficlone(to, from) == Err(Errno::OPNOTSUPP),
-        _ => magic(disk) == Some(EXT4),
-    }
+pub(crate) fn traits(dir: &Path) -> Option<Traits> {
+    RealDisk::new(dir).ok().map(|disk| disk.traits())
+}
+
+/// Describes what snapshots cost on a disk without reflinks.
+pub(crate) fn snapshot_cost(chunk_size: ChunkSize) -> String {
+    let size = bytes(u64::from(chunk_size.bytes()));
+    format!("each snapshot keeps a full copy of every changed chunk: up to {size} for one changed byte")
 }
 
 fn magic(disk: &Path) -> Option<u64> {

@@ -13,5 +13,6 @@ pub(crate) fn describe(resources: &Resources) -> String {
             format!("memory {} free of {}", bytes(limit.saturating_sub(memory_used_bytes)), bytes(limit))
         }
     };
-    format!("disk {} free of {}, {memory}", bytes(disk_free_bytes), bytes(disk_total_bytes))
+    let encrypted = if resources.encrypted == Some(true) { "encrypted " } else { "" };
+    format!("{encrypted}disk {} free of {}, {memory}", bytes(disk_free_bytes), bytes(disk_total_bytes))
 }

@@ -62,6 +62,7 @@ pub(super) fn alerts(
     security::check(&status.security, &mut emit);
     if !on_hold {
         storage::check(&status.storage, &mut emit);
+        storage::check_disks(&status.disks, &mut emit);
     }
     protection::check(&status.protection, &mut emit);
     resources::check(&status.master_resources, &mut emit);
@@ -297,6 +298,7 @@ mod tests {
             storage: Default::default(),
             mirrors: Vec::new(),
             disks_slow: 0,
+            disks: Default::default(),
             repair: None,
             master_resources: Vec::new(),
         }

@@ -55,6 +55,7 @@ pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> MetricsWrite
         cluster(page, &reports.status)?;
         security::write(page, &reports.status.security)?;
         storage::write(page, &reports.status.storage)?;
+        storage::write_disks(page, &reports.status.disks)?;
         protection::write(page, &reports.status.protection)?;
         protection::write_mirrors(page, &reports.status.mirrors)?;
         chunks(page, &reports.status)?;
@@ -153,8 +154,16 @@ fn cluster(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
         number(status.snapshot_index.0),
     )?;
     let data = status.data;
-    page.gauge("dfs_master_stored_bytes", "File data, counting each chunk once", number(data.stored_bytes))?;
-    page.gauge("dfs_master_replica_bytes", "File data, counting every replica", number(data.replica_bytes))?;
+    page.gauge(
+        "dfs_master_stored_bytes",
+        "Logical size of the file data, counting each chunk once",
+        number(data.stored_bytes),
+    )?;
+    page.gauge(
+        "dfs_master_replica_bytes",
+        "Logical size of the file data, counting every replica",
+        number(data.replica_bytes),
+    )?;
     let deleting = "Size of replicas awaiting deletion, except unknown ones and those deleted before startup";
     page.gauge("dfs_master_deleting_bytes", deleting, number(data.deleting_bytes))?;
     page.gauge("dfs_master_inodes", "Inodes of all types", number(status.inodes))?;

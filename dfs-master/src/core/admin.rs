@@ -5,6 +5,7 @@
 mod goals;
 mod reports;
 mod audit;
+mod disks;
 mod drain;
 pub(crate) mod fsck;
 mod scrub;

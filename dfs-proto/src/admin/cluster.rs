@@ -88,6 +88,8 @@ pub struct ClusterReport {
     pub disks_slow: u64,
     /// `None` unless replicas or fragments await repair.
     pub repair: Option<RepairProgress>,
+    #[serde(default)]
+    pub disks: super::DiskSummary,
 }
 
 /// The progress of re-replication.

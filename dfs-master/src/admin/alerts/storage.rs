@@ -1,6 +1,6 @@
-//! Alerts about storage classes and erasure coding.
+//! Alerts about storage classes, erasure coding and the disks as a whole.
 
-use dfs_proto::admin::{Spill, StorageReport};
+use dfs_proto::admin::{DiskSummary, Spill, StorageReport};
 
 use super::Level;
 
@@ -17,6 +17,23 @@ pub(super) fn check(report: &StorageReport, emit: &mut impl FnMut(Level, String,
             Level::Warning,
             format!("Erasure coding is waiting: {why}"),
             "The data keeps its layout until then.",
+        );
+    }
+}
+
+pub(super) fn check_disks(disks: &DiskSummary, emit: &mut impl FnMut(Level, String, &str)) {
+    if let Some(shortfall) = &disks.shortfall {
+        emit(
+            Level::Warning,
+            format!("Too little space for a repair: {shortfall}"),
+            "Add disks or servers, or delete files and snapshots.",
+        );
+    }
+    if disks.is_partly_encrypted() {
+        emit(
+            Level::Warning,
+            format!("Disks without encryption, beside {} with it: {}", disks.encrypted, disks.unencrypted),
+            "They can hold the same data. `dfs server list` and `dfs status` show which are encrypted.",
         );
     }
 }

@@ -1,9 +1,9 @@
-//! Metrics of storage classes and erasure coding.
+//! Metrics of storage classes, erasure coding and the disks as a whole.
 
 use std::fmt;
 
 use dfs_admin::{Page, number};
-use dfs_proto::admin::{LayoutUsage, StorageReport};
+use dfs_proto::admin::{DiskSummary, LayoutUsage, StorageReport};
 
 pub(super) fn write(page: &mut Page<'_>, report: &StorageReport) -> fmt::Result {
     let each = |value: fn(&LayoutUsage) -> u64| {
@@ -61,4 +61,18 @@ pub(super) fn write(page: &mut Page<'_>, report: &StorageReport) -> fmt::Result 
         page.gauge(name, help, number(value))?;
     }
     Ok(())
+}
+
+pub(super) fn write_disks(page: &mut Page<'_>, disks: &DiskSummary) -> fmt::Result {
+    let states = [("yes", disks.encrypted), ("no", disks.unencrypted), ("unknown", disks.encryption_unknown)];
+    page.gauges(
+        "dfs_master_disks",
+        "Working disks of the chunk servers and masters that are up, by encryption",
+        states.map(|(state, count)| (vec![("encrypted", state.to_owned())], number(count))),
+    )?;
+    page.gauge(
+        "dfs_master_repair_shortfall_bytes",
+        "Logical size of the data that would find no proper place after the loss of one server",
+        number(disks.shortfall.as_ref().map_or(0, |it| it.needed_bytes - it.fitting_bytes)),
+    )
 }

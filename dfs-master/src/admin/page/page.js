@@ -24,7 +24,7 @@ function tile(label, value, { tone, note = "" } = {}) {
 }
 
 function showSummary(status, servers, onHold) {
-  const { data, servers_up: up, servers_known: known } = status;
+  const { data, disks, servers_up: up, servers_known: known } = status;
   // Maintenance and removal are planned, so they are not faults.
   const isAnyDown = servers.some((server) => serverState(server, onHold).tone === "bad");
   const unsized = data.deleting_unsized > 0 ? `plus ${count(data.deleting_unsized)} replicas of unknown size` : "";
@@ -35,14 +35,19 @@ function showSummary(status, servers, onHold) {
       : tile("Servers up", `${count(up)} of ${count(known)}`, { tone: isAnyDown ? "bad" : up === known ? "good" : "" }),
     onHold
       ? tile("Stored", "unknown")
-      : tile("Stored", bytes(data.stored_bytes), { note: data.is_counting ? "still counting" : `${bytes(data.replica_bytes)} with replicas` }),
+      : tile("Stored", bytes(data.stored_bytes), { note: data.is_counting ? "still counting" : `logical, ${bytes(data.replica_bytes)} with replicas` }),
     tile("Awaiting deletion", bytes(data.deleting_bytes), { note: unsized }),
     onHold || up === 0
       ? tile("Free space", "unknown")
-      : tile("Free space", bytes(status.free_bytes), { note: `of ${bytes(status.total_bytes)}` }),
+      : tile("Free space", bytes(status.free_bytes), { note: `physical, of ${bytes(status.total_bytes)}`, tone: disks.shortfall ? "warn" : "" }),
+    ...disks.encrypted > 0 ? [encryptionTile(disks)] : [],
     tile("Inodes", count(status.inodes)),
     tile("Clients", count(status.sessions)),
   ]);
+}
+
+function encryptionTile({ encrypted, unencrypted, encryption_unknown: unknown }) {
+  return tile("Encrypted disks", `${count(encrypted)} of ${count(encrypted + unencrypted + unknown)}`, { tone: unencrypted > 0 ? "warn" : "" });
 }
 
 function mastersTile({ masters }) {

@@ -78,6 +78,7 @@ impl Core {
             mirrors: self.mirror_reports(),
             disks_slow: count(self.cluster.disks_up(self.now.mono).filter(|disk| disk.slow).count()),
             repair: self.repair_progress(),
+            disks: self.disk_summary(),
         }
     }
 

@@ -51,6 +51,33 @@ pub(crate) struct LayoutCounts {
     pub(crate) awaited: BTreeMap<Code, bool>,
     pub(crate) misplaced: u64,
     pub(crate) spilled: BTreeMap<String, u64>,
+    /// Indexed by server number: all of its data, and the part that prefers the server's class.
+    pub(crate) repairable: Vec<[Repairable; 2]>,
+}
+
+/// The data of one server that would be copied elsewhere after its loss.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Repairable {
+    pub(crate) bytes: u64,
+    /// Indexed by server number: the part whose chunks have a piece on that server too, which therefore cannot take it.
+    shared: Vec<u64>,
+}
+
+impl Repairable {
+    /// Bounds `shared`. In a larger cluster, two servers have little in common.
+    const PARTNERS_MAX: usize = 256;
+
+    pub(crate) fn add(&mut self, bytes: u64, holders: impl Iterator<Item = ServerNum>) {
+        self.bytes += bytes;
+        for at in holders.map(|server| usize::from(server.0)).filter(|at| *at < Self::PARTNERS_MAX) {
+            self.shared.resize(self.shared.len().max(at + 1), 0);
+            self.shared[at] += bytes;
+        }
+    }
+
+    pub(crate) fn shared_with(&self, server: ServerNum) -> u64 {
+        self.shared.get(usize::from(server.0)).copied().unwrap_or(0)
+    }
 }
 
 /// The published results of the chunk scan.

@@ -87,6 +87,7 @@ impl Core {
         redundancy: Option<usize>,
         scan: &mut FullPass,
     ) {
+        self.count_repairable(meta, stored, scan);
         let counts = &mut scan.layouts;
         let disk_bytes: u64 = meta.layout.pieces(stored).map(|(_, bytes)| bytes).sum();
         let usage = counts.usage.entry(meta.layout.stripe().map(|stripe| stripe.shape.code)).or_default();
@@ -100,6 +101,31 @@ impl Core {
         if let Some(failures) = redundancy.filter(|_| meta.written) {
             counts.lowest_redundancy =
                 Some(counts.lowest_redundancy.map_or(failures, |lowest| lowest.min(failures)));
+        }
+    }
+
+    /// Adds a chunk's pieces to the data that the loss of their servers would have to copy.
+    fn count_repairable(&self, meta: &ChunkMeta, stored: u64, scan: &mut FullPass) {
+        let holders = || meta.layout.pieces(stored).map(|(server, _)| server);
+        // A repair needs a source and a further server. A chunk with surplus replicas needs no repair.
+        if !(2..self.cluster.candidates().len()).contains(&holders().count())
+            || (!meta.is_coded() && meta.layout.is_above(self.state.goal_of(meta)))
+        {
+            return;
+        }
+        let class = match meta.is_coded() {
+            true => self.state.settings_at(meta.ino).cold_class(),
+            false => self.state.class_of(meta),
+        };
+        let counted = &mut scan.layouts.repairable;
+        for (server, bytes) in meta.layout.pieces(stored) {
+            let at = usize::from(server.0);
+            counted.resize_with(counted.len().max(at + 1), Default::default);
+            let is_in_class =
+                class.is_some() && self.state.servers.get(server).is_some_and(|it| it.class() == class);
+            for data in &mut counted[at][..=usize::from(is_in_class)] {
+                data.add(bytes, holders());
+            }
         }
     }
 
