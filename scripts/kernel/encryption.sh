@@ -51,7 +51,7 @@ holds() { grep -rqF "$@"; }
 lacks() { exits 1 '' grep -rlF "$@"; }
 write() { for _ in $(seq 3000); do echo "$marker-data-$1"; done >"/mnt/dfs/$marker-name-$1"; sync "/mnt/dfs/$marker-name-$1"; }
 verify() { says 3000 grep -c "^$marker-data-$1$" "/mnt/dfs/$marker-name-$1"; }
-alerts() { curl -fsSk -H "Authorization: Bearer $(dfs page --bearer)" https://localhost:9401/api/v1/summary; }
+alerts() { grep -m 1 '"alerts"' < <(curl -fsNk --max-time 20 -H "Authorization: Bearer $(dfs page --bearer)" https://localhost:9401/api/v1/events); }
 is_mixed() { says 'Disks without encryption' alerts; }
 is_uniform() { alerts >alerts.json && lacks 'Disks without encryption' alerts.json; }
 
