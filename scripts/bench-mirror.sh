@@ -5,14 +5,15 @@
 # Usage: scripts/bench-mirror.sh tree [THOUSANDS]            a tree of that many thousand files (default: 1000)
 #        scripts/bench-mirror.sh link [MBIT [MS [MIB]]]      that much data in four files, over a link with that rate and round
 #                                                            trip (default: 400 50 1024)
+#        scripts/bench-mirror.sh image [MIB]                 256 random writes of 4 KiB to a file of that size (default: 1024)
 # DFS_BIN names the directory of the programs to measure; without it the packages' optimised build is made.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 set -o pipefail
 export LC_ALL=C
-[[ $* =~ ^(tree|link)( [1-9][0-9]*)*$ ]] || die "usage: scripts/bench-mirror.sh tree [THOUSANDS] | link [MBIT [MS [MIB]]]"
+[[ $* =~ ^(tree|link|image)( [1-9][0-9]*)*$ ]] || die "usage: scripts/bench-mirror.sh tree [THOUSANDS] | link [MBIT [MS [MIB]]] | image [MIB]"
 [ "$(id -u)" = 0 ] || die "run as root: it mounts filesystems and shapes a network"
-need_packages jq fuse3 rsync iproute2
+need_packages jq fuse3 rsync iproute2 curl
 need_fuse
 build_optimised
 "$root/scripts/delay.sh" --prepare
@@ -105,6 +106,32 @@ measure_link() {
   share
   timed "rsync" rsync -aHAX --fsync "$work"/far.*/tree/ "$backup/rsync/"
   share
+}
+
+# traffic DIR: prints the bytes that the chunk servers of that cluster have sent and received.
+traffic() {
+  local server bearer
+  bearer=$(dfs --master "$(dfs dev addr --dir "$1")" --credential "$1/admin.credential" page --bearer)
+  for server in cs1 cs2 cs3; do
+    curl -fsS --noproxy '*' -H "Authorization: Bearer $bearer" "http://$(dfs dev admin --dir "$1" $server)/metrics"
+  done | awk '/^dfs_chunkserver_(sent|received)_bytes_total/ { sum += $2 } END { printf "%.0f", sum }'
+}
+
+measure_image() {
+  local n block at_source at_target mib=${1:-1024}
+  dd if=/dev/urandom of="$mnt/tree/image" bs=1M count="$mib" conv=fsync status=none
+  snapshot s0
+  timed "First run" mirror
+  for n in 1 2 3; do
+    for block in $(shuf -n 256 -i 0-$((mib * 256 - 1))); do
+      dd if=/dev/urandom of="$mnt/tree/image" bs=4K seek="$block" count=1 conv=notrunc status=none
+    done
+    snapshot s$n
+    at_source=$(traffic "$work/cluster") at_target=$(traffic "$work/second")
+    timed "Run for 1 MiB of changes" mirror
+    echo "  source $((($(traffic "$work/cluster") - at_source) >> 10)) KiB, target $((($(traffic "$work/second") - at_target) >> 10)) KiB"
+    cmp "$mnt/tree/.snapshots/s$n/image" "$backup/tree/.snapshots/s$n/image"
+  done
 }
 
 "measure_$1" "${@:2}"

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use dfs_client::net::tcp::TcpNet;
 use dfs_client::{Caller, Client, Error, FileHandle, SetAttrs};
+use dfs_proto::chunk::HashUnit;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, FileKind, InodeFlags, Name, RenameMode, SetxattrMode};
 
@@ -224,6 +225,11 @@ impl File {
     pub(crate) async fn read(&self, range: &Range<u64>) -> Result<Bytes> {
         let len = u32::try_from(range.end - range.start).expect("reads are split into pieces");
         self.fs.call(self.fs.client.read(self.handle(), range.start, len)).await
+    }
+
+    /// Returns the hashes of a range, or `None` if it must be read instead.
+    pub(crate) async fn hashes(&self, offset: u64, len: u32, unit: HashUnit) -> Result<Option<Vec<u8>>> {
+        self.fs.find(Error::NotSupported, self.fs.client.hashes(self.handle(), offset, len, unit)).await
     }
 
     /// Returns the next data ranges within `range`, or none if it is all holes.

@@ -1,5 +1,7 @@
 //! Splits a file into the pieces to read, and paces the reads from the source.
 
+mod equal;
+
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,8 +13,10 @@ use dfs_client::Error;
 use dfs_manage::output::{bytes, counted, warn};
 use dfs_manage::progress::Progress;
 use dfs_proto::meta::Attr;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use self::equal::equal_ranges;
 use crate::failure::Result;
 use crate::fs::File;
 use crate::window::{Share, Window};
@@ -26,12 +30,16 @@ const PIECES_PER_WINDOW: u64 = 8;
 const PIECES_PER_SECOND: u64 = 16;
 /// How much unused time the rate limit makes up for, so that late timers do not lower the rate.
 const CATCH_UP: Duration = Duration::from_millis(100);
+/// The most data that each cluster hashes at a time. A dense file is searched in steps of this size.
+const HASHING_MAX: u32 = 32 << 20;
 /// Without a terminal, progress is printed this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reads of one command, and its progress.
 pub(crate) struct Transfer {
     window: Rc<Window>,
+    /// Has a permit for each byte. Hashes stay out of the window, because their speed says nothing about the link.
+    hashing: Semaphore,
     rate: Option<u64>,
     clock: Instant,
     /// When the rate allows the next read.
@@ -51,8 +59,8 @@ impl Transfer {
         let progress = if total == 0 { Progress::show("") } else { Progress::of_bytes("", total) };
         let (window, clock) = (Window::new(), Instant::now());
         let (next, logged, done, entries, read) = Default::default();
-
-        Transfer { window, rate, clock, next, progress, total, logged, done, entries, read }
+        let hashing = Semaphore::new(HASHING_MAX as usize);
+        Transfer { window, hashing, rate, clock, next, progress, total, logged, done, entries, read }
     }
 
     fn piece_size(&self) -> u64 {
@@ -64,6 +72,12 @@ impl Transfer {
     pub(crate) async fn admit(&self, piece: &Range<u64>) -> Share {
         let len = piece.end - piece.start;
         let share = self.window.take(len).await;
+        self.pace(len).await;
+        share
+    }
+
+    /// Waits until the rate allows `len` more bytes.
+    async fn pace(&self, len: u64) {
         if let Some(rate) = self.rate {
             let now = self.clock.elapsed();
             let turn = self.next.get().max(now.saturating_sub(CATCH_UP));
@@ -72,7 +86,6 @@ impl Transfer {
                 tokio::time::sleep(turn - now).await;
             }
         }
-        share
     }
 
     /// Reads an admitted piece from the source.
@@ -135,26 +148,45 @@ impl Pieces {
 
     pub(crate) async fn next(&mut self, transfer: &Transfer) -> Result<Option<Piece>> {
         while self.found.is_empty() && !self.rest.is_empty() {
-            self.search().await?;
+            let data = self.search().await?;
+            self.found.extend(data.into_iter().map(Piece::Data));
         }
-        let (make, range): (fn(Range<u64>) -> Piece, _) = match self.found.pop_front() {
-            Some(Piece::Data(range)) => (Piece::Data, range),
-            Some(Piece::Hole(range)) => (Piece::Hole, range),
-            None => return Ok(None),
+        Ok(self.pop(transfer))
+    }
+
+    /// Finds the next pieces for [`Pieces::pop`], without the data that the target has already. Returns the offset that the search has
+    /// reached, or `None` if the range had ended.
+    pub(crate) async fn find_changes(&mut self, transfer: &Transfer) -> Result<Option<u64>> {
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
+        let data = self.search().await?;
+        let equal = equal_ranges(&self.files, &data, self.target_size, transfer).await?;
+        let changed = Vec::from_iter(data.iter().flat_map(|range| without(range.clone(), &equal)));
+        transfer.advance(0, total(&data) - total(&changed));
+        self.found.extend(changed.into_iter().map(Piece::Data));
+        Ok(Some(self.rest.start))
+    }
+
+    /// Takes the first of the pieces that were found.
+    pub(crate) fn pop(&mut self, transfer: &Transfer) -> Option<Piece> {
+        let (make, range): (fn(Range<u64>) -> Piece, _) = match self.found.pop_front()? {
+            Piece::Data(range) => (Piece::Data, range),
+            Piece::Hole(range) => (Piece::Hole, range),
         };
         let size = transfer.piece_size();
         let end = range.end.min((range.start / size + 1).saturating_mul(size));
         if end < range.end {
             self.found.push_front(make(end..range.end));
         }
-        Ok(Some(make(range.start..end)))
+        Some(make(range.start..end))
     }
 
-    /// Finds the source's next data, and the target's data in the holes before and within it.
-    async fn search(&mut self) -> Result<()> {
-        let [source, target] = &self.files;
-        let data =
-            if self.is_dense { vec![self.rest.clone()] } else { source.extents(self.rest.clone()).await? };
+    /// Returns the source's next data, and queues the target's data in the holes before and within it.
+    async fn search(&mut self) -> Result<Vec<Range<u64>>> {
+        let ([source, target], Range { start, end }) = (&self.files, self.rest.clone());
+        let step = Range { start, end: end.min((start + 1).next_multiple_of(HASHING_MAX.into())) };
+        let data = if self.is_dense { vec![step] } else { source.extents(start..end).await? };
         let end = data.last().map_or(self.rest.end, |last| last.end);
         let (mut from, stop) = (self.rest.start, if self.is_dense { 0 } else { end.min(self.target_size) });
         while from < stop {
@@ -162,9 +194,20 @@ impl Pieces {
             from = stored.last().map_or(stop, |last| last.end);
             self.found.extend(stored.into_iter().flat_map(|range| without(range, &data)).map(Piece::Hole));
         }
-        self.found.extend(data.into_iter().map(Piece::Data));
         self.rest.start = end;
-        Ok(())
+        Ok(data)
+    }
+}
+
+pub(crate) fn total(ranges: &[Range<u64>]) -> u64 {
+    ranges.iter().map(|range| range.end - range.start).fold(0, u64::saturating_add)
+}
+
+/// Adds a range to ascending runs, and joins it with the last one if they touch.
+pub(crate) fn append<T: PartialEq>(runs: &mut Vec<Range<T>>, range: Range<T>) {
+    match runs.last_mut() {
+        Some(run) if run.end == range.start => run.end = range.end,
+        _ => runs.push(range),
     }
 }
 

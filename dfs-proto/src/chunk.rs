@@ -18,6 +18,7 @@ mod compare;
 mod copy;
 mod block_repair;
 mod durable;
+mod hashes;
 mod read;
 mod lane;
 
@@ -26,6 +27,7 @@ pub use capability::*;
 pub use compare::*;
 pub use copy::*;
 pub use durable::*;
+pub use hashes::HashUnit;
 pub use lane::{Lane, LanePlace};
 pub use read::*;
 

@@ -1,10 +1,12 @@
 //! Serves READ: on the connection's task if the data is in the page cache, otherwise on the disk's threads.
+//!
+//! READ_HASHES takes the same path, up to the reply.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_proto::actor::reader_class;
-use dfs_proto::chunk::{Capability, Range, ReadRequest, SEEKED, Stamp};
+use dfs_proto::chunk::{Capability, HashUnit, Range, ReadRequest, SEEKED, Stamp};
 use dfs_proto::conn::{Conn, Responder};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{Header, Load};
@@ -40,7 +42,7 @@ pub(crate) struct ReadCall {
 }
 
 impl Server {
-    /// Handles a READ frame.
+    /// Handles a READ or READ_HASHES frame.
     pub(crate) fn read(self: &Arc<Self>, conn: &Conn, frame: &Frame, reply: Responder) {
         let Some(mut request) = ReadRequest::from_frame(frame) else {
             return reply.fail(Status::Malformed, "READ without a capability");
@@ -131,7 +133,8 @@ impl Server {
         let client = Reader::Client(read.request.capability.session);
         let reader = reader_class(read.header.flags).map_or(client, Reader::Users);
         // A read that misses the page cache starts its I/O even so. A backlog would then wait in the kernel's queue, ahead of others.
-        if !disk.is_crowded_by(reader, read.began) {
+        // Hashes always wait for their turn, because the link does not limit how many a client gets.
+        if read.header.op == Op::Read && !disk.is_crowded_by(reader, read.began) {
             let cached = disk.store.read(ticket.chunk, offset, len, ReadMode::CachedOnly);
             if !matches!(cached, Err(StoreError::WouldBlock)) {
                 return self.finish_read(read, &ticket, cached);
@@ -177,24 +180,29 @@ impl Server {
     }
 
     fn send_read(self: &Arc<Self>, read: ReadCall, stamp: Stamp, blocks: Option<ReadBlocks>) {
-        let bytes = blocks.as_ref().map_or(0, |blocks| blocks.data.len());
+        let (bytes, body) = if read.header.op == Op::Read {
+            let crcs = blocks.as_ref().map(wire_crcs).unwrap_or_default();
+            let data = blocks.map_or_else(Bytes::new, |blocks| blocks.data);
+            (data.len(), (crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect(), data))
+        } else {
+            let unit = HashUnit::from_flags(read.header.flags);
+            let hashes = blocks.map(|blocks| unit.hash(&blocks.data)).unwrap_or_default();
+            (hashes.len(), (hashes, Bytes::new()))
+        };
         match self.load.read_queued(clock::now(), read.conn_id, bytes) {
-            None => self.send_now(read, stamp, blocks),
+            None => self.send_now(read, stamp, body),
             Some(wait) => {
                 let server = Arc::clone(self);
                 self.runtime.spawn(async move {
                     tokio::time::sleep(wait).await;
-                    server.send_now(read, stamp, blocks);
+                    server.send_now(read, stamp, body);
                 });
             }
         }
     }
 
-    fn send_now(&self, read: ReadCall, stamp: Stamp, blocks: Option<ReadBlocks>) {
-        let crcs = blocks.as_ref().map(wire_crcs).unwrap_or_default();
-        let data = blocks.map_or_else(Bytes::new, |blocks| blocks.data);
-        let meta: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
-        self.load.end(Op::Read, Micros(clock::now().0.saturating_sub(read.began.0)), true);
+    fn send_now(&self, read: ReadCall, stamp: Stamp, (meta, data): (Vec<u8>, Bytes)) {
+        self.load.end(read.header.op, Micros(clock::now().0.saturating_sub(read.began.0)), true);
         let words = stamp.to_words(read.request.capability.chunk);
         let load = Load { queue: read.readers, ..self.load.header() };
         let mut out = Outgoing::reply_to(&read.header).with_words(words).with_load(load);
@@ -205,7 +213,7 @@ impl Server {
     }
 
     fn end_read_with(&self, read: ReadCall, status: Status) {
-        self.load.end(Op::Read, Micros(clock::now().0.saturating_sub(read.began.0)), false);
+        self.load.end(read.header.op, Micros(clock::now().0.saturating_sub(read.began.0)), false);
         read.reply.send(Outgoing::error(&read.header, status, "").with_load(self.load.header()));
     }
 

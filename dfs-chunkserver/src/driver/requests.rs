@@ -52,7 +52,7 @@ impl Handler for Public {
         match frame.header.op {
             Op::ListHeaders | Op::ListCopies | Op::ReadCopy => headers::serve(&self.0, conn, &frame, reply),
             ProbePeers::OP => self.probe_peers(conn, &frame, reply),
-            Op::Read => self.0.read(conn, &frame, reply),
+            Op::Read | Op::ReadHashes => self.0.read(conn, &frame, reply),
             Op::DataMap => self.0.data_map(conn, &frame, reply),
             Op::Write => self.write(caller, frame, reply),
             Op::CopyRange => self.copy_range(caller, &frame, reply),

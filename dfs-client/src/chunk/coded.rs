@@ -6,10 +6,10 @@
 use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
-use dfs_proto::chunk::{Capability, FreshLease, Member, Range, ReadRequest, zeros};
+use dfs_proto::chunk::{Capability, FreshLease, HashUnit, Member, Range, ReadRequest, zeros};
 use dfs_proto::coding::{FragmentPlace, StripePlace};
 use dfs_proto::contents::has_block;
-use dfs_proto::frame::Frame;
+use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::ServerNum;
 use dfs_proto::meta::ChunkPlace;
 use dfs_proto::planted;
@@ -18,6 +18,7 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use crate::chunk::ChunkOps;
 use crate::deadline::Until;
+use crate::error::Error;
 use crate::net::{Net, NetError};
 use crate::rpc::{Admission, Assignment, ChunkNext, Refused};
 
@@ -193,21 +194,51 @@ impl<N: Net> ChunkOps<N> {
     pub(super) async fn coded_data_map(&self, stripe: &StripePlace, until: Until) -> Attempt {
         let mut all = vec![0_u8; stripe.shape.blocks.div_ceil(8) as usize];
         for (number, fragment) in (0..stripe.shape.code.data).zip(&stripe.fragments) {
-            let mut known = None;
-            if let Some(fragment) = fragment.filter(|it| !self.rpc.has_failed_lately(it.member.server)) {
-                let range = Range { offset: 0, len: 0 };
-                let message = read_request((fragment.capability, range)).to_message(Op::DataMap);
-                let (timeouts, fresh) = (until.transfer(self.env.config.chunk_deadline), self.fresh_lease());
-                if let Ok(frame) = self.rpc.call_server(fragment.member.server, message, timeouts).await {
-                    known = self.accept(&frame, (Op::DataMap, range), fresh, until).await?;
-                }
-            }
+            let query = (Op::DataMap, Range { offset: 0, len: 0 }, HashUnit::Block);
+            let known = self.query_fragment(*fragment, query, until).await?;
             let (first, count) = stripe.shape.blocks_of(number);
             for block in (0..count).filter(|at| known.as_ref().is_none_or(|bits| has_block(bits, *at))) {
                 all[(first + block) as usize / 8] |= 1 << ((first + block) % 8);
             }
         }
         Ok(Ok(all.into()))
+    }
+
+    /// Returns the hashes of a range from its data fragments. Fails with `NotSupported` if one of them would have to be reconstructed.
+    pub(super) async fn coded_hashes(
+        &self,
+        stripe: &StripePlace,
+        (range, unit): (Range, HashUnit),
+        until: Until,
+    ) -> Attempt {
+        // A group can span two fragments.
+        let asked = if stripe.shape.split(range).count() > 1 { HashUnit::Block } else { unit };
+        let mut all = Vec::new();
+        for (number, part) in stripe.shape.split(range) {
+            let (fragment, query) = (stripe.fragments[usize::from(number)], (Op::ReadHashes, part, asked));
+            let hashes = self.query_fragment(fragment, query, until).await?.ok_or(Error::NotSupported)?;
+            all.extend(asked.padded(&hashes, part.len));
+        }
+        Ok(Ok(if asked == unit { all } else { unit.combine(all) }.into()))
+    }
+
+    /// Makes one attempt at a fragment, unless its server has failed lately.
+    async fn query_fragment(
+        &self,
+        fragment: Option<FragmentPlace>,
+        (op, range, unit): (Op, Range, HashUnit),
+        until: Until,
+    ) -> Result<Option<Bytes>, Refused> {
+        let Some(fragment) = fragment.filter(|it| !self.rpc.has_failed_lately(it.member.server)) else {
+            return Ok(None);
+        };
+        let message = read_request((fragment.capability, range)).to_message(op);
+        let message = Outgoing { flags: unit.to_flags(), ..message };
+        let (timeouts, fresh) = (until.transfer(self.env.config.chunk_deadline), self.fresh_lease());
+        match self.rpc.call_server(fragment.member.server, message, timeouts).await {
+            Ok(frame) => self.accept(&frame, (op, range), fresh, until).await,
+            Err(_) => Ok(None),
+        }
     }
 }
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::chunk::{self, FreshLease, Member, Range, ReadRequest, bytes_read, zeros};
+use dfs_proto::chunk::{self, FreshLease, HashUnit, Member, Range, ReadRequest, bytes_read, zeros};
 use dfs_proto::coding::StripePlace;
-use dfs_proto::frame::Frame;
+use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ChunkId, GrantId, ServerNum, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, LostKind, LostRange, Suspicion};
 use dfs_proto::planted;
@@ -33,12 +33,18 @@ const CORRUPT_ROUNDS: u32 = 12;
 /// A query to a chunk's members.
 #[derive(Clone, Copy, Debug)]
 struct Wanted {
-    /// `Read` or `DataMap`.
+    /// `Read`, `ReadHashes` or `DataMap`.
     op: Op,
     piece: Piece,
+    /// For `ReadHashes`.
+    unit: HashUnit,
 }
 
 impl Wanted {
+    fn new(op: Op, piece: Piece) -> Wanted {
+        Wanted { op, piece, unit: HashUnit::Block }
+    }
+
     /// Returns the result for a slot without a chunk.
     fn nothing(self) -> Bytes {
         if self.op == Op::Read { zeros(self.piece.range.len) } else { Bytes::new() }
@@ -100,7 +106,7 @@ impl<N: Net> ChunkOps<N> {
     ) -> Result<Bytes, Refused> {
         let mut lost = None;
         let bytes =
-            self.query_members(inode, Wanted { op: Op::Read, piece }, (source, &mut lost), until).await?;
+            self.query_members(inode, Wanted::new(Op::Read, piece), (source, &mut lost), until).await?;
         if let Some(place) = lost {
             Box::pin(self.check_not_lost(inode, &place, (piece, &bytes), until)).await?;
         }
@@ -122,7 +128,7 @@ impl<N: Net> ChunkOps<N> {
         }
         // The loss may have been acknowledged since the location was issued.
         let source = Source::Map(MapView::new(&self.fetch_map(inode, piece.index, 1, until).await?));
-        let (wanted, mut current) = (Wanted { op: Op::DataMap, piece }, None);
+        let (wanted, mut current) = (Wanted::new(Op::DataMap, piece), None);
         let map = self.query_members(inode, wanted, (source, &mut current), until).await?;
         if current.is_none() {
             inode.invalidate_place(place);
@@ -147,9 +153,30 @@ impl<N: Net> ChunkOps<N> {
     ) -> Result<Bytes, Refused> {
         let mut lost = None;
         let map =
-            self.query_members(inode, Wanted { op: Op::DataMap, piece }, (source, &mut lost), until).await?;
+            self.query_members(inode, Wanted::new(Op::DataMap, piece), (source, &mut lost), until).await?;
         let lost = lost.and_then(|place| place.lost);
         Ok(lost.map_or_else(|| map.clone(), |lost| lost::as_data(lost, &map).into()))
+    }
+
+    /// Returns the hashes of a piece.
+    ///
+    /// # Errors
+    /// As for [`ChunkOps::get`], and `NotSupported` if the piece must be read instead.
+    pub(crate) async fn hashes(
+        &self,
+        inode: &Arc<Inode>,
+        (piece, unit): (Piece, HashUnit),
+        source: Source,
+        until: Until,
+    ) -> Result<Vec<u8>, Refused> {
+        let (wanted, mut lost) = (Wanted { op: Op::ReadHashes, piece, unit }, None);
+        let hashes = self.query_members(inode, wanted, (source, &mut lost), until).await?;
+        // Only the data shows whether it stands in place of lost data.
+        if lost.is_some() {
+            Err(Error::NotSupported.into())
+        } else {
+            Ok(unit.padded(&hashes, piece.range.len))
+        }
     }
 
     /// Sets `lost` to the location that has answered, if it has a lost range. A crash's loss does not count in a file that is
@@ -172,12 +199,12 @@ impl<N: Net> ChunkOps<N> {
         let (mut corrupt, mut corrupt_rounds) = (0, 0);
         let (mut uses_lanes, mut lane_refused) = (wanted.op == Op::Read, None);
         let mut admission =
-            Admission::new(&self.rpc, if wanted.op == Op::Read { piece.range.len } else { 0 });
+            Admission::new(&self.rpc, if wanted.op == Op::DataMap { 0 } else { piece.range.len });
         loop {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
             };
-            if wanted.op == Op::Read && !place.capability.rights.read {
+            if wanted.op != Op::DataMap && !place.capability.rights.read {
                 // A cached location may be that of a write-only handle.
                 if std::mem::replace(&mut was_unreadable, true) {
                     return Err(Error::Access.into());
@@ -295,6 +322,9 @@ impl<N: Net> ChunkOps<N> {
         if wanted.op == Op::DataMap {
             return self.coded_data_map(stripe, until).await;
         }
+        if wanted.op == Op::ReadHashes {
+            return self.coded_hashes(stripe, (wanted.piece.range, wanted.unit), until).await;
+        }
         let read = self.read_coded(place, stripe, wanted.piece.range, until).await?;
         if read.is_err() && stripe.is_lost {
             log::error!(chunk:% = place.chunk(); "read failed: too many fragments are lost; see `dfs damaged`");
@@ -316,7 +346,8 @@ impl<N: Net> ChunkOps<N> {
         let (range, grant) = (wanted.piece.range, self.at_rest(inode, place.index));
         let message = |server| {
             let (capability, at_rest) = (place.capability_for(server), grant.is_some());
-            ReadRequest { capability, range, at_rest, is_of_lane: false }.to_message(wanted.op)
+            let message = ReadRequest { capability, range, at_rest, is_of_lane: false }.to_message(wanted.op);
+            Outgoing { flags: wanted.unit.to_flags(), ..message }
         };
         let (timeouts, fresh) = (until.transfer(admission.deadline()), self.fresh_lease());
         let (from, reply) = self
@@ -341,6 +372,8 @@ impl<N: Net> ChunkOps<N> {
                 .ok_or((from, ChunkNext::Elsewhere)),
             // Both the master and this member consider the chunk unwritten.
             Err(NetError::Status(Status::NoChunk, _)) if place.new => Ok(wanted.nothing()),
+            // Release 0.5.0 has no `ReadHashes`.
+            Err(NetError::Status(Status::UnknownOp, _)) => Err((from, ChunkNext::Fail(Error::NotSupported))),
             Err(NetError::Status(Status::Overloaded, _)) if tried.len() + 1 < place.members.len() => {
                 Err((from, ChunkNext::Elsewhere))
             }
@@ -417,7 +450,7 @@ impl<N: Net> ChunkOps<N> {
             log::info!("discarding a read reply: the server's lease may have expired");
             return Ok(None);
         }
-        if op == Op::DataMap {
+        if op != Op::Read {
             return Ok(Some(frame.meta.clone()));
         }
         let bytes = bytes_read(frame, range);

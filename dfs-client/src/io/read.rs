@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use dfs_proto::chunk::HashUnit;
 use dfs_proto::ids::{Handle, SizeEpoch};
 use dfs_proto::meta::Follow;
 use dfs_proto::units::{ChunkSize, IO_MAX};
@@ -209,6 +210,47 @@ impl<N: Net> Io<N> {
                 read => return Ok(read?),
             }
         }
+    }
+
+    /// Returns the replicas' hashes of a range. Fails with `NotSupported` where a read could return other data than they hold.
+    pub(crate) async fn hashes_in_session(
+        &self,
+        open: Arc<OpenFile>,
+        (offset, len): (u64, u64),
+        unit: HashUnit,
+        until: Until,
+    ) -> Result<Vec<u8>> {
+        let (inode, chunk) = (&open.inode, self.session.facts().chunk_size);
+        let lease_is_valid = self.session.lease_is_valid(self.env.now());
+        let (is_buffered, truncations, granted) = {
+            let state = inode.lock();
+            if state.is_dead() {
+                return Err(Error::Stale);
+            }
+            let granted = (state.visible_size(), Source::Grant(state.size.epoch()));
+            let is_buffered = !state.buffer.held(offset, len).is_empty();
+            (is_buffered, state.size.truncations(), (lease_is_valid && state.may_cache()).then_some(granted))
+        };
+        let hashed = async {
+            let (size, source) = if let Some(granted) = granted {
+                granted
+            } else {
+                let (first, count) = stretch(chunk, offset, len);
+                let map = self.chunks.fetch_map(inode, first, count, until).await?;
+                (map.size, Source::Map(MapView::new(&map)))
+            };
+            if is_buffered || len > size.saturating_sub(offset) {
+                return Err(Error::NotSupported.into());
+            }
+            let mut all = Vec::new();
+            for piece in pieces(chunk, offset, len) {
+                all.extend(self.chunks.hashes(inode, (piece, unit), source.clone(), until).await?);
+            }
+            check_not_truncated(inode, truncations, until).await.map(|()| all)
+        };
+        hashed
+            .await
+            .map_err(|error| if error == Refused::OldEpoch { Error::NotSupported } else { error.into() })
     }
 
     /// Serves a read from a read-ahead window that has arrived.

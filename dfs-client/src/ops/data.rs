@@ -4,9 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dfs_proto::chunk::HashUnit;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{ALLOCATED_XATTR, SetxattrMode};
-use dfs_proto::units::BLOCK_SIZE;
+use dfs_proto::units::{BLOCK_SIZE, IO_MAX};
 
 use crate::Caller;
 use crate::activity::Resource;
@@ -71,6 +72,34 @@ impl<N: Net> Client<N> {
                 Err(error) => Box::pin(shared.files.recover(handle, &open, error, until)).await?,
             }
         }
+    }
+
+    /// Returns a hash of [`HashUnit::HASH_LEN`] bytes for each unit of the `len` bytes at `offset`, without transferring the data. Equal data
+    /// has equal hashes in any cluster. Rate limits count the call as a read.
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] unless the range starts at a whole unit, consists of whole blocks, and has at most 1 MiB.
+    /// - [`Error::NotSupported`] if the range must be read instead: for example, it has buffered writes, or its server runs release 0.5.0.
+    pub async fn hashes(
+        &self,
+        handle: &FileHandle,
+        offset: u64,
+        len: u32,
+        unit: HashUnit,
+    ) -> Result<Vec<u8>> {
+        if !handle.access().read {
+            return Err(Error::BadHandle);
+        }
+        if !offset.is_multiple_of(unit.bytes().into()) || !len.is_multiple_of(BLOCK_SIZE) || len > IO_MAX {
+            return Err(Error::Invalid);
+        }
+        let (shared, range) = (&self.shared, (offset, len.into()));
+        let prepaid = shared.env.pace(Resource::Bytes, handle.ino(), len.into()).await;
+        let until = shared.env.default_deadline();
+        let hashes = |open| shared.io.hashes_in_session(open, range, unit, until);
+        let hashes = shared.files.across_sessions(handle, until, hashes).await?;
+        shared.env.count(Moved::Read(len.into()), prepaid);
+        Ok(hashes)
     }
 
     /// Reads without waiting if the data is cached. On `None`, call [`Client::read`].

@@ -173,7 +173,7 @@ impl<N: Net> Rpc<N> {
         timeouts: Timeouts,
     ) -> Result<Frame, NetError> {
         let addr = self.server_addr(num).await.ok_or(NetError::Unreachable { dead: false })?;
-        let (sent_bytes, is_read) = (out.payload.len(), out.op == Op::Read);
+        let (sent_bytes, is_read) = (out.payload.len(), matches!(out.op, Op::Read | Op::ReadHashes));
         if is_read {
             out.flags = out.flags.with(Actor::current().reader_flags());
         }

@@ -22,7 +22,7 @@ use crate::failure::{Result, Side};
 use crate::fs::File;
 use crate::metadata::PROGRESS_XATTR;
 use crate::tasks::joined;
-use crate::transfer::{Piece, Pieces, allocated};
+use crate::transfer::{Piece, Pieces, allocated, append, total};
 
 /// How often a large file is synced and its progress recorded. An interruption loses about this much work.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
@@ -165,37 +165,41 @@ impl Copier {
 
     /// Starts the copy of each piece as the window allows.
     async fn start_pieces(self: &Rc<Self>, contents: &mut Contents, ranges: Vec<Range<u64>>) -> Result<()> {
-        let old_size = contents.target.size;
         for range in ranges {
-            let mut pieces = Pieces::new(contents.files.clone(), &contents.source, old_size, range);
-            while let Some(piece) = pieces.next(&self.transfer).await? {
-                match piece {
-                    Piece::Hole(range) => contents.files[1].punch(&range).await?,
-                    Piece::Data(range) => {
-                        let share = self.transfer.admit(&range).await;
-                        let (this, [source, target]) = (Rc::clone(self), contents.files.clone());
-                        let end = range.end;
-                        let task = tokio::task::spawn_local(async move {
-                            let data = this.transfer.fetch(&source, &range, &share).await?;
-                            let old = if range.start < old_size {
-                                target.read(&range).await?
-                            } else {
-                                Bytes::new()
-                            };
-                            let mut end = 0;
-                            for changed in changed_blocks(&old, &data) {
-                                end = range.start + changed.end as u64;
-                                target.write(range.start + changed.start as u64, data.slice(changed)).await?;
-                            }
-                            Ok(end)
-                        });
-                        contents.pending.push_back((end, task));
+            let mut pieces =
+                Pieces::new(contents.files.clone(), &contents.source, contents.target.size, range);
+            while let Some(reached) = pieces.find_changes(&self.transfer).await? {
+                while let Some(piece) = pieces.pop(&self.transfer) {
+                    match piece {
+                        Piece::Hole(range) => contents.files[1].punch(&range).await?,
+                        Piece::Data(range) => self.start_piece(contents, range).await,
                     }
+                    self.reap(contents, false).await?;
                 }
+                // Equal data is progress too, which an interruption must not lose.
+                contents.pending.push_back((reached, tokio::task::spawn_local(async { Ok(0) })));
                 self.reap(contents, false).await?;
             }
         }
         Ok(())
+    }
+
+    async fn start_piece(self: &Rc<Self>, contents: &mut Contents, range: Range<u64>) {
+        let share = self.transfer.admit(&range).await;
+        let (this, [source, target]) = (Rc::clone(self), contents.files.clone());
+        let (end, old_size) = (range.end, contents.target.size);
+        let task = tokio::task::spawn_local(async move {
+            let data = this.transfer.fetch(&source, &range, &share).await?;
+            // The piece may be one that a cluster could not hash.
+            let old = if range.start < old_size { target.read(&range).await? } else { Bytes::new() };
+            let mut end = 0;
+            for changed in changed_blocks(&old, &data) {
+                end = range.start + changed.end as u64;
+                target.write(range.start + changed.start as u64, data.slice(changed)).await?;
+            }
+            Ok(end)
+        });
+        contents.pending.push_back((end, task));
     }
 
     /// Collects the pieces that have ended, or waits for `all`. Records the progress from time to time.
@@ -241,16 +245,9 @@ fn changed_blocks(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
         if rest.is_some_and(|rest| *rest == ZEROS[..rest.len()]) {
             continue;
         }
-        match runs.last_mut() {
-            Some(run) if run.end == start => run.end += block.len(),
-            _ => runs.push(start..start + block.len()),
-        }
+        append(&mut runs, start..start + block.len());
     }
     runs
-}
-
-fn total(ranges: &[Range<u64>]) -> u64 {
-    ranges.iter().map(|range| range.end - range.start).fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ const OF_LANE: u8 = 2;
 
 static ZEROS: [u8; IO_MAX as usize] = [0; IO_MAX as usize];
 
-/// A READ or DATA_MAP request.
+/// A READ, READ_HASHES or DATA_MAP request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadRequest {
     pub capability: Capability,
@@ -30,7 +30,7 @@ pub struct ReadRequest {
 }
 
 impl ReadRequest {
-    /// Encodes the request. `op` is `Read` or `DataMap`.
+    /// Encodes the request. `op` is `Read`, `ReadHashes` or `DataMap`.
     #[must_use]
     pub fn to_message(&self, op: Op) -> Outgoing {
         let cap = &self.capability;

@@ -88,6 +88,16 @@ async fn listener_without_a_level_must_know_the_operations_of_0_5_0() {
 }
 
 #[tokio::test]
+async fn listener_of_0_5_0_is_known_to_lack_hashes() {
+    for level in [None, Some(LEVEL)] {
+        let conn =
+            connect(&listen(Welcome { level, ..welcome() }, Status::NoHello).await, hello()).await.unwrap();
+        let lacks = [Op::Read, Op::ReadHashes].map(|op| dfs_proto::previous::lacks(conn.peer(), op));
+        assert_eq!(lacks, [false, level.is_none()]);
+    }
+}
+
+#[tokio::test]
 async fn caller_without_a_level_is_judged_by_its_first_request() {
     let served = serve().await;
     let status =

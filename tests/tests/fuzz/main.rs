@@ -69,7 +69,7 @@ fn decoders_accept_their_seeds_and_survive_mutations() {
 
 #[test]
 fn every_operation_has_a_target() {
-    let without_message_pack = [Op::Ping, Op::Read, Op::Write, Op::DataMap, Op::Forward];
+    let without_message_pack = [Op::Ping, Op::Read, Op::ReadHashes, Op::Write, Op::DataMap, Op::Forward];
     for op in Op::ALL.iter().filter(|op| !without_message_pack.contains(op)) {
         assert!(messages::CODECS.iter().any(|codec| codec.op == *op), "add {op:?} to messages::CODECS");
     }

@@ -1,5 +1,6 @@
 //! `dfs mirror` between two clusters in the production configuration, with rsync as the oracle.
 
+mod blocks;
 mod copies;
 mod faults;
 mod interruptions;

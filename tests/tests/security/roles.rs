@@ -195,7 +195,7 @@ fn capability_belongs_to_its_principal(cluster: &Cluster, [one, other]: &[PathBu
         };
         by.server.send(request.to_message(op)).map_err(|error| error.status())
     };
-    for op in [Op::Read, Op::DataMap] {
+    for op in [Op::Read, Op::ReadHashes, Op::DataMap] {
         assert_eq!(read(&other, op).err(), Some(Status::BadCapability), "{op:?}");
         assert_eq!(read(&one, op).err(), None, "{op:?}");
     }

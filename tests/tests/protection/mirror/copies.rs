@@ -79,7 +79,7 @@ fn run_reads_only_what_has_changed() {
         is '[true,0]' copied '[.incremental, .bytes_read]'; agrees two
         # Only the second chunk changes, and neither the size nor the mtime shows it.
         touch -r db "$LOCAL/time"; echo x | dd of=db bs=1M seek=65 conv=notrunc status=none; touch -r "$LOCAL/time" db; snap three
-        is $((2 << 20)) copied .bytes_read; cmp db "$T/.snapshots/three/db"
+        is 4096 copied .bytes_read; cmp db "$T/.snapshots/three/db"
 
         # Without a common snapshot, only files with a new ctime are read.
         touch -r top/in "$LOCAL/time"; put top/in ON; touch -r "$LOCAL/time" top/in

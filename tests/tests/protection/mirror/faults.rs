@@ -7,7 +7,7 @@ use super::Sites;
 use super::interruptions::{SHORT_SESSIONS, TRIGGER};
 
 /// Corrupts the first block of a file on that many of its replicas.
-fn corrupt(cluster: &Cluster, path: &str, replicas: usize) {
+pub(super) fn corrupt(cluster: &Cluster, path: &str, replicas: usize) {
     let held = chunks_of(cluster, &cluster.path(path)).remove(0);
     for server in held.holders.iter().take(replicas) {
         flip(&chunk_file(cluster, server, held.chunk), DATA_AT + 5, 0).unwrap();
@@ -58,7 +58,10 @@ fn coded_chunks_are_copied_and_verify_finds_every_kind_of_difference() {
         r#"mkdir "$T"; for dir in "$S" "$T"; do dfs goal set "$dir" --cold 2+1 --cold-after 0; done
         is_coded() { is true json '.chunks[0].stripe != null' file info "$1"; }
         fill coded 9; fallocate -p -o 1M -l 2M coded; sample tree; eventually is_coded coded; snap one; mirror
-        eventually is_coded "$T/coded"; echo x | dd of=coded conv=notrunc status=none; snap two; mirror; agrees one; agrees two
+        eventually is_coded "$T/coded"; echo x | dd of=coded conv=notrunc status=none
+        # The second fragment starts at 4.5 MiB.
+        echo y | dd of=coded bs=1K seek=4700 conv=notrunc status=none; eventually is_coded coded; snap two
+        is 8192 copied .bytes_read; agrees one; agrees two
 
         # A snapshot with the state of the last copy, but with other contents, stands for a faulty run.
         cd "$T"; state=$(getfattr --only-values -n trusted.dfs.mirror .snapshots/two); dfs snapshot remove . two

@@ -147,7 +147,9 @@ fn write_only_file_is_written_but_cannot_be_read() {
             let (capability, range) =
                 (place.capability_for(place.members[0].server), Range { offset: 0, len: 6 });
             let read = ReadRequest { capability, range, at_rest: false, is_of_lane: false };
-            assert_eq!(server.send(read.to_message(Op::Read)).unwrap_err().status(), Status::BadCapability);
+            for op in [Op::Read, Op::ReadHashes] {
+                assert_eq!(server.send(read.to_message(op)).unwrap_err().status(), Status::BadCapability);
+            }
             server.send(read.to_message(Op::DataMap)).unwrap();
         }
         assert_denied(client, &[message(&share(file, own))]);
