@@ -26,7 +26,7 @@ architecture=${flavour%%-*}
 # Turns off kernel features that are slow to emulate.
 parameters='quiet panic=-1 oops=panic mitigations=off cryptomgr.notests init_on_alloc=0 norandmaps nokaslr'
 modules=(virtio_pci virtio_blk virtio_console 9pnet_virtio 9p overlay fuse loop ext4 xfs nfsd nfsv3 nfsv4 tun sch_ingress cls_u32 act_mirred
-  dm_crypt xts ecb aes_generic algif_skcipher btrfs)
+  dm_crypt xts ecb cbc cts aes_generic algif_skcipher btrfs)
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-vm.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 # Three ports carry the kernel log, the command's output and its exit status.
