@@ -3,7 +3,7 @@
 # commands of the guide convert it.
 set -Eeuo pipefail
 trap 'echo "failed in line $LINENO: $BASH_COMMAND"; journalctl -n 40 --no-pager' ERR
-export PATH=/usr/local/sbin:$PATH
+export PATH=/usr/local/sbin:$PATH DFS_TEST_SMALL_SEGMENTS=1
 cd "$TMPDIR"
 page=/run/share/encryption.md
 marker=a-secret-of-the-test
@@ -51,7 +51,7 @@ holds() { grep -rqF "$@"; }
 lacks() { exits 1 '' grep -rlF "$@"; }
 write() { for _ in $(seq 3000); do echo "$marker-data-$1"; done >"/mnt/dfs/$marker-name-$1"; sync "/mnt/dfs/$marker-name-$1"; }
 verify() { says 3000 grep -c "^$marker-data-$1$" "/mnt/dfs/$marker-name-$1"; }
-alerts() { grep -m 1 '"alerts"' < <(curl -fsNk --max-time 20 -H "Authorization: Bearer $(dfs page --bearer)" https://localhost:9401/api/v1/events); }
+alerts() { grep -m 1 '"alerts"' < <(curl -fsNk --max-time 20 -H "Authorization: Bearer $(dfs page --bearer 2>/dev/null)" https://localhost:9401/api/v1/events || true); }
 is_mixed() { says 'Disks without encryption' alerts; }
 is_uniform() { alerts >alerts.json && lacks 'Disks without encryption' alerts.json; }
 

@@ -60,6 +60,10 @@ fn nothing_is_written_to_a_plain_disk_where_encryption_is_required() {
         printf '%s\n' 'master = "m1"' 'admin = "off"' 'require-encryption = true' 'disk = ["cs/disk", "plain/disk"]' > etc/dfs/chunkserver-a.toml"#,
     );
     let server = "echo $$ > cs.pid; DFS_STATE_DIR=$PWD/cs-state exec dfs-chunkserver --config etc/dfs/chunkserver-a.toml --port-file cs.port";
+    site.sh(&format!("exits 1 'plain/disk is not encrypted' bash -c '{server}'"));
+    // A server that has a disk in use starts without the new one.
+    site.0.start("cs", &format!("{server} --disk cs/disk"), "test -s cs.port");
+    site.0.stop("cs");
     site.0.start("cs", server, "test -s cs.port");
     site.0.mount(
         "mnt",
