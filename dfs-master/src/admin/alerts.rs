@@ -375,6 +375,20 @@ mod tests {
     }
 
     #[test]
+    fn only_known_plain_disks_beside_encrypted_ones_raise_an_alert() {
+        let alerts = [(0, 3, 0), (3, 0, 2), (2, 1, 0)].map(|(encrypted, unencrypted, encryption_unknown)| {
+            let disks = dfs_proto::admin::DiskSummary {
+                encrypted,
+                unencrypted,
+                encryption_unknown,
+                ..Default::default()
+            };
+            messages(&ClusterReport { disks, ..status() }, &servers(), &sessions(true)).len()
+        });
+        assert_eq!(alerts, [0, 0, 1]);
+    }
+
+    #[test]
     fn alerts_are_sorted_worst_first() {
         let mut all = servers();
         all.servers[0].up = false;

@@ -90,7 +90,8 @@ fn space_freed_before_a_master_restart_is_counted_and_usable() {
 /// Writes into preallocated blocks use no free space, so they must not be throttled as if they filled the disk.
 #[test]
 fn timed_close_does_not_stall_just_above_the_space_limit() {
-    let sandbox = cluster(&[400]);
+    // Nothing is preallocated on btrfs.
+    let sandbox = cluster_on(Sandbox::disk, &[400]);
     // After ten sequential 1 MiB writes, the server has preallocated the next 8 MiB of a chunk.
     // The filler then leaves 512 KiB above the 6 % at which a primary refuses writes.
     sandbox.sh("for chunk in 0 1 2 3; do
@@ -141,8 +142,9 @@ fn space_of_deleted_small_files_is_usable_at_once() {
 fn truncation_does_not_wait_for_space() {
     let sandbox = cluster(&[320]);
     sandbox.sh("head -c 60000 /dev/urandom > source; cp source mnt/a; cp source mnt/b; sync mnt/a mnt/b");
-    // Another program takes all free space, and that of the reserve.
+    // Another program takes all free space, and that of the reserve and of the unnamed file that the server keeps on btrfs.
     sandbox.sh("rm cs1/disk/packs/reserve
+        find /proc/[0-9]*/fd -lname \"$PWD/cs1/disk/#*\" -exec truncate -s 0 {} + 2> /dev/null || true; sync -f cs1
         fallocate -l $(( $(stat -f -c '%a * %S' cs1) - (1 << 20) )) cs1/filler
         cat /dev/urandom > cs1/ballast || true; dd if=/dev/urandom of=cs1/rest bs=1k || true");
     sandbox.sh("timeout 30 truncate -s 59000 mnt/a mnt/b; head -c 59000 source | cmp - mnt/a");
@@ -194,40 +196,46 @@ fn replicas_survive_when_another_program_fills_btrfs() {
     sandbox.wait_for("dfs --master localhost fsck");
 }
 
-#[test]
-fn repair_space_counts_only_where_a_copy_may_go() {
-    let cases = [
-        (["rack=a", "rack=b", "rack=a", "rack=b"], "", "without two copies in one rack"),
-        (["class=x", "class=x", "class=x", "class=y"], "--class x", "in class x"),
-    ];
-    for (labels, class, place) in cases {
-        let mut sandbox = Sandbox::enter("127.0.0.1 localhost");
-        sandbox.master(2, "--close-after 1");
-        sandbox.mount("mnt", "--master localhost:9400");
-        let start = |sandbox: &mut Sandbox, n: usize| {
-            let options = format!(
-                "--master localhost --listen 127.0.0.1:0 --admin off --label host=h{n} --label {}",
-                labels[n - 1]
-            );
-            sandbox.disk(&format!("cs{n}"), 320);
-            sandbox.server(&format!("cs{n}"), &options);
-        };
-        (1..=2).for_each(|n| start(&mut sandbox, n));
-        sandbox.wait_for(&format!("dfs goal set mnt 2 {class}"));
-        sandbox.sh(&write("file", 40));
-        (3..=4).for_each(|n| start(&mut sandbox, n));
-        let expect = |place: &str| {
-            sandbox.wait_for(&format!(
-                "[ \"$(dfs --master localhost --json status | jq -r .disks.shortfall.place)\" = '{place}' ]"
-            ))
-        };
-        // The free space of cs1 and cs2 is of no use for the chunk that they hold.
-        for (full, place) in [("cs3", place), ("cs4", "on the other servers")] {
-            sandbox.sh(&format!("fallocate -l $(( $(stat -f -c '(%a - %b * 6 / 100) * %S' {full}) - (10 << 20) )) {full}/filler"));
-            expect(place);
-        }
-        // A single replica has no source for a repair.
-        sandbox.sh("dfs goal set mnt/file 1");
-        expect("null");
+/// Fills the two of four servers that lack a chunk. The first leaves no space in `place`, and the second none at all.
+fn assert_repair_shortfall(labels: [&str; 4], class: &str, place: &str) {
+    let mut sandbox = Sandbox::enter("127.0.0.1 localhost");
+    sandbox.master(2, "--close-after 1");
+    sandbox.mount("mnt", "--master localhost:9400");
+    let start = |sandbox: &mut Sandbox, n: usize| {
+        let options = format!(
+            "--master localhost --listen 127.0.0.1:0 --admin off --label host=h{n} --label {}",
+            labels[n - 1]
+        );
+        sandbox.disk(&format!("cs{n}"), 320);
+        sandbox.server(&format!("cs{n}"), &options);
+    };
+    (1..=2).for_each(|n| start(&mut sandbox, n));
+    sandbox.wait_for(&format!("dfs goal set mnt 2 {class}"));
+    sandbox.sh(&write("file", 40));
+    (3..=4).for_each(|n| start(&mut sandbox, n));
+    let expect = |place: &str| {
+        sandbox.wait_for(&format!(
+            "[ \"$(dfs --master localhost --json status | jq -r .disks.shortfall.place)\" = '{place}' ]"
+        ))
+    };
+    // The free space of cs1 and cs2 is of no use for the chunk that they hold.
+    for (full, place) in [("cs3", place), ("cs4", "on the other servers")] {
+        sandbox.sh(&format!(
+            "fallocate -l $(( $(stat -f -c '(%a - %b * 6 / 100) * %S' {full}) - (10 << 20) )) {full}/filler"
+        ));
+        expect(place);
     }
+    // A single replica has no source for a repair.
+    sandbox.sh("dfs goal set mnt/file 1");
+    expect("null");
+}
+
+#[test]
+fn repair_space_is_counted_by_rack() {
+    assert_repair_shortfall(["rack=a", "rack=b", "rack=a", "rack=b"], "", "without two copies in one rack");
+}
+
+#[test]
+fn repair_space_is_counted_by_class() {
+    assert_repair_shortfall(["class=x", "class=x", "class=x", "class=y"], "--class x", "in class x");
 }

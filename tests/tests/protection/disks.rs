@@ -1,7 +1,10 @@
 //! Disks with different filesystems in one cluster: compression on btrfs, and what the reports say about features and space.
 
+use std::time::Duration;
+
 use dfs_tests::admin;
 use dfs_tests::cluster::Cluster;
+use dfs_tests::real::clock;
 use dfs_tests::real::volume::{FsKind, Volume};
 use tempfile::TempDir;
 
@@ -78,9 +81,13 @@ fn class_on_btrfs_compresses_a_directory_whose_repair_would_expand() {
         is null place; leave 3 15; leave 4 15
         eventually is 'on the other servers' place; says 'is lost, only ' dfs status"#,
     );
-    let leader = rig.cluster.dev("admin", &[&rig.cluster.leader()]);
-    let alerts = admin::get(leader.trim(), "/metrics").unwrap().body;
-    assert!(!alerts.contains("dfs_master_repair_shortfall_bytes 0.0\n"), "{alerts}");
+    // A busy master omits the cluster's metrics.
+    clock::retry(Duration::from_secs(60), "the shortfall's metric", || {
+        let leader = rig.cluster.dev("admin", &[&rig.cluster.leader()]);
+        let metrics = admin::get(leader.trim(), "/metrics").unwrap().body;
+        let value = metrics.lines().find_map(|line| line.strip_prefix("dfs_master_repair_shortfall_bytes "));
+        if value.is_some_and(|value| value != "0.0") { Ok(()) } else { Err(metrics) }
+    });
     rig.run(
         r#"leave 4 60; eventually is null place
 
