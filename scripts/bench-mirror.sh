@@ -111,14 +111,16 @@ measure_link() {
 # traffic DIR: prints the bytes that the chunk servers of that cluster have sent and received.
 traffic() {
   local server bearer
-  bearer=$(dfs --master "$(dfs dev addr --dir "$1")" --credential "$1/admin.credential" page --bearer)
+  bearer=$(dfs --master "$(dfs dev addr --dir "$1")" --credential "$1/admin.credential" page --bearer 2>/dev/null)
   for server in cs1 cs2 cs3; do
     curl -fsS --noproxy '*' -H "Authorization: Bearer $bearer" "http://$(dfs dev admin --dir "$1" $server)/metrics"
   done | awk '/^dfs_chunkserver_(sent|received)_bytes_total/ { sum += $2 } END { printf "%.0f", sum }'
 }
 
+used_kib() { df -k --output=used "$work" | tail -n 1; }
+
 measure_image() {
-  local n block at_source at_target mib=${1:-1024}
+  local n block at_source at_target used mib=${1:-1024}
   dd if=/dev/urandom of="$mnt/tree/image" bs=1M count="$mib" conv=fsync status=none
   snapshot s0
   timed "First run" mirror
@@ -127,9 +129,10 @@ measure_image() {
       dd if=/dev/urandom of="$mnt/tree/image" bs=4K seek="$block" count=1 conv=notrunc status=none
     done
     snapshot s$n
-    at_source=$(traffic "$work/cluster") at_target=$(traffic "$work/second")
+    at_source=$(traffic "$work/cluster") at_target=$(traffic "$work/second") used=$(used_kib)
     timed "Run for 1 MiB of changes" mirror
     echo "  source $((($(traffic "$work/cluster") - at_source) >> 10)) KiB, target $((($(traffic "$work/second") - at_target) >> 10)) KiB"
+    echo "  disk space $(($(used_kib) - used)) KiB"
     cmp "$mnt/tree/.snapshots/s$n/image" "$backup/tree/.snapshots/s$n/image"
   done
 }

@@ -40,7 +40,7 @@ fn only_changed_blocks_cross_the_network() {
         is $((21 * 4096 + 4)) copied .bytes_read; agrees three
 
         scatter 3 3000; snap four; server=$(json '.chunks[2].members[0].name' file info image); at_source kill $server
-        is 12288 copied .bytes_read; agrees four; at_source start $server; scatter 2 20; snap five"#);
+        is $((3 * 4096 + 4)) copied .bytes_read; agrees four; at_source start $server; scatter 2 20; snap five"#);
     sites.source.wait_for("the goals", |status| status["chunks_below_goal"] == 0);
     corrupt(&sites.source, "project/image", 1);
     run("at_target kill cs1; is 8192 copied .bytes_read; agrees five; agrees one");
