@@ -118,7 +118,7 @@ sync
 holds $marker-data-after /srv/dfs
 holds $marker-name-after /srv/dfs
 holds $marker-data-before /var/cache/dfs
-for dir in /var/lib/dfs-master/{log,audit} /backup; do eventually holds $marker-name-after $dir; done
+for dir in /var/lib/dfs-master/{log,audit} /backup; do eventually holds $marker-name-after "$dir"; done
 lacks $marker ./*.img /var/tmp/monday.tar.age
 dfs status
 dfs doctor >doctor.log || true
