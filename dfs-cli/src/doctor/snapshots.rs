@@ -53,7 +53,9 @@ fn list_through_mount(target: &Target) -> anyhow::Result<SnapshotList> {
     let is_of_cluster =
         |mount: &mounts::Mount| target.master.as_ref().is_none_or(|master| *master == mount.master());
     let here = mounts::containing(Path::new(".")).ok();
-    let Some(mount) = here.into_iter().chain(mounts::of_dfs()?).find(is_of_cluster) else {
+    // With mounts of several clusters, none is the default.
+    let others = if target.addr(None).is_ok() { mounts::of_dfs()? } else { Vec::new() };
+    let Some(mount) = here.into_iter().chain(others).find(is_of_cluster) else {
         return Ok(SnapshotList::default());
     };
     let top = Resolver::new(target).follow(&mount.at)?;
