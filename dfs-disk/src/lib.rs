@@ -56,6 +56,14 @@ pub struct Traits {
     pub is_btrfs: bool,
 }
 
+/// A part of a file whose blocks other files use too.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SharedRange {
+    pub range: Range<u64>,
+    /// Two files have the same blocks at an offset if this is equal there.
+    pub location: u64,
+}
+
 /// A directory tree on one device. Cloning is cheap, and clones refer to the same tree.
 ///
 /// Both implementations have the same durability contract:
@@ -166,7 +174,7 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(false)
     }
     /// Returns the ranges whose blocks other files use too, in ascending order. Returns none if that is unknown.
-    fn shared_ranges(&self) -> Vec<Range<u64>> {
+    fn shared_ranges(&self) -> Vec<SharedRange> {
         Vec::new()
     }
 }

@@ -471,7 +471,7 @@ impl DiskFile for RealFile {
         reflinks::deduplicate(&self.file, &other.file, offset, len)
     }
 
-    fn shared_ranges(&self) -> Vec<std::ops::Range<u64>> {
+    fn shared_ranges(&self) -> Vec<crate::SharedRange> {
         reflinks::shared_ranges(&self.file)
     }
 }

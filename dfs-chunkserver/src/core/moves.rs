@@ -321,7 +321,7 @@ impl Core {
             (Phase::Copying { replica, next }, DiskDone::Blocks(runs)) => {
                 let phase = Phase::Copying { replica: Arc::clone(replica), next: *next };
                 let recent = self.slot_of(chunk).map_or(&[][..], |slot| self.versions.recent(slot, to));
-                let seed = recent.first().copied().filter(|_| self.disks.has_reflinks(to));
+                let seed = recent.last().copied().filter(|_| self.disks.has_reflinks(to));
                 self.move_step(chunk, phase, DiskOp::Stage { replica: Arc::clone(replica), runs, seed }, out);
             }
             (Phase::Copying { replica, next }, DiskDone::Done) => {

@@ -14,13 +14,13 @@ use crate::core::work::DiskWork;
 
 /// Most slots that are remembered: 16 TiB of files, in about 30 MB.
 const SLOTS_MAX: usize = 1 << 18;
-/// The versions that are remembered for each slot: as many as the master copies to a disk at once.
-const RECENT: usize = 4;
+/// The versions that are remembered for each slot: the first, and as many as the master copies to a disk at once.
+const RECENT: usize = 5;
 
 /// A file and a chunk index in it.
 pub(crate) type Slot = (Ino, ChunkIndex);
 
-/// For each slot, its disk and the versions that arrived there last, the latest first.
+/// For each slot, its disk and the versions that arrived there first and last, in that order.
 #[derive(Debug, Default)]
 pub(crate) struct Versions(BTreeMap<Slot, (DiskIx, Vec<ChunkId>)>);
 
@@ -39,7 +39,7 @@ impl Versions {
         self.0.get(&slot).map(|(disk, _)| *disk)
     }
 
-    /// Returns the versions that arrived on the disk last, the latest first.
+    /// Returns the versions that arrived on the disk first and last, in that order.
     pub(crate) fn recent(&self, slot: Slot, disk: DiskIx) -> &[ChunkId] {
         self.0.get(&slot).filter(|(on, _)| *on == disk).map_or(&[], |(_, recent)| recent)
     }
@@ -48,8 +48,11 @@ impl Versions {
     pub(crate) fn record_arrival(&mut self, slot: Slot, disk: DiskIx, chunk: ChunkId) {
         if let Some((_, recent)) = self.0.get_mut(&slot).filter(|(on, _)| *on == disk) {
             recent.retain(|other| *other != chunk);
-            recent.insert(0, chunk);
-            recent.truncate(RECENT);
+            recent.push(chunk);
+            // The first one's blocks never move, so all others end up with the same.
+            if recent.len() > RECENT {
+                recent.remove(1);
+            }
         }
     }
 }
@@ -63,7 +66,7 @@ impl Core {
     pub(crate) fn share_with_versions(&mut self, chunk: ChunkId, disk: DiskIx, out: &mut Vec<Effect>) {
         let Some(slot) = self.slot_of(chunk).filter(|_| self.disks.has_reflinks(disk)) else { return };
         self.versions.record_arrival(slot, disk, chunk);
-        if let [_, others @ ..] = self.versions.recent(slot, disk)
+        if let [others @ .., _] = self.versions.recent(slot, disk)
             && !others.is_empty()
         {
             let op = DiskOp::Share { chunk, versions: others.to_vec() };

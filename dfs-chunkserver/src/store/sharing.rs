@@ -6,7 +6,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
 
-use dfs_disk::{Disk, DiskFile, Traits};
+use dfs_disk::{Disk, DiskFile, SharedRange, Traits};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
@@ -25,6 +25,12 @@ const STEP: usize = 256;
 fn runs(blocks: &[u32]) -> impl Iterator<Item = Range<u32>> {
     let runs = blocks.chunk_by(|left, right| left + 1 == *right).flat_map(|run| run.chunks(STEP));
     runs.map(|run| run[0]..run[run.len() - 1] + 1)
+}
+
+/// Returns the location of a block, if it is shared.
+fn location(shared: &[SharedRange], block: u32) -> Option<u64> {
+    let found = shared.get(shared.partition_point(|it| it.range.end <= data_at(block)))?;
+    (found.range.start <= data_at(block)).then_some(found.location)
 }
 
 impl<D: Disk> Store<D> {
@@ -55,35 +61,39 @@ impl<D: Disk> Store<D> {
         state.body.as_ref().map(|body| (Arc::clone(&body.file), body.table.clone()))
     }
 
-    /// Shares the blocks that only this replica uses with other versions that have the same.
+    /// Shares each block of the replica with the first of `versions` that has the same.
     ///
     /// # Errors
     /// If the replica is missing, or the filesystem fails. Its contents are unchanged in any case.
     pub fn share(&self, id: ChunkId, versions: &[ChunkId]) -> Result<(), StoreError> {
+        // A version's blocks must have their final places before another takes them.
+        let _one = self.sharing.lock();
         let (file, table) = self.file_and_table(id).ok_or(StoreError::NoChunk(id))?;
         let ChunkFile::Own(file) = &*file else { return Ok(()) };
-        let shared = file.shared_ranges();
-        let is_shared =
-            |at: u64| shared.get(shared.partition_point(|it| it.end <= at)).is_some_and(|it| it.start <= at);
-        let is_private = |block: &u32| table.get(*block) != HOLE && !is_shared(data_at(*block));
-        let mut private: Vec<u32> = (0..table.extent()).filter(is_private).collect();
-        let before = private.len();
+        let (own, mut moved) = (file.shared_ranges(), 0);
+        let mut left: Vec<u32> = (0..table.extent()).filter(|block| table.get(*block) != HOLE).collect();
         for (other, other_table) in versions.iter().filter_map(|version| self.file_and_table(*version)) {
             let ChunkFile::Own(other) = &*other else { continue };
-            let (equal, different): (Vec<u32>, _) =
-                private.iter().partition(|block| table.get(**block) == other_table.get(**block));
-            private = different;
+            let (mut equal, different): (Vec<u32>, _) =
+                left.iter().partition(|block| table.get(**block) == other_table.get(**block));
+            let theirs = other.shared_ranges();
+            equal.retain(|block| {
+                location(&own, *block).is_none_or(|at| location(&theirs, *block) != Some(at))
+            });
+            left = different;
             for run in runs(&equal) {
                 let (at, end) = (data_at(run.start), data_at(run.end));
-                if !other.share_with(file, at, end - at).map_err(StoreError::io("cannot share blocks"))? {
-                    private.extend(run);
+                if other.share_with(file, at, end - at).map_err(StoreError::io("cannot share blocks"))? {
+                    moved += run.len();
+                } else {
+                    left.extend(run);
                 }
             }
-            private.sort_unstable();
+            left.sort_unstable();
         }
         self.limit_open_files();
         // btrfs frees an extent only when none of its blocks is left in use.
-        if private.len() <= before / 2 { self.rewrite(id, &private) } else { Ok(()) }
+        if self.traits().is_btrfs && left.len() <= moved { self.rewrite(id, &left) } else { Ok(()) }
     }
 
     /// Writes blocks again with their verified contents. This needs no sync, because a crash leaves the same bytes either way.

@@ -50,7 +50,8 @@ pub(super) fn trashed_bytes<D: Disk>(disk: &D, entry: &Entry) -> u64 {
 /// Returns the size of a chunk file in the trash, without the blocks that other files keep in use.
 fn own_bytes<D: Disk>(disk: &D, name: &str, blocks: u32) -> u64 {
     let file = disk.traits().reflinks.then(|| disk.open(&format!("{TRASH}/{name}"), Open::Existing).ok());
-    let shared = file.flatten().iter().flat_map(DiskFile::shared_ranges).map(|it| it.end - it.start).sum();
+    let shared =
+        file.flatten().iter().flat_map(DiskFile::shared_ranges).map(|it| it.range.end - it.range.start).sum();
     let block = u64::from(dfs_proto::units::BLOCK_SIZE);
     (u64::from(blocks) * block).saturating_sub(shared).max(block * u64::from(blocks.min(1)))
 }

@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
+
+use crate::SharedRange;
 
 const FS_IOC_FSGETXATTR: Opcode = opcode::read::<Attributes>(b'X', 31);
 const FS_IOC_FSSETXATTR: Opcode = opcode::write::<Attributes>(b'X', 32);
@@ -41,7 +42,7 @@ struct ExtentMap {
 #[derive(Default)]
 struct Extent {
     offset: u64,
-    _physical: u64,
+    physical: u64,
     len: u64,
     _reserved: [u64; 2],
     flags: u32,
@@ -101,17 +102,20 @@ pub(super) fn deduplicate(from: &File, to: &File, offset: u64, len: u64) -> io::
     }
 }
 
-pub(super) fn shared_ranges(file: &File) -> Vec<Range<u64>> {
+pub(super) fn shared_ranges(file: &File) -> Vec<SharedRange> {
     let (mut shared, mut start) = (Vec::new(), 0);
     loop {
         let mut map = ExtentMap { start, len: u64::MAX, capacity: 32, ..Default::default() };
         // SAFETY: the call accesses the map and at most `capacity` extents, which is their number.
         let _ = unsafe { ioctl(file, Updater::<FS_IOC_FIEMAP, _>::new(&mut map)) };
-        let extents = map.extents.iter().take(map.mapped as usize);
-        let ranges = extents
-            .map(|it| (it.offset.max(start)..it.offset + it.len, it.flags & FIEMAP_EXTENT_SHARED != 0));
-        let Some((last, _)) = ranges.clone().next_back() else { return shared };
-        shared.extend(ranges.filter(|(_, is_shared)| *is_shared).map(|(range, _)| range));
-        start = last.end;
+        let extents = &map.extents[..map.mapped as usize];
+        let Some(last) = extents.last() else { return shared };
+        shared.extend(extents.iter().filter(|it| it.flags & FIEMAP_EXTENT_SHARED != 0).map(|it| {
+            SharedRange {
+                range: it.offset.max(start)..it.offset + it.len,
+                location: it.physical.wrapping_sub(it.offset),
+            }
+        }));
+        start = last.offset + last.len;
     }
 }

@@ -7,7 +7,7 @@ use dfs_tests::real::clock;
 use serde_json::Value;
 
 use crate::devices::space;
-use crate::rig::User::Nobody;
+use crate::rig::User::{Nobody, Root};
 use crate::rig::{Rig, TEAM, find, list};
 
 const MIB: u64 = 1 << 20;
@@ -55,7 +55,11 @@ impl Site {
             "btrfs" => number(format!("btrfs filesystem df -b {at} | sed -n 's/^Data.*used=//p'")),
             _ => space(&self.rig, &at)[1] - self.empty_bytes(disk),
         };
-        used.saturating_sub(others)
+        // On btrfs, the server also keeps an unnamed file.
+        let unnamed = number(format!(
+            "(find /proc/[0-9]*/fd -lname \"$PWD/{at}/#*\" -exec stat -Lc %s {{}} + 2>/dev/null || true) | awk '{{ n += $1 }} END {{ print n + 0 }}'"
+        ));
+        used.saturating_sub(others + unnamed)
     }
 
     /// Returns the space that an empty filesystem like the disk's uses.
@@ -71,11 +75,7 @@ impl Site {
     /// Returns the servers of the image's live chunk, the primary first.
     fn holders(&self) -> Vec<String> {
         let file = self.rig.json(&format!("file show {TEAM}/vm/image"));
-        let servers = self.rig.json("server list");
-        let name = |member: &Value| {
-            let server = list(&servers["servers"]).iter().find(|server| server["num"] == member["server"]);
-            server.unwrap()["name"].as_str().unwrap().to_owned()
-        };
+        let name = |member: &Value| member["name"].as_str().unwrap().to_owned();
         list(&file["chunks"][0]["members"]).iter().map(name).collect()
     }
 
@@ -165,6 +165,7 @@ fn versions_stay_shared_on(filesystem: &'static str) {
     let rig = &site.rig;
     rig.sh_as(Nobody, &format!("mkdir {TEAM}/vm"));
     rig.sh(&format!("dfs snapshot schedule {TEAM}/vm --weekly 1"));
+    rig.retry(60, Root, &format!("ls {TEAM}/vm/.snapshots | grep weekly"));
     site.write_versions();
     let [first, second] = site.holders().try_into().unwrap();
     assert!(first != "cs4" && second != "cs4", "a scheduled directory prefers reflinks");
@@ -175,8 +176,8 @@ fn versions_stay_shared_on(filesystem: &'static str) {
     rig.sh(&format!("dfs goal set {TEAM}/vm/image 2 --cold 2+1 --cold-after 0"));
     rig.retry(
         60,
-        crate::rig::User::Root,
-        &format!("dfs file show {TEAM}/vm/image | grep 'shares blocks with its versions'"),
+        Root,
+        &format!("dfs chunk explain {TEAM}/vm/image | grep 'shares blocks with its versions'"),
     );
 
     // Every version has one replica left, so none waits for another.
@@ -192,10 +193,7 @@ fn versions_stay_shared_on(filesystem: &'static str) {
 
     // Another program fills a server, whose versions then move together.
     clock::retry(Duration::from_secs(120), "the returned server has no chunk files", || {
-        rig.attempt(
-            crate::rig::User::Root,
-            &format!("! find cluster/{first}/disk*/chunks -name '*.chunk' | grep ."),
-        )
+        rig.attempt(Root, &format!("! find cluster/{first}/disk*/chunks -name '*.chunk' | grep ."))
     });
     rig.sh(&format!("rm -f cluster/{first}/disk*/trash/*"));
     for server in [&second, "cs4"] {
