@@ -158,8 +158,6 @@ pub struct Store<D: Disk> {
     trash: Trash,
     /// The partial copies under `incoming`. A leaf lock.
     staged: Mutex<BTreeMap<ChunkId, Arc<ChunkFile<D::File>>>>,
-    /// Held by [`Store::share`], before any chunk's lock.
-    sharing: Mutex<()>,
     evidence: Mutex<Ring<D::File>>,
     /// A sync has failed, so data that the disk reports as durable may not be.
     suspect: AtomicBool,

@@ -207,6 +207,8 @@ pub(crate) enum DiskWork {
     },
     /// A step of a replica's move to another disk.
     Move(ChunkId),
+    /// The deduplication of a replica against its other versions.
+    Share(DiskIx),
     Trash {
         job: JobId,
         chunk: ChunkId,

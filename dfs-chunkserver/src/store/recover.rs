@@ -186,7 +186,6 @@ pub(super) fn load<D: Disk>(
         counters: Counters::default(),
         trash: Default::default(),
         staged: Mutex::default(),
-        sharing: Mutex::default(),
         evidence: Mutex::default(),
         suspect: AtomicBool::new(suspect),
         suspect_at_start: suspect,

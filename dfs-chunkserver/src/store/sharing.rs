@@ -66,8 +66,6 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the replica is missing, or the filesystem fails. Its contents are unchanged in any case.
     pub fn share(&self, id: ChunkId, versions: &[ChunkId]) -> Result<(), StoreError> {
-        // A version's blocks must have their final places before another takes them.
-        let _one = self.sharing.lock();
         let (file, table) = self.file_and_table(id).ok_or(StoreError::NoChunk(id))?;
         let ChunkFile::Own(file) = &*file else { return Ok(()) };
         let (own, mut moved) = (file.shared_ranges(), 0);

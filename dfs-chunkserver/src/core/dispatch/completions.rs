@@ -37,6 +37,7 @@ impl Core {
     fn route_disk_result(&mut self, now: Micros, work: DiskWork, done: DiskDone, out: &mut Vec<Effect>) {
         match work {
             DiskWork::Nothing => {}
+            DiskWork::Share(disk) => self.shared_on_disk(disk, out),
             DiskWork::PrimaryWrite { id, op } => self.write_on_disk(now, id, op, &done, out),
             DiskWork::PrimarySync(id) => self.write_synced(now, id, &done, out),
             DiskWork::SecondarySync { chunk, calls } => self.forwarded_synced(chunk, calls, &done, out),

@@ -215,9 +215,12 @@ impl Core {
         let Move { from, mut to, reason, .. } = self.moves.running[&chunk];
         let slot = self.slot_of(chunk);
         if reason == Reason::Balance {
+            // A version that has just arrived may not share its blocks yet.
+            let is_shared =
+                replica.is_shared || slot.and_then(|slot| self.versions.disk_of(slot)) == Some(from);
             let are_shared = &mut self.moves.planner.searches.entry(from).or_default().are_shared;
-            *are_shared = Some(replica.is_shared && *are_shared != Some(false));
-            if replica.is_shared {
+            *are_shared = Some(is_shared && *are_shared != Some(false));
+            if is_shared {
                 return false;
             }
         } else {
