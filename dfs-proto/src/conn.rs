@@ -336,6 +336,12 @@ impl Conn {
         timeouts: Timeouts,
         step: Option<Step>,
     ) -> Result<Frame, CallError> {
+        if crate::previous::lacks(self.peer(), out.op) {
+            return Err(CallError::Status(
+                crate::status::Status::UnknownOp,
+                "it runs 0.5.0; upgrade it first".to_owned(),
+            ));
+        }
         let inner = &self.inner;
         let trace = trace::current();
         out.load = Load::of_trace(trace);

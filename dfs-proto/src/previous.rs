@@ -82,7 +82,8 @@ pub fn is_gateway(session_name: &str, version: Option<&str>) -> bool {
 /// Returns whether a listener is of 0.5.0 and does not know the operation. It would close the connection instead of refusing the request.
 #[must_use]
 pub fn lacks(listener: &PeerInfo, op: Op) -> bool {
-    op == Op::ReadHashes && matches!(&listener.said, PeerSaid::Welcome(welcome) if welcome.level.is_none())
+    matches!(op, Op::ReadHashes | Op::CountSnapshots)
+        && matches!(&listener.said, PeerSaid::Welcome(welcome) if welcome.level.is_none())
 }
 
 /// Returns the kind to report to a tool of this version. One of 0.5.0 cannot decode a listing that has a monthly snapshot.

@@ -36,7 +36,7 @@ impl Versions {
     pub(crate) fn expect(&mut self, slot: Slot, disk: DiskIx) {
         if self.disk_of(slot) != Some(disk) {
             if self.slots.len() >= SLOTS_MAX {
-                self.slots.pop_first();
+                self.slots.clear();
             }
             self.slots.insert(slot, (disk, Vec::new()));
         }

@@ -214,6 +214,10 @@ impl Peers {
         let timeouts = match meta.kind {
             ForwardKind::Pull => Timeouts::fixed(PULL_LIMIT),
             ForwardKind::Fetch => Timeouts::while_moving(CALL_LIMIT),
+            // It opens a backfill with a seed, which the learner may have to copy. No write waits for that.
+            ForwardKind::Zero if meta.create == [to] && meta.op.0 == 0 && meta.session.0 != 0 => {
+                Timeouts::fixed(SLOW_FORWARD_LIMIT)
+            }
             _ => Timeouts { stall: CALL_LIMIT, total: SLOW_FORWARD_LIMIT },
         };
         let bytes = match meta.kind {

@@ -284,9 +284,6 @@ impl Net for TcpNet {
             Peer::Master(link) => self.inner.link(*link)?,
             Peer::Server(addr) => self.inner.server(addr).await?,
         };
-        if dfs_proto::previous::lacks(conn.peer(), out.op) {
-            return Err(NetError::Status(Status::UnknownOp, String::new()));
-        }
         let bytes = match out.op {
             Op::Read => out.words.word3 as usize,
             Op::Write => out.payload.len(),

@@ -34,6 +34,8 @@ const PAUSE_MS: u64 = 2_000;
 const CALM_PAUSE_MS: u64 = 10_000;
 /// The most slices that are counted in one step for a report.
 const RECOUNT_SLICES: usize = 4;
+/// A slice ends early once the files of its chunks have this many saved versions together. Examining a chunk may read all of them.
+const VERSIONS_PER_SLICE: usize = 1 << 18;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scan {
@@ -137,7 +139,7 @@ impl Core {
         let takers = self.cluster.servers().up(now) - idle_up;
         let mut scan = std::mem::take(&mut self.scan.full);
         let mut open = Vec::new();
-        let (mut examined, visits_end) = (0, self.cluster.visits_end());
+        let (mut examined, mut versions, visits_end) = (0, 0, self.cluster.visits_end());
         for (chunk, meta) in self.state.chunks.iter_from(from).take(self.config.scan_slice) {
             last = Some(chunk);
             examined += 1;
@@ -148,7 +150,8 @@ impl Core {
             if let Some(need) = spare.or_else(|| self.examine(chunk, &meta, takers, &mut scan)) {
                 needs.push((chunk, meta, need));
             }
-            if self.cluster.visits() >= visits_end {
+            versions += self.state.ns.versions(meta.ino).len();
+            if self.cluster.visits() >= visits_end || versions >= VERSIONS_PER_SLICE {
                 examined = self.config.scan_slice;
                 break;
             }

@@ -92,8 +92,9 @@ async fn listener_of_0_5_0_is_known_to_lack_hashes() {
     for level in [None, Some(LEVEL)] {
         let conn =
             connect(&listen(Welcome { level, ..welcome() }, Status::NoHello).await, hello()).await.unwrap();
-        let lacks = [Op::Read, Op::ReadHashes].map(|op| dfs_proto::previous::lacks(conn.peer(), op));
-        assert_eq!(lacks, [false, level.is_none()]);
+        let lacks = [Op::Read, Op::ReadHashes, Op::CountSnapshots]
+            .map(|op| dfs_proto::previous::lacks(conn.peer(), op));
+        assert_eq!(lacks, [false, level.is_none(), level.is_none()]);
     }
 }
 

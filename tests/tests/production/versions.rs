@@ -194,9 +194,7 @@ fn versions_stay_shared_on(filesystem: &'static str) {
     site.assert_still_shared(&third, before);
 
     // Another program fills a server, whose versions then move together.
-    for server in [&second, "cs4"] {
-        rig.sh(&format!("for disk in cluster/{server}/disk*; do fallocate -l 500M $disk/filler; done"));
-    }
+    rig.sh(&format!("for disk in cluster/{second}/disk*; do fallocate -l 700M $disk/filler; done"));
     assert_eq!(site.wait_for_new_holder(&[&second, &third]), first);
     site.assert_still_shared(&first, before);
     rig.sh("rm cluster/cs?/disk*/filler");

@@ -79,6 +79,17 @@ fn users_limit_counts_rewritten_data_but_not_appended_data() {
 }
 
 #[test]
+fn appended_byte_does_not_exempt_overwrites_without_bound() {
+    let cluster = Cluster::production(&["--chunk-size", "1MiB"]);
+    Shell::for_users(&cluster).run(
+        r#"install -d -o 5001 -g 5001 home; dfs quota set home --bytes 3M; dfs snapshot limit 6
+        rewrite() { for f in a b c; do head -c $((900 + $1))k /dev/urandom | dd of=home/$f conv=notrunc,fsync status=none; done; }
+        rewrite 0; for n in 1 2 3 4; do as 5001 dfs snapshot create home $n; rewrite $n; done
+        fails 'earlier snapshots hold' as 5001 dfs snapshot create home 5"#,
+    );
+}
+
+#[test]
 fn directory_that_snapshots_keep_is_explained_and_can_be_removed() {
     let cluster = Cluster::production(&[]);
     let shell = Shell::for_users(&cluster);
@@ -87,7 +98,8 @@ fn directory_that_snapshots_keep_is_explained_and_can_be_removed() {
         # The disks are on the same filesystem as this directory.
         echo x > "$LOCAL/probe"; disks=null; cp --reflink=always "$LOCAL/probe" "$LOCAL/clone" 2>/dev/null || disks=3
         is $disks jq .without_reflinks.disks <(as 5001 dfs --json snapshot schedule home/sub --monthly 2)
-        [ $disks = null ] || says 'can take 64.0 MiB per snapshot' as 5001 dfs snapshot schedule home/sub --monthly 1
+        warnings=$(as 5001 dfs snapshot schedule home/sub --monthly 1 2>&1 | grep -c 'can take 64.0 MiB per snapshot' || true)
+        is $warnings jq -n "if $disks then 1 else 0 end"
         eventually is '["monthly","monthly"]' json '[.snapshots[].kind]' snapshot list home --recursive
         for _ in 1 2; do fails 'not empty' rm -r home; done
         says 'is empty, but cannot be removed' as 5001 dfs snapshot list home/sub

@@ -25,7 +25,15 @@ impl Core {
         let is_fit = |it: &placement::Candidate| it.class.as_deref() == Some(class) && it.has_spare_space();
         let cluster = self.cluster.shortlist(is_fit, &holders, Some(class), 1, &mut rng);
         let mut target = |from| match meta.layout.stripe() {
-            None => placement::into_class(&cluster, &holders, from, class, &mut rng),
+            None => {
+                let versions: Vec<ChunkId> = self.state.ns.neighbours(chunk, meta).by_distance().collect();
+                let homes = self.replicas().servers_of_versions(meta, &versions);
+                let near: Vec<_> =
+                    holders.iter().chain(&homes).filter_map(|it| self.cluster.candidate(*it)).collect();
+                [&near, &cluster]
+                    .into_iter()
+                    .find_map(|among| placement::into_class(among, &holders, from, class, &mut rng))
+            }
             Some(stripe) => {
                 let fit = cluster.iter().filter(|it| is_fit(it));
                 let fit: Vec<ServerNum> =

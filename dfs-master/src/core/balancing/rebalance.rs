@@ -151,7 +151,10 @@ impl Core {
         }
         let pieces = meta.layout.pieces(self.state.replica_bytes(meta));
         for (from, bytes) in pieces.filter(|(server, _)| rebalancer.sources.contains(server)) {
-            if self.cluster.has_reflinks(from) && self.follows_version(chunk, meta, true) {
+            let is_shared = self.cluster.has_reflinks(from)
+                && !meta.is_coded()
+                && self.state.ns.neighbours(chunk, meta).by_distance().next().is_some();
+            if is_shared && self.follows_version(chunk, meta, true) {
                 continue;
             }
             let read_milli = self.balancing.load.read_milli(chunk);
@@ -161,6 +164,7 @@ impl Core {
                 members: meta.layout.holders().collect(),
                 read_milli,
                 from,
+                is_shared,
             });
         }
     }
@@ -246,6 +250,7 @@ impl Core {
                 total,
                 free: if candidate.slow { 0 } else { free_bytes.saturating_sub(incoming) },
                 utilisation_permille: candidate.utilisation_permille,
+                reflinks: candidate.reflinks,
             }
         };
         self.cluster.candidates().iter().map(usage).collect()
@@ -375,7 +380,6 @@ impl Core {
         self.cluster.candidate(step.to).is_some_and(|target| target.usable_bytes() > step.bytes)
             && self.replicas().can_accept_replica(step.to, step.chunk, meta)
             && meta.layout.is_held_by(step.from)
-            && !self.would_expand(step, meta)
             && meta.layout.stripe().is_none_or(|stripe| self.may_move_fragment(stripe, step.from, step.to))
     }
 

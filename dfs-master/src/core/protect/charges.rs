@@ -109,10 +109,10 @@ impl Core {
                 continue;
             };
             let held = held_under(subject);
-            if held.bytes >= quota.max(1) {
+            let bytes = ns.charged_bytes(held);
+            if bytes >= quota.max(1) {
                 return Err(limit_reached(format!(
-                    "earlier snapshots hold {} bytes of deleted or overwritten data, and the quota allows {quota}; {advice}",
-                    held.bytes
+                    "earlier snapshots hold {bytes} bytes of deleted or overwritten data, and the quota allows {quota}; {advice}"
                 )));
             }
             if held.metadata >= most {
@@ -174,11 +174,10 @@ impl Core {
                 .or_insert(SnapshotCharge { uid: *uid, ..SnapshotCharge::default() })
                 .snapshots += 1;
         }
-        for ((uid, _), held) in self.protection.charges.totals() {
-            if let Some(user) = users.get_mut(uid) {
-                (user.bytes, user.metadata_bytes) =
-                    (user.bytes + held.bytes, user.metadata_bytes + held.metadata);
-            }
+        for (uid, user) in &mut users {
+            let own = self.protection.charges.totals().range((*uid, Ino(0))..=(*uid, Ino(u64::MAX)));
+            let held = own.fold(Held::default(), |sum, (_, held)| sum.plus(*held));
+            (user.bytes, user.metadata_bytes) = (self.state.ns.charged_bytes(held), held.metadata);
         }
         let mut users: Vec<SnapshotCharge> = users.into_values().collect();
         users.sort_by_key(|user| std::cmp::Reverse(user.bytes + user.metadata_bytes));

@@ -199,7 +199,15 @@ impl Core {
         }
         let (totals, ended) = (self.protection.space.totals(), self.protection.space.ended());
         // These are the inodes whose usage the caller may see.
-        let held = |ino| ended.and(self.check_visible(request, ino).ok()).map(|()| totals.at_or_below(ino));
+        let mut links = 0;
+        let held = |ino| {
+            // A check may follow each name of a file, and the first one is always made.
+            let is_affordable = links < 2 * COUNTED_INOS_MAX;
+            links += self.state.ns.file(ino).map_or(0, |file| file.nlink as usize);
+            ended
+                .filter(|_| is_affordable && self.check_visible(request, ino).is_ok())
+                .map(|_| totals.at_or_below(ino))
+        };
         let space = SnapshotSpace {
             age_ms: ended.map(|ended| self.now.mono.ms_since(ended)),
             held: inos.into_iter().map(held).collect(),

@@ -42,6 +42,7 @@ pub(super) struct ServerUsage {
     /// Free bytes on its disks.
     pub(super) free: u64,
     pub(super) utilisation_permille: u16,
+    pub(super) reflinks: bool,
 }
 
 /// A replica that can move: its chunk is intact, and has no writer and no change in progress.
@@ -53,6 +54,8 @@ pub(super) struct Movable {
     /// Its read cost per second, in thousandths.
     pub(super) read_milli: u64,
     pub(super) from: ServerNum,
+    /// Its versions share blocks and follow it, so they need a target with reflinks.
+    pub(super) is_shared: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -199,7 +202,7 @@ fn next_move(
 
 /// Returns whether the move keeps the chunk's spread over failure domains, and narrows the gap between the two servers.
 fn is_better(usages: &[ServerUsage], chunk: &Movable, from: &ServerUsage, to: &ServerUsage) -> bool {
-    if chunk.members.contains(&to.server) || !to.has_space(chunk.bytes) {
+    if chunk.members.contains(&to.server) || !to.has_space(chunk.bytes) || (chunk.is_shared && !to.reflinks) {
         return false;
     }
     let find = |server| usages.binary_search_by_key(server, |usage| usage.server).ok().map(|at| &usages[at]);

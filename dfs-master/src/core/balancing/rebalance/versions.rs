@@ -32,14 +32,6 @@ impl Core {
         })
     }
 
-    /// Returns whether a move for balance would take versions that share blocks to a server where they cannot.
-    pub(super) fn would_expand(&self, step: &Move, meta: &ChunkMeta) -> bool {
-        step.why != MoveReason::Class
-            && self.cluster.has_reflinks(step.from)
-            && !self.cluster.has_reflinks(step.to)
-            && self.state.ns.neighbours(step.chunk, meta).by_distance().next().is_some()
-    }
-
     /// Plans the move of the next older version, after `step` has added its replica to `meta`.
     pub(super) fn plan_next_version(&mut self, step: &Move, meta: &ChunkMeta) {
         let Some(&chunk) = self.state.ns.neighbours(step.chunk, meta).older.first() else { return };

@@ -15,7 +15,7 @@ const BACKFILLS_WHILE_BUSY: usize = 2;
 const BACKFILLS_FOR_DRAIN: usize = 1;
 /// Most backfills of one server, however many disks it has. Each buffers a few MiB, and this many fill any link.
 const BACKFILLS_MAX: usize = 128;
-/// A server takes this many times its limit for urgent chunks of which it has another version. They need little of its link.
+/// A server with reflinks takes this many times its limit for urgent chunks of which it has another version. They need little of its link.
 const SEEDED_FACTOR: usize = 3;
 
 impl Backfills {

@@ -47,7 +47,8 @@ impl ReplicaView<'_> {
         match home.flatten().filter(|server| homes.contains(server)) {
             Some(home) if !is_urgent => return Some(home).filter(|home| !is_busy(*home)),
             Some(home)
-                if !self.replication.backfills.is_at_seeded_limit(self, home)
+                if (!is_busy(home) || self.cluster.has_reflinks(home))
+                    && !self.replication.backfills.is_at_seeded_limit(self, home)
                     && !self.replication.gc.is_deleting(home, chunk) =>
             {
                 return Some(home);

@@ -22,7 +22,7 @@ impl ReplicaView<'_> {
     }
 
     /// Returns the servers that lack the chunk, but have or are receiving the nearest version for which there are any.
-    pub(super) fn servers_of_versions(&self, meta: &ChunkMeta, versions: &[ChunkId]) -> Vec<ServerNum> {
+    pub(crate) fn servers_of_versions(&self, meta: &ChunkMeta, versions: &[ChunkId]) -> Vec<ServerNum> {
         let servers = |version: &ChunkId| -> Option<Vec<ServerNum>> {
             let other = self.state.chunks.get(*version)?;
             let all = other.layout.replicas().iter().chain(self.replication.backfills.targets(*version));

@@ -41,13 +41,19 @@ pub(crate) fn assign<K: Ord + Clone>(map: &mut Arc<BTreeMap<K, u32>>, key: K, ui
 pub(crate) struct Held {
     /// File data.
     pub(crate) bytes: u64,
+    /// The last chunks of files that have grown since, which are not in `bytes`.
+    pub(crate) appended: u64,
     /// The master's memory, estimated.
     pub(crate) metadata: u64,
 }
 
 impl Held {
     pub(crate) fn plus(self, other: Held) -> Held {
-        Held { bytes: self.bytes + other.bytes, metadata: self.metadata + other.metadata }
+        Held {
+            bytes: self.bytes + other.bytes,
+            appended: self.appended + other.appended,
+            metadata: self.metadata + other.metadata,
+        }
     }
 }
 
@@ -58,6 +64,15 @@ impl Namespace {
     #[must_use]
     pub fn user_snapshot_limit(&self) -> u32 {
         self.creators.limit.unwrap_or(USER_SNAPSHOTS_DEFAULT)
+    }
+
+    /// Returns the data that counts against a user's limit. The chunks of grown files may also have been overwritten, so they are
+    /// free only up to one full chunk for each snapshot that the user may have.
+    pub(crate) fn charged_bytes(&self, held: Held) -> u64 {
+        held.bytes
+            + held
+                .appended
+                .saturating_sub(u64::from(self.user_snapshot_limit()) * u64::from(self.chunk_size.bytes()))
     }
 
     /// Adds the holdings of users' snapshots for a part of the history, as in [`Namespace::walk_history`].
@@ -93,7 +108,7 @@ impl Namespace {
             (newer, steps) = (Some(&version.node), steps + 1);
         }
         if indices.start == 0 {
-            let entries = Held { bytes: 0, metadata: past.entries.len() as u64 * 2 * ROW_BYTES };
+            let entries = Held { metadata: past.entries.len() as u64 * 2 * ROW_BYTES, ..Held::default() };
             all_users.into_iter().for_each(|key| add(holdings, key, entries));
         }
         steps
@@ -110,7 +125,8 @@ impl Namespace {
         for (index, chunk, bytes) in self.sized_chunks(node, indices) {
             if !newer.is_some_and(|newer| newer.has_chunk(self.chunk_size, index, chunk)) {
                 let is_appended = newer.is_some_and(|newer| self.extends(newer, node, index));
-                held = held.plus(Held { bytes: if is_appended { 0 } else { bytes }, metadata: ROW_BYTES });
+                let (bytes, appended) = if is_appended { (0, bytes) } else { (bytes, 0) };
+                held = held.plus(Held { bytes, appended, metadata: ROW_BYTES });
             }
         }
         held

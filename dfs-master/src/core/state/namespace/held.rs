@@ -187,7 +187,7 @@ impl State {
     }
 
     /// Adds the snapshots that hold the chunk in other slots than `own`, and returns whether a deleted file uses it too. Returns
-    /// `None` if a live file uses it, or if it is counted in another slot.
+    /// `None` if a live file uses it, if it is counted in another slot, or if finding out would take more than a slice.
     fn find_holders(
         &self,
         chunk: ChunkId,
@@ -204,6 +204,9 @@ impl State {
                     return None;
                 }
                 in_trash = true;
+            }
+            if *steps > SLICE {
+                return None;
             }
             is_after_own |= slot == own;
             for version in if slot == own { &[] } else { ns.versions(slot.ino) } {

@@ -19,13 +19,14 @@ fn usages(used: &[u64]) -> Vec<ServerUsage> {
         total: 1000,
         free: 1000 - used,
         utilisation_permille: 100,
+        reflinks: false,
     };
     used.iter().enumerate().map(usage).collect()
 }
 
 fn movable(id: u64, members: &[u16]) -> Movable {
     let members: Vec<ServerNum> = members.iter().map(|server| num(*server)).collect();
-    Movable { chunk: ChunkId(id), bytes: CHUNK, from: members[0], members, read_milli: 0 }
+    Movable { chunk: ChunkId(id), bytes: CHUNK, from: members[0], members, read_milli: 0, is_shared: false }
 }
 
 /// Formats each move as `chunk:from>to`.
@@ -167,4 +168,15 @@ fn empty_server_fills_until_balanced_then_moves_stop() {
         servers[0].used += 15;
         assert_eq!(plan(servers, &chunks, false, 4), Plan::default());
     }
+}
+
+#[test]
+fn shared_versions_pass_over_an_emptier_server_without_reflinks() {
+    let mut servers = usages(&[900, 500, 0]);
+    servers[1].reflinks = true;
+    let targets = |is_shared| {
+        let chunk = Movable { is_shared, ..movable(1, &[1]) };
+        plan(servers.clone(), &[chunk], false, 1).moves.iter().map(|step| step.to).collect::<Vec<_>>()
+    };
+    assert_eq!((targets(false), targets(true)), (vec![num(3)], vec![num(2)]));
 }
