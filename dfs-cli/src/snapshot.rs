@@ -221,6 +221,9 @@ fn list(target: &Target, dir: &Location, recursive: bool) -> anyhow::Result<()> 
     if snapshots.is_empty() {
         let word = shell_word(&dir.given);
         say!("{} has no snapshots. Take one with `dfs snapshot create {word} NAME`.", dir.name());
+        if !recursive && !fetch(dir, true, 0)?.snapshots.is_empty() {
+            say!("Directories below it have some; see `dfs snapshot list {word} --recursive`.");
+        }
         let above = dir.dir.ancestors().skip(1).take_while(|above| above.starts_with(&dir.top));
         for above in above.filter(|above| above.join(OsStr::from_bytes(SNAPSHOTS_DIR)).is_dir()) {
             say!("A directory above it has some; see `dfs snapshot list {}`.", shell_word(above));
@@ -266,6 +269,13 @@ fn schedule(target: &Target, dir: &Location, args: &ScheduleArgs) -> anyhow::Res
         let mut ended = BTreeSet::from([dir.directory()?]);
         for one in fetch(dir, true, 0)?.snapshots.iter().filter(|one| ended.insert(one.ino.live())) {
             set(one.ino.live(), &from_root(&one.path))?;
+        }
+        if !target.json {
+            say!(
+                "Removed the schedules of {} and of the directories below it that have snapshots.",
+                dir.name()
+            );
+            return Ok(());
         }
     }
     let copying = old.copying.filter(|_| schedule != Schedule::default());

@@ -33,7 +33,8 @@ impl<D: Disk> Store<D> {
             (body.file.clone(), body.table.clone(), state.header.extent)
         };
         let blocks = table.used().iter().filter(|entry| **entry != HOLE).count();
-        let bytes = (blocks as u64) * u64::from(BLOCK_SIZE);
+        let bytes =
+            (if self.traits().reflinks { blocks.min(1) } else { blocks }) as u64 * u64::from(BLOCK_SIZE);
         self.space_budget.take(&self.disk, bytes).inspect_err(|_| self.counters.no_space.add(1))?;
         let id = header.chunk;
         self.create(Header { extent, ..header })?;

@@ -39,6 +39,14 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
             leftovers(target, &status, findings);
             record(protection::statements(&status.protection), "protection", findings);
             record(disks::statements(&status.disks), "disks", findings);
+            let copying = status.disks.count - status.disks.reflinks;
+            if copying > 0 && status.protection.snapshots + status.protection.snapshot_schedules > 0 {
+                let found = format!(
+                    "{copying} of {} lack reflinks, so each snapshot keeps whole chunks there",
+                    status.disks.count
+                );
+                findings.advice("disks", found, "convert them to XFS (docs/guide/disks.md)");
+            }
             record(storage::statements(&status.storage), "erasure-coding", findings);
             record(statements(&status.security), "security", findings);
             if let Some(group) = &status.group {

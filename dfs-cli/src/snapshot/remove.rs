@@ -72,9 +72,9 @@ pub(super) fn run(target: &Target, dir: &Location, args: &Args) -> anyhow::Resul
         print_json(&serde_json::json!({ "snapshot": removed.first(), "snapshots": removed }))?;
     }
     if args.all && errors.is_empty() && schedule != Schedule::default() {
-        let word = shell_word(&dir.given);
+        let (word, below) = (shell_word(&dir.given), if args.recursive { " --recursive" } else { "" });
         warn(&format!(
-            "dfs: the schedule takes new snapshots; end it with `dfs snapshot schedule {word} --off`"
+            "dfs: the schedule takes new snapshots; end it with `dfs snapshot schedule {word} --off{below}`"
         ));
     }
     let last = errors.pop();

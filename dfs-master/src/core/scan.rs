@@ -143,6 +143,7 @@ impl Core {
         for (chunk, meta) in self.state.chunks.iter_from(from).take(self.config.scan_slice) {
             last = Some(chunk);
             examined += 1;
+            versions += self.state.ns.versions(meta.ino).len();
             if self.cluster.census().passes() == 0 && meta.open {
                 open.push((meta.ino, chunk));
             }
@@ -150,7 +151,6 @@ impl Core {
             if let Some(need) = spare.or_else(|| self.examine(chunk, &meta, takers, &mut scan)) {
                 needs.push((chunk, meta, need));
             }
-            versions += self.state.ns.versions(meta.ino).len();
             if self.cluster.visits() >= visits_end || versions >= VERSIONS_PER_SLICE {
                 examined = self.config.scan_slice;
                 break;

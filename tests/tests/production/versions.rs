@@ -222,3 +222,28 @@ fn versions_stay_shared_on_xfs() {
 fn versions_stay_shared_on_btrfs() {
     versions_stay_shared_on("btrfs");
 }
+
+#[test]
+fn repair_into_little_space_copies_versions_in_turn() {
+    let site = Site::up(["xfs"; 4]);
+    let rig = &site.rig;
+    rig.sh("dfs server drain cs3 --wait; dfs server drain cs4 --wait");
+    rig.sh_as(Nobody, &format!("mkdir {TEAM}/vm"));
+    site.write_versions();
+    let before = site.stored("cs1");
+    // Beyond its reserve, one disk keeps the space for three full versions, and the other none.
+    for (disk, spare) in DISKS.into_iter().zip([3 * IMAGE_MIB * MIB, 0]) {
+        let [total, _, available] = space(rig, &format!("cluster/cs3/{disk}"));
+        let kept = if spare > 0 { total * 7 / 100 + spare } else { total / 25 };
+        rig.sh(&format!("fallocate -l {} cluster/cs3/{disk}/filler", available - kept));
+    }
+    rig.wait_for(30, "server list", |report| {
+        find(&report["servers"], "name", "cs3")["disks"][1]["free_bytes"] == 0
+    });
+    rig.sh("dfs server undrain cs3");
+    rig.cluster.dev("kill", &["cs1"]);
+    assert_eq!(site.wait_for_new_holder(&["cs1", "cs2"]), "cs3");
+    site.assert_still_shared("cs3", before);
+    rig.cluster.dev("kill", &["cs2"]);
+    site.compare();
+}

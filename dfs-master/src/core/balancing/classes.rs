@@ -19,7 +19,7 @@ impl Core {
         let is_outside =
             |server: ServerNum| self.state.servers.get(server).is_some_and(|it| it.class() != Some(class));
         let mut outside = meta.layout.pieces(bytes).filter(|(server, _)| is_outside(*server)).peekable();
-        outside.peek().filter(|_| self.may_move(chunk, meta) && !self.follows_version(chunk, meta, false))?;
+        outside.peek().filter(|_| self.may_move(chunk, meta))?;
         let mut rng = self.rng_for(chunk);
         let holders: Vec<ServerNum> = meta.layout.holders().collect();
         let is_fit = |it: &placement::Candidate| it.class.as_deref() == Some(class) && it.has_spare_space();
@@ -46,6 +46,6 @@ impl Core {
         let step = outside.find_map(|(from, bytes)| {
             Some(Move { chunk, from, to: target(from)?, bytes, why: MoveReason::Class })
         });
-        Some(step.ok_or(class))
+        Some(step.ok_or(class)).filter(|step| step.is_err() || !self.follows_version(chunk, meta, false))
     }
 }

@@ -18,6 +18,10 @@ const BACKFILLS_MAX: usize = 128;
 /// A server with reflinks takes this many times its limit for urgent chunks of which it has another version. They need little of its link.
 const SEEDED_FACTOR: usize = 3;
 
+pub(super) fn seeded_limit(cx: &Context<'_>, server: ServerNum) -> usize {
+    BACKFILLS_MAX.min(SEEDED_FACTOR * BACKFILLS_PER_DISK * cx.cluster.disk_count(server))
+}
+
 impl Backfills {
     pub(crate) fn is_at_backfill_limit(&self, cx: &Context<'_>, server: ServerNum, most: usize) -> bool {
         let load = cx.cluster.servers().get(server).map_or(0, |live| live.load.utilisation_permille);
@@ -31,11 +35,6 @@ impl Backfills {
     pub(crate) fn defers_conversions(&self, cx: &Context<'_>, server: ServerNum) -> bool {
         let is_paused = self.build_pauses.get(&server).is_some_and(|until| cx.now.mono < *until);
         cx.cluster.is_used_by_applications(server) && (is_paused || self.builds_on(server) > 0)
-    }
-
-    pub(super) fn is_at_seeded_limit(&self, cx: &Context<'_>, server: ServerNum) -> bool {
-        self.count_on(server)
-            >= BACKFILLS_MAX.min(SEEDED_FACTOR * BACKFILLS_PER_DISK * cx.cluster.disk_count(server))
     }
 
     fn pauses_for_applications(&self, cx: &Context<'_>, server: ServerNum) -> bool {

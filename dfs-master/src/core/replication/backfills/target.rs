@@ -2,6 +2,7 @@
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
+use super::limits::seeded_limit;
 use super::rereplicate::Repair;
 use crate::core::placement::{self, Candidate, Rng, Wish};
 use crate::core::replication::ReplicaView;
@@ -15,7 +16,13 @@ impl ReplicaView<'_> {
             return None;
         }
         let versions: Vec<ChunkId> = self.state.ns.neighbours(chunk, meta).by_distance().collect();
-        if !is_urgent && self.is_copying_any(&versions) {
+        let homes = self.servers_of_versions(meta, &versions);
+        // Versions that are copied together share their blocks only afterwards, so they need the space for all.
+        let lacks_space = |home: &ServerNum| {
+            let needed = 2 * seeded_limit(self, *home) as u64 * self.state.replica_bytes(meta);
+            self.cluster.candidate(*home).is_some_and(|it| it.reflinks && it.usable_bytes() < needed)
+        };
+        if (!is_urgent || homes.iter().any(lacks_space)) && self.is_copying_any(&versions) {
             return None;
         }
         // A DELETE of a stale replica that is in flight would hit the new one.
@@ -41,14 +48,13 @@ impl ReplicaView<'_> {
         let reflinks = !versions.is_empty() || self.state.ns.is_scheduled(meta.ino);
         let wish = Wish { class: self.state.class_of(meta), reflinks };
         // Any other server would store a full copy, so the chunk waits for this one.
-        let homes = self.servers_of_versions(meta, &versions);
         let is_home = |it: &Candidate| is_allowed(it) && Some(it.server) != avoided;
         let home = (!homes.is_empty()).then(|| self.best_target(meta, wish, &homes, is_home, rng));
         match home.flatten().filter(|server| homes.contains(server)) {
             Some(home) if !is_urgent => return Some(home).filter(|home| !is_busy(*home)),
             Some(home)
                 if (!is_busy(home) || self.cluster.has_reflinks(home))
-                    && !self.replication.backfills.is_at_seeded_limit(self, home)
+                    && self.replication.backfills.count_on(home) < seeded_limit(self, home)
                     && !self.replication.gc.is_deleting(home, chunk) =>
             {
                 return Some(home);
