@@ -68,7 +68,7 @@ impl<D: Disk> Store<D> {
     pub fn share(&self, id: ChunkId, versions: &[ChunkId]) -> Result<(), StoreError> {
         let (file, table) = self.file_and_table(id).ok_or(StoreError::NoChunk(id))?;
         let ChunkFile::Own(file) = &*file else { return Ok(()) };
-        let (own, mut moved) = (file.shared_ranges(), 0);
+        let (mut own, mut moved) = (file.shared_ranges(), 0);
         let mut left: Vec<u32> = (0..table.extent()).filter(|block| table.get(*block) != HOLE).collect();
         for (other, other_table) in versions.iter().filter_map(|version| self.file_and_table(*version)) {
             let ChunkFile::Own(other) = &*other else { continue };
@@ -78,7 +78,8 @@ impl<D: Disk> Store<D> {
             equal.retain(|block| {
                 location(&own, *block).is_none_or(|at| location(&theirs, *block) != Some(at))
             });
-            left = different;
+            // A later version may have rewritten a block, whose new location is unknown until it is written back.
+            (own, left) = (Vec::new(), different);
             for run in runs(&equal) {
                 let (at, end) = (data_at(run.start), data_at(run.end));
                 if other.share_with(file, at, end - at).map_err(StoreError::io("cannot share blocks"))? {

@@ -96,6 +96,12 @@ impl Core {
         proposed.map(|_| self.engine.events.in_flight.extend(events)).is_ok()
     }
 
+    /// Returns whether an event has this message, even if it is not logged yet.
+    pub(crate) fn has_event(&self, message: &str) -> bool {
+        let (message, Recorder { in_flight, queued }) = (sanitize(message), &self.engine.events);
+        self.state.events.iter().chain(in_flight).chain(queued).any(|event| event.message == message)
+    }
+
     pub(crate) fn list_events(&self, request: Events) -> EventList {
         let (mut events, Recorder { in_flight, queued }) =
             (VecDeque::clone(&self.state.events), &self.engine.events);

@@ -124,7 +124,7 @@ impl Core {
             "{} is empty, but cannot be removed while it has snapshots; see `dfs snapshot remove --all`",
             self.path_label(dir)
         );
-        if !self.state.events.iter().any(|event| event.message == message) {
+        if !self.has_event(&message) {
             self.event(Severity::Info, "rmdir-refused", &message);
         }
     }
