@@ -139,9 +139,7 @@ impl<D: Disk> Store<D> {
             return Ok(());
         };
         let bytes = u64::from(blocks) * u64::from(BLOCK_SIZE);
-        if self.space_budget.take(&self.disk, bytes).is_ok() {
-            return Ok(());
-        }
+        // The budget would not show that another program has just filled the disk.
         let space = self.disk.space().map_err(StoreError::io("cannot query free space"))?;
         let is_full = space.free < reserve_of(space) / 2 + bytes;
         if is_full && (is_btrfs || !file.shared_ranges().is_empty()) {
