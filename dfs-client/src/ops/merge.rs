@@ -49,13 +49,20 @@ fn differences<const N: usize>(old: &[u8], new: &[u8], most: usize) -> Option<Ve
 }
 
 /// Applies the changes from `base` to `ours` to a copy of `current`. Also returns the first byte that both sides have changed.
-fn combine(base: &[u8], ours: &[u8], current: &[u8]) -> (Vec<u8>, Option<usize>) {
+fn combine(
+    base: &[u8],
+    ours: &[u8],
+    current: &[u8],
+    is_own: impl Fn(usize) -> bool,
+) -> (Vec<u8>, Option<usize>) {
     if base.starts_with(current) {
         return (ours[..current.len()].to_vec(), None);
     }
     let triples = || base.iter().zip(ours).zip(current);
     let merged = triples().map(|((base, ours), current)| if current == base { *ours } else { *current });
-    (merged.collect(), triples().position(|((base, ours), current)| ours != base && current != base))
+    let conflicts =
+        |(at, ((base, ours), current))| ours != base && current != base && !(ours == current && is_own(at));
+    (merged.collect(), triples().enumerate().position(conflicts))
 }
 
 impl<N: Net> Client<N> {
@@ -65,9 +72,18 @@ impl<N: Net> Client<N> {
     /// Other clients drop their cached copies at the next flush or sync, or after a second. A merge does not wait for that, because they may
     /// need a merge of their own first.
     ///
+    /// `is_own` tells whether the change at an offset came from a write of the caller's, which may have been stored already.
+    ///
     /// # Errors
     /// Those of [`Client::read`] and [`Client::write`], and [`Error::Invalid`] if the lengths differ.
-    pub async fn merge(&self, handle: &FileHandle, offset: u64, base: &[u8], data: &[u8]) -> Result<Merged> {
+    pub async fn merge(
+        &self,
+        handle: &FileHandle,
+        offset: u64,
+        base: &[u8],
+        data: &[u8],
+        is_own: impl Fn(u64) -> bool,
+    ) -> Result<Merged> {
         let len =
             u32::try_from(data.len()).ok().filter(|_| base.len() == data.len()).ok_or(Error::Invalid)?;
         if base == data {
@@ -81,7 +97,7 @@ impl<N: Net> Client<N> {
         let _reserved = shared.files.across_sessions(handle, until, reserve).await?;
         let within = Some(handle.open().inode.size_epoch());
         let current = self.read(handle, offset, len).await?;
-        let (merged, conflict) = combine(base, data, &current);
+        let (merged, conflict) = combine(base, data, &current, |at| is_own(offset + at as u64));
         // A plain write takes no lock, so the bytes that have not changed are left alone.
         let words = || differences::<WORD>(&current, &merged, usize::MAX);
         let runs = differences::<1>(&current, &merged, EXACT_RUNS_MAX).or_else(words).unwrap_or_default();
@@ -106,10 +122,12 @@ mod tests {
 
     #[test]
     fn each_side_keeps_its_bytes_and_the_first_writer_wins() {
-        assert_eq!(combine(b"....", b"a..d", b".b.."), (b"ab.d".to_vec(), None));
-        assert_eq!(combine(b"....", b"ax.d", b".b.."), (b"ab.d".to_vec(), Some(1)));
-        assert_eq!(combine(b"0", b"1", b"1").1, Some(0), "one of two increments would be lost");
-        assert_eq!(combine(b"....", b"a..d", b".."), (b"a.".to_vec(), None));
+        assert_eq!(combine(b"....", b"a..d", b".b..", |_| false), (b"ab.d".to_vec(), None));
+        assert_eq!(combine(b"....", b"ax.d", b".b..", |_| false), (b"ab.d".to_vec(), Some(1)));
+        assert_eq!(combine(b"0", b"1", b"1", |_| false).1, Some(0), "one of two increments would be lost");
+        assert_eq!(combine(b"...", b"aab", b"aac", |_| true).1, Some(2));
+        assert_eq!(combine(b"..", b"aa", b"aa", |at| at == 0).1, Some(1));
+        assert_eq!(combine(b"....", b"a..d", b"..", |_| false), (b"a.".to_vec(), None));
     }
 
     #[test]

@@ -197,7 +197,10 @@ impl Shared {
         for Stretch { range, base } in stretches {
             let (offset, data) = (offset + range.start as u64, data.slice(range));
             if let Some(base) = base {
-                if let Merged::Conflict(at) = Box::pin(self.client.merge(file, offset, &base, &data)).await? {
+                let is_own = |at| self.pages.invalidator.twins().is_written(ino, at);
+                if let Merged::Conflict(at) =
+                    Box::pin(self.client.merge(file, offset, &base, &data, is_own)).await?
+                {
                     log::error!(ino:%; "a store into a shared mapping is lost: another mount has changed the byte at offset {at} too");
                     result = Err(Error::Io);
                 }

@@ -33,6 +33,9 @@ struct Twin {
     bytes: Vec<u8>,
     /// The request that has filled the page.
     request: u64,
+    /// Spans the writes since the last writeback. The kernel changes a page before it sends the write, so that writeback may have had them.
+    #[serde(skip)]
+    written: Option<Range<usize>>,
 }
 
 /// Consecutive pages of a writeback that all have a twin, or all lack one.
@@ -85,7 +88,7 @@ impl Twins {
                 if kept {
                     let mut bytes = data[part.start.min(data.len())..part.end.min(data.len())].to_vec();
                     bytes.resize(page_size(), 0);
-                    pages.insert(page, Twin { bytes, request });
+                    pages.insert(page, Twin { bytes, request, written: None });
                 } else {
                     pages.remove(&page);
                 }
@@ -101,9 +104,14 @@ impl Twins {
                     // The page was dropped with this write in it, and has been read again.
                     Some(twin) if twin.request > request => {}
                     _ if kept && within.len() == page_size() => {
-                        _ = pages.insert(page, Twin { bytes: data[part].to_vec(), request })
+                        _ = pages
+                            .insert(page, Twin { bytes: data[part].to_vec(), request, written: Some(within) })
                     }
-                    Some(twin) => twin.bytes[within].copy_from_slice(&data[part]),
+                    Some(twin) => {
+                        twin.bytes[within.clone()].copy_from_slice(&data[part]);
+                        let old = twin.written.take().unwrap_or(within.clone());
+                        twin.written = Some(old.start.min(within.start)..old.end.max(within.end));
+                    }
                     None => {}
                 }
             }
@@ -129,6 +137,7 @@ impl Twins {
                 let base = pages.get_mut(&page).map(|twin| {
                     let mut base = data[range.clone()].to_vec();
                     twin.bytes[within].swap_with_slice(&mut base);
+                    twin.written = None;
                     base
                 });
                 match stretches.last_mut().filter(|last| last.base.is_some() == base.is_some()) {
@@ -141,6 +150,15 @@ impl Twins {
             }
             stretches
         })
+    }
+
+    /// Returns whether a write through the pages may have changed this byte just before its page's last writeback.
+    pub(crate) fn is_written(&self, ino: Ino, offset: u64) -> bool {
+        let is_in = |pages: &mut Pages| {
+            let (page, within, _) = pages_of(offset, 1).next()?;
+            Some(pages.get(&page)?.written.as_ref()?.contains(&within.start))
+        };
+        self.update(ino, false, is_in).flatten().unwrap_or(false)
     }
 
     /// Records that the kernel has dropped the pages that were filled up to this request.
@@ -169,6 +187,17 @@ mod tests {
 
     const INO: Ino = Ino(7);
     const BYTES_MAX: usize = 1 << 20;
+
+    #[test]
+    fn write_is_remembered_until_the_next_writeback() {
+        let twins = Twins::new(BYTES_MAX);
+        twins.fill(INO, 1, (0, page_size()), b"....", true);
+        twins.write_back(INO, 0, b".x..");
+        twins.write(INO, 2, 1, b"x", true);
+        assert_eq!([0, 1, 2].map(|at| twins.is_written(INO, at)), [false, true, false]);
+        twins.write_back(INO, 0, b".x..");
+        assert!(!twins.is_written(INO, 1));
+    }
 
     #[test]
     fn twin_follows_writes_holes_and_writebacks() {
