@@ -26,8 +26,13 @@ make_disk() {
   mount -o loop "$2.image" "$2"
 }
 
-# used DIRECTORY: prints the KiB in use on its filesystem.
-used() { sync -f "$1" && df -k --output=used "$1" | tail -n 1; }
+# used DIRECTORY: prints the KiB in use on its filesystem, without a chunk server's fixed reserve for packs.
+used() {
+  local reserve=0
+  [ ! -e "$1/packs/reserve" ] || reserve=$(du -k "$1/packs/reserve" | cut -f1)
+  sync -f "$1"
+  echo $(($(df -k --output=used "$1" | tail -n 1) - reserve))
+}
 
 # sent SERVER: prints the KiB that it has sent.
 sent() { curl -fsS "http://$(dev admin "$1")/metrics" | awk '/^dfs_chunkserver_sent_bytes_total/ { printf "%d", $2 / 1024 }'; }
@@ -75,10 +80,10 @@ before=$(stored cs1)
 report "Each snapshot on $filesystem, against its changes" $(((before - image) / snapshots)) 1024
 report "The same on a local btrfs" $((($(used "$work/local") - local_image) / snapshots)) 1024
 
-dfs server undrain cs3 >/dev/null
-sent_before=$(sent cs2) began=$SECONDS
 dev kill cs1 >/dev/null
 wait_status "lost server" 120 '.chunks_below_goal > 0'
+sent_before=$(sent cs2) began=$SECONDS
+dfs server undrain cs3 >/dev/null
 settle
 report "After a repair of $((SECONDS - began)) s, against before" "$(stored cs3)" "$before"
 report "Sent in that repair, against the space" $(($(sent cs2) - sent_before)) "$before"

@@ -244,6 +244,18 @@ fn repair_into_little_space_copies_versions_in_turn() {
     rig.cluster.dev("kill", &["cs1"]);
     assert_eq!(site.wait_for_new_holder(&["cs1", "cs2"]), "cs3");
     site.assert_still_shared("cs3", before);
+
+    // A drain into as little space is accepted too.
+    rig.sh("for disk in cluster/cs4/disk*; do fallocate -l $(( $(stat -f -c '%a * %S - %b * %S * 7 / 100' $disk) - (60 << 20) )) $disk/filler; done");
+    rig.wait_for(30, "server list", |report| {
+        list(&find(&report["servers"], "name", "cs4")["disks"])
+            .iter()
+            .all(|disk| disk["free_bytes"].as_u64().unwrap() < 110 * MIB)
+    });
+    rig.sh("dfs server undrain cs4");
+    rig.retry(30, Root, "dfs server drain cs2");
+    assert_eq!(site.wait_for_new_holder(&["cs1", "cs2", "cs3"]), "cs4");
+    site.assert_still_shared("cs4", before);
     rig.cluster.dev("kill", &["cs2"]);
     site.compare();
 }

@@ -17,6 +17,10 @@ use crate::core::placement::{Candidate, FULL_PARTS};
 use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
 
+fn used_bytes(disk: &DiskReport) -> u64 {
+    (disk.total_bytes - disk.total_bytes / RESERVE_PARTS).saturating_sub(disk.free_bytes)
+}
+
 impl Core {
     /// Starts or cancels the drain of a server.
     pub(crate) fn drain_server(&mut self, caller: Caller, order: DrainServer) -> Result<(), Status> {
@@ -67,9 +71,7 @@ impl Core {
         // Other programs' data stays, but only the server could tell how much that is.
         let stake = self.cluster.census().impact(server).map_or(u64::MAX, |stake| stake.bytes);
         let leaving = live.disks.iter().filter(|other| other.disk == id || other.is_leaving());
-        let used =
-            |it: &DiskReport| (it.total_bytes - it.total_bytes / RESERVE_PARTS).saturating_sub(it.free_bytes);
-        let bytes = leaving.map(used).sum::<u64>().min(stake);
+        let bytes = leaving.map(used_bytes).sum::<u64>().min(stake);
         let room: u64 = others.map(|it| it.free_bytes.saturating_sub(2 * it.total_bytes / FULL_PARTS)).sum();
         let elsewhere = self.cluster.candidates().iter().filter(|other| other.server != server);
         let elsewhere: u64 = elsewhere.map(Candidate::usable_bytes).sum();
@@ -162,8 +164,15 @@ impl Core {
     fn why_no_space(&self, server: ServerNum) -> Option<String> {
         let bytes = self.cluster.census().impact(server)?.bytes;
         let others = self.cluster.candidates().iter().filter(|other| other.server != server);
-        let free: u64 = others.map(Candidate::usable_bytes).sum();
-        (bytes > free).then(|| {
+        let free: u64 = others.clone().map(Candidate::usable_bytes).sum();
+        // Shared blocks and compression save as much on servers whose disks have them too.
+        let disks = |server| self.cluster.servers().get(server).into_iter().flat_map(|live| &live.disks);
+        let compresses = |server| disks(server).any(|disk| disk.compresses);
+        let alike =
+            others.filter(|other| other.reflinks && (compresses(other.server) || !compresses(server)));
+        let fits_as_stored = self.cluster.has_reflinks(server)
+            && disks(server).map(used_bytes).sum::<u64>() <= alike.map(Candidate::usable_bytes).sum();
+        (bytes > free && !fits_as_stored).then(|| {
             format!(
                 "it stores {} MiB, but the other servers have only {} MiB free; add a disk or a server, \
                  delete files, or use --force to move as many replicas as possible",
