@@ -24,7 +24,7 @@ function tile(label, value, { tone, note = "" } = {}) {
 }
 
 function showSummary(status, servers, onHold) {
-  const { data, disks, servers_up: up, servers_known: known } = status;
+  const { data, disks = {}, servers_up: up, servers_known: known } = status;
   // Maintenance and removal are planned, so they are not faults.
   const isAnyDown = servers.some((server) => serverState(server, onHold).tone === "bad");
   const unsized = data.deleting_unsized > 0 ? `plus ${count(data.deleting_unsized)} replicas of unknown size` : "";
