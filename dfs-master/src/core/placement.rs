@@ -121,15 +121,6 @@ impl Candidate {
         (self.shares(taken), self.is_outside(wish.class), self.slow, lacks_reflinks)
     }
 
-    /// Returns whether it suits another replica as well as `other` does, apart from its speed.
-    pub(crate) fn is_as_good_as(&self, other: &Candidate, taken: &[&Candidate], wish: Wish<'_>) -> bool {
-        let rank = |it: &Candidate| {
-            let (shares, is_outside, _, lacks_reflinks) = it.rank(taken, wish);
-            (shares, is_outside, lacks_reflinks)
-        };
-        self.has_space() && rank(self) <= rank(other)
-    }
-
     /// Returns whether it has the space for work that can wait, and for taking over from a full server.
     #[must_use]
     pub fn has_spare_space(&self) -> bool {

@@ -153,7 +153,8 @@ impl Core {
         for (from, bytes) in pieces.filter(|(server, _)| rebalancer.sources.contains(server)) {
             let is_shared = self.cluster.has_reflinks(from)
                 && !meta.is_coded()
-                && self.state.ns.neighbours(chunk, meta).by_distance().next().is_some();
+                && (self.state.ns.is_scheduled(meta.ino)
+                    || self.state.ns.neighbours(chunk, meta).by_distance().next().is_some());
             if is_shared && self.follows_version(chunk, meta, true) {
                 continue;
             }

@@ -54,7 +54,7 @@ pub(super) struct Movable {
     /// Its read cost per second, in thousandths.
     pub(super) read_milli: u64,
     pub(super) from: ServerNum,
-    /// Its versions share blocks and follow it, so they need a target with reflinks.
+    /// Its versions share blocks, or a schedule will make some, so it needs a target with reflinks.
     pub(super) is_shared: bool,
 }
 

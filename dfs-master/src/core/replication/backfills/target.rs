@@ -50,15 +50,7 @@ impl ReplicaView<'_> {
         // Any other server would store a full copy, so the chunk waits for this one.
         let is_home = |it: &Candidate| is_allowed(it) && Some(it.server) != avoided;
         let home = (!homes.is_empty()).then(|| self.best_target(meta, wish, &homes, is_home, rng));
-        // The copies of the other versions may be what makes it seem slow.
-        let home = home.flatten().and_then(|best| self.cluster.candidate(best)).and_then(|best| {
-            let taken: Vec<&Candidate> =
-                meta.layout.holders().filter_map(|it| self.cluster.candidate(it)).collect();
-            let others = homes.iter().filter_map(|server| self.cluster.candidate(*server));
-            let mut all = [best].into_iter().filter(|it| homes.contains(&it.server)).chain(others);
-            all.find(|it| is_home(it) && it.is_as_good_as(best, &taken, wish))
-        });
-        match home.map(|home| home.server) {
+        match home.flatten().filter(|server| homes.contains(server)) {
             Some(home) if !is_urgent => return Some(home).filter(|home| !is_busy(*home)),
             Some(home)
                 if (!is_busy(home) || self.cluster.has_reflinks(home))
