@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use dfs_proto::admin::{DiskSummary, Shortfall};
 use dfs_proto::control::DiskReport;
 use dfs_proto::ids::ServerNum;
-use dfs_proto::units::RESERVE_PARTS;
 
+use super::drain::used_bytes;
 use crate::core::Core;
 use crate::core::cluster::census::Repairable;
 use crate::core::placement::Candidate;
@@ -97,14 +97,12 @@ impl Core {
     /// Returns a function that tells how many logical bytes of `lost` fit on a target.
     fn capacity_for_data_of(&self, lost: ServerNum) -> impl Fn(&Candidate) -> u64 + '_ {
         let disks = move |server| self.cluster.servers().get(server).into_iter().flat_map(|live| &live.disks);
-        let used =
-            |it: &DiskReport| (it.total_bytes - it.total_bytes / RESERVE_PARTS).saturating_sub(it.free_bytes);
         let (counts, stake) =
             (self.cluster.census().counts(), self.cluster.census().impact(lost).unwrap_or_default());
         // A stake includes holes.
         let logical = scale(stake.bytes, counts.stored_bytes, counts.all.bytes).max(1);
         // Other programs' files count as used too. A server that has not reported its disks is taken to save nothing.
-        let physical = Some(disks(lost).map(used).sum::<u64>())
+        let physical = Some(disks(lost).map(used_bytes).sum::<u64>())
             .filter(|bytes| *bytes > 0)
             .map_or(logical, |bytes| bytes.min(logical));
         // Only other versions of a chunk can share its blocks.

@@ -17,7 +17,7 @@ use crate::core::placement::{Candidate, FULL_PARTS};
 use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
 
-fn used_bytes(disk: &DiskReport) -> u64 {
+pub(super) fn used_bytes(disk: &DiskReport) -> u64 {
     (disk.total_bytes - disk.total_bytes / RESERVE_PARTS).saturating_sub(disk.free_bytes)
 }
 
