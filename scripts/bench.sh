@@ -27,7 +27,7 @@
 . "$(dirname "$0")/lib.sh"
 case "${1:-}" in
   production) [ $# = 1 ] || die "production takes no arguments, only variables"; exec "$root/scripts/bench/production.sh" ;;
-  sharing) SECOND_MOUNT=1 SYSTEMS=${SYSTEMS:-dfs moosefs} exec "$root/scripts/bench/production.sh" \
+  sharing) MOUNTS=2 SYSTEMS=${SYSTEMS:-dfs moosefs} exec "$root/scripts/bench/production.sh" \
     /usr/bin/python3 -B "$root/scripts/bench/sharing.py" "${ENTRIES:-18000}" ;;
   run) [ $# -gt 1 ] || die "run needs a command"; exec "$root/scripts/bench/production.sh" "${@:2}" ;;
 esac

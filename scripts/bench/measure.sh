@@ -3,10 +3,11 @@
 # Usage: measure.sh SYSTEM DELAY_MS RESULT [COMMAND...]
 # Writes the figures to RESULT and the measured round-trip time to RESULT.rtt. The system's data stays in RESULT.d.
 # With PRODUCTION=1, the trash is on, and a snapshot and a team directory exist. THREADS sets the workers of dfs.
+# MOUNTS (1) is the number of clients.
 # COMMAND gets these variables:
 #   MNT, RESULT               the mount point, and the file for its figures
 #   TEAM, TEAM_GID            the team directory and its group. For dfs-plain, the directory has no quota, ACL or setgid bit.
-#   MNT2                      the mount point of a second client, with SECOND_MOUNT=1
+#   MOUNT_POINTS              the mount points of all clients, one on each line
 #   REMOUNT                   a shell command that replaces the client with a new one
 #   METRICS_URLS              the metrics page of each dfs master
 #   DFS_MASTER, DFS_CLUSTER   the masters' addresses, and the directory for `dfs dev --dir`. `dfs` is in PATH.
@@ -14,6 +15,8 @@
 . "$(dirname "$0")/../lib.sh"
 # shellcheck source=scripts/bench/seaweedfs.sh
 . "$root/scripts/bench/seaweedfs.sh"
+# shellcheck source=scripts/bench/cephfs.sh
+. "$root/scripts/bench/cephfs.sh"
 set -o pipefail
 [ $# -ge 3 ] || die "usage: measure.sh SYSTEM DELAY_MS RESULT [COMMAND...]"
 system=$1 delay_ms=$2 result=$3
@@ -56,24 +59,30 @@ start_dfs_group() {
   REMOUNT='dfs dev stop --dir "$DFS_CLUSTER" mount && dfs dev start --dir "$DFS_CLUSTER" mount'
 }
 
-# Makes the team directory. MooseFS has no user quotas, and SeaweedFS gets a plain directory.
+# Makes the team directory. MooseFS and CephFS have no user quotas, and SeaweedFS gets a plain directory.
 share() {
   export TEAM=$mnt/team TEAM_GID=$team_gid
   case $system in
     dfs-plain | seaweedfs) install -d -o nobody "$TEAM" ;;
     dfs*) make_team_directory "$TEAM" ;;
+    cephfs) make_team_directory "$TEAM" set_cephfs_quota ;;
     *) make_team_directory "$TEAM" mfssetquota -L 100GiB -I 5000000 ;;
   esac
 }
 
-mount_second() {
-  export MNT2=$data/second
-  mkdir "$MNT2"
-  if [[ $system = dfs* ]]; then
-    DFS_STATE_DIR=$work/cluster/credentials/mount "$bin/dfs-fuse" --master "$master" "$MNT2"
-  else
-    mfsmount "$MNT2" -H $moosefs_address
-  fi
+mount_others() {
+  local number other
+  for number in $(seq 2 "${MOUNTS:-1}"); do
+    other=$data/mnt$number
+    mkdir "$other"
+    case $system in
+      dfs*) DFS_STATE_DIR=$work/cluster/credentials/mount "$bin/dfs-fuse" --master "$master" "$other" ;;
+      cephfs) mount_cephfs "$other" ;;
+      *) mfsmount "$other" -H $moosefs_address 2>"$other.log" || die "cannot mount MooseFS: $(<"$other.log")" ;;
+    esac
+    others+=("$other")
+    MOUNT_POINTS+=$'\n'$other
+  done
 }
 
 # Turns the trash on, and takes a snapshot. In dfs it covers the whole filesystem; MooseFS's is a lazy copy of one directory.
@@ -104,17 +113,18 @@ stop() {
   local code=$?
   trap - EXIT
   set +e
-  [ -z "${MNT2:-}" ] || umount --lazy "$MNT2"
+  [ ${#others[@]} = 0 ] || umount --lazy "${others[@]}"
   [ -z "${work:-}" ] || ( (exit $code); stop_cluster)
   [ -z "${moosefs_started:-}" ] || "$bench/moosefs.sh" down >/dev/null 2>&1
   ! grep -qF " $mnt " /proc/mounts || umount --lazy "$mnt"
   stop_seaweedfs
+  stop_cephfs
   exit $code
 }
 
 mkdir "$data"
-mnt=$data/mnt
-export KEEP=1 LC_ALL=C REMOUNT='' METRICS_URLS=''
+mnt=$data/mnt others=()
+export KEEP=1 LC_ALL=C REMOUNT='' METRICS_URLS='' MOUNT_POINTS=$mnt
 trap stop EXIT
 trap 'exit 130' INT TERM
 ip link set lo up
@@ -127,13 +137,14 @@ case $system in
   moosefs) start_moosefs ;;
   moosefs-syncing) DURABLE=1 start_moosefs ;;
   seaweedfs) start_seaweedfs "$data"; mount_seaweedfs "$mnt" ;;
+  cephfs) start_cephfs "$data"; mount_cephfs "$mnt" ;;
   *) die "unknown system $system" ;;
 esac
 if [ -n "${PRODUCTION:-}" ]; then
   share
   protect
 fi >/dev/null
-[ -z "${SECOND_MOUNT:-}" ] || mount_second >/dev/null
+mount_others >/dev/null
 if [ $# = 3 ]; then
   "$bench/fsbench.sh" "$mnt" | tee "$result"
 else

@@ -123,7 +123,7 @@ def directories(top: Path, entries: int, count: int) -> None:
 def main(entries: int) -> None:
     os.chdir("/")
     here = Path(os.environ["TEAM"])
-    there = Path(os.environ["MNT2"]) / here.name
+    there = Path(os.environ["MOUNT_POINTS"].splitlines()[1]) / here.name
     with as_team_member():
         beside_readers(here, there, "write", 0)
         beside_readers(here, there, "append", os.O_APPEND)
