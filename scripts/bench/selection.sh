@@ -52,7 +52,7 @@ is_due() {
 describe_run() {
   local name
   echo "- Machine: $(nproc) cores, $(sed -n 's/^model name\s*: //p' /proc/cpuinfo | head -n 1), Linux $(uname -r | cut -d- -f1), $(date -u +%F)."
-  printf -- '- Versions: dfs %s' "$([ ! -x "${bin:?}/dfs" ] && echo "not built" || "$bin/dfs" --version | awk '{ print $2 }')"
+  printf -- '- Versions: dfs %s' "$("${bin:?}/dfs" --version 2>/dev/null | awk '{ print $2 } END { if (!NR) print "not built" }')"
   [[ ${systems[*]} != *moosefs* ]] || printf ', MooseFS %s' "$(dpkg-query -W -f='${Version}' moosefs-master)"
   ! is_selected cephfs || printf ', CephFS %s' "$(dpkg-query -W -f='${Version}' ceph-mds)"
   ! is_selected seaweedfs || printf ', SeaweedFS %s' "$(weed version 2>/dev/null | awk 'NR == 1 { print $3 }')"
