@@ -192,6 +192,20 @@ impl Handle {
     const REOPEN: u64 = 1 << 63;
     const EXECUTE: u64 = 1 << 62;
     const SHARED_DATABASE: u64 = 1 << 61;
+    const APPEND: u64 = 1 << 60;
+
+    /// Marks a write-only handle as an *appender*. It changes data only under the write grant or the append lock, so another session
+    /// may hold that grant beside it.
+    #[must_use]
+    pub fn for_append(self) -> Handle {
+        Handle(self.0 | Self::APPEND)
+    }
+
+    /// Returns whether the handle has the mark of [`Handle::for_append`].
+    #[must_use]
+    pub fn appends(self) -> bool {
+        self.0 & Self::APPEND != 0
+    }
 
     /// Marks the handle as exempt from the check that an LMDB database is written on one client only.
     #[must_use]
