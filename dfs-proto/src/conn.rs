@@ -61,7 +61,7 @@ pub use pool::Pool;
 pub use resolver::Resolver;
 pub use responder::Responder;
 pub use stream::Stream;
-pub use together::together;
+pub use together::{Corked, together};
 
 use crate::admin::Side;
 use crate::conn::calls::Calls;
@@ -418,6 +418,12 @@ impl Conn {
     /// Closes the connection and drops its unsent frames. Waiting calls at both ends fail at once.
     pub fn close(&self) {
         self.inner.close();
+    }
+
+    /// Like [`Conn::close`], but first writes the queued frames, as far as the socket takes them without waiting. If
+    /// another thread is writing, that one closes the connection. Later frames are dropped.
+    pub fn flush_and_close(&self) {
+        self.inner.handle_outcome(self.inner.outbox.flush_and_close());
     }
 
     #[must_use]

@@ -26,7 +26,8 @@ pub(super) fn watch(conn: &Conn, keyring: &Keyring, dialled: Option<Target>) {
                 log::info!("closing the connection of {} after a change of the security settings", peer.addr);
             }
         }
-        conn.close();
+        // The reply to the change itself may still be queued.
+        conn.flush_and_close();
     });
 }
 

@@ -1,4 +1,4 @@
-//! Runs the listeners' public-key operations on two threads, so that the master's only thread keeps serving.
+//! Runs the listeners' public-key operations on two threads, so that established connections are still served.
 //!
 //! After a restart, thousands of peers connect at once. In order of arrival, all their handshakes would advance together and
 //! time out together. Started handshakes therefore go first, and one that has too little time left is not started.

@@ -30,8 +30,8 @@ const READING_STOPS_AT: usize = 64 << 20;
 const RESUME_BELOW: usize = 16 << 20;
 /// The queue size in bytes at which corked frames are written without waiting for the end of the batch.
 const CORK_MAX: usize = 256 << 10;
-/// The most buffers in one system call, enough for about twenty small frames.
-const SLICES: usize = 64;
+/// The most buffers in one system call, enough for 128 frames without a payload.
+const SLICES: usize = 256;
 /// The most batches that a sender writes before the flusher takes over.
 const BATCHES: usize = 16;
 
@@ -76,7 +76,7 @@ pub(crate) enum SendOutcome {
     Blocked,
     /// The connection is already closed, and the frame was dropped.
     Closed,
-    /// The socket failed.
+    /// The socket failed, or has taken its last frames. The connection must be closed.
     Broken(io::Error),
 }
 
@@ -100,6 +100,8 @@ struct State {
     phase: Phase,
     /// No more frames are accepted. The socket is shut down for writing once the queue is empty.
     ending: bool,
+    /// The connection ends with the current write.
+    closing: bool,
     queue: Batch,
     /// An empty queue whose allocation the next swap reuses.
     spare: VecDeque<WireFrame>,
@@ -126,8 +128,13 @@ struct Batch {
 
 impl Outbox {
     pub(crate) fn new(conn: u64, write: WriteHalf, sent: Option<Arc<AtomicU64>>) -> Outbox {
-        let state =
-            State { phase: Phase::Idle, ending: false, queue: Batch::default(), spare: VecDeque::new() };
+        let state = State {
+            phase: Phase::Idle,
+            ending: false,
+            closing: false,
+            queue: Batch::default(),
+            spare: VecDeque::new(),
+        };
         Outbox {
             conn,
             write,
@@ -199,6 +206,19 @@ impl Outbox {
         self.flush()
     }
 
+    /// Stops accepting frames, and writes the queue once. The thread that does so gets [`SendOutcome::Broken`].
+    pub(crate) fn flush_and_close(&self) -> SendOutcome {
+        let batch = {
+            let mut state = self.state.lock();
+            (state.ending, state.closing) = (true, true);
+            match state.phase {
+                Phase::Writing | Phase::Closed => return SendOutcome::Done,
+                Phase::Idle | Phase::Blocked => state.start_writing(),
+            }
+        };
+        self.write_out(batch)
+    }
+
     /// Drops the queue and shuts the socket down in both directions.
     pub(crate) fn close(&self) {
         let queue = {
@@ -263,8 +283,8 @@ impl Outbox {
             std::mem::swap(&mut state.queue, &mut batch);
         }
         let mut state = self.state.lock();
-        if state.phase == Phase::Closed {
-            return SendOutcome::Closed;
+        if let Some(end) = state.end() {
+            return end;
         }
         // An empty batch can still have ciphertext that waits for the socket.
         if batch.frames.is_empty() && state.queue.frames.is_empty() && planted!(CiphertextNotFlushed) {
@@ -278,8 +298,8 @@ impl Outbox {
 
     fn stop_writing(&self, mut state: MutexGuard<'_, State>, batch: Batch) -> SendOutcome {
         state.spare = batch.frames;
-        if state.phase == Phase::Closed {
-            return SendOutcome::Closed;
+        if let Some(end) = state.end() {
+            return end;
         }
         state.phase = Phase::Idle;
         let ending = state.ending;
@@ -318,6 +338,14 @@ impl Outbox {
 }
 
 impl State {
+    /// Returns the outcome of the last write, if no other may follow.
+    fn end(&self) -> Option<SendOutcome> {
+        if self.phase == Phase::Closed {
+            return Some(SendOutcome::Closed);
+        }
+        self.closing.then(|| SendOutcome::Broken(io::Error::other("closed by this end")))
+    }
+
     fn start_writing(&mut self) -> Batch {
         self.phase = Phase::Writing;
         let next = Batch { frames: std::mem::take(&mut self.spare), offset: 0 };
