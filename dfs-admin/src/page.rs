@@ -56,6 +56,15 @@ impl Page<'_> {
         one.encode_counter(&value, None::<&Exemplar<NoLabelSet, f64>>)
     }
 
+    /// Writes a counter of seconds, given in microseconds.
+    ///
+    /// # Errors
+    /// If the text cannot be written.
+    pub fn seconds(&mut self, name: &str, help: &str, us: u64) -> fmt::Result {
+        let mut one = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        one.encode_counter(&(number(us) / 1e6), None::<&Exemplar<NoLabelSet, f64>>)
+    }
+
     /// Writes one counter for each set of labels.
     ///
     /// # Errors

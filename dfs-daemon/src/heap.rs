@@ -11,6 +11,15 @@ pub fn configure(spare_bytes: i32) {
     }
 }
 
+/// Makes all threads allocate from one arena, so that each can reuse what another has freed. Call it before they start.
+pub fn share_one_arena() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call takes two numbers and sets a parameter under the allocator's lock.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+}
+
 /// Returns all free pages to the kernel. It walks the whole heap.
 pub fn trim() {
     #[cfg(target_env = "gnu")]

@@ -45,7 +45,7 @@ pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
 impl Daemon for Port {
     fn alive(&self) -> HttpReply<()> {
         let driver = Arc::clone(&self.driver);
-        // Getting here proves that the core's thread is running. `failure` then proves that its lock can be taken.
+        // Getting here proves that the runtime is running. `failure` then proves that the core's lock can be taken.
         Box::pin(async move { driver.failure().map_or(Ok(()), Err) })
     }
 

@@ -1,14 +1,14 @@
 //! The driver: feeds inputs to the core and performs its effects. It makes no decisions.
 //!
-//! One lock protects the core, the log writer and the pending effects. Each request is stepped on its connection's
-//! reader task, so a reply needs no thread handoff. A step takes microseconds, including the log write. Only
-//! `fdatasync` and checkpoints run on other threads ([`sync`], [`checkpoints`]). In a group, inputs that arrive together
-//! share one log write and one message to each follower ([`cork`]).
+//! One lock protects the core, the log writer and the pending effects. Whichever thread holds it steps the core. A step
+//! takes microseconds, including the log write. The connections' inputs reach it in batches ([`inbox`]), and messages to
+//! clients and chunk servers are queued under the lock, but encrypted and written after it ([`lock`]). `fdatasync` and
+//! checkpoints have threads of their own ([`sync`], [`checkpoints`]).
 //!
 //! Lock order: no other lock is held while waiting for the driver's lock.
 
 mod audit_log;
-mod cork;
+mod inbox;
 mod leader;
 mod line_file;
 mod lock;
@@ -34,13 +34,15 @@ pub(crate) mod start;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use dfs_disk::real::RealDisk;
-use dfs_master::core::{After, CallNum, ConnId, Core, Effect, Input, Now, ReqId};
+use dfs_master::core::{After, CallNum, ConnId, Core, Effect, Input, ReqId};
 use dfs_master::wal::{Identity, LogWriter, Record, RecordNum};
-use dfs_proto::conn::{Conn, Hello, Responder, Role};
+use dfs_proto::conn::{Conn, Corked, Hello, Responder, Role, Step, Timeouts};
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Flags;
 use dfs_proto::ids::LogIndex;
@@ -66,6 +68,10 @@ pub(crate) use stats::Stats;
 #[derive(Debug)]
 pub(crate) struct Driver {
     inner: Mutex<Inner>,
+    /// No other lock is taken under this one.
+    inbox: Mutex<inbox::Inbox>,
+    /// The ID of the next request that is passed to the core.
+    next_req: AtomicU64,
     /// Wakes the sync thread when the log needs a sync.
     dirty: Condvar,
     disk: RealDisk,
@@ -94,11 +100,9 @@ struct Inner {
     /// Effects that wait for the log to be durable.
     held: Held,
     inputs: VecDeque<Input>,
-    /// The ID of the next request that is passed to the core.
-    next_req: u64,
+    /// The connections that are written when the lock is released.
+    corked: Corked,
     sync: sync::Schedule,
-    /// A task is queued that will uncork the core.
-    is_uncork_queued: bool,
     checkpoint_running: bool,
     /// Consecutive failed checkpoints.
     checkpoints_failed: u32,
@@ -136,9 +140,8 @@ impl Driver {
             unsynced: VecDeque::new(),
             held: Held::default(),
             inputs: VecDeque::new(),
-            next_req: 0,
+            corked: Corked::default(),
             sync: sync::Schedule::default(),
-            is_uncork_queued: false,
             checkpoint_running: false,
             checkpoints_failed: 0,
             failed: None,
@@ -154,6 +157,8 @@ impl Driver {
         );
         Arc::new(Driver {
             inner,
+            inbox: Mutex::default(),
+            next_req: AtomicU64::new(0),
             dirty,
             disk,
             identity,
@@ -171,40 +176,27 @@ impl Driver {
 
     /// Feeds one input to the core, and performs all resulting effects.
     pub(crate) fn input(self: &Arc<Driver>, input: Input) {
-        let mut inner = self.lock();
+        let mut inner = self.catch_up();
         inner.inputs.push_back(input);
         self.drive(&mut inner);
     }
 
-    /// Passes a request to the core, and stores its responder.
-    fn request(
-        self: &Arc<Driver>,
-        conn: ConnId,
-        (op, reply): (Op, Responder),
-        build: impl FnOnce(ReqId) -> Input,
-    ) {
-        let mut inner = self.lock();
-        let now = clock::now();
-        let req = inner.number();
-        inner.pending.insert((conn, req), PendingReply::Peer { reply, op, began: now.mono });
-        self.input_corked(&mut inner, build(req), now);
+    fn number(&self) -> ReqId {
+        ReqId(self.next_req.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// Feeds [`Inner::inputs`] to the core, including those that its effects add.
     fn drive(self: &Arc<Driver>, inner: &mut Inner) {
-        self.drive_from(inner, None);
-    }
-
-    /// Feeds all queued inputs to the core. The first uses `now`, if the caller has already read the clock.
-    fn drive_from(self: &Arc<Driver>, inner: &mut Inner, mut now: Option<Now>) {
         let mut effects = Vec::new();
         while let Some(input) = inner.inputs.pop_front() {
             if inner.failed.is_some() {
                 return;
             }
-            let (began, cause) = (now.take().unwrap_or_else(clock::now), StepCause::of(&input));
+            let (began, cause) = (clock::now(), StepCause::of(&input));
             inner.core.step(began, input, &mut effects);
-            self.publish_trust(inner);
             self.perform_all(inner, &mut effects);
+            // This can close the connection of the request that changed the settings, so its reply is queued first.
+            self.publish_trust(inner);
             self.stats.stepped(cause, began.mono);
         }
     }
@@ -253,10 +245,11 @@ impl Driver {
             Effect::CloseConn { conn: tool::CONN } => inner.reopen_tool(),
             Effect::CloseConn { conn } => {
                 if let Some(conn) = inner.conns.get(&conn) {
-                    conn.close();
+                    conn.flush_and_close();
                 }
             }
             Effect::SendPeer { address, envelope } => {
+                // Not corked: the followers' disks should not wait for this master's log write.
                 self.peers.send(&self.runtime, address, envelope.encode())
             }
             Effect::FetchCheckpoint { address, id } => self.start_fetch(inner, address, id),
@@ -300,6 +293,7 @@ impl Driver {
     }
 
     fn send_now(self: &Arc<Driver>, inner: &mut Inner, conn: ConnId, send: Send) {
+        let _cork = inner.conns.get(&conn).map(|conn| inner.corked.cork(conn));
         match send {
             Send::Reply { req, mut out, detail } => {
                 let (reply, op, began) = match inner.pending.remove(&(conn, req)) {
@@ -323,12 +317,7 @@ impl Driver {
                     inner.inputs.push_back(Input::CallResult { call, result: Err(Status::Disconnected) });
                     return;
                 };
-                let driver = Arc::clone(self);
-                self.runtime.spawn(trace::carry(async move {
-                    let result = conn.call_frame(out, deadline).await;
-                    let result = result.map(|frame| frame.meta).map_err(|error| error.status());
-                    driver.input_corked(&mut driver.lock(), Input::CallResult { call, result }, clock::now());
-                }));
+                self.start_call(conn, call, out, deadline);
             }
             Send::Notify { out } => {
                 let op = out.op;
@@ -343,6 +332,26 @@ impl Driver {
                 }
             }
         }
+    }
+
+    /// Queues a call at once, and lets its connection's reader pass on a successful reply. Tasks on several threads would
+    /// reorder both.
+    fn start_call(self: &Arc<Driver>, conn: Conn, call: CallNum, out: Outgoing, deadline: Duration) {
+        let (driver, caused_by) = (Arc::clone(self), trace::current());
+        let on_reply = Step(Box::new(move |frame| {
+            let (_trace, bytes) = (trace::enter(caused_by), frame.meta.len());
+            driver.submit(Input::CallResult { call, result: Ok(frame.meta) }, bytes, None);
+        }));
+        let mut exchange =
+            Box::pin(async move { conn.exchange(out, Timeouts::fixed(deadline), Some(on_reply)).await });
+        let (driver, _timers) = (Arc::clone(self), self.runtime.enter());
+        let started = exchange.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        self.runtime.spawn(trace::carry(async move {
+            let result = if let Poll::Ready(result) = started { result } else { exchange.await };
+            if let Err(error) = result {
+                driver.submit(Input::CallResult { call, result: Err(error.status()) }, 0, None);
+            }
+        }));
     }
 
     /// Releases the effects that waited for the log to be durable up to `index`.
@@ -380,9 +389,7 @@ impl Driver {
     fn halt(&self, inner: &mut Inner, why: &str) {
         inner.failed.get_or_insert_with(|| why.to_owned());
         self.dirty.notify_all();
-        for conn in inner.conns.values() {
-            conn.close();
-        }
+        inner.conns.values().for_each(Conn::flush_and_close);
     }
 
     /// Waits for a while until the audit log has the changes up to this record on its disk. `None` is for all that it has got.
@@ -402,10 +409,13 @@ impl Driver {
 }
 
 impl Inner {
-    fn number(&mut self) -> ReqId {
-        let req = ReqId(self.next_req);
-        self.next_req += 1;
-        req
+    /// Refuses a request to a master that has halted.
+    fn refuse(&self, conn: ConnId, reply: Responder) {
+        // A member of a group is replaced by another, so its peers should look for the leader again.
+        if self.core.state().group.is_replicated() {
+            return self.conns.get(&conn).into_iter().for_each(Conn::close);
+        }
+        reply.fail(Status::Io, "the master cannot write its metadata log");
     }
 }
 

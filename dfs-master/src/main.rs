@@ -25,6 +25,7 @@ use dfs_proto::conn::{Acceptor, BindError, Endpoint, Listener, PeerAddr, RoleSet
 use dfs_proto::ids::BootId;
 use dfs_proto::security::Mode;
 use dfs_proto::words::in_words;
+use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::{backup, force_new, fsck, init, join, policy_replay, rebuild, restore, secure};
@@ -41,6 +42,9 @@ const IDLE: Duration = Duration::from_secs(1);
 /// How long a stop waits for the hand-over of leadership, and how often it checks.
 const HAND_OVER: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(10);
+
+/// The most threads for connections by default. Three of them keep up with a fourth that runs the core.
+const THREADS_MAX: usize = 4;
 
 fn main() -> ExitCode {
     match pages::generate_if_requested(|| vec![Cli::command()]) {
@@ -115,9 +119,21 @@ fn serve(run: &mut Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     }
     dfs_daemon::descriptors::init();
     dfs_proto::conn::favour_connections();
-    // One thread suffices: a step takes microseconds, which is less than waking another thread.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(serve_on(run, settings))
+    runtime()?.block_on(serve_on(run, settings))
+}
+
+/// Builds the runtime for the connections. On one or two cores, a second thread would only add wake-ups.
+fn runtime() -> std::io::Result<Runtime> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let chosen = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|threads| threads.parse().ok());
+    match chosen.unwrap_or(if cores > 2 { cores.min(THREADS_MAX) } else { 1 }) {
+        0 | 1 => Builder::new_current_thread().enable_all().build(),
+        threads => {
+            // The core moves between the threads. With an arena for each, its state could take several times its size.
+            dfs_daemon::heap::share_one_arena();
+            Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+        }
+    }
 }
 
 async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
@@ -248,7 +264,7 @@ async fn run_until_end(driver: &Arc<Driver>, mut meter: Meter) -> anyhow::Result
                 if driver.failure().is_some() {
                     break;
                 }
-                // The core has completed a step, on the thread that serves all requests.
+                // The core has served all queued requests, and the threads that read the sockets have run the timer.
                 watchdog.alive();
             }
         }

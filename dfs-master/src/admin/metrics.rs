@@ -110,6 +110,11 @@ fn process(page: &mut Page<'_>, driver: &Driver, uptime_ms: u64) -> fmt::Result 
         "Time for which one request or background job occupied the master",
         [(Vec::new(), &stats.steps)],
     )?;
+    page.seconds(
+        "dfs_master_core_busy_seconds",
+        "Time spent on work that only one thread can do at a time; the master is saturated when its rate nears 1",
+        stats.busy_us.get(),
+    )?;
     page.times(
         "dfs_master_log_sync_seconds",
         "Latency of metadata log syncs",

@@ -22,7 +22,7 @@ use crate::driver::Driver;
 /// The limit on concurrent reads. More would only wait for each other, while holding a megabyte each.
 const READS_MAX: usize = 4;
 /// The transfer limit. It lets ten servers mirror the log of 30,000 creates per second, and is a twentieth of the
-/// throughput of the thread that serves all requests.
+/// throughput of a thread that serves requests.
 const BYTES_PER_S: u64 = 64 << 20;
 const SECOND: u64 = 1_000_000;
 

@@ -11,7 +11,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
 use crate::driver::start::Unusable;
-use crate::driver::{Driver, Inner, clock};
+use crate::driver::{Driver, Inner};
 
 impl Driver {
     pub(super) fn peer_request(self: &Arc<Driver>, conn: &Conn, frame: &Frame, reply: Responder) {
@@ -21,8 +21,7 @@ impl Driver {
         match Envelope::decode(&frame.meta) {
             Ok(envelope) => {
                 reply.send(Outgoing::new(Op::Replicate));
-                let input = Input::Peer { envelope: Box::new(envelope) };
-                self.input_corked(&mut self.lock(), input, clock::now());
+                self.submit(Input::Peer { envelope: Box::new(envelope) }, frame.meta.len(), None);
             }
             Err(error) => {
                 log::warn!("invalid message from the master at {}: {error}", conn.peer().addr);
@@ -31,8 +30,9 @@ impl Driver {
         }
     }
 
-    /// Marks a single master's directory as that of member 1. It must precede the group's first record.
-    pub(super) fn become_member(&self) -> Result<(), MemberError> {
+    /// Marks a single master's directory as that of member 1. It must precede the group's first record. The driver's lock
+    /// excludes other writers of the file.
+    pub(super) fn become_member(&self, _locked: &Inner) -> Result<(), MemberError> {
         match Member::load(&self.disk)? {
             Some(_) => Ok(()),
             None => Member::first().store(&self.disk),

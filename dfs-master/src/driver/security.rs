@@ -77,6 +77,10 @@ impl Driver {
             .ok()
             .map(|ca| Fingerprint::of(&[b"dfs revocations\0".as_slice(), ca.0.key.pkcs8()].concat()));
         let mut inner = self.lock();
+        if inner.published.own == Some(own) {
+            // Another thread was faster.
+            return Ok(());
+        }
         inner.published.bootstrap = bootstrap.as_ref().map(|bootstrap| bootstrap.master);
         inner.inputs.extend(bootstrap.map(|bootstrap| Input::Bootstrap(Box::new(bootstrap))));
         inner.inputs.push_back(Input::OwnIdentity(own));
@@ -86,7 +90,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Follows the folder for as long as the process runs. The file I/O stays off the thread that serves requests.
+    /// Follows the folder for as long as the process runs. The file I/O stays off the threads that serve requests.
     pub(crate) async fn maintain_keys(self: Arc<Driver>, renew_after: Duration) {
         let mut last_failure = String::new();
         loop {

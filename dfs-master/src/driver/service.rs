@@ -21,65 +21,66 @@ pub(crate) struct Service {
     pub(crate) driver: Arc<Driver>,
 }
 
-impl Handler for Service {
-    fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
-        if matches!(
-            frame.header.op,
-            Op::Ops
-                | Op::ListLog
-                | Op::ReadLog
-                | Op::ExportAuthority
-                | Op::GetSealingKeys
-                | Op::IssueTicket
-                | Op::JoinMaster
-        ) && let Err((status, why)) = self.driver.lock().core.admit_driver_request(ConnId(conn.id()))
+impl Service {
+    /// Serves a request that needs the driver's files, keys or connections, after the earlier ones of its connection.
+    fn serve_in_driver(&self, conn: &Conn, frame: Frame, reply: Responder) {
+        let (driver, id, op) = (&self.driver, ConnId(conn.id()), frame.header.op);
+        let inner = driver.catch_up();
+        if !matches!(op, Op::Join | Op::Renew)
+            && let Err((status, why)) = inner.core.admit_driver_request(id)
         {
             return reply.fail(status, &why);
         }
-        if frame.header.op == Op::Ops {
-            // Served even after a log failure, when the list of stuck operations is most useful.
-            self.driver.ops_request(&frame, reply);
-            return;
+        // The list of stuck operations is most useful after a log failure.
+        if op != Op::Ops && inner.failed.is_some() {
+            return inner.refuse(id, reply);
         }
-        if frame.header.op == Op::Replicate {
-            return self.driver.peer_request(conn, &frame, reply);
-        }
-        if self.driver.failure().is_some() {
-            // A member of a group is replaced by another, so its peers should look for the leader again.
-            if self.driver.lock().core.state().group.is_replicated() {
-                return conn.close();
-            }
-            return reply.fail(Status::Io, "the master cannot write its metadata log");
-        }
-        match frame.header.op {
-            Op::Join | Op::Renew | Op::GetSealingKeys | Op::ExportAuthority => {
-                return self.driver.key_request(conn, frame, reply);
-            }
-            Op::IssueTicket => return self.driver.ticket_request(conn, &frame, reply),
-            _ => {}
-        }
-        if frame.header.op == Op::JoinMaster
-            && let Err(error) = self.driver.become_member()
+        if op == Op::JoinMaster
+            && let Err(error) = driver.become_member(&inner)
         {
             return reply.fail(Status::Io, &error.to_string());
         }
-        if matches!(frame.header.op, Op::ListLog | Op::ReadLog) {
-            self.driver.mirror_request(conn, &frame, reply);
-            return;
+        drop(inner);
+        match op {
+            Op::Ops => driver.ops_request(&frame, reply),
+            Op::IssueTicket => driver.ticket_request(conn, &frame, reply),
+            Op::ListLog | Op::ReadLog => driver.mirror_request(conn, &frame, reply),
+            Op::JoinMaster => self.serve_in_core(conn, frame, reply),
+            _ => driver.key_request(conn, frame, reply),
         }
-        let words = frame.header.words;
-        let id = ConnId(conn.id());
-        let op = frame.header.op;
-        self.driver.request(id, (op, reply), |req| Input::Request {
-            conn: id,
-            req,
-            op,
+    }
+
+    fn serve_in_core(&self, conn: &Conn, frame: Frame, reply: Responder) {
+        let (words, bytes) = (frame.header.words, frame.meta.len());
+        let request = Input::Request {
+            conn: ConnId(conn.id()),
+            req: self.driver.number(),
+            op: frame.header.op,
             rid: RequestId(words.word0),
             done: RequestId(words.word1),
             sender: Sender::from_words(&words),
             via: Via::new(&frame.payload),
             body: frame.meta,
-        });
+        };
+        self.driver.submit(request, bytes, Some(reply));
+    }
+}
+
+impl Handler for Service {
+    fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
+        match frame.header.op {
+            Op::Replicate => self.driver.peer_request(conn, &frame, reply),
+            Op::Ops
+            | Op::ListLog
+            | Op::ReadLog
+            | Op::IssueTicket
+            | Op::JoinMaster
+            | Op::Join
+            | Op::Renew
+            | Op::GetSealingKeys
+            | Op::ExportAuthority => self.serve_in_driver(conn, frame, reply),
+            _ => self.serve_in_core(conn, frame, reply),
+        }
     }
 
     fn opened(&self, conn: &Conn) {
@@ -113,11 +114,10 @@ impl Handler for Service {
 
     fn closed(&self, conn: &Conn) {
         let id = ConnId(conn.id());
-        {
-            let mut inner = self.driver.lock();
-            inner.conns.remove(&id);
-            inner.pending.retain(|(of, _), _| *of != id);
-        }
-        self.driver.input(Input::Disconnected { conn: id });
+        let mut inner = self.driver.catch_up();
+        inner.conns.remove(&id);
+        inner.pending.retain(|(of, _), _| *of != id);
+        inner.inputs.push_back(Input::Disconnected { conn: id });
+        self.driver.drive(&mut inner);
     }
 }

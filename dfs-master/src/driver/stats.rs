@@ -40,6 +40,8 @@ pub(crate) struct Stats {
     pub(crate) log_syncs: Histogram,
     /// The time of each step of the core, for which all other requests wait.
     pub(crate) steps: Histogram,
+    /// The time for which the driver's lock was held. No number of cores shortens it.
+    pub(crate) busy_us: Count,
     /// Records that were appended to the log.
     pub(crate) records: Count,
     pub(crate) checkpoints: Histogram,
@@ -54,6 +56,7 @@ impl Default for Stats {
             ops: OpTimes::default(),
             log_syncs: Histogram::new(),
             steps: Histogram::new(),
+            busy_us: Count::new(),
             records: Count::new(),
             checkpoints: Histogram::new(),
             began: clock::mono(),

@@ -8,8 +8,8 @@ use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
 use dfs_master::wal::SyncHandle;
 use dfs_master::wal::segment::Spare;
+use dfs_proto::conn::Conn;
 use dfs_proto::units::Micros;
-use parking_lot::MutexGuard;
 
 use super::clock;
 use crate::driver::{Driver, Inner};
@@ -88,13 +88,11 @@ impl Driver {
     }
 
     fn sync_loop(self: Arc<Driver>) {
-        // This thread never has to wake itself, so it takes the plain lock.
-        let mut inner = self.lock_plain();
-        while let Some(handle) = self.wait_for_work(inner) {
+        while let Some(handle) = self.wait_for_work() {
             let began = clock::mono();
             let result = handle.run();
             let ended = clock::mono();
-            inner = self.lock_plain();
+            let mut inner = self.lock();
             match result {
                 Ok(synced) => {
                     self.stats.log_syncs.took_us(ended.0.saturating_sub(began.0));
@@ -109,8 +107,9 @@ impl Driver {
         }
     }
 
-    /// Waits until a sync is due, and releases the lock. Returns `None` when the thread must end.
-    fn wait_for_work(&self, mut inner: MutexGuard<'_, Inner>) -> Option<SyncHandle<RealDisk>> {
+    /// Waits until a sync is due. Returns `None` when the thread must end.
+    fn wait_for_work(&self) -> Option<SyncHandle<RealDisk>> {
+        let mut inner = self.lock_plain();
         inner.sync.is_waiting = true;
         loop {
             if inner.failed.is_some() {
@@ -171,9 +170,7 @@ impl Driver {
         inner.stopping = true;
         inner.sync.urgency = Urgency::Now;
         self.dirty.notify_all();
-        for conn in inner.conns.values() {
-            conn.close();
-        }
+        inner.conns.values().for_each(Conn::flush_and_close);
     }
 }
 

@@ -30,7 +30,7 @@ impl Driver {
             return reply.fail(Status::Invalid, &format!("--for must be from 1s to {}d", max_s / DAY_S));
         }
         let (driver, caller, header) = (Arc::clone(self), conn.peer().authn, frame.header);
-        // Reading the key and signing must not stall the thread that serves clients.
+        // Reading the key and signing must not stall a thread that serves clients.
         self.runtime.spawn_blocking(move || match driver.issue_ticket(caller, purpose, lifetime_s) {
             Ok(ticket) => reply.send(Outgoing::reply(&header, &ticket)),
             Err(error) => reply.fail(Status::Io, &format!("cannot sign a ticket: {error}")),

@@ -77,7 +77,7 @@ impl Driver {
         let (sender, receiver) = oneshot::channel();
         {
             let mut inner = self.lock();
-            let req = inner.number();
+            let req = self.number();
             inner.pending.insert((CONN, req), PendingReply::Local(Tool(sender)));
             let (rid, done, sender) = (RequestId(0), RequestId(0), Sender::default());
             inner.inputs.push_back(Input::Request {

@@ -10,12 +10,6 @@ impl Core {
         self.engine.raft_mut().cork();
     }
 
-    /// Returns whether any record waits for [`Core::uncork`].
-    #[must_use]
-    pub fn has_corked(&self) -> bool {
-        self.engine.raft().has_corked()
-    }
-
     /// Appends to `out` the messages and writes that have accumulated since [`Core::cork`].
     pub fn uncork(&mut self, out: &mut Vec<Effect>) {
         self.engine.raft_mut().uncork();

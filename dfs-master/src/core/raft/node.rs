@@ -204,12 +204,6 @@ impl RaftNode {
         self.is_corked = false;
     }
 
-    /// Returns whether anything waits for [`RaftNode::uncork`].
-    #[must_use]
-    pub fn has_corked(&self) -> bool {
-        self.is_corked && (self.has_unsent || !self.out.is_empty())
-    }
-
     /// Returns the next batch to persist, if any. All proposals since the last call are in one batch.
     pub fn ready(&mut self) -> Option<ReadyOut> {
         self.pump();
