@@ -101,6 +101,7 @@ class Bench:
         return counts
 
     def idle(self) -> None:
+        time.sleep(1)
         with self.leader.measuring() as figures:
             time.sleep(IDLE_S)
         self.record("idle", figures, IDLE_S)
@@ -148,6 +149,7 @@ class Bench:
         with leader.measuring() as figures:
             require(wait_until(lambda: leader.gauge("open_chunks") == 0, PATIENCE_S), "some chunks are never finalized")
         self.record("finalize", figures, self.removed)
+        self.idle()
         remaining = leader.gauge("inodes") - self.removed
         with leader.measuring() as figures:
             run(Path(os.environ["DFS_BIN"]) / "dfs", "--master", os.environ["DFS_MASTER"], "trash", "purge", "--yes", self.top(0),
@@ -254,7 +256,8 @@ def remove_file(path: str, _: bytes) -> None:
 
 def main(bench: Bench, selected: list[str]) -> None:
     os.chdir("/")
-    bench.idle()
+    # The servers are still busy with their start.
+    time.sleep(SETTLE_S)
     if "log" in selected:
         bench.append("log", bench.processes)
     if "pairs" in selected:
@@ -264,6 +267,8 @@ def main(bench: Bench, selected: list[str]) -> None:
             bench.small_files(kind)
     if "purge" in selected and bench.leader.url:
         bench.purge()
+    else:
+        bench.idle()
     Path(os.environ["RESULT"]).write_text(json.dumps(bench.rows))
 
 

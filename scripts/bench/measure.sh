@@ -72,6 +72,7 @@ share() {
 
 mount_others() {
   local number other
+  export MOUNT_POINTS=$mnt
   for number in $(seq 2 "${MOUNTS:-1}"); do
     other=$data/mnt$number
     mkdir "$other"
@@ -124,7 +125,7 @@ stop() {
 
 mkdir "$data"
 mnt=$data/mnt others=()
-export KEEP=1 LC_ALL=C REMOUNT='' METRICS_URLS='' MOUNT_POINTS=$mnt
+export KEEP=1 LC_ALL=C REMOUNT='' METRICS_URLS=''
 trap stop EXIT
 trap 'exit 130' INT TERM
 ip link set lo up
