@@ -88,7 +88,8 @@ impl<N: Net> Shared<N> {
                 let callback: Callback = frame.decode()?;
                 // The tables come first, so that no lease from them is younger than the callback.
                 let changed = callback.inos.iter().copied().chain(callback.names.iter().map(|(dir, _)| *dir));
-                let unused = self.dirs.called_back(changed, &callback.ended);
+                let mut unused = self.dirs.called_back(changed, &callback.ended);
+                unused.extend(callback.emptied.iter().filter(|dir| !self.files.has_unregistered_in(**dir)));
                 let opened = self.files.leases_called_back(&callback.inos, &callback.ended);
                 self.cache.called_back(&self.rpc, callback, unused, opened);
             }

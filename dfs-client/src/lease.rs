@@ -4,7 +4,9 @@
 //! A reply's attributes travel on to a kernel or an application, where a callback or a local change can overtake them. Each reply is
 //! therefore stamped with the number of invalidations at the time of its request, and a later invalidation of the same inode voids it.
 //!
-//! Owns the invalidation counters, and no cached data. Uses no other folder.
+//! Owns the invalidation counters and the permissions of busy directories. Uses no other folder.
+
+mod permissions;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -13,6 +15,8 @@ use std::time::Duration;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::units::Micros;
+
+use self::permissions::Permissions;
 
 /// A request sent within this time after a local change gets a lease of at most this length. Depending on how its
 /// processes are scheduled, the kernel may apply a reply from before the change after the change.
@@ -123,6 +127,9 @@ pub(crate) struct Leases {
     written: Marks<u64>,
     /// The latest lease of each directory.
     dirs: Marks<LeaseStamp>,
+    /// The count at the last reply that called a directory busy. That reply's stamp is valid only for its other inodes.
+    busy: Marks<u64>,
+    permissions: Marks<Permissions>,
     turned: Micros,
     /// A lease was handed out since the kernel's caches were last invalidated completely.
     has_leased: bool,
@@ -164,7 +171,7 @@ impl Leases {
     }
 
     pub(crate) fn is_called_back(&self, ino: Ino, told: LeaseStamp) -> bool {
-        self.is_overtaken(&self.called, ino, told)
+        self.is_overtaken(&self.called, ino, told) || self.is_overtaken(&self.busy, ino, told)
     }
 
     /// Returns whether a callback in `by`, or the revocation of all leases, came after the request.
@@ -214,6 +221,8 @@ impl Leases {
             self.changed.turn();
             self.written.turn();
             self.dirs.turn();
+            self.busy.turn();
+            self.permissions.turn();
             self.turned = now;
         }
     }
@@ -236,6 +245,10 @@ impl Leases {
     pub(crate) fn note_dir_lease(&mut self, dir: Ino, told: LeaseStamp, now: Micros) {
         // A read-only workload changes nothing and may get no callback for days, so the marks must also age here.
         self.age(now);
+        if !self.is_called_back(dir, told) {
+            // Their old times must not replace those that a kernel caches from now on.
+            self.permissions.remove(dir);
+        }
         if told != LeaseStamp::default() && self.dirs.last(dir).is_none_or(|last| last.until < told.until) {
             self.dirs.young.insert(dir, told);
         }

@@ -12,7 +12,7 @@ use crate::deadline::Until;
 use crate::inode::State;
 use crate::lease::{CachedAttr, LeaseStamp, Marks};
 use crate::net::Net;
-use crate::permission::{Summary, is_setid, no_xattrs};
+use crate::permission::{Summary, is_setid, no_xattrs, summary_of};
 use crate::rpc::{Refused, Reply, Rpc, Scope};
 
 /// The most bare inodes in each of two generations, about 10 MiB in all. A listing of this many files needs no request
@@ -156,6 +156,10 @@ impl<N: Net> Caches<N> {
         if self.bare_lease(ino).is_some() {
             return Some(KnownXattrs { summary: no_xattrs(), is_setid: false });
         }
+        let busy = self.leases.lock().permissions(ino, self.env.now());
+        if let Some(summary) = busy.and_then(|dir| summary_of(&dir.attr, dir.summary.as_ref())) {
+            return Some(KnownXattrs { summary, is_setid: false });
+        }
         let cached = self.attrs.lock().summaries.last(ino);
         cached.filter(|(_, told)| !self.trust(ino, *told).is_zero()).map(|(known, _)| known).or_else(|| {
             let (attr, summary) = self.dirs.permissions(ino)?;
@@ -193,7 +197,7 @@ impl<N: Net> Caches<N> {
         let now = self.env.now();
         let mut lease = reply.told;
         for attr in dirs {
-            lease = self.leases.lock().change(attr.ino, reply.told, now);
+            lease = self.leases.lock().change_names(attr.ino, reply.told, now);
             self.attrs.lock().note_dir(*attr, lease, reply.index);
         }
         Some(lease)
@@ -228,6 +232,8 @@ impl<N: Net> Caches<N> {
         dirs_lease: Option<LeaseStamp>,
     ) -> CachedAttr {
         let is_changed = self.leases.lock().is_called_back(attr.ino, told);
-        CachedAttr { attr, told: if is_changed { LeaseStamp::default() } else { dirs_lease.unwrap_or(told) } }
+        // Without the directory's lease, the reply's stamp covers the inode but not its name.
+        let told = dirs_lease.filter(|lease| !lease.has_no_lease()).unwrap_or(told);
+        CachedAttr { attr, told: if is_changed { LeaseStamp::default() } else { told } }
     }
 }

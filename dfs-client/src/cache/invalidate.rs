@@ -25,7 +25,7 @@ pub(super) struct CallbackAcks {
 }
 
 impl<N: Net> Caches<N> {
-    /// Handles the master's callback about another client's change. `unused` are the directories among [`Callback::ended`] that
+    /// Handles the master's callback about another client's change. `unused` are the directories that
     /// need no further callbacks, and `opened` the files whose pages the kernel must drop.
     pub(crate) fn called_back(
         self: &Arc<Self>,
@@ -34,7 +34,7 @@ impl<N: Net> Caches<N> {
         unused: Vec<Ino>,
         opened: Vec<Ino>,
     ) {
-        let Callback { number, inos, names, dirs, files, ended: _ } = callback;
+        let Callback { number, inos, names, dirs, files, ended: _, emptied: _ } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);
         self.leases.lock().call(inos.iter().copied().chain(parents.clone()), &dirs, self.env.now());
         inos.iter().copied().chain(parents).for_each(|ino| self.invalidate_attrs(ino));

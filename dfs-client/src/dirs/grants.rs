@@ -25,8 +25,10 @@ const IDLE_MS: u64 = 1_000;
 const HELD_MAX: usize = 1024;
 /// A grant is requested from this change on, if each follows the last within `IDLE_MS`. A single change would gain nothing.
 const BURST: u32 = 3;
-/// A directory whose grant was refused is not requested again for this long.
+/// A directory whose grant was refused is not requested again for this long, or for this many changes. By then the master has
+/// revoked the leases of clients that no longer use the directory.
 const REFUSED_MS: u64 = 2_000;
+const REFUSED_CHANGES: u32 = 8;
 /// Surplus tables are dropped after this long without use.
 const TABLE_IDLE_MS: u64 = 60_000;
 /// With a data cache, they must last from one pass over a data set to the next.
@@ -65,7 +67,8 @@ pub(super) struct Grants {
     pub(super) held: BTreeMap<Ino, Held>,
     /// The requests in flight, each with whether its directory was returned meanwhile.
     requested: BTreeMap<Ino, bool>,
-    refused: BTreeMap<Ino, Micros>,
+    /// The time of each refusal, and the changes since.
+    refused: BTreeMap<Ino, (Micros, u32)>,
     /// The number of consecutive changes, and the time of the last.
     burst: (u32, Micros),
     /// The changes that are left to skip, and their number after the last refusal.
@@ -133,7 +136,13 @@ impl<N: Net> Dirs<N> {
         if grants.requested.contains_key(&dir) {
             return Readiness::Requested;
         }
-        if !gains || !is_possible || grants.burst.0 < BURST || grants.refused.contains_key(&dir) {
+        if !gains || !is_possible || grants.burst.0 < BURST {
+            return Readiness::Unavailable;
+        }
+        if let Some((_, changes)) =
+            grants.refused.get_mut(&dir).filter(|(_, changes)| *changes < REFUSED_CHANGES)
+        {
+            *changes += 1;
             return Readiness::Unavailable;
         }
         if let Some(left) = grants.skipped.0.checked_sub(1) {
@@ -222,7 +231,7 @@ impl<N: Net> Dirs<N> {
         } else {
             let before = state.grants.skipped.1;
             state.grants.skipped = (before, (before * 2).clamp(1, SKIPPED_MAX));
-            state.grants.refused.insert(dir, now);
+            state.grants.refused.insert(dir, (now, 0));
         }
         self.changed.notify_waiters();
     }
@@ -290,7 +299,7 @@ impl<N: Net> Dirs<N> {
         let idle_ms =
             if self.env.data_cache.get().is_some() { TABLE_IDLE_WITH_DATA_MS } else { TABLE_IDLE_MS };
         state.tables.drop_idle(now, idle_ms);
-        state.grants.refused.retain(|_, at| now.ms_since(*at) < REFUSED_MS);
+        state.grants.refused.retain(|_, (at, _)| now.ms_since(*at) < REFUSED_MS);
         let idle = state.grants.held.iter().filter(|(_, held)| now.ms_since(held.used) >= IDLE_MS);
         for dir in idle.map(|(dir, _)| *dir).collect::<Vec<_>>() {
             self.return_grant(&mut state, dir);

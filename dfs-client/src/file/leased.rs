@@ -162,6 +162,11 @@ impl<N: Net> Files<N> {
         !self.leased_where(Entry::is_unregistered).is_empty()
     }
 
+    /// Returns whether the master must still keep removed files of this directory for a handle.
+    pub(crate) fn has_unregistered_in(&self, dir: Ino) -> bool {
+        !self.leased_where(|entry| entry.dir == dir && entry.is_unregistered()).is_empty()
+    }
+
     /// Registers all handles, because the master can no longer call back.
     pub(crate) fn register_all(self: &Arc<Self>) {
         self.leased_where(|_| true).iter().for_each(|file| self.register(file));

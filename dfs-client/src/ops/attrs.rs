@@ -78,6 +78,14 @@ impl<N: Net> Client<N> {
         self.shared.cache.dir_attr(ino)
     }
 
+    /// Returns the attributes of a directory that other clients keep changing. Only its mode and owners are current, which suffices
+    /// for a permission check.
+    #[must_use]
+    pub fn try_permissions(&self, dir: Ino) -> Option<Attr> {
+        let now = self.shared.env.now();
+        self.shared.leases.lock().permissions(dir, now).map(|known| known.attr)
+    }
+
     /// Changes an inode's attributes or size, and returns the new attributes. Pass `handle` if the change is made
     /// through a descriptor.
     pub async fn setattr(

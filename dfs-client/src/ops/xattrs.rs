@@ -37,6 +37,15 @@ impl<N: Net> Client<N> {
         if let Some(value) = self.try_getxattr(ino, name) {
             return value;
         }
+        let busy = shared.leases.lock().permissions(ino, shared.env.now());
+        if let Some(busy) = busy.filter(|busy| is_acl(name) && busy.summary.is_none()) {
+            // A kernel reads the ACL of a busy directory for each permission check.
+            let summary = Box::pin(shared.rpc.call(&Listxattr { ino })).await?.summary;
+            shared.leases.lock().note_summary(&busy, summary, shared.env.now());
+            if let Some(value) = self.try_getxattr(ino, name) {
+                return value;
+            }
+        }
         if name == CAPABILITY {
             // Queried before every write. The summary serves the next queries too.
             let until = shared.env.default_deadline();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use dfs_proto::conn::Step;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::LogIndex;
-use dfs_proto::meta::{Attr, PROMISED, changed_dirs};
+use dfs_proto::meta::{Attr, BUSY, PROMISED, changed_dirs};
 use dfs_proto::request::{Op, Request};
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ pub(crate) struct Reply<T> {
     pub(crate) link: LinkId,
     /// When the request was sent.
     pub(crate) sent: Micros,
-    /// The attributes of the directories that the request changed.
+    /// The attributes of the directories that the request changed, or that are busy.
     pub(crate) dirs: Option<Vec<Attr>>,
     /// The lease on the reply's metadata.
     pub(crate) told: LeaseStamp,
@@ -76,8 +76,13 @@ impl<N: Net> Rpc<N> {
                 unreachable!("a request was repeated after its reply")
             };
             session.note_reply(&frame.header, sent, env.now());
-            let told = leases.lock().stamp(count, sent, frame.header.flags.contains(PROMISED));
+            let is_busy = frame.header.flags.contains(BUSY);
             let (index, dirs) = (LogIndex(frame.header.words.word0), changed_dirs(&frame.payload));
+            let is_leased = frame.header.flags.contains(PROMISED) || (is_busy && dirs.is_some());
+            let told = leases.lock().stamp(count, sent, is_leased);
+            for dir in dirs.iter().flatten().filter(|_| is_busy) {
+                leases.lock().note_busy(*dir, told, env.now());
+            }
             step(Reply { body: frame, index, link, sent, dirs, told });
         };
         let result = self.env.net.exchange(link, out, deadline, Step(Box::new(apply))).await;

@@ -22,6 +22,7 @@ use super::retries::Cause;
 use super::{GENERATION, Shared, empty, link_code, resets};
 use crate::inodes::NameHash;
 use crate::page_cache::{Risk, own_call};
+use crate::procfs::call;
 
 /// The unit of sizes in statfs, in bytes.
 const STATFS_UNIT: u32 = 4096;
@@ -231,6 +232,13 @@ pub(crate) fn getattr(
     let route = fh.and_then(|fh| shared.files.get(fh.0)).map(|file| file.route());
     let (fetcher, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
+        // FUSE does not tell a permission check from a stat. The reply has no lease, so the kernel shows its times to nobody.
+        if fetcher.client.try_permissions(ino).is_some()
+            && Box::pin(call::checks_only_permissions(caller.pid)).await
+            && let Some(attr) = fetcher.client.try_permissions(ino)
+        {
+            return Ok(CachedAttr { attr, told: LeaseStamp::default() });
+        }
         let mut tries = 0;
         loop {
             let requested = fetcher.pages.mark(ino);

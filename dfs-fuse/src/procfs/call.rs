@@ -36,6 +36,8 @@ pub(crate) enum Kind {
     Rename,
     RenameAt,
     Syncfs,
+    /// One of [`NAME_CALLS`].
+    Name,
     Other,
 }
 
@@ -54,6 +56,19 @@ const NATIVE: &[(c_long, Kind)] = &[
     (libc::SYS_renameat2, Kind::RenameAt),
     (libc::SYS_syncfs, Kind::Syncfs),
 ];
+
+/// The calls of 64-bit programs that open, create or remove a name.
+const NAME_CALLS: &[c_long] = &[
+    libc::SYS_openat,
+    libc::SYS_openat2,
+    libc::SYS_mkdirat,
+    libc::SYS_mknodat,
+    libc::SYS_linkat,
+    libc::SYS_symlinkat,
+    libc::SYS_unlinkat,
+];
+/// Their older forms on x86-64: open, mkdir, rmdir, creat, link, unlink and symlink.
+const OLD_NAME_CALLS: &[c_long] = if IS_X86 { &[2, 83, 84, 85, 86, 87, 88] } else { &[] };
 
 const IS_X86: bool = cfg!(target_arch = "x86_64");
 
@@ -102,8 +117,9 @@ impl Call {
         let (&arguments, &[stack, counter @ 1..=u64::MAX]) = values.split_first_chunk()? else { return None };
         let is_low = u32::try_from(stack | counter).is_ok();
         let compat = COMPAT.iter().find(|(x86, arm, _)| is_low && number == if IS_X86 { *x86 } else { *arm });
-        let native =
-            || NATIVE.iter().find(|(known, _)| *known == number).map_or(Kind::Other, |(_, kind)| *kind);
+        let is_name = !is_low && (NAME_CALLS.contains(&number) || OLD_NAME_CALLS.contains(&number));
+        let other = if is_name { Kind::Name } else { Kind::Other };
+        let native = || NATIVE.iter().find(|(known, _)| *known == number).map_or(other, |(_, kind)| *kind);
         let (kind, pointer_bytes) = compat.map_or_else(|| (native(), 8), |(.., kind)| (*kind, 4));
         Some(Call { pid, kind, arguments, pointer_bytes })
     }
@@ -186,6 +202,11 @@ pub(crate) async fn kind(pid: u32) -> Option<Kind> {
     Some(current(pid).await?.kind)
 }
 
+/// Returns whether the thread is in a call that reports no attributes, and needs them only to check permissions.
+pub(crate) async fn checks_only_permissions(pid: u32) -> bool {
+    matches!(kind(pid).await, Some(Kind::Name | Kind::Rename | Kind::RenameAt))
+}
+
 /// Returns the call behind a write request of `len` bytes. `direct` is the file's inode number if the request has `O_DIRECT`. It may
 /// then be asynchronous, and its thread may be writing to another file by now.
 pub(crate) async fn write(pid: u32, len: u64, direct: Option<u64>) -> Option<WriteCall> {
@@ -236,6 +257,9 @@ mod tests {
         let kind = |number, stack, counter| call(number, [0; 6], stack, counter).map(|call| call.kind);
         assert_eq!(kind(146, u32::MAX.into(), 1), Some(Kind::WriteVector));
         assert_eq!(kind(146, 1 << 32, 1), Some(Kind::Other));
+        assert_eq!(kind(libc::SYS_unlinkat, 1 << 32, 1), Some(Kind::Name));
+        assert_eq!(kind(libc::SYS_unlinkat, u32::MAX.into(), 1), Some(Kind::Other));
+        assert_eq!(kind(libc::SYS_statx, 1 << 32, 1), Some(Kind::Other));
         assert_eq!(kind(libc::SYS_write, 0, 0), None, "a worker of io_uring");
         assert_eq!(Call::parse(1, "-1 0x7ffd 0x5555"), None);
     }

@@ -4,7 +4,9 @@
 
 mod session_table;
 pub(crate) mod grants;
+mod busy_dirs;
 mod metadata_leases;
+mod evictions;
 mod dir_leases;
 mod reader_callbacks;
 mod restore_callbacks;
@@ -22,6 +24,7 @@ use dfs_proto::meta::{Access, Grant};
 use dfs_proto::units::Micros;
 
 use self::abandoned_writes::AbandonedWrites;
+use self::busy_dirs::BusyDirs;
 use self::claims::ClaimReleases;
 use self::dir_leases::DirLeases;
 use self::grace::Grace;
@@ -44,6 +47,7 @@ pub(crate) struct Coherence {
     locks: FileLocks,
     leases: MetadataLeases,
     dir_leases: DirLeases,
+    busy_dirs: BusyDirs,
     abandoned: AbandonedWrites,
     grace: Grace,
     releases: ClaimReleases,
@@ -65,6 +69,7 @@ impl Coherence {
             locks: FileLocks::default(),
             leases: MetadataLeases::default(),
             dir_leases: DirLeases::default(),
+            busy_dirs: BusyDirs::default(),
             abandoned: AbandonedWrites::default(),
             grace: Grace::new(state.ns.next_ino(), leases, elected),
             releases: ClaimReleases::default(),
@@ -96,6 +101,10 @@ impl Coherence {
 
     pub(crate) fn dir_leases(&self) -> &DirLeases {
         &self.dir_leases
+    }
+
+    pub(crate) fn busy_dirs(&self) -> &BusyDirs {
+        &self.busy_dirs
     }
 
     /// Drops the session's handles and its grant on an inode that is no longer a file.

@@ -18,7 +18,7 @@ mod checkpoints;
 mod chunk_ids;
 pub(crate) mod labels;
 mod audit;
-mod held_replies;
+pub(crate) mod held_replies;
 pub(crate) mod waiting;
 
 use std::collections::BTreeMap;

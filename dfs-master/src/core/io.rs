@@ -9,7 +9,7 @@ use bytes::Bytes;
 use dfs_proto::actor::{Sender, Via};
 use dfs_proto::conn::Role;
 use dfs_proto::group::AuditHealth;
-use dfs_proto::header::Words;
+use dfs_proto::header::{Flags, Words};
 use dfs_proto::ids::{BootId, LogIndex, RequestId, ServerNum, Term};
 use dfs_proto::meta::Creds;
 use dfs_proto::relay::Relayed;
@@ -189,8 +189,8 @@ pub enum Effect {
         dirs: Bytes,
         /// The header words: log index, master's time, term, and number of records not yet durable.
         words: Words,
-        /// The reply grants a metadata lease: the client is called back when its contents change.
-        is_leased: bool,
+        /// The kind of metadata lease that the reply grants, if any.
+        flags: Flags,
         after: After,
     },
     /// Send a request to a peer over its connection. The result arrives as [`Input::CallResult`].

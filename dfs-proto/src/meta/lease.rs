@@ -15,6 +15,10 @@ use crate::request::{Op, Request};
 /// Marks a reply that grants metadata leases on its inodes.
 pub const PROMISED: Flags = Flags(1 << 8);
 
+/// Replaces [`PROMISED`] in a reply about directories that other clients keep changing. The payload has their attributes. Their leases
+/// cover only the mode, the owners and the extended attributes. The reply's other inodes are leased as usual.
+pub const BUSY: Flags = Flags(1 << 9);
+
 /// Master to client, one-way: invalidates cached metadata. The change that caused it gets its reply once every lease
 /// holder has sent [`CalledBack`] or lost its lease.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -34,6 +38,9 @@ pub struct Callback {
     /// reported like this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended: Vec<Ino>,
+    /// Directories with an ended lease, all of whose entries are in `inos`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub emptied: Vec<Ino>,
 }
 request!(Callback => Done);
 
@@ -41,7 +48,7 @@ request!(Callback => Done);
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CalledBack {
     pub numbers: Vec<u64>,
-    /// Directories from [`Callback::ended`] of which the client caches nothing. They need no further callbacks.
+    /// Directories from [`Callback::ended`] or [`Callback::emptied`] of which the client caches nothing. They need no further callbacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unused: Vec<Ino>,
 }

@@ -19,9 +19,8 @@ use dfs_master::wal::{
 use dfs_proto::actor::Sender;
 use dfs_proto::control::Delete;
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::header::{CallId, Flags};
+use dfs_proto::header::CallId;
 use dfs_proto::ids::{LogIndex, RequestId, Term};
-use dfs_proto::meta::PROMISED;
 use dfs_proto::request::Op;
 use dfs_proto::security::{Authn, Bootstrap};
 use dfs_proto::status::Status;
@@ -438,8 +437,7 @@ impl Running {
                     }
                 }
             }
-            Effect::Reply { conn, req, op, status, detail, body, dirs, words, is_leased, after } => {
-                let flags = if is_leased { PROMISED } else { Flags::NONE };
+            Effect::Reply { conn, req, op, status, detail, body, dirs, words, flags, after } => {
                 let out =
                     Outgoing { status, flags, words, meta: body, ..Outgoing::new(op) }.with_payload(dirs);
                 self.send(fabric, conn, after, Send::Reply { req, out, detail });

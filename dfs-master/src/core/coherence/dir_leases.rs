@@ -33,13 +33,15 @@ struct Holder {
     dirs: BTreeMap<u64, Ino>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Lingering {
     until: Micros,
     /// Inodes from this number on are younger than anything that the holder has cached.
     next_ino: Ino,
     /// The holder may still cache names.
     has_names: bool,
+    /// The first callback for each entry. Once that is confirmed, the entry needs no other.
+    called: BTreeMap<Ino, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -80,6 +82,22 @@ impl DirLeases {
     /// Records that a holder has dropped all cached names of a directory.
     pub(super) fn note_names_dropped(&mut self, dir: Ino, session: SessionId) {
         self.lingering.entry((dir, session)).and_modify(|lease| lease.has_names = false);
+    }
+
+    /// Records the callback, for which a reply waits, that invalidates these entries of directories with a lingering lease.
+    pub(super) fn note_called(&mut self, session: SessionId, entries: &[(Ino, Ino)], number: u64) {
+        for (dir, ino) in entries {
+            self.lingering
+                .entry((*dir, session))
+                .and_modify(|it| _ = it.called.entry(*ino).or_insert(number));
+        }
+    }
+
+    /// Returns whether the session has a lingering lease to empty. The confirmation must not find a newer one, so none is granted.
+    pub(super) fn begin_emptying(&mut self, dir: Ino, session: SessionId, now: Micros) -> bool {
+        let lingers = self.lingering.contains_key(&(dir, session));
+        self.withheld.extend(lingers.then_some((dir, now.plus_ms(WITHHELD_MS))));
+        lingers
     }
 
     /// Counts a callback that ends leases.
@@ -137,7 +155,12 @@ impl Core {
         if self.renewal_ends(session).is_some() {
             // The client uses its last renewal until it has received the callback, and ignores later ones until then.
             let until = expiry_bound(self.now.mono, self.config.metadata_lease_ms);
-            let lease = Lingering { until, next_ino: self.state.ns.next_ino(), has_names: true };
+            let lease = Lingering {
+                until,
+                next_ino: self.state.ns.next_ino(),
+                has_names: true,
+                called: BTreeMap::new(),
+            };
             self.coherence.dir_leases.lingering.insert((dir, session), lease);
         }
     }
@@ -188,7 +211,7 @@ impl Core {
         let inos: BTreeSet<Ino> = change.inos.iter().copied().collect();
         let changed: BTreeSet<Ino> =
             change.names.iter().map(|(dir, _)| *dir).chain(inos.iter().copied()).collect();
-        let mut have_all = BTreeSet::new();
+        let mut covered: BTreeSet<(SessionId, Ino, Ino)> = BTreeSet::new();
         for ino in changed {
             for dir in self.dirs_covering(ino) {
                 self.end_dir_leases(dir, author, &mut callbacks);
@@ -196,33 +219,40 @@ impl Core {
                     if Some(*session) == author || ino >= lease.next_ino {
                         continue;
                     }
+                    if dir != ino {
+                        covered.insert((*session, dir, ino));
+                        continue;
+                    }
+                    // A renamed inode has left the directory.
+                    let is_moved = |other: &&Ino| **other != dir && **other < lease.next_ino;
+                    let mut names = change.names.iter().filter(|(at, _)| *at == dir).peekable();
+                    if names.peek().is_some() {
+                        covered.extend(inos.iter().filter(is_moved).map(|other| (*session, dir, *other)));
+                    }
                     let callback: &mut Invalidation = callbacks.entry(*session).or_default();
-                    if dir == ino && lease.has_names {
-                        callback.names.extend(change.names.iter().filter(|(at, _)| *at == dir).cloned());
-                    }
-                    if dir != ino || lease.has_names || inos.contains(&ino) {
-                        callback.inos.push(ino);
-                    }
-                    if dir == ino && have_all.insert(*session) {
-                        // A renamed inode has left the directory.
-                        callback.inos.extend(&change.inos);
-                    }
+                    callback.names.extend(names.filter(|_| lease.has_names).cloned());
+                    callback.inos.extend((lease.has_names || inos.contains(&dir)).then_some(dir));
                 }
             }
         }
-        callbacks.retain(|_, callback| !callback.is_empty());
-        for (session, callback) in &callbacks {
-            self.keep_removed_files(*session, &callback.inos);
+        for (session, dir, ino) in covered {
+            self.keep_removed_file(session, ino);
+            let called =
+                self.coherence.dir_leases.lingering.get(&(dir, session)).and_then(|it| it.called.get(&ino));
+            if called.is_none_or(|number| self.engine.replies().awaits(session, *number)) {
+                let callback = callbacks.entry(session).or_default();
+                callback.inos.push(ino);
+                callback.lingering.push((dir, ino));
+            }
         }
+        callbacks.retain(|_, callback| !callback.is_empty());
         callbacks
     }
 
-    /// Keeps removed files for a holder that may have opened them without a request. Its callback makes it register them.
-    fn keep_removed_files(&mut self, session: SessionId, inos: &[Ino]) {
-        for ino in inos {
-            if self.state.ns.file(*ino).is_ok_and(|inode| inode.nlink == 0 && inode.size <= LEASED_FILE_MAX) {
-                self.coherence.grants.add_waiter(*ino, session, false, self.now.mono);
-            }
+    /// Keeps a removed file for a holder that may have opened it without a request. Its callback makes it register the handle.
+    fn keep_removed_file(&mut self, session: SessionId, ino: Ino) {
+        if self.state.ns.file(ino).is_ok_and(|inode| inode.nlink == 0 && inode.size <= LEASED_FILE_MAX) {
+            self.coherence.grants.add_waiter(ino, session, false, self.now.mono);
         }
     }
 

@@ -11,8 +11,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::header::Flags;
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::{Callback, CalledBack, Done, FileKind, Name, RenameMode};
+use dfs_proto::meta::{BUSY, Callback, CalledBack, Done, FileKind, Name, PROMISED, RenameMode};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -28,9 +29,6 @@ use crate::core::state::table::CowTable;
 /// The most inodes in one generation of leases: about 30 MiB if inode numbers are dense. Beyond that, clients get no
 /// lease and send a request for each access.
 const INODES_MAX: u64 = 1 << 20;
-
-/// A client's lease on a directory is revoked after this many consecutive callbacks for its names without a renewal.
-const NAME_CALLBACKS_MAX: u8 = 8;
 
 /// The sessions that hold a lease on one inode.
 #[derive(Clone, Debug)]
@@ -89,9 +87,9 @@ pub(crate) struct MetadataLeases {
     previous: CowTable<Holders>,
     rotated: Micros,
 
-    /// The number of consecutive callbacks for names in each directory.
-    name_callbacks: BTreeMap<(SessionId, Ino), u8>,
-    /// For each directory lease being revoked, the callback whose acknowledgement ends it.
+    /// The number of callbacks for changes in each directory, since the session's last lease on it.
+    name_callbacks: BTreeMap<(SessionId, Ino), i32>,
+    /// For each lease being revoked, the callback whose acknowledgement ends it.
     revoking: BTreeMap<(SessionId, Ino), u64>,
 }
 
@@ -100,10 +98,14 @@ pub(crate) struct MetadataLeases {
 pub(crate) struct Invalidation {
     pub(super) inos: Vec<Ino>,
     pub(super) names: Vec<(Ino, Name)>,
-    dirs: Vec<Ino>,
+    pub(super) dirs: Vec<Ino>,
     files: Vec<(Ino, u64)>,
     /// The directory leases that end.
     pub(super) ended: Vec<Ino>,
+    /// See [`Callback::emptied`].
+    pub(super) emptied: Vec<Ino>,
+    /// The entries among `inos` that a lingering lease covers, each after its directory.
+    pub(super) lingering: Vec<(Ino, Ino)>,
 }
 
 impl MetadataLeases {
@@ -140,31 +142,24 @@ impl MetadataLeases {
         has_capacity
     }
 
-    /// Counts a callback for a name in the directory. Returns whether to revoke the directory's lease.
-    fn count_name_callback(&mut self, session: SessionId, dir: Ino) -> bool {
-        let count = self.name_callbacks.entry((session, dir)).or_default();
-        *count += 1;
-        if *count < NAME_CALLBACKS_MAX {
-            return false;
-        }
-        self.name_callbacks.remove(&(session, dir));
-        true
+    pub(super) fn callbacks_for(&mut self, session: SessionId, dir: Ino) -> &mut i32 {
+        self.name_callbacks.entry((session, dir)).or_default()
     }
 
-    /// Handles an acknowledged callback: removes the leases on the directories that it revoked, and returns those. Until now the
+    /// Handles an acknowledged callback: removes the leases that it revoked, and returns their inodes. Until now the
     /// client could still use them.
     fn acknowledged(&mut self, session: SessionId, number: u64) -> Vec<Ino> {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
         let revoked = self.revoking.extract_if(range, |_, last| *last == number);
-        let dirs: Vec<Ino> = revoked.map(|((_, dir), _)| dir).collect();
-        for dir in &dirs {
+        let inos: Vec<Ino> = revoked.map(|((_, ino), _)| ino).collect();
+        for ino in &inos {
             for table in [&mut self.current, &mut self.previous] {
-                if table.get_mut(dir.0).is_some_and(|holders| !holders.remove(session)) {
-                    table.remove(dir.0);
+                if table.get_mut(ino.0).is_some_and(|holders| !holders.remove(session)) {
+                    table.remove(ino.0);
                 }
             }
         }
-        dirs
+        inos
     }
 
     /// Returns the callback that ends a responsive session's lease on the directory, until it is acknowledged.
@@ -173,7 +168,7 @@ impl MetadataLeases {
         self.listeners.get(&session).is_some_and(|listener| !listener.unresponsive).then_some(number)
     }
 
-    fn holders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
+    pub(super) fn holders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
         [&self.current, &self.previous]
             .into_iter()
             .filter_map(move |table| table.get(ino.0))
@@ -321,22 +316,46 @@ impl Core {
         !grants.is_empty() && dir().and_then(|dir| grants.holder(dir)).is_some_and(|holder| holder != session)
     }
 
-    /// Grants the caller a lease on these inodes. Returns false if any cannot be leased; the client must then not cache
-    /// the reply.
-    pub(super) fn grant_leases(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
-        let Some(session) = self.engine.link(to.conn).and_then(|link| link.session) else { return false };
-        if !self.may_lease(session) {
-            return false;
-        }
+    /// Returns whether the session gets only a permission lease on the inode.
+    pub(crate) fn is_busy_for(&self, ino: Ino, session: SessionId) -> bool {
+        self.coherence.busy_dirs.is_busy(ino, session, self.now.mono)
+            && self.state.dir_grants.holder(ino).is_none()
+    }
+
+    /// Grants the caller leases on these inodes and on the directories that it has changed. Returns the flags of its reply, which are
+    /// empty if any cannot be leased. With [`BUSY`], `to` then lists the directories that have only a permission lease.
+    pub(super) fn grant_leases(&mut self, to: &mut Caller, inos: impl IntoIterator<Item = Ino>) -> Flags {
+        let changed = to.dirs;
+        let mut inos = inos.into_iter().chain(changed).filter(|ino| ino.0 != 0).peekable();
+        let session = self.engine.link(to.conn).and_then(|link| link.session);
+        let Some(session) = session.filter(|session| inos.peek().is_some() && self.may_lease(*session))
+        else {
+            return Flags::NONE;
+        };
         self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
-        inos.into_iter().all(|ino| {
+        let until = lease::expiry_bound(self.now.mono, self.config.metadata_lease_ms);
+        let mut flags =
+            if changed.iter().any(|dir| self.is_busy_for(*dir, session)) { BUSY } else { PROMISED };
+        for ino in inos {
+            if changed == [Ino(0); 2]
+                && self.is_busy_for(ino, session)
+                && let Some(free) = to.dirs.iter_mut().find(|dir| dir.0 == 0)
+            {
+                (*free, flags) = (ino, BUSY);
+            }
             // Files that other sessions write get no lease: each write would cause a callback, and buffered writes are
             // reported late.
             let written = self.coherence.grants.is_open_by_other_writer(ino, session)
                 || self.is_claimed_by_unresumed(ino)
                 || self.is_granted_to_other(ino, session);
-            !written && self.coherence.leases.grant(session, ino)
-        })
+            if flags == BUSY && to.dirs.contains(&ino) && !written {
+                self.coherence.busy_dirs.grant(ino, session, until);
+            } else if written || !self.coherence.leases.grant(session, ino) {
+                to.dirs = changed;
+                return Flags::NONE;
+            }
+        }
+        flags
     }
 
     /// Calls back the sessions whose caches an applied record has invalidated. The reply to `request_key` waits for them.
@@ -361,6 +380,16 @@ impl Core {
             invalidation.inos.extend(self.state.ns.child(op.parent, &op.name).map(|(ino, _)| ino));
         }
         self.call_holders(invalidation, request_key);
+        if let (Command::Ns(NsCommand::Rename(op) | NsCommand::RenameWhiteout(op)), Some(author)) =
+            (command, author)
+            && [op.parent, op.new_parent].iter().any(|dir| self.is_busy_for(*dir, author))
+        {
+            let until = lease::expiry_bound(self.now.mono, self.config.metadata_lease_ms);
+            self.coherence.busy_dirs.grant_name((op.new_parent, &op.new_name), author, until);
+            if op.mode == RenameMode::Exchange {
+                self.coherence.busy_dirs.grant_name((op.parent, &op.name), author, until);
+            }
+        }
     }
 
     /// Revokes the leases on a file whose writer begins to buffer writes. The reply to the writer's open waits for the
@@ -390,34 +419,45 @@ impl Core {
         let author = request_key.map(|(session, _)| session);
         let mut callbacks = self.break_dir_leases(&invalidation, author);
         self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
+        let now = self.now.mono;
         for ino in invalidation.inos {
-            for session in self.coherence.leases.holders(ino) {
+            for session in
+                self.coherence.leases.holders(ino).chain(self.coherence.busy_dirs.holders(ino, now))
+            {
                 callbacks.entry(session).or_default().inos.push(ino);
             }
         }
-        for (dir, name) in invalidation.names {
+        for (dir, name) in &invalidation.names {
             let leases = &self.coherence.leases;
-            for session in leases.holders(dir) {
-                let is_called = Some(session) == author || callbacks.contains_key(&session);
-                match (leases.pending_revocation(session, dir).filter(|_| !is_called), request_key) {
+            for session in leases.holders(*dir).filter(|session| Some(*session) != author) {
+                let is_called = callbacks.contains_key(&session);
+                match (leases.pending_revocation(session, *dir).filter(|_| !is_called), request_key) {
                     // That callback covers this name too. A burst of changes would otherwise send one each to thousands of holders.
                     (Some(number), Some(key)) => {
-                        let until = lease::expiry_bound(self.now.mono, self.config.metadata_lease_ms);
-                        self.engine.hold_reply(key, (session, number), self.now.mono, until);
+                        let until = lease::expiry_bound(now, self.config.metadata_lease_ms);
+                        self.engine.hold_reply(key, (session, number), now, until);
                     }
-                    _ => callbacks.entry(session).or_default().names.push((dir, name.clone())),
+                    _ => callbacks.entry(session).or_default().names.push((*dir, name.clone())),
                 }
             }
         }
-        for (session, mut invalidation) in callbacks {
-            if Some(session) != author {
-                invalidation.names.sort_unstable();
-                invalidation.names.dedup();
-                let leases = &mut self.coherence.leases;
-                let ends = |(dir, _): &(Ino, Name)| leases.count_name_callback(session, *dir).then_some(*dir);
-                invalidation.dirs = invalidation.names.iter().filter_map(ends).collect();
-                self.call_session_back(session, invalidation, request_key);
+        callbacks
+            .retain(|session, _| Some(*session) != author && self.coherence.leases.is_listening(*session));
+        for dir in invalidation.names.iter().map(|(dir, _)| *dir).collect::<BTreeSet<Ino>>() {
+            let has_called = callbacks.values().any(|it| it.names.iter().any(|(at, _)| *at == dir));
+            self.coherence.busy_dirs.note_change(dir, author, has_called, now);
+            self.evict_from(dir, &mut callbacks);
+        }
+        for (dir, name) in &invalidation.names {
+            let holders = self.coherence.busy_dirs.holders_of_name(*dir, name, self.engine.replies());
+            for session in holders.into_iter().filter(|it| Some(*it) != author) {
+                callbacks.entry(session).or_default().names.push((*dir, name.clone()));
             }
+        }
+        for (session, mut invalidation) in callbacks {
+            invalidation.names.sort_unstable();
+            invalidation.names.dedup();
+            self.call_session_back(session, invalidation, request_key);
         }
     }
 
@@ -442,19 +482,25 @@ impl Core {
             request_key.filter(|_| is_cached && !listener.unresponsive && !planted!(ChangeNotAwaited));
         listener.last += 1;
         let number = listener.last;
-        leases.revoking.extend(invalidation.dirs.iter().map(|dir| ((session, *dir), number)));
+        // A directory's lease also covers its names, which a callback for its attributes leaves valid.
+        let is_file = |ino: &&Ino| self.state.ns.inodes.get(**ino).is_some_and(|it| it.kind != FileKind::Dir);
+        for ino in invalidation.inos.iter().filter(is_file).chain(&invalidation.dirs) {
+            leases.revoking.entry((session, *ino)).or_insert(number);
+        }
         if let Some(request_key) = request_key {
             let until = lease::expiry_bound(self.now.mono, self.config.metadata_lease_ms);
             self.engine.hold_reply(request_key, (session, number), self.now.mono, until);
+            self.coherence.dir_leases.note_called(session, &invalidation.lingering, number);
+            self.coherence.busy_dirs.note_called(session, &invalidation.names, number);
         }
         // A disconnected client misses the callback, but drops its cached metadata when it resumes.
-        let Invalidation { mut inos, names, dirs, files, ended } = invalidation;
+        let Invalidation { mut inos, names, dirs, files, ended, emptied, lingering: _ } = invalidation;
         inos.sort_unstable();
         inos.dedup();
         if !ended.is_empty() {
             self.coherence.dir_leases.count_end(session);
         }
-        self.notify_session(session, &Callback { number, inos, names, dirs, files, ended });
+        self.notify_session(session, &Callback { number, inos, names, dirs, files, ended, emptied });
         request_key.map(|_| number)
     }
 
@@ -475,6 +521,7 @@ impl Core {
     pub(crate) fn metadata_leases_tick(&mut self) {
         self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
         self.coherence.dir_leases.expire(self.now.mono);
+        self.coherence.busy_dirs.expire(self.now.mono);
         for (session, sent) in self.engine.release_overdue_replies(self.now.mono) {
             let heard = self.coherence.sessions.get(session).map_or(Micros(0), |live| live.heard);
             if let Some(listener) = self.coherence.leases.listeners.get_mut(&session) {

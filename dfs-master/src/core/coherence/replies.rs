@@ -7,7 +7,7 @@ use dfs_proto::status::Status;
 use serde::Serialize;
 
 use crate::core::Core;
-use crate::core::engine::request::Caller;
+use crate::core::engine::request::{Caller, Client};
 use crate::core::io::After;
 use crate::core::state::command::CommandResult;
 
@@ -20,6 +20,22 @@ impl Core {
         inos: impl IntoIterator<Item = Ino>,
     ) {
         self.reply_with_lease_at(to, message, inos, self.state.applied, After::Now);
+    }
+
+    /// Replies with a listing, and leases the directory and these entries. In a busy directory it leases nothing, because each
+    /// removal would then call back every client that has listed it.
+    pub(crate) fn reply_with_listing<T: Serialize>(
+        &mut self,
+        client: &Client,
+        message: &T,
+        dir: Ino,
+        entries: impl Iterator<Item = Ino>,
+    ) {
+        if self.is_busy_for(dir, client.session) {
+            self.reply(client.caller, message);
+        } else {
+            self.reply_with_lease(client.caller, message, entries.chain([dir]));
+        }
     }
 
     /// Replies with the result of an applied command.
@@ -57,6 +73,7 @@ impl Core {
             | CommandResult::Session(_)
             | CommandResult::Server(_)
             | CommandResult::Applied { .. }
+            | CommandResult::Staged(_)
             | CommandResult::Intended => {
                 self.reply_with_lease_at(caller, &Done {}, [], index, after);
             }
@@ -66,14 +83,13 @@ impl Core {
     /// Like [`Core::reply_at`], and grants a lease on these inodes and on the directories that the request changed.
     fn reply_with_lease_at<T: Serialize>(
         &mut self,
-        to: Caller,
+        mut to: Caller,
         message: &T,
         inos: impl IntoIterator<Item = Ino>,
         index: LogIndex,
         after: After,
     ) {
-        let mut inodes = inos.into_iter().chain(to.dirs).filter(|ino| ino.0 != 0).peekable();
-        let is_leased = inodes.peek().is_some() && self.grant_leases(to, inodes);
-        self.reply_ok(to, message, index, after, is_leased);
+        let flags = self.grant_leases(&mut to, inos);
+        self.reply_ok(to, message, index, after, flags);
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use dfs_proto::header::Flags;
 use dfs_proto::ids::SessionId;
 use dfs_proto::units::Micros;
 
@@ -22,9 +23,9 @@ struct Held {
 
 /// Turns a reply into a refusal with [`SUPERSEDED`].
 pub(crate) fn superseded(mut reply: Effect) -> Effect {
-    if let Effect::Reply { status, detail, body, dirs, is_leased, .. } = &mut reply {
+    if let Effect::Reply { status, detail, body, dirs, flags, .. } = &mut reply {
         (*status, *detail) = (SUPERSEDED, SUPERSEDED.text().to_owned());
-        (*body, *dirs, *is_leased) = (Bytes::new(), Bytes::new(), false);
+        (*body, *dirs, *flags) = (Bytes::new(), Bytes::new(), Flags::NONE);
     }
     reply
 }

@@ -1,7 +1,7 @@
 //! Encodes outgoing messages: replies with their header words, calls and notifications.
 
 use bytes::Bytes;
-use dfs_proto::header::Words;
+use dfs_proto::header::{Flags, Words};
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::Attr;
 use dfs_proto::planted;
@@ -54,25 +54,22 @@ impl Core {
 
     /// Sends a reply that depends on record `index`.
     pub(crate) fn reply_at<T: Serialize>(&mut self, to: Caller, message: &T, index: LogIndex, after: After) {
-        self.reply_ok(to, message, index, after, false);
+        self.reply_ok(to, message, index, after, Flags::NONE);
     }
 
-    /// Sends a successful reply. `is_leased`: the client holds a metadata lease on the inodes in it.
+    /// Sends a successful reply. `flags` name the metadata lease that it grants.
     pub(crate) fn reply_ok<T: Serialize>(
         &mut self,
         to: Caller,
         message: &T,
         index: LogIndex,
         after: After,
-        is_leased: bool,
+        flags: Flags,
     ) {
         let words = self.words(index, after);
         let Caller { conn, req, op, .. } = to;
         let (status, detail, body, dirs) = (Status::Ok, String::new(), encode(message), self.dirs_of(to));
-        self.send_reply(
-            to,
-            Effect::Reply { conn, req, op, status, detail, body, dirs, words, is_leased, after },
-        );
+        self.send_reply(to, Effect::Reply { conn, req, op, status, detail, body, dirs, words, flags, after });
     }
 
     /// Sends a reply, or holds it while its callbacks are unacknowledged.
@@ -103,11 +100,8 @@ impl Core {
         let after = After::Now;
         let words = self.words(self.state.applied, after);
         let Caller { conn, req, op, .. } = to;
-        let (body, dirs, is_leased) = (Bytes::new(), Bytes::new(), false);
-        self.send_reply(
-            to,
-            Effect::Reply { conn, req, op, status, detail, body, dirs, words, is_leased, after },
-        );
+        let (body, dirs, flags) = (Bytes::new(), Bytes::new(), Flags::NONE);
+        self.send_reply(to, Effect::Reply { conn, req, op, status, detail, body, dirs, words, flags, after });
     }
 
     pub(crate) fn notify<R: Request>(&mut self, conn: ConnId, request: &R) {

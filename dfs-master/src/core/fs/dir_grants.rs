@@ -172,7 +172,14 @@ impl Core {
     }
 
     fn is_cached_by_others(&self, dir: Ino, session: SessionId) -> bool {
-        self.coherence.leases().is_held_by_other(dir, session) || self.has_other_dir_lease(dir, session)
+        let leases = self.coherence.leases();
+        leases.is_held_by_other(dir, session)
+            || self.has_other_dir_lease(dir, session)
+            || self
+                .coherence
+                .busy_dirs()
+                .holders(dir, self.now.mono)
+                .any(|it| it != session && leases.is_listening(it))
     }
 
     /// Replies to a request for a grant whose record was applied.

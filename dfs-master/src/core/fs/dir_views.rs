@@ -38,7 +38,8 @@ fn may(cx: &Context<'_>, client: &Client, ino: Ino, rights: u16) -> bool {
     squashed.is_none_or(|link| cx.state.ns.allows_squashed((link.squash, &link.squash_groups), ino, rights))
 }
 
-/// Lists a directory. Omits the attributes that a client may have changed unseen, which the caller then requests singly.
+/// Lists a directory. Omits the attributes that a client may have changed unseen, and those of busy directories. The caller
+/// requests them singly.
 pub(super) fn listing_for(
     cx: &Context<'_>,
     client: &Client,
@@ -52,7 +53,10 @@ pub(super) fn listing_for(
         listing.parent = dir;
     }
     for entry in &mut listing.entries {
-        entry.attr.take_if(|attr| is_unsettled(cx, attr.ino, client.session));
+        entry.attr.take_if(|attr| {
+            is_unsettled(cx, attr.ino, client.session)
+                || cx.coherence.busy_dirs().is_busy(attr.ino, client.session, cx.now.mono)
+        });
     }
     Ok(listing)
 }
@@ -91,7 +95,9 @@ impl Core {
                 inos.push(attr.ino);
             }
             None if is_listing => {
-                inos.extend(view.children.iter().filter_map(|child| Some(child.entry.attr?.ino)))
+                let entries = view.children.iter().filter_map(|child| Some(child.entry.attr?.ino));
+                self.reply_with_listing(client, &view, dir, entries);
+                return Ok(());
             }
             None => {}
         }
@@ -102,7 +108,7 @@ impl Core {
     fn may_lease_dir(&self, dir: Ino, session: SessionId) -> bool {
         let is_open = match self.state.dir_grants.holder(dir) {
             Some(holder) => holder == session,
-            None => self.coherence.dir_leases().is_available(dir),
+            None => self.coherence.dir_leases().is_available(dir) && !self.is_busy_for(dir, session),
         };
         let ns = &self.state.ns;
         // A directory in a snapshot changes only by vanishing. `.snapshots` itself belongs to none.

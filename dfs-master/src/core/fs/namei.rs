@@ -184,7 +184,7 @@ impl Core {
                 let listing = listing_for(&self.fs_context(), client, dir, cookie, max, plus)?;
                 let with_attrs =
                     listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
-                self.reply_with_lease(caller, &listing, [dir].into_iter().chain(with_attrs));
+                self.reply_with_listing(client, &listing, dir, with_attrs);
             }
             Op::Getxattr => {
                 let meta::Getxattr { ino, name } = decode(body)?;
