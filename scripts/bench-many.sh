@@ -11,6 +11,7 @@
 #   BYTES       the size of each file (default: 4000)
 #   WRITE_S     seconds after which the writers of files stop early, which bounds a slow system's round (default: 20)
 #   DELAYS      round-trip delays in ms (default: 1)
+#   SLACK_MS    by how much the measured round trip may exceed the delay (default: 0.5). A virtual machine can be slow to wake up.
 #   ROUNDS      repetitions, of which the tables show the median (default: 1)
 #   RESULTS     a directory that keeps the figures. The tables then include the other systems of earlier runs with the same settings.
 #   BASE_BIN    the directory of the programs of dfs-base, such as an earlier release's
@@ -70,7 +71,7 @@ for round in $(seq "${ROUNDS:-1}"); do
       [ "$system" != dfs-base ] || programs=$BASE_BIN
       PRODUCTION=1 DFS_BIN=$(realpath -m "$programs") "$bench/measure.sh" "${system%-base}" "$delay" "$result" \
         /usr/bin/python3 -B "$bench/many.py" "$processes" "$files" "$bytes" "$write_s" "${workloads[@]}"
-      cp "$result" "$results/"
+      cp "$result" "$result.rtt" "$results/"
     done
   done
 done

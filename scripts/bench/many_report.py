@@ -121,6 +121,8 @@ def main(directory: Path) -> None:
     for delay, by_system in sorted(rounds.items()):
         systems = {system: medians(by_system[system]) for system in NAMES if system in by_system}
         print(f"\n### {f'{delay} ms of network delay' if delay else 'No delay'}")
+        trips = (f"{NAMES[system]} {path.read_text().strip()}" for system in systems for path in directory.glob(f"{system}.{delay}.*.rtt"))
+        print(f"\nMeasured round-trip times in ms: {'; '.join(trips)}.")
         compare(systems, MANY, "rate", "Operations a second")
         compare(systems, MANY, "thread_s", "µs of the metadata server's busiest thread for each operation")
         compare(systems, PAIRS, "rate", "Lines or reads a second")

@@ -3,7 +3,7 @@
 # Usage: measure.sh SYSTEM DELAY_MS RESULT [COMMAND...]
 # Writes the figures to RESULT and the measured round-trip time to RESULT.rtt. The system's data stays in RESULT.d.
 # With PRODUCTION=1, the trash is on, and a snapshot and a team directory exist. THREADS sets the workers of dfs.
-# MOUNTS (1) is the number of clients.
+# MOUNTS (1) is the number of clients. The round-trip time may exceed DELAY_MS by SLACK_MS (0.5).
 # COMMAND gets these variables:
 #   MNT, RESULT               the mount point, and the file for its figures
 #   TEAM, TEAM_GID            the team directory and its group. For dfs-plain, the directory has no quota, ACL or setgid bit.
@@ -33,7 +33,7 @@ check_round_trip() {
   rtt=$(ping -n -c 51 -i 0.005 127.0.0.1 | sed -n 's/.*time=\([0-9.]*\).*/\1/p' | sort -n | sed -n 26p)
   echo "round-trip time: $rtt ms"
   echo "$rtt" >"$result.rtt"
-  awk -v rtt="$rtt" -v wanted="$delay_ms" 'BEGIN { exit !(rtt >= wanted && rtt < wanted * 1.02 + 0.5) }' ||
+  awk -v rtt="$rtt" -v wanted="$delay_ms" -v slack="${SLACK_MS:-0.5}" 'BEGIN { exit !(rtt >= wanted && rtt < wanted * 1.02 + slack) }' ||
     die "the round-trip time is $rtt ms instead of $delay_ms ms: is the machine idle?"
 }
 

@@ -57,7 +57,7 @@ describe_run() {
   ! is_selected cephfs || printf ', CephFS %s' "$(dpkg-query -W -f='${Version}' ceph-mds)"
   ! is_selected seaweedfs || printf ', SeaweedFS %s' "$(weed version 2>/dev/null | awk 'NR == 1 { print $3 }')"
   printf '.\n- Settings: %s' "$1"
-  for name in ROUNDS SCALE SIZE RUNTIME FILES WRITE_S DELAYS SYSTEMS WORKLOADS THREADS; do
+  for name in ROUNDS SCALE SIZE RUNTIME FILES WRITE_S SLACK_MS DELAYS SYSTEMS WORKLOADS THREADS; do
     [ -z "${!name:-}" ] || printf ", \`%s=\"%s\"\`" "$name" "${!name}"
   done
   echo .
