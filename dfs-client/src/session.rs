@@ -6,6 +6,7 @@
 mod handover;
 mod link_state;
 mod master_clock;
+mod releases;
 mod request_ids;
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ pub(crate) use self::master_clock::Stamp;
 
 use self::link_state::Watched;
 use self::master_clock::{MasterClock, lease_until};
+use self::releases::LazyReleases;
 use self::request_ids::RequestIds;
 use crate::clock::Clock;
 use crate::net::LinkId;
@@ -41,6 +43,7 @@ pub(crate) struct Session {
     state: ProfiledMutex<State>,
     view: Watched,
     turn: Mutex<()>,
+    releases: Mutex<LazyReleases>,
     local_clock: Arc<Clock>,
     /// The link went down, or is suspected.
     wake: Notify,
@@ -134,6 +137,7 @@ impl Session {
             state: ProfiledMutex::new("session", state),
             view,
             turn: Mutex::default(),
+            releases: Mutex::default(),
             local_clock,
             wake: Notify::new(),
             id_retired: Notify::new(),
@@ -149,9 +153,15 @@ impl Session {
     }
 
     pub(crate) fn handle(&self) -> Handle {
+        self.handles(1)
+    }
+
+    /// Returns the first of `count` new, consecutive handles.
+    pub(crate) fn handles(&self, count: u8) -> Handle {
         let mut state = self.state.lock();
-        state.next_handle += 1;
-        Handle(state.next_handle)
+        let first = Handle(state.next_handle + 1);
+        state.next_handle += u64::from(count);
+        first
     }
 
     /// Returns the remaining time of the session's lease, or zero if it may have expired.
@@ -317,6 +327,7 @@ impl Session {
     }
 
     pub(crate) fn opened(&self, opened: &SessionOpened, sent: Micros) {
+        self.releases.lock().are_taken = opened.takes_releases;
         let mut state = self.state.lock();
         state.id = opened.session;
         state.facts = Facts {
@@ -337,6 +348,7 @@ impl Session {
     }
 
     pub(crate) fn resumed(&self, resumed: &SessionResumed, sent: Micros) {
+        self.releases.lock().are_taken = resumed.takes_releases;
         let mut state = self.state.lock();
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;

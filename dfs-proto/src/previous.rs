@@ -3,7 +3,11 @@
 //! Peers of 0.5.0 have no [protocol level](crate::conn::LEVEL). They must still be sent the flags from which they learn the
 //! features, and must be told apart from 0.4.0 and earlier, whose handshake looks the same.
 
-use serde::{Deserialize, Serialize, Serializer};
+use std::marker::PhantomData;
+
+use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
+use serde::de::{MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::conn::channel::{Channel, Failure};
 use crate::conn::{PeerInfo, PeerSaid, Role, too_old};
@@ -30,6 +34,35 @@ pub struct Flag<const B: bool>;
 impl<const B: bool> Serialize for Flag<B> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bool(B)
+    }
+}
+
+/// A list of structs, in whose place a master of 0.5.0 sends a single one.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[serde(transparent)]
+pub struct OneOrMany<T>(pub Vec<T>);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for OneOrMany<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Either<T>(PhantomData<T>);
+
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for Either<T> {
+            type Value = Vec<T>;
+
+            fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                out.write_str("a struct or a list")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, one: A) -> Result<Vec<T>, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(one)).map(|one| vec![one])
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, many: A) -> Result<Vec<T>, A::Error> {
+                Vec::deserialize(SeqAccessDeserializer::new(many))
+            }
+        }
+
+        deserializer.deserialize_any(Either(PhantomData)).map(OneOrMany)
     }
 }
 

@@ -109,7 +109,7 @@ impl Session {
                 };
                 let changes = vec![QueuedChange { change, at, creds: self.creds.clone() }; CHANGES_MAX];
                 let reply: <ApplyChanges as Request>::Reply =
-                    self.call(&ApplyChanges { changes }).await?.decode()?;
+                    self.call(&ApplyChanges { changes, released: Vec::new() }).await?.decode()?;
                 reply.refused.map_or(Ok(CHANGES_MAX), |refused| bail!("a batch was refused: {refused:?}"))
             }
             _ => bail!("unknown kind {kind}"),

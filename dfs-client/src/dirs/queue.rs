@@ -203,7 +203,8 @@ pub(crate) struct Batch {
 
 impl Batch {
     pub(crate) fn request(&self) -> ApplyChanges {
-        ApplyChanges { changes: self.entries.iter().map(|entry| entry.change.clone()).collect() }
+        let changes = self.entries.iter().map(|entry| entry.change.clone()).collect();
+        ApplyChanges { changes, released: Vec::new() }
     }
 }
 

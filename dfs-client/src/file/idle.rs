@@ -101,6 +101,7 @@ impl<N: Net> Files<N> {
             }
             (grant, state.ops.unreported(), unused)
         };
+        self.hurry_releases(inode.ino);
         self.drop_unused(inode, unused).await;
         (grant != GrantId(0)).then_some(GrantReturn { ino: inode.ino, grant, left })
     }

@@ -43,6 +43,11 @@ impl<N: Net> Files<N> {
     pub(crate) fn release_all_loose(&self, ino: Ino) {
         let of_inode = (ino, Handle(0))..=(ino, Handle(u64::MAX));
         let handles: Vec<_> = self.loose.lock().extract_if(of_inode, |_, _| true).collect();
-        handles.into_iter().for_each(|((ino, handle), _)| self.report_closed(ino, handle, None));
+        for ((ino, handle), writes) in handles {
+            // The record that names a staged directory or symlink closes its handle at the master.
+            if !(writes && self.release_lazily(ino, handle)) {
+                self.report_closed(ino, handle, None);
+            }
+        }
     }
 }

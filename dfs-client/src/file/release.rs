@@ -108,10 +108,34 @@ impl<N: Net> Files<N> {
         } else {
             self.env.memory.free(state.evict_ahead(|_, slot| slot.owner() == handle));
         }
+        // Another client that needs the file recalls the grant, and that reports the handle. The lock orders this with a recall.
+        let may_wait = last && left.is_none() && state.may_buffer() && state.gate.is_open();
+        let is_lazy = may_wait
+            && state.handles.is_created()
+            && !state.handles.is_published()
+            && self.release_lazily(inode.ino, handle);
         drop(state);
-        self.report_closed(inode.ino, handle, left);
+        if !is_lazy {
+            self.report_closed(inode.ino, handle, left);
+        }
         if last {
             self.trim_idle();
+        }
+    }
+
+    /// Leaves the release of a handle to another request, if one is likely to follow. Returns whether it did.
+    pub(super) fn release_lazily(&self, ino: Ino, handle: Handle) -> bool {
+        let listed = self.session.release_lazily((ino, handle), self.env.now());
+        if listed == Some(1) {
+            self.releases.wake.notify_one();
+        }
+        listed.is_some()
+    }
+
+    /// Stops waiting for another request to carry the inode's releases.
+    pub(super) fn hurry_releases(&self, ino: Ino) {
+        for (_, handle) in self.session.take_releases(Some(ino)) {
+            self.report_closed(ino, handle, None);
         }
     }
 
@@ -139,11 +163,24 @@ impl<N: Net> Files<N> {
     /// Reports closed handles to the master, a few milliseconds' worth per message.
     pub(crate) async fn send_releases(self: Arc<Self>) {
         loop {
-            self.releases.wake.notified().await;
+            let until_due = || {
+                let due = self.session.releases_due()?;
+                Some(Duration::from_micros(due.0.saturating_sub(self.env.now().0)))
+            };
+            match until_due() {
+                Some(wait) => _ = tokio::time::timeout(wait, self.releases.wake.notified()).await,
+                None => self.releases.wake.notified().await,
+            }
             if self.session.view().closed {
                 return;
             }
-            if self.releases.list.lock().len() < RELEASE_BATCH {
+            let (count, has_published) =
+                (self.releases.list.lock().len(), !self.releases.published.lock().is_empty());
+            if count == 0 && !has_published {
+                if until_due() != Some(Duration::ZERO) {
+                    continue;
+                }
+            } else if count < RELEASE_BATCH {
                 tokio::time::sleep(RELEASE_GATHER).await;
             }
             let published = std::mem::take(&mut *self.releases.published.lock());
@@ -156,6 +193,7 @@ impl<N: Net> Files<N> {
     /// prevent a grant to the waiting client.
     pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
         self.close_deferred(inode);
+        self.hurry_releases(inode.ino);
         let is_unreported = self.releases.list.lock().iter().any(|(ino, ..)| *ino == inode.ino);
         if is_unreported {
             self.release_now().await;
@@ -164,7 +202,8 @@ impl<N: Net> Files<N> {
 
     pub(crate) async fn release_now(&self) {
         let incarnation = self.session.incarnation();
-        let list = std::mem::take(&mut *self.releases.list.lock());
+        let mut list = std::mem::take(&mut *self.releases.list.lock());
+        list.extend(self.session.take_releases(None).into_iter().map(|(ino, handle)| (ino, handle, None)));
         if list.is_empty() {
             return;
         }

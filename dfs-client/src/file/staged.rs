@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use dfs_proto::ids::{Handle, Ino};
-use dfs_proto::meta::{Access, CreateStaged, CreateUnnamed, NewMode, Opened, StagedFor};
+use dfs_proto::meta::{Access, CreateStaged, NewMode, Opened, STAGED_MAX, StageBatch, StagedFor};
 use dfs_proto::note::FileNote;
+use dfs_proto::previous::OneOrMany;
 use dfs_proto::units::Micros;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -24,7 +25,7 @@ use crate::rpc::{Reply, Scope};
 const READ_WRITE: Access = Access { read: true, write: true };
 /// The bounds on a pool's size. Between them it is half of the number taken, which limits the waste at the end of a burst.
 const POOL_MIN: usize = 4;
-const POOL_MAX: usize = 128;
+const POOL_MAX: usize = 2 * STAGED_MAX as usize;
 /// A pool is dropped after this long without use.
 const IDLE_MS: u64 = 1_000;
 /// Nothing is staged for a purpose for this long after a quota has refused it, or has changed.
@@ -83,10 +84,13 @@ impl<N: Net> Files<N> {
                 let (size, coming) =
                     ((pool.taken / 2).clamp(POOL_MIN, POOL_MAX), pool.ready.len() + pool.in_flight);
                 let more = if coming <= size / 2 && may_stage { size - coming } else { 0 };
-                pool.in_flight += more;
+                let more = u8::try_from(more).unwrap_or(u8::MAX).min(STAGED_MAX);
+                pool.in_flight += usize::from(more);
                 (staged, more)
             };
-            (0..more).for_each(|_| self.env.spawn(Arc::clone(self).stage(purpose, dir, caller)));
+            if more > 0 {
+                self.env.spawn(Arc::clone(self).stage(purpose, dir, caller, more));
+            }
             match staged {
                 Some(staged) if self.is_usable(&staged) => return Ok(Some(staged)),
                 Some(staged) => self.drop_staged(staged),
@@ -114,61 +118,70 @@ impl<N: Net> Files<N> {
         staged.incarnation == self.session.incarnation() && staged.file.as_ref().is_none_or(has_grant)
     }
 
-    async fn stage(self: Arc<Self>, purpose: Purpose, parent: Ino, caller: Caller) {
-        let staged = self.request_staged(purpose, parent, caller).await;
+    async fn stage(self: Arc<Self>, purpose: Purpose, parent: Ino, caller: Caller, count: u8) {
+        let staged = self.request_staged(purpose, parent, caller, count).await;
         {
             let mut pools = self.staging.pools.lock();
             let pool = pools.entry(purpose).or_default();
-            pool.in_flight -= 1;
+            pool.in_flight -= usize::from(count);
             match staged {
-                Ok(staged) => pool.ready.push_back(staged),
+                Ok(staged) => pool.ready.extend(staged),
                 Err(Error::Quota) => {
                     (pool.paused_until, pool.taken) = (self.env.now().plus_ms(REFUSED_MS), 0)
                 }
-                Err(error) => log::debug!("cannot stage an inode in directory {parent}: {error}"),
+                Err(error) => log::debug!("cannot stage inodes in directory {parent}: {error}"),
             }
         }
         self.staging.arrived.notify_waiters();
     }
 
+    /// Stages at least one inode, and at most `count`.
     async fn request_staged(
         self: &Arc<Self>,
         purpose: Purpose,
         parent: Ino,
         caller: Caller,
-    ) -> Result<Staged> {
-        let (handle, incarnation, mode) =
-            (self.session.handle(), self.session.incarnation(), NewMode::from(0o600));
-        let (scope, files) = (Scope::Session(incarnation), Arc::clone(self));
+        count: u8,
+    ) -> Result<Vec<Staged>> {
+        let (handle, incarnation) = (self.session.handles(count), self.session.incarnation());
         let queued = Some(if purpose.is_file { StagedFor::File } else { StagedFor::Other });
-        let step = move |reply: Reply<Opened>| {
-            let (attr, class) = (reply.body.attr, reply.body.quotas.and_then(|hints| hints.class));
-            if !purpose.is_file {
-                files.add_loose(attr.ino, handle);
-            }
-            let opening = Opening { handle, access: READ_WRITE, truncate: None };
-            (attr, class, purpose.is_file.then(|| files.install(&opening, reply)))
+        let (mode, count, files) = (NewMode::from(0o600), Some(count), Arc::clone(self));
+        let make =
+            |creds| StageBatch(CreateStaged { parent, name: None, mode, handle, creds, queued, count });
+        let step = move |reply: Reply<OneOrMany<Opened>>| {
+            let empty = reply.with_body(());
+            let install = |(id, opened): (u64, Opened)| {
+                let (attr, class) = (opened.attr, opened.quotas.and_then(|hints| hints.class));
+                let opening = Opening { handle: Handle(id), access: READ_WRITE, truncate: None };
+                if !purpose.is_file {
+                    files.add_loose(attr.ino, opening.handle);
+                }
+                let file = purpose.is_file.then(|| files.install(&opening, empty.with_body(opened)));
+                (attr, class, opening.handle, file)
+            };
+            (handle.0..).zip(reply.body.0).map(install).collect::<Vec<_>>()
         };
-        let (attr, class, installed) = if purpose.is_file || queued.is_some() {
-            let make = |creds| CreateStaged { parent, name: None, mode, handle, creds, queued };
-            self.rpc.apply_as(caller, scope, Until::NEVER, make, step).await?
-        } else {
-            let make = |creds| CreateUnnamed { parent, mode, handle, access: READ_WRITE, creds };
-            self.rpc.apply_as(caller, scope, Until::NEVER, make, step).await?
-        };
-        let file = installed.map(Installed::take);
-        let staged = Staged { ino: attr.ino, incarnation, id: handle, file, since: self.env.now() };
-        if class != Some(purpose.quotas) {
-            self.drop_staged(staged);
-            self.dirs.return_outdated(parent, purpose.quotas);
-            return Err(Error::Quota);
+        let all = self.rpc.apply_as(caller, Scope::Session(incarnation), Until::NEVER, make, step).await?;
+        let has_class = all.iter().all(|(_, class, ..)| *class == Some(purpose.quotas));
+        // The directory may have changed since the request was decided.
+        let has_owners = all.iter().all(|(attr, ..)| (attr.uid, attr.gid) == purpose.owners);
+        let since = self.env.now();
+        let staged = all.into_iter().map(|(attr, _, id, file)| Staged {
+            ino: attr.ino,
+            incarnation,
+            id,
+            file: file.map(Installed::take),
+            since,
+        });
+        if has_class && has_owners {
+            return Ok(staged.collect());
         }
-        // The directory may have changed since the request was decided. The master binds an inode with an ACL only by a queued change.
-        if (attr.uid, attr.gid) != purpose.owners || (attr.xattrs && queued.is_none()) {
-            self.drop_staged(staged);
+        staged.for_each(|staged| self.drop_staged(staged));
+        if has_class {
             return Err(Error::Stale);
         }
-        Ok(staged)
+        self.dirs.return_outdated(parent, purpose.quotas);
+        Err(Error::Quota)
     }
 
     /// Closes those of these inodes that are still staged, because their quota is short.
@@ -210,6 +223,7 @@ impl<N: Net> Files<N> {
         state.locations_mut().set_note(note);
         let grant = state.grant().id;
         state.sync.note_alone(grant);
+        state.handles.note_created();
         let pages = if state.may_cache() { Pages::Fresh } else { Pages::Uncached };
         let file = FileHandle::new(&open.inode, &mut state, attr, staged.id, access, pages);
         if state.is_dead() {

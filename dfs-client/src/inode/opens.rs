@@ -14,6 +14,8 @@ use crate::inode::handle::{Descriptor, FileHandle};
 pub(crate) struct Handles {
     /// The file was published here, and is unlikely to be written again.
     published: bool,
+    /// The last open created the file.
+    created: bool,
     /// The handles that the master considers open.
     open: BTreeMap<Handle, Access>,
     /// Those that the master may count as followers.
@@ -35,6 +37,14 @@ impl Handles {
 
     pub(crate) fn is_published(&self) -> bool {
         self.published
+    }
+
+    pub(crate) fn note_created(&mut self) {
+        self.created = true;
+    }
+
+    pub(crate) fn is_created(&self) -> bool {
+        self.created
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -66,6 +76,7 @@ impl Handles {
     #[must_use]
     pub(crate) fn insert(&mut self, handle: Handle, access: Access) -> Option<u64> {
         self.open.insert(handle, access);
+        self.created = false;
         self.idle.take()
     }
 

@@ -56,6 +56,12 @@ impl<N: Net> Io<N> {
             sightings = files.iter().flat_map(|file| &file.chunks).map(seen_again).collect();
             // Only one sync runs at a time.
             running.try_join_next();
+            let closed = files.iter().filter(|file| !file.has_writer);
+            let next = closed.flat_map(|file| file.chunks.iter().map(|it| written(file.ino, it)));
+            let next: Vec<_> = next.filter(|it| sightings[&it.chunk] == SWEEPS_UNTIL_SYNC - 1).collect();
+            if !next.is_empty() {
+                self.env.spawn(Arc::clone(&self).announce(next));
+            }
             files.retain_mut(|file| {
                 file.chunks.retain(|it| sightings[&it.chunk] >= SWEEPS_UNTIL_SYNC);
                 !file.chunks.is_empty()
@@ -74,6 +80,17 @@ impl<N: Net> Io<N> {
                 }
             };
             self.env.spawn_in(&mut running, sync);
+        }
+    }
+
+    /// Lets the master finalize the chunks of the next sweep beside those of other clients. That sweep then finds them durable.
+    async fn announce(self: Arc<Self>, chunks: Vec<WrittenChunk>) {
+        let until = Until::within(SWEEP);
+        for part in chunks.chunks(FINALIZE_WRITTEN_MAX) {
+            let request = FinalizeWritten { chunks: part.to_vec(), is_advance: true };
+            if self.rpc.call_in(&request, Scope::Any, until).await.is_err() {
+                return;
+            }
         }
     }
 
@@ -155,9 +172,8 @@ impl<N: Net> Io<N> {
         while !(batch.is_empty() && waiting.is_empty()) && progressed.elapsed() < PENDING_MAX {
             self.rpc.link(until).await?;
             batch.extend(waiting.drain(waiting.len().saturating_sub(FINALIZE_WRITTEN_MAX - batch.len())..));
-            let written =
-                |(ino, it): &(Ino, Unsynced)| WrittenChunk { ino: *ino, chunk: it.chunk, since: it.since };
-            let request = FinalizeWritten { chunks: batch.iter().map(written).collect() };
+            let chunks = batch.iter().map(|(ino, it)| written(*ino, it)).collect();
+            let request = FinalizeWritten { chunks, is_advance: false };
             let states = match self.rpc.call_in(&request, Scope::Any, until).await {
                 Ok(reply) if reply.states.len() == batch.len() => reply.states,
                 // The chunks are synced instead.
@@ -243,6 +259,10 @@ impl<N: Net> Io<N> {
         let chunks = self.unsynced_state(ino).0;
         self.sync_without_inode(ino, chunks, until).await
     }
+}
+
+fn written(ino: Ino, unsynced: &Unsynced) -> WrittenChunk {
+    WrittenChunk { ino, chunk: unsynced.chunk, since: unsynced.since }
 }
 
 /// Ignores the error for a file that was deleted, which has nothing left to write.

@@ -325,7 +325,7 @@ impl<N: Net> Io<N> {
         }
         let _turn = inode.turn.lock().await;
         let attr = loop {
-            let (request, scope) = {
+            let (mut request, scope) = {
                 let state = inode.lock();
                 if state.is_dead() || !(state.must_commit() || extra.durable) {
                     return Ok(None);
@@ -338,8 +338,12 @@ impl<N: Net> Io<N> {
                 state.end_commit(scope, synced, &reply);
                 CachedAttr { attr: reply.body, told: reply.told }
             });
+            request.released = self.session.carry_releases();
             match self.rpc.apply(&request, inode.scope(), until, step).await {
-                Ok(attr) => break attr,
+                Ok(attr) => {
+                    self.session.note_released(&request.released);
+                    break attr;
+                }
                 Err(Refused::OldEpoch) => self.chunks.take_epoch(inode, until).await?,
                 // The end of the session has dropped the data and latched the error.
                 Err(Refused::SessionLost) => return Ok(None),

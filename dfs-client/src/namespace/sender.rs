@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::LogIndex;
-use dfs_proto::meta::{Change, ChangesApplied, FileKind};
+use dfs_proto::meta::{ApplyChanges, Change, ChangesApplied, FileKind};
 use dfs_proto::status::Status;
 
 use crate::deadline::Until;
@@ -21,12 +21,12 @@ impl<N: Net> Namespace<N> {
             if !batch.entries.is_empty() {
                 let (namespace, sent) = (Arc::clone(&self), Arc::clone(&batch));
                 let step = move |reply| namespace.take_outcome(&sent, &reply);
-                match self
-                    .rpc
-                    .apply(&batch.request(), Scope::Session(batch.incarnation), Until::NEVER, step)
-                    .await
-                {
-                    Ok(()) => continue,
+                let request = ApplyChanges { released: self.session.carry_releases(), ..batch.request() };
+                match self.rpc.apply(&request, Scope::Session(batch.incarnation), Until::NEVER, step).await {
+                    Ok(()) => {
+                        self.session.note_released(&request.released);
+                        continue;
+                    }
                     Err(refused) => reason = refused.to_string(),
                 }
             }

@@ -124,6 +124,7 @@ impl<N: Net> Client<N> {
             if made {
                 let grant = state.grant().id;
                 state.sync.note_alone(grant);
+                state.handles.note_created();
             }
             installed
         };

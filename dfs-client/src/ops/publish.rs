@@ -49,6 +49,7 @@ impl<N: Net> Client<N> {
             handle,
             creds,
             queued: None,
+            count: None,
         };
         Ok(self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await?.1)
     }

@@ -28,6 +28,8 @@ pub(crate) struct Sharing {
     limiter: Limiter,
     /// The request whose handler is running.
     serving: Option<Work>,
+    /// The units that its handler has added to its cost.
+    further_units: u64,
 }
 
 /// The kinds of operation that reports tell apart.

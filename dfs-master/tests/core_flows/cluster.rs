@@ -119,6 +119,7 @@ pub(crate) fn commit(ino: Ino) -> Commit {
         hole: false,
         synced_size: None,
         skips_first: false,
+        released: Vec::new(),
     }
 }
 

@@ -50,7 +50,7 @@ pub(crate) fn chmod(ino: Ino, mode: u16) -> Change {
 
 pub(crate) fn batch(changes: impl IntoIterator<Item = Change>) -> ApplyChanges {
     let queued = |change| QueuedChange { change, at: now_at(0).wall, creds: Creds::default() };
-    ApplyChanges { changes: changes.into_iter().map(queued).collect() }
+    ApplyChanges { changes: changes.into_iter().map(queued).collect(), released: Vec::new() }
 }
 
 impl Site {
@@ -94,7 +94,15 @@ impl Site {
         self.cluster
             .call(
                 self.holder.conn,
-                &CreateStaged { parent, name: None, mode, handle: Handle(1), creds, queued: None },
+                &CreateStaged {
+                    parent,
+                    name: None,
+                    mode,
+                    handle: Handle(1),
+                    creds,
+                    queued: None,
+                    count: None,
+                },
             )
             .unwrap()
     }

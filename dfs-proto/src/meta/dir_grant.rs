@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ChunkId, Ino, SizeEpoch};
+use crate::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use crate::meta::{Creds, DirView, Done, FileKind, Name, RenameMode, Renewal, request};
 use crate::note::FileNote;
 use crate::previous;
@@ -114,6 +114,9 @@ impl IdFilter {
 pub struct ApplyChanges {
     /// At most [`CHANGES_MAX`].
     pub changes: Vec<QueuedChange>,
+    /// Handles to close first, as with [`Release`](super::Release). Only for a master that [takes them](super::SessionOpened::takes_releases).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub released: Vec<(Ino, Handle)>,
 }
 request!(ApplyChanges => ChangesApplied);
 

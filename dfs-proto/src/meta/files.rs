@@ -238,6 +238,9 @@ pub struct Commit {
     /// The writer has left the file's first chunk unwritten, so a crash cannot lose data in it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skips_first: bool,
+    /// Handles to close first, as with [`Release`]. Only for a master that [takes them](super::SessionOpened::takes_releases).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub released: Vec<(Ino, Handle)>,
 }
 request!(Commit => Attr);
 
@@ -249,6 +252,9 @@ pub const FINALIZE_WRITTEN_MAX: usize = 512;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinalizeWritten {
     pub chunks: Vec<WrittenChunk>,
+    /// Only queues the chunks, to be finalized with those of other clients. The reply's states are of no use.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_advance: bool,
 }
 request!(FinalizeWritten => WrittenStates);
 
@@ -294,6 +300,7 @@ impl Commit {
             hole: false,
             synced_size: None,
             skips_first: false,
+            released: Vec::new(),
         }
     }
 }

@@ -23,8 +23,24 @@ pub struct CreateStaged {
     /// inode limit. Only a master that sends [`QuotaTerms`](super::QuotaTerms) knows this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queued: Option<StagedFor>,
+    /// Makes the request a [`StageBatch`] of up to this many inodes. It needs `queued`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u8>,
 }
 request!(CreateStaged => Opened);
+
+/// The most inodes of one [`StageBatch`].
+pub const STAGED_MAX: u8 = 64;
+
+/// A [`CreateStaged`] with a `count`. The reply lists at least one inode. They are open under consecutive handles.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct StageBatch(pub CreateStaged);
+
+impl Request for StageBatch {
+    const OP: Op = Op::CreateStaged;
+    type Reply = crate::previous::OneOrMany<Opened>;
+}
 
 /// The creation for which an inode is staged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -50,6 +50,9 @@ pub struct SessionOpened {
     /// was sent. 0 means no such limit. A new leader waits this long for a client that does not resume.
     pub cache_ms: u64,
     pub servers: Servers,
+    /// The master closes the handles that a commit or a batch of changes carries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_releases: bool,
     #[serde(flatten, skip_deserializing)]
     pub previous: crate::previous::Session,
 }
@@ -108,6 +111,9 @@ pub struct SessionResumed {
     /// The reissued grants. Any grant that is not listed is lost.
     pub grants: Vec<(Ino, Grant)>,
     pub servers: Servers,
+    /// See [`SessionOpened::takes_releases`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_releases: bool,
     /// See [`SessionOpened::cache_ms`].
     pub cache_ms: u64,
     /// See [`SessionOpened::server_lease_ms`].

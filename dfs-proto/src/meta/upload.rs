@@ -44,6 +44,6 @@ request!(JoinUpload => Opened);
 
 impl From<JoinUpload> for CreateStaged {
     fn from(JoinUpload { parent, name, mode, handle, creds, .. }: JoinUpload) -> CreateStaged {
-        CreateStaged { parent, name, mode, handle, creds, queued: None }
+        CreateStaged { parent, name, mode, handle, creds, queued: None, count: None }
     }
 }

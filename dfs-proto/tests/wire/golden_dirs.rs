@@ -148,12 +148,12 @@ fn directory_messages_match_their_fixture() {
         line("DirView", &view()),
         request(&RenewDirs {}),
         line("Renewal", &RENEWAL),
-        request(&Callback { number: 4, inos, names, dirs: Vec::new(), files: Vec::new(), ended: vec![dir] }),
+        request(&Callback { number: 4, inos, names, ended: vec![dir], ..Callback::default() }),
         request(&CalledBack { numbers: vec![4], unused: vec![dir] }),
         request(&GrantDir { dir }),
         line("DirGranted", &Some(DirGranted { terms, view: view() })),
         line("NotGranted", &None::<DirGranted>),
-        request(&ApplyChanges { changes: changes() }),
+        request(&ApplyChanges { changes: changes(), released: Vec::new() }),
         line(
             "ChangesApplied",
             &ChangesApplied { refused: Some((2, Status::Exists)), renewal: Some(RENEWAL) },
@@ -191,7 +191,7 @@ fn messages_for_shared_directories_and_files_match_their_fixture() {
         ),
         line("XattrNames", &XattrNames { names: Vec::new(), summary }),
         line("Change", &Change::SetAcl { ino, is_default: true, value: Some("d".into()) }),
-        request(&CreateStaged { parent: dir, name: None, mode, handle, creds: creds(), queued }),
+        request(&CreateStaged { parent: dir, name: None, mode, handle, creds: creds(), queued, count: None }),
         line(
             "QuotaHints",
             &QuotaHints { pool: None, is_counted: true, owner_quotas: false, class: Some(class) },

@@ -322,6 +322,7 @@ impl Master {
         let session = SessionId(self.number());
         self.sessions.insert(session, Some(link));
         SessionOpened {
+            takes_releases: false,
             previous: Default::default(),
             session,
             cluster: ClusterId(1),
@@ -345,6 +346,7 @@ impl Master {
         let grants = self.files.iter().filter(|(ino, _)| claimed(ino));
         let grants = grants.filter_map(|(ino, file)| file.grant.map(|(_, grant)| (*ino, grant)));
         Ok(SessionResumed {
+            takes_releases: false,
             previous: Default::default(),
             term: Term(self.term.into()),
             lease_ms: 30_000,

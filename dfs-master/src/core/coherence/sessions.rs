@@ -1,7 +1,7 @@
 //! The session life cycle: open, resume, renew, close, evict and expire. Also releases handles and grants.
 
 use dfs_proto::admin::EvictSession;
-use dfs_proto::ids::{Ino, LogIndex, SessionId, Term};
+use dfs_proto::ids::{Handle, Ino, LogIndex, SessionId, Term};
 use dfs_proto::meta::{
     Alive, CloseSession, Done, Grant, GrantBack, GrantKind, KeepAlive, OpenSession, Release, ResumeSession,
     SessionOpened, SessionResumed,
@@ -80,6 +80,7 @@ impl Core {
             promise_ms: self.config.metadata_lease_ms,
             tail_kept: false,
             cache_ms: 0,
+            takes_releases: true,
             servers: self.state.servers.directory(None),
             previous: Default::default(),
         }
@@ -116,6 +117,7 @@ impl Core {
         self.schedule_tracking(session, true);
         self.claim_locks(session, &request.locks)?;
         let resumed = SessionResumed {
+            takes_releases: true,
             term: self.term(),
             lease_ms: self.config.session_lease_ms,
             tail_lost: self.lost_tail(request.seen_term, request.seen_index),
@@ -202,17 +204,22 @@ impl Core {
     }
 
     pub(crate) fn release(&mut self, client: &Client, request: &Release) -> Result<(), Status> {
-        let mut granted = Vec::new();
         request.unsettled.iter().for_each(|ino| self.mark_writes_in_doubt(*ino));
-        for (ino, handle) in &request.handles {
-            self.coherence.grants.release(*ino, client.session, *handle);
-            if !self.coherence.grants.is_open(*ino, client.session, false) {
-                self.coherence.locks.closed(*ino, client.session, &mut granted);
+        self.close_handles(client.session, &request.handles);
+        self.reply(client.caller, &Done {});
+        Ok(())
+    }
+
+    /// Closes handles of a session. Those that are closed already change nothing.
+    pub(crate) fn close_handles(&mut self, session: SessionId, handles: &[(Ino, Handle)]) {
+        let mut granted = Vec::new();
+        for (ino, handle) in handles {
+            self.coherence.grants.release(*ino, session, *handle);
+            if !self.coherence.grants.is_open(*ino, session, false) {
+                self.coherence.locks.closed(*ino, session, &mut granted);
             }
         }
         self.notify_lock_waiters(granted);
-        self.reply(client.caller, &Done {});
-        Ok(())
     }
 
     pub(crate) fn grant_back(&mut self, client: &Client, request: &GrantBack) -> Result<(), Status> {

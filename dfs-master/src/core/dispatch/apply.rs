@@ -198,8 +198,11 @@ impl Core {
         self.note_mtimes(record);
         self.replication.learn_name(&self.state, &record.command, &outcome.result);
         self.fs_decide(|fs, cx| fs.follow_quotas(cx, &record.command, &outcome.result));
-        if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {
-            self.claim_logged(origin.session, ino);
+        if let Some(origin) = record.origin {
+            outcome
+                .created_by(&record.command)
+                .iter()
+                .for_each(|ino| self.claim_logged(origin.session, *ino));
         }
         match &record.command {
             Command::EndSession { session } => {
@@ -208,6 +211,11 @@ impl Core {
                 self.fs.recalls().note_grants_changed();
             }
             Command::Dirs(DirCommand::Stage { first: None, .. }) => {}
+            Command::Dirs(DirCommand::StageBatch { firsts, .. }) => {
+                for chunk in firsts.iter().flatten() {
+                    self.replication.allocated(context!(self), chunk.id);
+                }
+            }
             Command::Create { first: Some(chunk), .. }
             | Command::Stage { first: Some(chunk), .. }
             | Command::Dirs(DirCommand::Stage { first: Some(chunk), .. }) => {

@@ -136,6 +136,17 @@ impl Core {
             {
                 return Err(Status::Stale);
             }
+            CacheLookup::Cached(CommandResult::Staged(inos)) => {
+                let (confinement, access) =
+                    (self.confinement(limits, client.session), meta::Access { read: true, write: true });
+                for &ino in inos {
+                    if !self.coherence.grants().is_open(ino, client.session, true) {
+                        return Err(Status::Stale);
+                    }
+                    confinement.open(ino, access, true)?;
+                }
+                CommandResult::Staged(inos.clone())
+            }
             // Return the attributes as of the record that the reply names, because clients order attributes by that
             // index.
             CacheLookup::Cached(CommandResult::Attr(attr)) => {
@@ -206,14 +217,19 @@ impl Core {
             Op::GrantDir => self.grant_dir(client, decode(body)?),
             Op::ReportActivity => self.take_report(client, decode(body)?),
             Op::ApplyChanges => {
-                let batch = decode(body)?;
+                let batch: meta::ApplyChanges = decode(body)?;
+                self.close_handles(client.session, &batch.released);
                 self.charge_batch(client.session, &batch);
                 self.apply_changes(client, batch)
             }
             Op::Open => self.open(client, &decode(body)?),
             Op::Create => self.create(client, &decode(body)?),
             Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),
-            Op::CreateStaged => self.create_staged(client, &decode(body)?),
+            Op::CreateStaged => {
+                let request: meta::CreateStaged = decode(body)?;
+                self.charge_further(request.count.unwrap_or(1).saturating_sub(1).into());
+                self.create_staged(client, &request)
+            }
             Op::ChargeUpload => self.charge_upload(client, decode(body)?),
             Op::JoinUpload => self.join_upload(client, decode(body)?),
             Op::Publish => self.publish(client, decode(body)?),
@@ -240,7 +256,11 @@ impl Core {
             Op::GrantBack => self.grant_back(client, &decode(body)?),
             Op::MapRead => self.map_read(client, body, WriterSize::NotQueried),
             Op::MapWrite => self.map_write(client, &decode(body)?),
-            Op::Commit => self.commit(client, decode(body)?),
+            Op::Commit => {
+                let commit: meta::Commit = decode(body)?;
+                self.close_handles(client.session, &commit.released);
+                self.commit(client, commit)
+            }
             Op::OpenChunks => self.open_chunks(client, &decode(body)?),
             Op::FinalizeWritten => self.finalize_written(client, &decode(body)?),
             Op::DropHoles => self.drop_holes(client, &decode(body)?),

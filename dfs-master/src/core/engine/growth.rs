@@ -107,7 +107,7 @@ impl Core {
             Command::Ns(command) => self.check_ns_growth(command),
             Command::Create { create, .. } => self.check_memory(create.by.uid),
             Command::Stage { stage, .. }
-            | Command::Dirs(DirCommand::Stage { stage, .. })
+            | Command::Dirs(DirCommand::Stage { stage, .. } | DirCommand::StageBatch { stage, .. })
             | Command::Upload(UploadCommand::Join { stage, .. }) => self.check_pressure(stage.by.uid),
             Command::Publish { publish, .. } => match &publish.xattr {
                 Some((_, value)) if value.len() as u64 > INODE_BYTES => {

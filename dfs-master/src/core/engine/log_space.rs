@@ -113,7 +113,7 @@ impl Core {
             | Command::SetGoal(_)
             | Command::Storage(StorageCommand::Set { .. })
             | Command::Upload(_)
-            | Command::Dirs(DirCommand::Stage { .. })
+            | Command::Dirs(DirCommand::Stage { .. } | DirCommand::StageBatch { .. })
             | Command::Publish { .. } => (FULL_BELOW, Status::NoSpace),
             Command::Dirs(DirCommand::Batch { steps, .. }) if only_returns(steps) => {
                 (RELEASES_ABOVE, Status::Overloaded)

@@ -69,6 +69,7 @@ impl Fs {
             hole,
             synced_size,
             skips_first: _,
+            released: _,
         } = request;
         if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
             // A reader's atime or fsync.

@@ -4,6 +4,8 @@
 //! An open can take several records: create, truncate, allocate and claim. After each, it continues from the current
 //! state. The create and the truncation are logged under the request id; the other steps are idempotent.
 
+mod staged;
+
 use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
 use dfs_proto::meta::{self, Access, Created, FileKind, Grant, GrantKind, InodeFlags, Opened};
 use dfs_proto::status::Status;
@@ -39,6 +41,8 @@ pub(crate) struct OpenFlow {
     created: bool,
     /// The directory in which it stages an inode for a queued creation.
     staged_in: Option<Ino>,
+    /// The reply lists several staged inodes.
+    is_batch: bool,
 }
 
 /// The step that follows a record of an open.
@@ -63,6 +67,7 @@ impl OpenFlow {
             create: None,
             created: false,
             staged_in: None,
+            is_batch: false,
         }
     }
 
@@ -80,6 +85,7 @@ impl OpenFlow {
             create: Some(request.clone()),
             created: false,
             staged_in: None,
+            is_batch: false,
         }
     }
 
@@ -94,7 +100,7 @@ impl OpenFlow {
         let meta::CreateStaged { parent, mode, handle, creds, .. } = request.clone();
         let access = Access { read: true, write: true };
         let flow = OpenFlow::of_unnamed(client, &meta::CreateUnnamed { parent, mode, handle, access, creds });
-        OpenFlow { staged_in: request.queued.map(|_| parent), ..flow }
+        OpenFlow { staged_in: request.queued.map(|_| parent), is_batch: request.count.is_some(), ..flow }
     }
 
     pub(crate) fn writes(&self) -> bool {
@@ -184,6 +190,7 @@ impl OpenFlow {
                 | CommandResult::Session(_)
                 | CommandResult::Server(_)
                 | CommandResult::Applied { .. }
+                | CommandResult::Staged(_)
                 | CommandResult::Intended,
                 None,
             ) => self.ino.map(Next::Continue).ok_or(Status::Stale),
@@ -249,6 +256,9 @@ impl Core {
     /// Continues an open after one of its records was applied.
     pub(crate) fn continue_open(&mut self, mut flow: OpenFlow, answer: &CommandResult) {
         let caller = flow.caller;
+        if flow.is_batch {
+            return self.open_staged(flow, answer).unwrap_or_else(|status| self.fail(caller, status));
+        }
         let result = match flow.advance(&self.state.ns, answer) {
             Ok(Next::Check(ino)) => self.open_existing(flow, ino),
             Ok(Next::Continue(ino)) => self.open_next(flow, ino),
@@ -302,7 +312,13 @@ impl Core {
             }
             return Ok(());
         }
-        self.finish_open(&flow, ino, attr, cache)
+        let opened = self.finish_open(&flow, ino, attr, cache)?;
+        if flow.create.is_some() {
+            self.reply_with_lease(flow.caller, &Created { opened, new: flow.created }, [ino]);
+        } else {
+            self.reply_with_lease(flow.caller, &opened, [ino]);
+        }
+        Ok(())
     }
 
     /// Keeps a running program and other sessions' writers apart. Within a session, the kernel does that.
@@ -350,7 +366,7 @@ impl Core {
         ino: Ino,
         attr: meta::Attr,
         cache: bool,
-    ) -> Result<(), Status> {
+    ) -> Result<Opened, Status> {
         let write = flow.access.write;
         assert!(!flow.truncate, "{ino} is opened before its truncation");
         assert!(
@@ -389,13 +405,7 @@ impl Core {
         let class =
             flow.staged_in.and_then(|dir| self.fs.staging.class_of_staged(&self.fs_context(), dir, &attr));
         let quotas = if write { quota_hints(&self.state, ino, class) } else { None };
-        let opened = Opened { attr, grant, first, allowance, quotas };
-        if flow.create.is_some() {
-            self.reply_with_lease(flow.caller, &Created { opened, new: flow.created }, [ino]);
-        } else {
-            self.reply_with_lease(flow.caller, &opened, [ino]);
-        }
-        Ok(())
+        Ok(Opened { attr, grant, first, allowance, quotas })
     }
 
     /// Opens a file for reading during a hold. It gets no grant, because the metadata may be stale.

@@ -1,18 +1,16 @@
-//! Serves atomic replacements: stages a file with its first chunk, and later commits and names it. Each step is one
-//! record, and only the second waits for the disk. Also serves conditional unlinks.
+//! Serves atomic replacements: commits and names a staged file in one record, which
+//! waits for the disk. Also serves conditional unlinks.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{self, Precondition, StagedData, StagedFor};
+use dfs_proto::meta::{self, Precondition, StagedData};
 use dfs_proto::status::Status;
 
 use super::Fs;
 use super::context::Context;
-use super::open::OpenFlow;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::state::command::{Command, CommitFile};
-use crate::core::state::dir_grants::DirCommand;
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand};
 
@@ -74,32 +72,6 @@ impl Fs {
 }
 
 impl Core {
-    pub(crate) fn create_staged(
-        &mut self,
-        client: &Client,
-        request: &meta::CreateStaged,
-    ) -> Result<(), Status> {
-        let flow = OpenFlow::of_staged(client, request);
-        let meta::CreateStaged { parent, name, mode, .. } = request.clone();
-        let stage = ops::Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
-        if request.queued.is_some() {
-            if stage.name.is_some() {
-                return Err(Status::NotSupported);
-            }
-            self.fs.staging.check(&self.state.ns, self.state.ns.quotas_of_new(parent, &stage.by)?)?;
-        }
-        self.state.ns.check(&NsCommand::Stage(stage.clone()))?;
-        let like = stage.replaces(&self.state.ns).unwrap_or(parent);
-        // Without servers the file is still created, and its first write requests a chunk.
-        let first = if request.queued == Some(StagedFor::Other) { None } else { self.first_chunk(like) };
-        let command = match request.queued {
-            Some(_) => Command::Dirs(DirCommand::Stage { stage, first }),
-            None => Command::Stage { stage, first },
-        };
-        self.propose(client.origin, command, Then::Open(Box::new(flow)))?;
-        Ok(())
-    }
-
     pub(crate) fn publish(&mut self, client: &Client, request: meta::Publish) -> Result<(), Status> {
         let caller = Caller { dirs: [request.parent, Ino(0)], ..client.caller };
         let Plan { replaced, command } = self.fs_decide(|fs, cx| fs.plan_publish(cx, client, request))?;

@@ -65,17 +65,18 @@ impl Staging {
         ns.quotas_on(dir, attr.uid, attr.gid).eq(reserved).then(|| self.class_of(cx, dir))
     }
 
-    /// Fails with `Quota` unless these quotas have room for one more reservation.
-    pub(super) fn check(
+    /// Returns for how many of the `wanted` reservations these quotas have room. Fails with `Quota` if for none.
+    pub(super) fn admit(
         &self,
         ns: &Namespace,
-        mut quotas: impl Iterator<Item = Subject>,
-    ) -> Result<(), Status> {
-        let is_short = |subject| {
-            room(ns, subject)
-                .is_some_and(|(free, margin)| free <= margin || self.contended.contains_key(&subject))
+        quotas: impl Iterator<Item = Subject>,
+        wanted: u64,
+    ) -> Result<u64, Status> {
+        let spare = |subject| {
+            let (free, margin) = room(ns, subject)?;
+            Some(if self.contended.contains_key(&subject) { 0 } else { free.saturating_sub(margin) })
         };
-        if quotas.any(is_short) { Err(Status::Quota) } else { Ok(()) }
+        Some(quotas.filter_map(spare).fold(wanted, u64::min)).filter(|count| *count > 0).ok_or(Status::Quota)
     }
 
     /// Has the reservations recalled under each quota that lacks room for that many more inodes. Returns whether there are any.

@@ -278,6 +278,7 @@ impl Core {
             | CommandResult::Placed(_)
             | CommandResult::Session(_)
             | CommandResult::Applied { .. }
+            | CommandResult::Staged(_)
             | CommandResult::Server(_) => {}
         }
         // If the client has retried meanwhile, the job holds its newest caller.

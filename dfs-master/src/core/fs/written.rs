@@ -45,6 +45,16 @@ impl Core {
         if request.chunks.len() > FINALIZE_WRITTEN_MAX {
             return Err(Status::TooBig);
         }
+        if request.is_advance {
+            for it in &request.chunks {
+                let is_idle = |meta: &ChunkMeta| self.replicas().is_idle(it.chunk, meta);
+                if written_state(&self.fs_context(), it, is_idle) == WrittenState::Pending {
+                    self.replication.finalizer_mut().schedule_now(it.chunk, self.now.mono);
+                }
+            }
+            self.reply(client.caller, &WrittenStates { states: Vec::new() });
+            return Ok(());
+        }
         let states: Vec<WrittenState> = request
             .chunks
             .iter()

@@ -38,6 +38,8 @@ use crate::core::state::storage::StorageCommand;
 
 /// Delay before a failed finalization is retried.
 const RETRY_MS: u64 = 10_000;
+/// This many finalized chunks are logged without waiting for the tick.
+const RECORD_CHUNKS: usize = 2048;
 
 /// The version and write epoch that a finalization applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +61,10 @@ struct Job {
     /// The end of the members' data, if one has reported it.
     extent: Option<u32>,
     why: FinalizeReason,
+    /// A wave started it, so its record can wait for the next tick.
+    is_in_wave: bool,
+    /// What to log, from the last member's reply until the record is proposed.
+    result: Option<(FinalizedChunk, Option<BlockCount>)>,
 }
 
 /// Why a chunk is finalized.
@@ -89,6 +95,8 @@ enum Writers {
 pub(crate) struct Finalizer {
     idle: Idle,
     jobs: BTreeMap<ChunkId, Job>,
+    /// The chunks whose jobs have got a result since the last record. A job that was cancelled since has taken its result along.
+    complete: Vec<ChunkId>,
     awaited: Awaited,
     /// Chunks whose members may refuse writes of the logged write epoch. The next writer gets a new one.
     tried: BTreeSet<ChunkId>,
@@ -199,7 +207,7 @@ impl Finalizer {
     }
 
     /// Queues an idle chunk for the next wave.
-    fn schedule_now(&mut self, chunk: ChunkId, now: Micros) {
+    pub(crate) fn schedule_now(&mut self, chunk: ChunkId, now: Micros) {
         self.idle.remove(chunk);
         self.idle.add(chunk, now);
     }
@@ -271,7 +279,9 @@ impl Finalizer {
             FinalizeReason::Idle | FinalizeReason::AbandonedWrite | FinalizeReason::Demanded => {
                 // A replica that was never written has no file, and reports no count.
                 let blocks = blocks.or((empty && job.why == FinalizeReason::Demanded).then_some(0));
-                Progress::Finalized(all, blocks.map(|blocks| BlockCount { chunk, open_num, blocks }))
+                job.result = Some((all, blocks.map(|blocks| BlockCount { chunk, open_num, blocks })));
+                self.complete.push(chunk);
+                Progress::Finalized { is_due: !job.is_in_wave || self.complete.len() >= RECORD_CHUNKS }
             }
         }
     }
@@ -338,7 +348,10 @@ enum Progress {
     /// All members have their new back-references.
     Updated,
     Hole(FinalizedChunk),
-    Finalized(FinalizedChunk, Option<BlockCount>),
+    /// The job has its result. `is_due`: the record must not wait for the next tick.
+    Finalized {
+        is_due: bool,
+    },
 }
 
 /// Returns whether an empty chunk can become a hole: it has lost no data, and is not shared.
@@ -400,6 +413,8 @@ impl Replication {
             primary_state: None,
             extent: None,
             why,
+            is_in_wave: false,
+            result: None,
         };
         self.finalizer.jobs.insert(chunk, job);
         Some(primary)
@@ -430,6 +445,7 @@ impl Core {
 
     pub(crate) fn finalize_tick(&mut self) {
         self.replication.finalizer.expire(self.engine.log().durable, self.now.mono);
+        self.log_finalized();
         if !self.engine.hold().is_active() {
             let wave = self.replication.start_wave(context!(self));
             self.send_finalize(wave);
@@ -498,7 +514,7 @@ impl Core {
         let failure = result.as_ref().err().copied();
         let mut replies = result.map(|closed| closed.answers).unwrap_or_default().into_iter();
         let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
-        let (mut done, mut holes, mut counts) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut holes, mut must_log) = (Vec::new(), false);
         for &(chunk, epoch) in chunks {
             match self.replication.finalizer.replied(&self.state, (chunk, epoch), server, replies.next()) {
                 Progress::Wait => {}
@@ -524,22 +540,29 @@ impl Core {
                 }
                 Progress::Updated => self.replication.finalizer.remove_chunk(chunk),
                 Progress::Hole(hole) => holes.push(hole),
-                Progress::Finalized(finalized, count) => {
-                    done.push(finalized);
-                    counts.extend(count);
-                }
+                Progress::Finalized { is_due } => must_log |= is_due,
             }
         }
         self.send_finalize(by_server);
-        self.log_counts(counts);
-        if !done.is_empty() && !self.propose_own(Command::FinalizeChunks { chunks: done.clone() }) {
-            done.iter()
-                .for_each(|done| self.replication.finalizer.finalize_failed(done.chunk, self.now.mono));
+        if must_log {
+            self.log_finalized();
         }
         if !holes.is_empty() && !self.propose_own(Command::DropHoles { chunks: holes.clone() }) {
             holes
                 .iter()
                 .for_each(|hole| self.replication.finalizer.finalize_failed(hole.chunk, self.now.mono));
+        }
+    }
+
+    /// Logs the results of all complete jobs in one record.
+    fn log_finalized(&mut self) {
+        let Finalizer { jobs, complete, .. } = &mut self.replication.finalizer;
+        let (done, counts): (Vec<_>, Vec<_>) =
+            complete.drain(..).filter_map(|chunk| jobs.get_mut(&chunk)?.result.take()).unzip();
+        self.log_counts(counts.into_iter().flatten());
+        if !done.is_empty() && !self.propose_own(Command::FinalizeChunks { chunks: done.clone() }) {
+            done.iter()
+                .for_each(|done| self.replication.finalizer.finalize_failed(done.chunk, self.now.mono));
         }
     }
 

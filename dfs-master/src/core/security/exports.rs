@@ -302,6 +302,7 @@ impl Confinement<'_> {
             durable: _,
             synced_size: _,
             skips_first: _,
+            released: _,
         } = request;
         self.visible(*ino)?;
         if size_at_least.is_some() || mtime.is_some() || !unused.is_empty() || *hole {

@@ -35,10 +35,11 @@ impl Outcome {
         Outcome { result, dropped: Vec::new() }
     }
 
-    /// Returns the file that the command created. Its session claims it without a further record.
+    /// Returns the files that the command created. Its session claims them without a further record.
     #[must_use]
-    pub fn created_by(&self, command: &Command) -> Option<Ino> {
+    pub fn created_by(&self, command: &Command) -> &[Ino] {
         match (&self.result, command) {
+            (CommandResult::Staged(inos), _) => inos,
             (CommandResult::Created(attr), _)
             | (
                 CommandResult::Attr(attr),
@@ -46,8 +47,8 @@ impl Outcome {
                 | Command::Stage { .. }
                 | Command::Dirs(DirCommand::Stage { .. })
                 | Command::Upload(_),
-            ) => Some(attr.ino),
-            _ => None,
+            ) => std::slice::from_ref(&attr.ino),
+            _ => &[],
         }
     }
 }
@@ -85,8 +86,8 @@ impl State {
         let outcome = self.apply_command(at, &record.command);
         if let Some(origin) = &record.origin {
             self.note_deleter(origin.session, first_trashed);
-            if let Some(ino) = outcome.created_by(&record.command) {
-                self.claims.add(origin.session, ino);
+            for ino in outcome.created_by(&record.command) {
+                self.claims.add(origin.session, *ino);
             }
             match (&outcome.result, &record.command) {
                 // The client's reply comes from the truncation's final record.

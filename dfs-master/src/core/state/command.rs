@@ -265,6 +265,7 @@ impl Command {
             Command::Comparison(ComparisonCommand::Differ(..))
             | Command::Durability(DurabilityCommand::ReportOlder(_))
             | Command::Ns(NsCommand::Trim(_))
+            | Command::Dirs(DirCommand::StageBatch { .. })
             | Command::Protect(
                 ProtectCommand::Set { .. }
                 | ProtectCommand::CreateAdminSnapshot(_)
@@ -429,6 +430,8 @@ pub enum CommandResult {
     Applied {
         refused: Option<(u32, Status)>,
     },
+    /// The inodes of a [`DirCommand::StageBatch`].
+    Staged(Vec<Ino>),
 }
 
 /// Why bytes are not the encoding of a value.

@@ -41,6 +41,11 @@ pub enum DirCommand {
         stage: ops::Stage,
         first: Option<NewChunk>,
     },
+    /// Works like one [`DirCommand::Stage`] for each of `firsts`, up to the first that is refused.
+    StageBatch {
+        stage: ops::Stage,
+        firsts: Vec<Option<NewChunk>>,
+    },
 }
 
 /// One change of a batch. Variants are append-only.
@@ -174,16 +179,30 @@ impl State {
                 Outcome::of(CommandResult::Applied { refused })
             }
             DirCommand::Resolve { ino, is_forced } => self.resolve_size(at, *ino, *is_forced),
-            DirCommand::Stage { stage, first } => {
-                self.ns.reservations.is_used = true;
-                let outcome = self.stage(at, stage, first.as_ref());
-                if let CommandResult::Attr(attr) = &outcome.result {
-                    let quotas = self.ns.quotas_on(stage.parent, attr.uid, attr.gid).collect();
-                    self.ns.reservations.insert(attr.ino, quotas);
+            DirCommand::Stage { stage, first } => self.stage_reserved(at, stage, first.as_ref()),
+            DirCommand::StageBatch { stage, firsts } => {
+                let mut inos = Vec::new();
+                for first in firsts {
+                    let outcome = self.stage_reserved(at, stage, first.as_ref());
+                    match outcome.result {
+                        CommandResult::Attr(attr) => inos.push(attr.ino),
+                        _ if inos.is_empty() => return outcome,
+                        _ => break,
+                    }
                 }
-                outcome
+                Outcome::of(CommandResult::Staged(inos))
             }
         }
+    }
+
+    fn stage_reserved(&mut self, at: At, stage: &ops::Stage, first: Option<&NewChunk>) -> Outcome {
+        self.ns.reservations.is_used = true;
+        let outcome = self.stage(at, stage, first);
+        if let CommandResult::Attr(attr) = &outcome.result {
+            let quotas = self.ns.quotas_on(stage.parent, attr.uid, attr.gid).collect();
+            self.ns.reservations.insert(attr.ino, quotas);
+        }
+        outcome
     }
 
     fn apply_step(&mut self, at: At, session: SessionId, step: &Step) -> Result<(), Status> {

@@ -244,7 +244,7 @@ impl Core {
     }
 
     pub(crate) fn begin_serving(&mut self, arrival: &Arrival) -> Serving {
-        self.sharing.serving = Some(arrival.work);
+        (self.sharing.serving, self.sharing.further_units) = (Some(arrival.work), 0);
         Serving {
             flow: arrival.flow(),
             work: arrival.work,
@@ -254,12 +254,18 @@ impl Core {
         }
     }
 
+    /// Adds to the cost of the request that is being served, for work that its size does not show.
+    pub(crate) fn charge_further(&mut self, units: u64) {
+        self.sharing.further_units += units;
+    }
+
     /// Charges a request whose handler has just run.
     pub(crate) fn end_serving(
         &mut self,
         Serving { flow, work, mut units, waited_us, last_proposal }: Serving,
     ) {
         self.sharing.serving = None;
+        units += self.sharing.further_units;
         if let (Class::Operation(Kind::Listing), Some(Effect::Reply { body, .. })) =
             (work.class, self.engine.last_effect())
         {

@@ -144,7 +144,7 @@ fn punched_chunk_is_dropped_when_its_client_syncs_it_after_the_close() {
     let other = share(&mut cluster, client, &attr);
     release_both(&mut cluster, client, other, &attr);
     let written = WrittenChunk { ino: attr.ino, chunk: location.chunk(), since: ChunkVersion(1) };
-    let request = FinalizeWritten { chunks: vec![written] };
+    let request = FinalizeWritten { chunks: vec![written], is_advance: false };
     assert_eq!(cluster.call(client.conn, &request).unwrap().states, [WrittenState::Pending]);
     cluster.run(500);
     assert!(!is_there(&cluster, location.chunk()));

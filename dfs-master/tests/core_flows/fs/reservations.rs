@@ -36,8 +36,10 @@ fn limited(subject: impl FnOnce(&Site) -> Subject) -> (Site, Subject, Ino) {
 
 fn stage(site: &mut Site) -> Result<Opened, Status> {
     let (parent, mode, creds, queued) = (site.dir, 0o600.into(), Creds::default(), Some(StagedFor::Other));
-    site.cluster
-        .call(site.holder.conn, &CreateStaged { parent, name: None, mode, handle: Handle(1), creds, queued })
+    site.cluster.call(
+        site.holder.conn,
+        &CreateStaged { parent, name: None, mode, handle: Handle(1), creds, queued, count: None },
+    )
 }
 
 fn stage_all(site: &mut Site) -> Vec<Ino> {

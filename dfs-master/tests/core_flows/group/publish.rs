@@ -17,6 +17,7 @@ fn stage(handle: u64) -> CreateStaged {
         handle,
         creds: Creds::default(),
         queued: None,
+        count: None,
     }
 }
 

@@ -224,7 +224,10 @@ fn closed_files_are_finalized_on_request_and_their_losses_are_reported() {
     let (mut cluster, client, attr, open) = cluster_with_file();
     let closed = cluster.idle_files("idle", 1)[0];
     let state_of = |cluster: &mut Cluster, ino, chunk| {
-        let request = FinalizeWritten { chunks: vec![WrittenChunk { ino, chunk, since: ChunkVersion(1) }] };
+        let request = FinalizeWritten {
+            chunks: vec![WrittenChunk { ino, chunk, since: ChunkVersion(1) }],
+            is_advance: false,
+        };
         cluster.call(client.conn, &request).unwrap().states[0]
     };
     let ino = cluster.meta(closed).ino;

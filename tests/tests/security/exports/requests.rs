@@ -181,6 +181,7 @@ fn unlink_if(ino: Ino, parent: Ino) -> UnlinkIf {
 pub(super) fn stage(parent: Ino, name: &str) -> CreateStaged {
     CreateStaged {
         queued: None,
+        count: None,
         parent,
         name: Some(name.into()),
         mode: 0o644.into(),

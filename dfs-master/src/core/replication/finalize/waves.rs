@@ -132,6 +132,7 @@ impl Replication {
                 Some(primary) => by_server.entry(primary).or_default().push(chunk),
                 None => _ = self.finalizer.schedule(chunk, cx.now.mono.plus_ms(RETRY_MS)),
             }
+            self.finalizer.jobs.entry(chunk).and_modify(|job| job.is_in_wave = true);
         }
         by_server
     }
