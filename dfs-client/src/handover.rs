@@ -44,6 +44,7 @@ pub struct CrashedFile {
     pub btime: Timespec,
     pub access: Access,
     pub executes: bool,
+    pub appends: bool,
     pub cached: bool,
     pub at_risk: AtRisk,
 }
@@ -212,7 +213,13 @@ impl Handover {
             ino: file.ino,
             btime: file.btime,
             access: file.access,
-            first_id: if file.executes { Handle(number).for_execute() } else { Handle(number) },
+            first_id: if file.executes {
+                Handle(number).for_execute()
+            } else if file.appends {
+                Handle(number).for_append()
+            } else {
+                Handle(number)
+            },
             cached: file.cached,
             phase: if file.at_risk == AtRisk::default() { SavedPhase::Suspended } else { SavedPhase::Failed },
             error: unsynced.get(&file.ino).and_then(|SavedUnsynced(.., lost)| lost.then_some(Status::Io)),

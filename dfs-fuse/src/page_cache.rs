@@ -83,6 +83,8 @@ pub(crate) struct Write {
     was_granted: bool,
     /// It has `O_APPEND`, or its offset may be the kernel's size.
     pub(crate) may_append: bool,
+    /// It is too short to be followed by more of its call, and does not continue one that began under a grant.
+    pub(crate) is_alone: bool,
     /// Dirty pages must be written back before it, because their writeback would undo it.
     pub(crate) follows_writeback: bool,
 }
@@ -212,7 +214,9 @@ impl PageCache {
         own_size: Option<u64>,
     ) -> Write {
         let Transfer { request, route, ref range, .. } = transfer;
+        let mut is_alone = route == Route::Direct && range.end - range.start < REQUEST_PAGES_MIN;
         let (may_append, previous, follows_writeback, kept) = self.file(ino, |file| {
+            is_alone &= !file.size.may_continue;
             let may_append = file.size.write_begins(range.start, has_append_flag, own_size);
             // This call has the inode's lock, so the last setattr has ended.
             file.forced().into_iter().for_each(|reply| file.applied(reply));
@@ -233,13 +237,19 @@ impl PageCache {
             previous,
             was_granted: own_size.is_some(),
             may_append: may_append || has_append_flag,
+            is_alone,
             follows_writeback,
         }
     }
 
-    /// Records an append through the pages, until the result is dropped.
+    /// Records an append or a follower's read through the pages, until the result is dropped.
     pub(crate) fn append_waits(&self, ino: Ino) -> Option<InFlight> {
         self.file(ino, |file| Some(file.appends.get_or_insert_default().subscribe()))
+    }
+
+    /// Records that a write request is a whole call. The return of a grant need not wait for it, and it may wait for that return.
+    pub(crate) fn call_is_whole(&self, ino: Ino) {
+        self.file(ino, |file| file.size.may_continue = false);
     }
 
     /// Returns the invalidation that an applied write needs. A read that begins later fetches the new data.

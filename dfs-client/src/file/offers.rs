@@ -1,6 +1,7 @@
 //! Accepts the master's offer of a grant on a file that is open here without one, and is no longer shared.
 //!
 //! Any open can bring a grant for all of the inode's handles. The client therefore opens the file once more, and closes that handle.
+//! An [appender](dfs_proto::ids::Handle::for_append) asks for its turn in the same way.
 
 use std::sync::Arc;
 
@@ -10,36 +11,66 @@ use dfs_proto::meta::Access;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::file::{Files, OpenMode};
+use crate::inode::Inode;
+use crate::lease::CachedAttr;
 use crate::net::Net;
 
 impl<N: Net> Files<N> {
     pub(crate) fn offered(self: &Arc<Self>, ino: Ino) {
         let Some(inode) = self.inodes.get(ino) else { return };
-        let write = {
-            let state = inode.lock();
-            if state.may_cache() || state.is_dead() || state.handles.is_empty() {
+        let (write, mode) = {
+            let mut state = inode.lock();
+            state.handles.is_turn_refused = false;
+            // An appender asks with its next append, which then takes no lock that would be in the way.
+            if state.may_cache()
+                || state.is_dead()
+                || state.handles.iter().all(|(handle, _)| handle.appends())
+            {
                 return;
             }
-            state.handles.has_writer()
+            (
+                state.handles.has_writer(),
+                if state.handles.has_appender() { OpenMode::Append } else { OpenMode::Plain },
+            )
         };
         if !self.offers.lock().insert(ino) {
             return;
         }
         let files = Arc::clone(self);
         self.env.spawn(async move {
-            if let Err(error) = files.accept(ino, Access { read: !write, write }).await {
+            if let Err(error) = files.accept(ino, Access { read: !write, write }, mode, Until::NEVER).await {
                 log::debug!("inode {ino}: cannot take an offered grant: {error}");
             }
             files.offers.lock().remove(&ino);
         });
     }
 
-    async fn accept(self: &Arc<Self>, ino: Ino, access: Access) -> Result<()> {
-        let caller = self.reopener(ino).await?;
-        let (_, file) = self.open_file(ino, access, OpenMode::Plain, caller, Until::NEVER).await?;
+    /// Waits for the write grant of a file that other clients append to. Returns the attributes, unless appends must take the lock.
+    pub(crate) async fn take_turn(self: &Arc<Self>, inode: &Inode, until: Until) -> Option<CachedAttr> {
+        let opened =
+            self.accept(inode.ino, Access { read: false, write: true }, OpenMode::Append, until).await;
+        // The descriptor stays valid where a new open is refused.
+        opened
+            .inspect_err(|_| inode.lock().handles.is_turn_refused = true)
+            .ok()
+            .filter(|_| inode.lock().may_buffer())
+    }
+
+    async fn accept(
+        self: &Arc<Self>,
+        ino: Ino,
+        access: Access,
+        mode: OpenMode,
+        until: Until,
+    ) -> Result<CachedAttr> {
+        let caller = until.bound(self.reopener(ino)).await??;
+        let (attr, file) = self.open_file(ino, access, mode, caller, until).await?;
+        let may_have_pages = file.open().inode.lock().handles.iter().any(|(handle, _)| !handle.appends());
         self.release(file);
-        // As at an application's open under a new grant, the kernel drops the pages from before it.
-        self.cache.invalidate(ino).await;
-        Ok(())
+        if may_have_pages {
+            // As at an application's open under a new grant, the kernel drops the pages from before it.
+            self.cache.invalidate(ino).await;
+        }
+        Ok(attr)
     }
 }

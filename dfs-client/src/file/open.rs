@@ -39,11 +39,14 @@ pub(crate) enum Truncate<N: Net> {
 pub(crate) enum OpenMode {
     Plain,
     Truncate,
+    /// Opens it as an [appender](Handle::for_append).
+    Append,
     /// Runs the file as a program.
     Execute,
     /// Restores an open of an earlier session.
     Reopen {
         executes: bool,
+        appends: bool,
     },
 }
 
@@ -108,7 +111,7 @@ impl<N: Net> Files<N> {
     ) -> Result<(CachedAttr, FileHandle)> {
         let truncate = match mode {
             OpenMode::Truncate => Some(Box::pin(self.order_truncation(ino, access, until)).await?),
-            OpenMode::Plain | OpenMode::Execute | OpenMode::Reopen { .. } => None,
+            OpenMode::Plain | OpenMode::Append | OpenMode::Execute | OpenMode::Reopen { .. } => None,
         };
         let truncates = matches!(truncate, Some(Truncate::Gated(_) | Truncate::Blind));
         loop {
@@ -118,8 +121,10 @@ impl<N: Net> Files<N> {
                 OpenMode::Plain | OpenMode::Truncate if shares => handle.for_shared_database(),
                 OpenMode::Plain | OpenMode::Truncate => handle,
                 OpenMode::Execute => handle.for_execute(),
-                OpenMode::Reopen { executes: false } => handle.for_reopen(),
-                OpenMode::Reopen { executes: true } => handle.for_reopen().for_execute(),
+                OpenMode::Append => handle.for_append(),
+                OpenMode::Reopen { executes: true, .. } => handle.for_reopen().for_execute(),
+                OpenMode::Reopen { appends: true, .. } => handle.for_reopen().for_append(),
+                OpenMode::Reopen { .. } => handle.for_reopen(),
             };
             let incarnation = self.session.incarnation();
             let make = |creds| Open { ino, handle, access, truncate: truncates, creds };
@@ -169,6 +174,7 @@ impl<N: Net> Files<N> {
         } else {
             state.take_attr(&attr, reply.index);
         }
+        state.handles.is_turn_refused = grant.kind == GrantKind::None && !state.may_cache();
         if let Some(idle) = state.handles.insert(handle, access) {
             self.idle.lock().remove(&idle);
         }

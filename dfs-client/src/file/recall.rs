@@ -1,6 +1,6 @@
 //! Returns a grant that the master has recalled or has not renewed.
 //!
-//! The order is:
+//! A client that is appending first continues for up to [`TURN_MAX`]. The order is then:
 //! 1. New writes wait.
 //! 2. Dirty data is written and committed.
 //! 3. Reads and writes switch to the uncached path.
@@ -10,16 +10,23 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use dfs_proto::ids::{GrantId, Ino, LogIndex};
 use dfs_proto::meta::GrantBack;
 use dfs_proto::planted;
+use tokio::time::{Instant, sleep};
 
 use crate::deadline::Until;
 use crate::file::Files;
 use crate::inode::{Inode, State};
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
+
+/// How long appends continue after a recall. A hand-over takes about eight round trips, in which nobody appends.
+const TURN_MAX: Duration = Duration::from_millis(20);
+/// A turn ends early after this time without an append.
+const TURN_IDLE: Duration = Duration::from_millis(2);
 
 /// A grant that is being returned.
 #[derive(Clone, Copy, Debug)]
@@ -64,11 +71,29 @@ impl<N: Net> Files<N> {
     pub(crate) fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
         self.session.assert_in_step();
         if let Some(inode) = self.inodes.get(ino) {
-            self.give_back(&inode, &mut inode.lock(), id);
+            let mut state = inode.lock();
+            if state.grant().id != id || !state.handles.has_appender() {
+                self.give_back(&inode, &mut state, id);
+            } else if self.returns.lock().begin(ino, id) {
+                self.env.spawn(Arc::clone(self).end_turn(Arc::clone(&inode), id));
+            }
         } else if self.returns.lock().begin(ino, id) {
             let (files, incarnation) = (Arc::clone(self), self.session.incarnation());
             let back = vec![GrantReturn { ino, grant: id, left: None }];
             self.env.spawn(async move { files.send_returns(back, incarnation).await });
+        }
+    }
+
+    /// Starts to return a recalled grant once its appenders pause, or their time is up.
+    async fn end_turn(self: Arc<Self>, inode: Arc<Inode>, id: GrantId) {
+        let end = Instant::now() + TURN_MAX;
+        loop {
+            let before = inode.lock().writeback.writes();
+            sleep(TURN_IDLE).await;
+            let mut state = inode.lock();
+            if (state.handles.appending == 0 && state.writeback.writes() == before) || Instant::now() >= end {
+                return self.drain_grant(&inode, &mut state, Some(id));
+            }
         }
     }
 

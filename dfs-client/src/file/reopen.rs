@@ -237,7 +237,7 @@ impl<N: Net> Files<N> {
         self.open_file(
             ino,
             file.access(),
-            OpenMode::Reopen { executes: file.executes() },
+            OpenMode::Reopen { executes: file.executes(), appends: file.appends() },
             caller,
             Until::NEVER,
         )

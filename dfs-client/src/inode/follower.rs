@@ -27,6 +27,20 @@ impl Follower {
         self.end = offset.saturating_add(len);
     }
 
+    /// Records that a plain read has filled a kernel's pages. It fills some again after each write, so only new data counts.
+    pub(crate) fn note_fill(&mut self, offset: u64, len: u64, is_at_end: bool) {
+        let end = offset.saturating_add(len);
+        if offset == 0 || offset > self.end {
+            self.note_read(offset, len, is_at_end);
+        } else if end > self.end {
+            self.note_read(self.end, end - self.end, is_at_end);
+        }
+    }
+
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.is_excluded
+    }
+
     pub(crate) fn is_following(&self) -> bool {
         self.reads >= READS_MIN && !self.is_excluded
     }

@@ -54,6 +54,11 @@ impl State {
         self.grant().kind == GrantKind::Write
     }
 
+    /// Returns whether an appender should ask for the write grant.
+    pub(crate) fn needs_turn(&self) -> bool {
+        !self.may_buffer() && !self.handles.is_turn_refused
+    }
+
     /// Returns whether a grant is held and is not being returned.
     pub(crate) fn is_granted(&self) -> bool {
         self.may_cache() && !self.gate.has_drains()

@@ -273,6 +273,19 @@ impl FileHandle {
         self.0.first_id.executes()
     }
 
+    /// Returns whether the file was opened with [`Client::open_to_append`](crate::Client::open_to_append).
+    #[must_use]
+    pub fn appends(&self) -> bool {
+        self.0.first_id.appends()
+    }
+
+    /// Returns whether the handle is a follower, or `None` if it cannot become one.
+    #[must_use]
+    pub fn follows(&self) -> Option<bool> {
+        let follower = self.0.follower.lock();
+        (!self.access().write && !self.executes() && !follower.is_excluded()).then(|| follower.is_following())
+    }
+
     /// Returns what a crash would cost this handle now. One that has failed counts as having lost both.
     #[must_use]
     pub fn at_risk(&self) -> AtRisk {

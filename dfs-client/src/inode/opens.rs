@@ -28,6 +28,10 @@ pub(crate) struct Handles {
     idle: Option<u64>,
     /// Counts the opens of this inode.
     opens: u64,
+    /// An appender's open has brought no grant, so appends take the lock until an offer.
+    pub(crate) is_turn_refused: bool,
+    /// The appends in progress that may wait for something.
+    pub(crate) appending: usize,
 }
 
 impl Handles {
@@ -61,6 +65,10 @@ impl Handles {
 
     pub(crate) fn has_writer(&self) -> bool {
         self.open.values().any(|access| access.write)
+    }
+
+    pub(crate) fn has_appender(&self) -> bool {
+        self.open.keys().any(|handle| handle.appends())
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Handle, &Access)> {

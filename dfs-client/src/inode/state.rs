@@ -342,8 +342,11 @@ impl State {
     ) -> (Commit, CommitScope) {
         let may_have_grown = !synced.is_empty() && (self.is_shared() || self.size.acknowledged() > size);
         let pending = self.attrs.pending();
+        // A batch can end within an append. If this client crashed then, another would continue the torn line.
+        let first_buffered =
+            self.buffer.start().map(|start| if self.handles.has_appender() { 0 } else { start });
         let commit = Commit {
-            size_at_least: self.size.uncommitted_prefix(self.buffer.start()),
+            size_at_least: self.size.uncommitted_prefix(first_buffered),
             mtime: self.attrs.is_touched().then_some(SetTime::Now),
             synced: synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
             durable,

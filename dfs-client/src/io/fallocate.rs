@@ -183,7 +183,7 @@ impl<N: Net> Io<N> {
     /// Zeroes a range on the replicas and in the write buffer. Sets `is_sent` once zeros may have reached the replicas.
     pub(crate) async fn punch_in_session(
         self: &Arc<Self>,
-        open: &OpenFile,
+        open: &Arc<OpenFile>,
         offset: u64,
         len: u64,
         is_sent: &mut bool,
@@ -192,6 +192,7 @@ impl<N: Net> Io<N> {
         let inode = &open.inode;
         self.check_writer(open, offset, len, false)?;
         let end = offset.saturating_add(len);
+        let _alone = self.locks.exclude_appenders(open, until).await?;
         self.replace_set_mtime(inode, until).await?;
         let barrier = self.close_gate(inode, until).await?;
         let emptied = self.put_zeros(inode, (offset, end), 0, is_sent, until).await?;
@@ -225,6 +226,7 @@ impl<N: Net> Io<N> {
     ) -> Result<()> {
         let inode = &open.inode;
         self.check_writer(&open, 0, size, false)?;
+        let _alone = self.locks.exclude_appenders(&open, until).await?;
         let barrier = self.close_gate(inode, until).await?;
         {
             let mut state = inode.lock();

@@ -55,6 +55,8 @@ pub(crate) struct Write<'a> {
     pub(crate) follows: Option<u64>,
     /// A size epoch in which the data lies within the file. If it is written through in that epoch, its commit is left to the next flush.
     pub(crate) within: Option<SizeEpoch>,
+    /// Without a grant, the caller may ask for its turn instead of the lock.
+    pub(crate) takes_turn: bool,
 }
 
 impl Write<'_> {
@@ -367,7 +369,9 @@ impl<N: Net> Io<N> {
     }
 
     /// Buffers a write or writes it through. `done` records which pieces have reached the replicas. An append that is written
-    /// through puts its lock into `appending`, unless the caller has it from an earlier one.
+    /// through puts its lock into `appending`, unless the caller has it from an earlier one. So does any such write of an appender.
+    ///
+    /// Returns `None` if the caller must ask for its turn first.
     pub(crate) async fn write_in_session(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,
@@ -375,7 +379,7 @@ impl<N: Net> Io<N> {
         appending: &mut Option<Reserved<N>>,
         done: &mut Placed,
         until: Until,
-    ) -> Result<usize> {
+    ) -> Result<Option<usize>> {
         let (inode, Write { offset, data, runs, append, .. }) = (&open.inode, write);
         let span = Span { offset, len: len_of(data.len())?, append };
         self.check_writer(open, offset, span.len, append)?;
@@ -386,12 +390,15 @@ impl<N: Net> Io<N> {
             let mut freed = std::pin::pin!(self.env.memory.freed.notified());
             freed.as_mut().enable();
             // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
-            let needs_turn = append && appending.is_none();
+            let needs_turn = (append || open.id.appends()) && appending.is_none();
             let turn = if needs_turn { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
             let buffered = self.buffer(open, span, (data, runs), debit.is_some(), BACKLOG_RESUME)?;
             drop(turn);
             match buffered {
-                Buffered::Done => return Ok(data.len()),
+                Buffered::Done => return Ok(Some(data.len())),
+                Buffered::Admit | Buffered::Through if write.takes_turn && inode.lock().needs_turn() => {
+                    return Ok(None);
+                }
                 Buffered::Renew => self.rpc.renew(until).await?,
                 Buffered::Touch => self.replace_set_mtime(inode, until).await?,
                 Buffered::Admit => {
@@ -405,7 +412,7 @@ impl<N: Net> Io<N> {
                         *appending = Some(self.locks.begin_append(open, until).await?);
                     }
                     if self.write_through(open, write, done, until).await? {
-                        return Ok(data.len());
+                        return Ok(Some(data.len()));
                     }
                 }
                 Buffered::Wait => {

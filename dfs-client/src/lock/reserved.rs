@@ -47,6 +47,15 @@ impl<N: Net> Locks<N> {
         self.reserve(file, Range::APPEND, Some(turn), until).await
     }
 
+    /// Takes the append lock if the handle is an appender, beside which another client may buffer writes.
+    pub(crate) async fn exclude_appenders(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        until: Until,
+    ) -> Result<Option<Reserved<N>>> {
+        if file.id.appends() { Box::pin(self.begin_append(file, until)).await.map(Some) } else { Ok(None) }
+    }
+
     /// Waits until this client alone has a reserved range. `turn` is released after the range.
     pub(crate) async fn reserve(
         self: &Arc<Self>,

@@ -14,7 +14,7 @@ use crate::activity::Resource;
 use crate::client::Client;
 use crate::config::Queueing;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, OpenFile};
+use crate::inode::{FileHandle, Inode, OpenFile};
 use crate::io::{Placed, Seek, Write};
 use crate::lock::Reserved;
 use crate::net::Net;
@@ -39,6 +39,22 @@ impl<N: Net> std::fmt::Debug for AppendLock<N> {
     }
 }
 
+/// Counts an append as in progress until it is dropped, so that its client's turn does not end before it.
+struct Appending(Arc<Inode>);
+
+impl Appending {
+    fn begin(inode: &Arc<Inode>) -> Appending {
+        inode.lock().handles.appending += 1;
+        Appending(Arc::clone(inode))
+    }
+}
+
+impl Drop for Appending {
+    fn drop(&mut self) {
+        self.0.lock().handles.appending -= 1;
+    }
+}
+
 impl<N: Net> Client<N> {
     /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
     pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
@@ -52,6 +68,22 @@ impl<N: Net> Client<N> {
         let follows = !handle.access().write && handle.0.follower.lock().is_following();
         let data = self.read_as(handle, offset, len, follows).await?;
         handle.0.follower.lock().note_read(offset, data.len() as u64, data.len() < len as usize);
+        Ok(data)
+    }
+
+    /// Works like [`Client::read_uncached`] for a kernel that fills its pages. `is_plain` says that a read(2) has asked for the size
+    /// and waits for them. If any other call may need them, use [`Client::read`].
+    pub async fn read_pages(
+        &self,
+        handle: &FileHandle,
+        offset: u64,
+        len: u32,
+        is_plain: bool,
+    ) -> Result<Bytes> {
+        let data = self.read_as(handle, offset, len, handle.follows() == Some(true)).await?;
+        if is_plain {
+            handle.0.follower.lock().note_fill(offset, data.len() as u64, data.len() < len as usize);
+        }
         Ok(data)
     }
 
@@ -118,7 +150,11 @@ impl<N: Net> Client<N> {
     /// - [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
     /// - [`Error::Io`] if the session has ended while the data was on its way. The write may have taken effect.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
-        self.write_part(handle, offset, data, append, &mut AppendLock::default()).await
+        let whole = 0..data.len();
+        let takes_turn = append && handle.appends();
+        let write =
+            Write { offset, data: &data, runs: &[whole], append, follows: None, within: None, takes_turn };
+        self.write_runs(handle, write, &mut AppendLock::default()).await
     }
 
     /// Works like [`Client::write`], for a call that comes in several parts. All parts of an append must get the same `lock`. A part
@@ -134,7 +170,15 @@ impl<N: Net> Client<N> {
         let whole = 0..data.len();
         self.write_runs(
             handle,
-            Write { offset, data: &data, runs: &[whole], append, follows: lock.end, within: None },
+            Write {
+                offset,
+                data: &data,
+                runs: &[whole],
+                append,
+                follows: lock.end,
+                within: None,
+                takes_turn: false,
+            },
             lock,
         )
         .await
@@ -143,7 +187,7 @@ impl<N: Net> Client<N> {
     pub(super) async fn write_runs(
         &self,
         handle: &FileHandle,
-        write: Write<'_>,
+        mut write: Write<'_>,
         lock: &mut AppendLock<N>,
     ) -> Result<usize> {
         let env = &self.shared.env;
@@ -151,7 +195,28 @@ impl<N: Net> Client<N> {
         let until = env.default_deadline();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
-            match self.shared.io.write_in_session(&open, write, &mut lock.reserved, &mut done, until).await {
+            let _appending = write.append.then(|| Appending::begin(&open.inode));
+            let mut written = self
+                .shared
+                .io
+                .write_in_session(&open, write, &mut lock.reserved, &mut done, until)
+                .await
+                .transpose();
+            if written.is_none() {
+                // If the turn ends before this append, the lock ensures its progress.
+                write.takes_turn = false;
+                Box::pin(self.take_turn(&open.inode, until)).await;
+                written = Box::pin(self.shared.io.write_in_session(
+                    &open,
+                    write,
+                    &mut lock.reserved,
+                    &mut done,
+                    until,
+                ))
+                .await
+                .transpose();
+            }
+            match written.unwrap_or(Err(Error::Io)) {
                 // A new session must not repeat what may have taken effect: another client may have overwritten it since.
                 Err(error) if done.is_empty() => {
                     lock.reserved = None;
@@ -162,6 +227,14 @@ impl<N: Net> Client<N> {
                     return result.inspect(|len| env.count(Moved::Written(*len as u64), prepaid));
                 }
             }
+        }
+    }
+
+    async fn take_turn(&self, inode: &Inode, until: Until) {
+        let attr = self.shared.files.take_turn(inode, until).await;
+        if let Some(attr) = attr.filter(|attr| !self.is_unprivileged(attr.ino)) {
+            // The next append needs these. While it waited for them, the turn would end.
+            _ = self.xattr_summary(&attr).await;
         }
     }
 

@@ -109,6 +109,7 @@ impl<N: Net> Client<N> {
                 append: false,
                 follows: None,
                 within,
+                takes_turn: false,
             };
             self.write_runs(handle, write, &mut AppendLock::default()).await?;
         }

@@ -16,6 +16,8 @@ use crate::lease::{CachedAttr, LeaseStamp};
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
+const WRITE_ONLY: Access = Access { read: false, write: true };
+
 impl<N: Net> Client<N> {
     /// Creates and opens a file that has no name and inherits from the directory `parent`. The file is freed at its
     /// last close, or with the session, unless [`Client::link_unnamed`] gives it a name.
@@ -83,7 +85,28 @@ impl<N: Net> Client<N> {
             shared.namespace.note_writer(caller, Some(parent), Some(&file));
             return Ok((created.attr, file));
         }
-        self.request_create(parent, Name::from(name), mode, access, (exclusive, truncate), caller).await
+        self.request_create(parent, Name::from(name), mode, (access, false), (exclusive, truncate), caller)
+            .await
+    }
+
+    /// Works like [`Client::create`], and opens the file like [`Client::open_to_append`]. The creation is never queued.
+    pub async fn create_to_append(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        mode: impl Into<NewMode>,
+        (exclusive, truncate): (bool, bool),
+        caller: Caller,
+    ) -> Result<(CachedAttr, FileHandle)> {
+        self.request_create(
+            parent,
+            Name::from(name),
+            mode.into(),
+            (WRITE_ONLY, true),
+            (exclusive, truncate),
+            caller,
+        )
+        .await
     }
 
     async fn request_create(
@@ -91,12 +114,13 @@ impl<N: Net> Client<N> {
         parent: Ino,
         name: Name,
         mode: NewMode,
-        access: Access,
+        (access, appends): (Access, bool),
         (exclusive, truncate): (bool, bool),
         caller: Caller,
     ) -> Result<(CachedAttr, FileHandle)> {
         let shared = Arc::clone(&self.shared);
         let (until, handle) = (shared.env.default_deadline(), shared.session.handle());
+        let handle = if appends { handle.for_append() } else { handle };
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
@@ -156,6 +180,18 @@ impl<N: Net> Client<N> {
         }
         let mode = if truncate { OpenMode::Truncate } else { OpenMode::Plain };
         let (_, file) = shared.files.open_file(ino, access, mode, caller, until).await?;
+        shared.namespace.note_writer(caller, None, Some(&file));
+        Ok(file)
+    }
+
+    /// Opens a file write-only, for appends. Clients that do so take turns at buffering theirs. Other writes are slower than through
+    /// a handle from [`Client::open`].
+    pub async fn open_to_append(&self, ino: Ino, caller: Caller) -> Result<FileHandle> {
+        check_live(ino)?;
+        let shared = &self.shared;
+        let (until, caller) = (shared.env.default_deadline(), shared.env.mapped(caller));
+        shared.io.commit_deferred(ino, until).await?;
+        let (_, file) = shared.files.open_file(ino, WRITE_ONLY, OpenMode::Append, caller, until).await?;
         shared.namespace.note_writer(caller, None, Some(&file));
         Ok(file)
     }

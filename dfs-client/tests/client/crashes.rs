@@ -125,7 +125,8 @@ async fn only_the_final_close_of_a_failed_handle_consumes_the_loss() {
             (net.world().master.files[&ino].attr.btime, AtRisk { writes: true, locks: false });
         crashed.hand_over(&[]).unwrap();
         net.world().master.end_sessions();
-        let open = CrashedFile { ino, btime, access: RW, executes: false, cached: true, at_risk };
+        let open =
+            CrashedFile { ino, btime, access: RW, executes: false, appends: false, cached: true, at_risk };
         let Successor { client, files } =
             inherit(&net, Handover::after_crash(crashed.session(), &[open], &[], QueueAtRisk::default()));
         if closes {

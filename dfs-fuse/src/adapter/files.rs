@@ -21,6 +21,7 @@ use super::{GENERATION, Shared, empty};
 use crate::device::RESENT;
 use crate::inodes::NameHash;
 use crate::page_cache::{Fill, Mark, Route, Transfer, Work};
+use crate::procfs::call::{self, Kind};
 use crate::saved::{Entry, Record, flag};
 
 /// The kernel-internal flag of an open for execve(2), which FUSE passes on.
@@ -83,6 +84,8 @@ pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, r
             Box::pin(unless_running(|| opener.client.open_program(ino, caller))).await?
         } else if opener.disk_cache.is_some() && flags & (OPEN_FLAGS | libc::O_ACCMODE) == OPEN_FLAGS {
             Box::pin(opener.client.open_to_warm(ino, caller)).await?
+        } else if only_appends(flags) {
+            Box::pin(unless_running(|| opener.client.open_to_append(ino, caller))).await?
         } else {
             // O_TRUNC comes as a request of its own, see [`super::init`].
             unless_running(|| opener.client.open(ino, access(flags), false, caller)).await?
@@ -151,6 +154,7 @@ impl Shared {
             (flag::READ, file.access().read),
             (flag::WRITE, file.access().write),
             (flag::EXECUTES, file.executes()),
+            (flag::APPENDS, file.appends()),
             (flag::CACHED, file.cached()),
             (flag::DIRECT, direct),
             (flag::APPEND_ONLY, append_only),
@@ -201,6 +205,10 @@ fn open_flags(file: &OpenFile, flags: i32) -> FopenFlags {
     mode
 }
 
+fn only_appends(flags: i32) -> bool {
+    flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND
+}
+
 /// Returns the access mode in the flags of open(2).
 fn access(flags: i32) -> Access {
     match flags & libc::O_ACCMODE {
@@ -224,7 +232,12 @@ pub(crate) fn create(
     let operation = async move {
         let (exclusive, truncate) = (flags & libc::O_EXCL != 0, flags & libc::O_TRUNC != 0);
         let create = || opener.client.create(parent, &name, mode, access(flags), exclusive, truncate, caller);
-        let (attr, file) = unless_running(create).await?;
+        let to_append = || opener.client.create_to_append(parent, &name, mode, (exclusive, truncate), caller);
+        let (attr, file) = if only_appends(flags) {
+            Box::pin(unless_running(to_append)).await?
+        } else {
+            unless_running(create).await?
+        };
         if truncate && !file.cached() {
             opener.pages.truncated(attr.ino).await;
         }
@@ -327,7 +340,9 @@ pub(crate) fn read(
         }
         loop {
             // An asynchronous O_DIRECT read ends at the kernel's cached size.
-            let data = if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
+            let data = if fills_pages && file.cached() && file.follows().is_some() {
+                Box::pin(reader.fill_pages(&file, pid, offset, size)).await?
+            } else if fills_pages || file.cached() || flags & libc::O_DIRECT != 0 {
                 reader.client.read(&file, offset, size).await?
             } else {
                 reader.client.read_uncached(&file, offset, size).await?
@@ -348,6 +363,19 @@ pub(crate) fn read(
 }
 
 impl Shared {
+    /// Reads into the pages of a descriptor that may become a follower. Only the caller's system call tells a read(2), which has
+    /// asked for the size, from a page fault or a transfer. Read-ahead outlasts its call, so any other call shows nothing.
+    async fn fill_pages(&self, file: &Opened, pid: u32, offset: u64, size: u32) -> Result<Bytes, Error> {
+        let kind =
+            if self.pages.own_size(file).is_some() { Some(Kind::Other) } else { call::kind(pid).await };
+        if matches!(kind, None | Some(Kind::Transfer | Kind::SubmitAio)) {
+            return self.client.read(file, offset, size).await;
+        }
+        // A follower waits for the writer's commit, whose callback must therefore not wait for these pages.
+        let _holds_pages = (file.follows() == Some(true)).then(|| self.pages.append_waits(file.ino()));
+        self.client.read_pages(file, offset, size, kind == Some(Kind::Read)).await
+    }
+
     fn before_fill(&self, fill: &mut Option<Fill>, data: &[u8]) -> Option<Work<'static>> {
         self.pages.before_fill(fill.as_mut()?, data)
     }

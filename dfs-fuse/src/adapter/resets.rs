@@ -66,9 +66,16 @@ pub(super) async fn refuse_undo(pid: u32, risk: Risk) -> Result<(), Error> {
     let is_undo = match call::kind(pid).await {
         Some(Kind::Write | Kind::WriteVector | Kind::WriteWithFlags | Kind::SubmitAio) => true,
         Some(Kind::Ftruncate) => false,
-        Some(Kind::Rename | Kind::RenameAt | Kind::Syncfs | Kind::Other) | None => {
-            risk == Risk::LaggingAfterFailure
-        }
+        Some(
+            Kind::Rename
+            | Kind::RenameAt
+            | Kind::Syncfs
+            | Kind::Read
+            | Kind::Transfer
+            | Kind::Name
+            | Kind::Other,
+        )
+        | None => risk == Risk::LaggingAfterFailure,
     };
     if is_undo { Err(Error::Locked) } else { Ok(()) }
 }

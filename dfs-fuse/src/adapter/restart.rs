@@ -90,6 +90,7 @@ impl Inherited {
                 btime,
                 access: Access { read: flags.any(flag::READ), write: flags.any(flag::WRITE) },
                 executes: flags.any(flag::EXECUTES),
+                appends: flags.any(flag::APPENDS),
                 cached: flags.any(flag::CACHED),
                 at_risk: AtRisk { writes: flags.any(flag::BUFFERED), locks: flags.any(flag::LOCKED) },
             });

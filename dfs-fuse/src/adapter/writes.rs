@@ -155,6 +155,12 @@ impl Shared {
             ticket.turn().await;
         }
         let append = call.and_then(|call| call.appends).unwrap_or(request.has(libc::O_APPEND));
+        let is_whole = file.appends()
+            && rest.is_none()
+            && call.map_or(write.is_alone && !request.has(libc::O_DIRECT), |call| call.bytes == len);
+        if is_whole {
+            self.pages.call_is_whole(ino);
+        }
         let (mut lock, bytes) = match rest.filter(|rest| Some(rest.call) == call && rest.offset == offset) {
             Some(rest) => (rest.lock.unwrap_or_default(), rest.bytes),
             None => (AppendLock::default(), call.map_or(len, |call| call.bytes)),
@@ -166,7 +172,11 @@ impl Shared {
             self.pages.drop_pages(ino).await;
         }
         let holds_page = (append && !file.direct).then(|| self.pages.append_waits(ino));
-        let result = self.client.write_part(file, offset, data, append, &mut lock).await;
+        let result = if is_whole {
+            Box::pin(self.client.write(file, offset, data, append)).await
+        } else {
+            self.client.write_part(file, offset, data, append, &mut lock).await
+        };
         drop(holds_page);
         match call.filter(|_| append && result.is_ok() && bytes > len) {
             Some(call) => {

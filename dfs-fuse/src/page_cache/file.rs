@@ -39,7 +39,7 @@ pub(crate) struct CachedFile {
     pub(super) reads: Option<watch::Sender<u32>>,
     /// The same for the writebacks of mapped pages.
     pub(super) writebacks: Option<watch::Sender<u32>>,
-    /// The same for the appends through the pages, which can hold one while they wait for another client's append.
+    /// The same for the appends and the followers' reads through the pages, which can hold one while they wait for another client.
     pub(super) appends: Option<watch::Sender<u32>>,
     /// The same for the notifications that raise the size.
     pub(super) raises: Option<watch::Sender<u32>>,

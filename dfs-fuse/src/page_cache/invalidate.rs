@@ -301,7 +301,14 @@ impl Invalidator {
     /// Returns a future that resolves once no append is in progress, if there may be one.
     pub(crate) fn after_appends(&self, ino: Ino) -> Option<Work<'static>> {
         let may_append = self.file(ino, |file| file.size.may_continue && !file.is_truncating());
-        may_append.then(|| Box::pin(self.reset(ino)) as Work<'static>)
+        let (this, reset) = (self.clone(), may_append.then(|| self.reset(ino))?);
+        Some(Box::pin(async move {
+            // The next call may get the inode's lock first, and then wait for its turn.
+            let mut reset = std::pin::pin!(reset);
+            while timeout(APPLY_TIME, &mut reset).await.is_err()
+                && this.file(ino, |file| file.size.may_continue)
+            {}
+        }))
     }
 
     /// Starts to update the files in a callback. Call it in the order of the callbacks. Their writers wait for the future.

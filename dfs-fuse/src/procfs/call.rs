@@ -36,6 +36,10 @@ pub(crate) enum Kind {
     Rename,
     RenameAt,
     Syncfs,
+    /// `read`, `pread` and their vector forms, in 64-bit programs.
+    Read,
+    /// `sendfile`, `splice`, `copy_file_range` and `io_uring_enter`, in those.
+    Transfer,
     /// One of [`NAME_CALLS`].
     Name,
     Other,
@@ -55,6 +59,14 @@ const NATIVE: &[(c_long, Kind)] = &[
     (if IS_X86 { 264 } else { 38 }, Kind::RenameAt),
     (libc::SYS_renameat2, Kind::RenameAt),
     (libc::SYS_syncfs, Kind::Syncfs),
+    (libc::SYS_read, Kind::Read),
+    (libc::SYS_pread64, Kind::Read),
+    (libc::SYS_readv, Kind::Read),
+    (libc::SYS_preadv, Kind::Read),
+    (if IS_X86 { 40 } else { 71 }, Kind::Transfer),
+    (libc::SYS_splice, Kind::Transfer),
+    (libc::SYS_copy_file_range, Kind::Transfer),
+    (libc::SYS_io_uring_enter, Kind::Transfer),
 ];
 
 /// The calls of 64-bit programs that open, create or remove a name.

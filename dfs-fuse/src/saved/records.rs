@@ -44,6 +44,8 @@ pub(crate) mod flag {
     pub(crate) const IN_DOUBT: u64 = 1 << 19;
     /// The inode was created with O_TMPFILE and has no name.
     pub(crate) const UNNAMED: u64 = 1 << 20;
+    /// The file was opened write-only with `O_APPEND`.
+    pub(crate) const APPENDS: u64 = 1 << 21;
 
     /// Returns the flags whose condition is true.
     pub(crate) fn those(flags: &[(u64, bool)]) -> u64 {

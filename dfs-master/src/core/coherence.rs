@@ -140,7 +140,20 @@ impl Coherence {
         access: Access,
         cache: bool,
     ) -> Grant {
-        self.grants.open(ino, session, handle, access, cache)
+        // An appender that has the append lock writes without a grant.
+        let is_raced =
+            self.grants.is_open_by_other_writer(ino, session) && self.locks.is_used(ino, Some(session));
+        self.grants.open(ino, session, handle, access, cache && !is_raced)
+    }
+
+    /// Records the open whose reply brings an appender's Write grant.
+    pub(crate) fn note_turn(&mut self, ino: Ino, open: dfs_proto::ids::RequestId) {
+        self.grants.note_sent(ino, open);
+    }
+
+    /// Returns whether a session may write to the file before its next request to the master.
+    pub(crate) fn has_active_writer(&self, ino: Ino) -> bool {
+        self.grants.is_written(ino) && (!self.grants.is_between_turns(ino) || self.locks.is_used(ino, None))
     }
 
     /// Records that the session no longer waits for other sessions' grants.

@@ -139,6 +139,7 @@ impl Core {
         self.dir_recalls_tick();
         self.fs_decide(|fs, cx| fs.pending_sizes_tick(cx));
         self.size_queries_tick();
+        self.append_turns_tick();
         self.closing_locks_tick();
         self.review_servers(stall_ms);
         self.pass_inventory_turns();

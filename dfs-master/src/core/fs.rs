@@ -11,6 +11,7 @@ mod dir_recalls;
 mod pending_sizes;
 pub(crate) mod size_query;
 pub(crate) mod open;
+mod turns;
 mod locate;
 mod capabilities;
 mod commit;

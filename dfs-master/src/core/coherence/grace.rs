@@ -52,6 +52,15 @@ impl Core {
         self.coherence.sessions.unresumed().any(|session| self.state.claims.has(session, ino))
     }
 
+    /// Returns whether the file has several writers, of which one has yet to resume and may buffer appends. Its size is unknown until
+    /// then, or until that session's cache lease has ended.
+    pub(crate) fn awaits_appender(&self, ino: Ino) -> bool {
+        let claims = &self.state.claims;
+        self.coherence.may_have_old_leases(&self.state, self.now.mono)
+            && self.is_claimed_by_unresumed(ino)
+            && claims.sessions().filter(|session| claims.has(*session, ino)).nth(1).is_some()
+    }
+
     /// Returns whether a session that has not resumed yet may hold a write open, a valid grant or a lock on the inode.
     pub(crate) fn is_in_grace(&self, ino: Ino) -> bool {
         ino < self.coherence.grace.floor
@@ -79,7 +88,7 @@ impl Core {
             && (missed_a_term || self.now.mono >= self.coherence.grace.caches_end)
     }
 
-    /// Makes a request that depends on the file's data wait for another session's buffered writes. Only a follower, or a session that
+    /// Makes a request that depends on the file's data wait for another session's buffered writes. Only a follower, an appender or a session that
     /// resumed late, can have a file open while another one holds its Write grant.
     ///
     /// Returns the writer that must flush first, if the request reads through a `follower`. Otherwise the writer's grant is recalled.
@@ -104,7 +113,10 @@ impl Core {
         let grants = &mut self.coherence.grants;
         if follower.is_some_and(|handle| grants.follow(ino, session, handle)) {
             let writer = grants.buffering_writer(ino, session);
-            if writer.is_none_or(|writer| !grants.is_recalled(ino, writer)) {
+            // A grant that appenders pass on is nearly always recalled.
+            if writer.is_none_or(|writer| !grants.is_recalled(ino, writer))
+                || grants.waiting_appenders(ino).next().is_some()
+            {
                 return Ok(writer);
             }
         } else {
@@ -113,6 +125,7 @@ impl Core {
         if grants.has_other_write_grant(ino, session) {
             self.clear_grants(ino, session, false)?;
         }
+        self.coherence.end_grant_wait(ino, session, false);
         Ok(None)
     }
 }

@@ -2,7 +2,7 @@
 //! the sessions that resume.
 //!
 //! Invariant: a Write grant excludes every other grant, and a Read grant excludes another session's open for
-//! writing. A Write grant is issued beside another session's handles only if all are followers (see [`sharing`]).
+//! writing. A Write grant is issued beside another session's handles only if all are followers or appenders (see [`sharing`]).
 //!
 //! A session that meets a conflicting grant retries later. Until then:
 //! - No new conflicting grant is issued. Otherwise a client that keeps opening the file would starve it.
@@ -12,7 +12,7 @@ mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
+use dfs_proto::ids::{GrantId, Handle, Ino, RequestId, SessionId};
 use dfs_proto::meta::{Access, Grant, GrantKind, OpenClaim};
 use dfs_proto::units::Micros;
 
@@ -55,6 +55,8 @@ struct Held {
     grant: Grant,
     /// When the grant was last recalled.
     recalled: Option<Micros>,
+    /// The open of an appender whose reply has the grant.
+    sent_with: Option<RequestId>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -69,6 +71,12 @@ impl Inode {
     fn opened_by_others(&self, session: SessionId, writing: bool) -> bool {
         let counts = |open: &OpenFile| open.write || (!writing && open.following != Following::Yes);
         self.opens.iter().any(|open| open.session != session && counts(open))
+    }
+
+    /// Works like [`Inode::opened_by_others`], but leaves out appenders, beside which a Write grant is safe.
+    fn excludes_buffering(&self, session: SessionId, writing: bool) -> bool {
+        let counts = |open: &OpenFile| open.write || (!writing && open.following != Following::Yes);
+        self.opens.iter().any(|open| open.session != session && counts(open) && !open.appends())
     }
 
     /// Returns the holders of a Write grant, and the sessions with a handle through which a mapping can be written.
@@ -91,12 +99,15 @@ impl Inode {
     /// Returns the strongest grant that the other opens allow `session`.
     fn best_for(&self, session: SessionId, write: bool) -> GrantKind {
         let write = self.writes(session, write);
-        if self.opened_by_others(session, true) || (write && self.opened_by_others(session, false)) {
-            GrantKind::None
-        } else if write {
-            GrantKind::Write
-        } else {
-            GrantKind::Read
+        let takes_turns = || {
+            let mut writers = self.opens.iter().filter(|open| open.write);
+            writers.all(|open| open.appends() && open.following != Following::Never)
+                && !self.excludes_buffering(session, false)
+        };
+        match (write, self.opened_by_others(session, !write)) {
+            (false, false) => GrantKind::Read,
+            (true, is_shared) if !is_shared || takes_turns() => GrantKind::Write,
+            _ => GrantKind::None,
         }
     }
 }
@@ -107,6 +118,8 @@ struct Waiter {
     ino: Ino,
     session: SessionId,
     write: bool,
+    /// It is an appender, which gets its turn as soon as a Write grant is returned.
+    appends: bool,
 }
 
 /// A recall to be sent.
@@ -193,7 +206,7 @@ impl Grants {
         let unused = Inode::default();
         let inode = self.inodes.get(&ino).unwrap_or(&unused);
         let best = inode.best_for(session, write);
-        let mut waiters = self.waiters_for(ino);
+        let mut waiters = self.waiters_for(ino).filter(|waiter| !waiter.appends || best != GrantKind::Write);
         let is_contended =
             waiters.any(|waiter| waiter.session != session && (waiter.write || best == GrantKind::Write));
         // A writer must not keep its Read grant, so a holder is still upgraded. The new grant is recalled once.
@@ -201,18 +214,21 @@ impl Grants {
     }
 
     fn waiters_for(&self, ino: Ino) -> impl Iterator<Item = Waiter> + '_ {
-        let from_here = self.waiters.range(Waiter { ino, session: SessionId(0), write: false }..);
+        let from_here =
+            self.waiters.range(Waiter { ino, session: SessionId(0), write: false, appends: false }..);
         from_here.map(|(waiter, _)| *waiter).take_while(move |waiter| waiter.ino == ino)
     }
 
     /// Records that the session was refused because of [`Grants::conflicts`] and will retry.
     pub(super) fn add_waiter(&mut self, ino: Ino, session: SessionId, write: bool, now: Micros) {
-        self.waiters.insert(Waiter { ino, session, write }, now);
+        self.waiters.insert(Waiter { ino, session, write, appends: false }, now);
     }
 
     /// Removes a waiter whose retry has succeeded.
     pub(crate) fn remove_waiter(&mut self, ino: Ino, session: SessionId, write: bool) {
-        self.waiters.remove(&Waiter { ino, session, write });
+        for appends in [false, true] {
+            self.waiters.remove(&Waiter { ino, session, write, appends });
+        }
     }
 
     /// Removes the waiters that have not retried for [`WAITER_EXPIRY_MS`].
@@ -346,7 +362,12 @@ impl Grants {
         let conflicts = |held: &&Held| {
             let buffers = held.grant.kind == GrantKind::Write;
             if held.session == session {
-                write && inode.opened_by_others(session, buffers)
+                write
+                    && if buffers {
+                        inode.excludes_buffering(session, true)
+                    } else {
+                        inode.opened_by_others(session, false)
+                    }
             } else {
                 write || buffers
             }
@@ -395,7 +416,9 @@ impl Grants {
         *self.handles.entry(open.session).or_default() += 1;
         let inode = self.inodes.entry(ino).or_default();
         inode.opens.push(open);
-        inode.offers.note_open();
+        if !open.appends() {
+            inode.offers.note_open();
+        }
         inode
     }
 
@@ -427,9 +450,14 @@ impl Grants {
             assert!(kind.max(other.kind) == GrantKind::Read, "{grant:?} on {ino} beside {other:?}");
             assert!(grant.id > other.id, "{grant:?} on {ino} is numbered before {other:?}");
         }
-        assert!(!inode.opened_by_others(session, true), "{grant:?} on {ino} beside another session's writer");
+        let is_written = if kind == GrantKind::Write {
+            inode.excludes_buffering(session, true)
+        } else {
+            inode.opened_by_others(session, true)
+        };
+        assert!(!is_written, "{grant:?} on {ino} beside another session's writer");
         self.next += 1;
-        inode.held.push(Held { session, grant, recalled: None });
+        inode.held.push(Held { session, grant, recalled: None, sent_with: None });
         grant
     }
 
@@ -454,7 +482,11 @@ impl Grants {
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
         let inode = self.inodes.entry(ino).or_default();
-        let open = inode.opened_by_others(session, wanted != GrantKind::Write || is_logged);
+        let open = if wanted == GrantKind::Write {
+            inode.excludes_buffering(session, is_logged)
+        } else {
+            inode.opened_by_others(session, true)
+        };
         if wanted == GrantKind::None || clash || open {
             return self.issue(ino, session, GrantKind::None);
         }

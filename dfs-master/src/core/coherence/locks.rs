@@ -232,6 +232,14 @@ impl FileLocks {
         self.by_session.contains(&(session, ino))
     }
 
+    /// Returns whether any session but `except` holds or awaits a lock on the inode.
+    pub(super) fn is_used(&self, ino: Ino, except: Option<SessionId>) -> bool {
+        self.inodes.get(&ino).is_some_and(|inode| {
+            let waiting = inode.waiting.iter().map(|waiting| waiting.owner);
+            inode.held.iter().map(|held| held.owner).chain(waiting).any(|owner| Some(owner.session) != except)
+        })
+    }
+
     fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
         self.by_session.range((session, Ino(0))..=(session, Ino(u64::MAX))).map(|(_, ino)| *ino).collect()
     }
@@ -400,11 +408,14 @@ impl Core {
         if self.is_in_grace(ino) && !planted!(LockTooSoon) {
             return Err(Status::Recalling);
         }
-        self.coherence.grants.forbid_following(ino, client.session);
-        // A follower, or a reader that resumed late, can have the file open beside a Write grant, whose holder grants locks itself.
+        if !range.is_reserved() {
+            self.coherence.grants.forbid_following(ino, client.session);
+        }
+        // A follower, an appender or a reader that resumed late, can have the file open beside a Write grant, whose holder grants locks itself.
         if self.coherence.grants.has_other_write_grant(ino, client.session) {
             self.clear_grants(ino, client.session, false)?;
         }
+        self.coherence.end_grant_wait(ino, client.session, false);
         Ok(())
     }
 
@@ -417,7 +428,10 @@ impl Core {
             self.coherence.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()
         };
         let claims: Vec<LockClaim> = claims.iter().filter(open).copied().collect();
-        claims.iter().for_each(|claim| self.coherence.grants.forbid_following(claim.ino, session));
+        claims
+            .iter()
+            .filter(|claim| !claim.range.is_reserved())
+            .for_each(|claim| self.coherence.grants.forbid_following(claim.ino, session));
         let mut granted = Vec::new();
         let outdated = self.outdated_indexes(session);
         let claimed = self.coherence.locks.claim(session, &claims, &mut granted);

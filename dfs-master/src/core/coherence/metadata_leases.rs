@@ -345,7 +345,8 @@ impl Core {
             }
             // Files that other sessions write get no lease: each write would cause a callback, and buffered writes are
             // reported late.
-            let written = self.coherence.grants.is_open_by_other_writer(ino, session)
+            let written = (self.coherence.grants.is_open_by_other_writer(ino, session)
+                && !self.coherence.grants.has_write_grant(ino, session))
                 || self.is_claimed_by_unresumed(ino)
                 || self.is_granted_to_other(ino, session);
             if flags == BUSY && to.dirs.contains(&ino) && !written {

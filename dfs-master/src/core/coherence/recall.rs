@@ -31,6 +31,37 @@ impl Core {
         Err(Status::Recalling)
     }
 
+    /// Checks that it is the turn of the session's appenders. A session that has waited already does not wait for locks again.
+    ///
+    /// # Errors
+    /// `Recalling`: the session waits for its turn.
+    pub(crate) fn await_append_turn(&mut self, ino: Ino, session: SessionId) -> Result<(), Status> {
+        let has_waited = self.coherence.grants.waiting_appenders(ino).any(|waiter| waiter == session);
+        if self.is_in_grace(ino) || !self.coherence.blocks_appender(ino, session, !has_waited) {
+            return Ok(());
+        }
+        self.recall_for_turn(ino, session);
+        Err(Status::Recalling)
+    }
+
+    /// Recalls the grants for which an appender waits. A recall that overtook its grant would void it, so that no turn made progress.
+    pub(crate) fn recall_for_turn(&mut self, ino: Ino, session: SessionId) {
+        let grants = &mut self.coherence.grants;
+        grants.add_appender(ino, session, self.now.mono);
+        let mut recalls = grants.conflicts(ino, session, true);
+        // The recall of its own grant may have been lost.
+        recalls.extend(grants.is_recalled(ino, session).then(|| RecallOf {
+            session,
+            ino,
+            grant: grants.held(ino, session).id,
+        }));
+        let is_held = |of: SessionId| {
+            grants.sent_with(ino, of).is_some_and(|open| self.engine.replies().is_held((of, open)))
+        };
+        recalls.retain(|recall| !is_held(recall.session));
+        recalls.iter().for_each(|recall| self.send_recall(recall));
+    }
+
     /// Recalls the session's Write grant on the inode, if it has one.
     pub(crate) fn recall_write_grant(&mut self, ino: Ino, session: SessionId) {
         if self.coherence.grants.has_write_grant(ino, session) {
@@ -38,7 +69,7 @@ impl Core {
         }
     }
 
-    /// Offers a grant to a session that has just read or written the file without one, if it is no longer shared.
+    /// Offers a grant to a session that has just used the file without one, if it is no longer shared.
     pub(crate) fn offer_grant(&mut self, ino: Ino, session: SessionId) {
         if self.coherence.grants.take_offer(ino, session, self.now.mono) && !self.is_in_grace(ino) {
             self.notify_session(session, &QuotaNotice { offers: vec![ino], ..QuotaNotice::default() });
@@ -60,6 +91,16 @@ impl Core {
 }
 
 impl Coherence {
+    /// Returns whether a grant must be returned before the turn of the session's appenders. With `minds_locks`, they also wait for the
+    /// end of the other sessions' appends under the lock.
+    pub(crate) fn blocks_appender(&self, ino: Ino, session: SessionId, minds_locks: bool) -> bool {
+        !self.grants.conflicts(ino, session, true).is_empty()
+            || self.grants.is_recalled(ino, session)
+            || (minds_locks
+                && self.locks.is_used(ino, Some(session))
+                && self.grants.would_upgrade(ino, session, true))
+    }
+
     /// Returns whether the inode is unlinked and unused. A record that frees it may already be in flight.
     pub(crate) fn may_be_freed(&self, attr: &meta::Attr) -> bool {
         attr.nlink == 0 && !self.grants.is_in_use(attr.ino)

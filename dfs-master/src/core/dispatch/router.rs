@@ -55,6 +55,8 @@ impl Core {
         };
         if let Err(status) = result {
             self.fail(caller, status);
+        } else if matches!(caller.op, Op::GrantBack | Op::CalledBack | Op::SetLock) {
+            self.serve_append_turns();
         }
     }
 
@@ -222,8 +224,7 @@ impl Core {
                 self.charge_batch(client.session, &batch);
                 self.apply_changes(client, batch)
             }
-            Op::Open => self.open(client, &decode(body)?),
-            Op::Create => self.create(client, &decode(body)?),
+            Op::Open | Op::Create => self.open_in_turn(client, body),
             Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),
             Op::CreateStaged => {
                 let request: meta::CreateStaged = decode(body)?;

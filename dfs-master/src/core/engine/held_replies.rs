@@ -72,6 +72,10 @@ impl HeldReplies {
         self.calls.contains_key(&(session, number))
     }
 
+    pub(crate) fn is_held(&self, request_key: RequestKey) -> bool {
+        self.held.contains_key(&request_key)
+    }
+
     pub(super) fn holds_any(&self) -> bool {
         !self.held.is_empty()
     }

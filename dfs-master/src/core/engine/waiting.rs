@@ -28,6 +28,7 @@ pub(crate) enum Reason {
     Leader,
     DirRecall,
     Truncation,
+    AppendTurn,
     WriterSize,
     Holes,
     RateLimit,
@@ -43,7 +44,7 @@ impl Reason {
             Reason::ClosingLock => 1024,
             Reason::RateLimit => 16_384,
             // This exceeds the servers and clients of a cluster that reconnect together.
-            Reason::Leader | Reason::DirRecall => 4096,
+            Reason::Leader | Reason::DirRecall | Reason::AppendTurn => 4096,
             // All requests in flight of many clients can concern one file.
             Reason::Truncation | Reason::WriterSize | Reason::Holes => 65_536,
         }
@@ -55,6 +56,7 @@ impl Reason {
             Reason::Leader => "leader",
             Reason::DirRecall => "directory-recall",
             Reason::Truncation => "truncation",
+            Reason::AppendTurn => "append-turn",
             Reason::WriterSize => "writer-size",
             Reason::Holes => "hole-removal",
             Reason::RateLimit => "rate-limit",
@@ -75,6 +77,11 @@ pub(crate) enum Wait {
         ino: Ino,
         session: SessionId,
         truncates: bool,
+    },
+    /// The return of the grants that conflict with an appender's open.
+    AppendTurn {
+        ino: Ino,
+        session: SessionId,
     },
     WriterSize(SizeQuery),
     /// The finalization of these chunks.
@@ -122,6 +129,7 @@ impl Wait {
             Wait::RateLimit { until, .. } => (Reason::RateLimit, until.0),
             Wait::DirRecall => (Reason::DirRecall, 0),
             Wait::Truncation { ino, .. } => (Reason::Truncation, ino.0),
+            Wait::AppendTurn { ino, .. } => (Reason::AppendTurn, ino.0),
             Wait::WriterSize(query) => (Reason::WriterSize, query.number),
             Wait::Holes { .. } => (Reason::Holes, 0),
             Wait::ClosingLock(_) => (Reason::ClosingLock, 0),
@@ -132,6 +140,7 @@ impl Wait {
         match *self {
             Wait::Leader(_) | Wait::DirRecall | Wait::RateLimit { .. } => None,
             Wait::Truncation { ino, .. }
+            | Wait::AppendTurn { ino, .. }
             | Wait::Holes { ino, .. }
             | Wait::WriterSize(SizeQuery { ino, .. })
             | Wait::ClosingLock(LockQuery { ino, .. }) => Some(ino),
@@ -153,7 +162,9 @@ impl Waiter {
             // A leader that cannot serve steps down, and the calls of a finalization have their own deadlines.
             Wait::Leader(_) | Wait::Holes { .. } => None,
             Wait::RateLimit { until, .. } => Some(until),
-            Wait::DirRecall | Wait::Truncation { .. } => Some(self.since.plus_ms(REFUSE_AFTER_MS)),
+            Wait::DirRecall | Wait::Truncation { .. } | Wait::AppendTurn { .. } => {
+                Some(self.since.plus_ms(REFUSE_AFTER_MS))
+            }
             Wait::WriterSize(SizeQuery { until, .. }) | Wait::ClosingLock(LockQuery { until, .. }) => {
                 Some(until)
             }

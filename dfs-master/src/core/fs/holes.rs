@@ -46,7 +46,9 @@ impl Core {
             return Err(Status::TooLarge);
         }
         self.state.ns.getattr(*ino)?;
-        let alone = self.coherence.grants().held(*ino, client.session).kind == GrantKind::Write
+        let grants = self.coherence.grants();
+        let alone = (grants.held(*ino, client.session).kind == GrantKind::Write
+            && !grants.is_open_by_other_writer(*ino, client.session))
             || planted!(DropBesideOthers);
         let mut by_primary: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for hole in chunks.iter().filter(|_| alone) {

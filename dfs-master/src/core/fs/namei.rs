@@ -172,6 +172,8 @@ impl Core {
                 let attr = ns.getattr(ino)?;
                 if let Some(attr) = self.with_writer_size(client, body, attr, size) {
                     self.reply_with_lease(caller, &attr, [ino]);
+                    // A reader whose kernel has the pages sends nothing else.
+                    self.offer_grant(ino, client.session);
                 }
             }
             Op::Readlink => {

@@ -276,6 +276,9 @@ impl Core {
         if writes && self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
+        if flow.handle.appends() && flow.access.write {
+            self.await_append_turn(ino, flow.session)?;
+        }
         self.clear_grants(ino, flow.session, writes)?;
         if !flow.handle.is_reopen() {
             self.check_not_running(ino, flow.session, writes, flow.handle.executes())?;
@@ -380,6 +383,7 @@ impl Core {
         self.coherence.end_grant_wait(ino, flow.session, write);
         let grant = self.coherence.open_handle(ino, flow.session, flow.handle, flow.access, cache);
         if write && grant.kind == GrantKind::Write {
+            self.coherence.note_turn(ino, flow.caller.rid);
             self.revoke_leases_for_writer(ino, self.request_key_of(&flow.caller));
         } else if write {
             self.revoke_dir_leases_for_writer(ino, self.request_key_of(&flow.caller));

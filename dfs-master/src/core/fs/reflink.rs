@@ -26,7 +26,8 @@ impl Fs {
             return Err(Status::BadHandle);
         }
         // No other client may cache the slot's old chunk.
-        let alone = grants.held(ino, client.session).kind == GrantKind::Write;
+        let alone = grants.held(ino, client.session).kind == GrantKind::Write
+            && !grants.is_open_by_other_writer(ino, client.session);
         if !alone || self.truncations.zeroing_obstacle(cx.state, from).is_some() {
             return Err(Status::Busy);
         }

@@ -36,16 +36,29 @@ impl Core {
         mut attr: Attr,
         size: WriterSize,
     ) -> Option<Attr> {
+        if self.awaits_appender(attr.ino) {
+            self.fail(client.caller, Status::Recalling);
+            return None;
+        }
         let writer = self.coherence.grants().buffering_writer(attr.ino, client.session);
         let Some(writer) = writer.filter(|writer| self.coherence.leases().is_listening(*writer)) else {
             return Some(attr);
         };
         match size {
+            // A follower's kernel also gets committed sizes by callback. It would take one after a larger size for a truncation.
+            WriterSize::Reported(ino, size)
+                if ino == attr.ino
+                    && size > attr.size
+                    && self.coherence.grants().follows(ino, client.session) =>
+            {
+                self.query_writer(client, body, (ino, writer), Some((0, size)));
+                None
+            }
             WriterSize::Reported(ino, size) if ino == attr.ino => {
                 attr.size = attr.size.max(size);
                 Some(attr)
             }
-            WriterSize::Unavailable(ino) if ino == attr.ino => Some(attr),
+            WriterSize::Flushed(ino, _) | WriterSize::Unavailable(ino) if ino == attr.ino => Some(attr),
             _ => {
                 self.query_writer(client, body, (attr.ino, writer), None);
                 None
@@ -118,9 +131,12 @@ impl Core {
         is_finished: impl FnMut(&mut Waiter) -> bool,
     ) {
         let waiter = self.engine.waiting().take_for(Reason::WriterSize, number, is_finished).next();
-        if let Some(Waiter { request, wait: Wait::WriterSize(query), .. }) = waiter
-            && let Err(status) = self.name_read(&query.client, &request.body, size)
-        {
+        let Some(Waiter { request, wait: Wait::WriterSize(query), .. }) = waiter else { return };
+        let size = match size {
+            WriterSize::Reported(ino, _) if query.flush.is_some() => WriterSize::Unavailable(ino),
+            size => size,
+        };
+        if let Err(status) = self.name_read(&query.client, &request.body, size) {
             self.fail(request.caller, status);
         }
     }
@@ -130,7 +146,9 @@ impl Core {
         let now = self.now.mono;
         let queries: Vec<_> = self.engine.waiting().of(Reason::WriterSize).filter_map(query_of).collect();
         for SizeQuery { number, client, ino, writer, flush, last_sent, until } in queries {
-            if now >= until || self.coherence.grants().buffering_writer(ino, client.session) != Some(writer) {
+            if self.coherence.grants().buffering_writer(ino, client.session) != Some(writer) {
+                self.finish_size_query(number, WriterSize::NotQueried, |_| true);
+            } else if now >= until {
                 self.finish_size_query(number, WriterSize::Unavailable(ino), |_| true);
             } else if now.ms_since(last_sent) >= RESEND_EVERY_MS {
                 self.engine.waiting().note_query_sent(number, now);

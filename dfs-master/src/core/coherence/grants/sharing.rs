@@ -3,12 +3,14 @@
 //! - A client that works without a grant gets an *offer* once the file is no longer shared. It then opens the file again.
 //! - A *follower* is a handle that asks the master for every read, and depends on no cached size or page. It does not keep a writer
 //!   from buffering, because each of its reads makes the writer flush (`fs::size_query`).
+//! - An *appender* is a write-only handle that changes data only under the Write grant or the append lock. Appenders pass that grant
+//!   among them (`fs::turns`). A lock request recalls it, and it is not issued while another session has a lock.
 
-use dfs_proto::ids::{Handle, Ino, SessionId};
+use dfs_proto::ids::{Handle, Ino, RequestId, SessionId};
 use dfs_proto::meta::GrantKind;
 use dfs_proto::units::Micros;
 
-use super::Grants;
+use super::{Grants, OpenFile, Waiter};
 
 /// A file must be unshared for this long before an offer. The wait doubles with each grant that is recalled soon after its offer, so
 /// grants do not bounce under contention.
@@ -25,6 +27,12 @@ pub(super) enum Following {
     Yes,
     /// Its session has used the file's locks, which the holder of a Write grant would decide alone.
     Never,
+}
+
+impl OpenFile {
+    pub(super) fn appends(&self) -> bool {
+        self.handle.appends() && self.write && !self.read
+    }
 }
 
 /// The history of one file's offers.
@@ -94,7 +102,7 @@ impl Grants {
     }
 
     /// Returns whether the session has a follower on the file.
-    pub(in crate::core::coherence) fn follows(&self, ino: Ino, session: SessionId) -> bool {
+    pub(crate) fn follows(&self, ino: Ino, session: SessionId) -> bool {
         let mut opens = self.inodes.get(&ino).into_iter().flat_map(|inode| &inode.opens);
         opens.any(|open| open.session == session && open.following == Following::Yes)
     }
@@ -125,6 +133,37 @@ impl Grants {
     fn change_following(&mut self, ino: Ino, session: SessionId, change: impl Fn(Following) -> Following) {
         let opens = self.inodes.get_mut(&ino).into_iter().flat_map(|inode| &mut inode.opens);
         opens.filter(|open| open.session == session).for_each(|open| open.following = change(open.following));
+    }
+
+    /// Records that an appender of the session waits for its turn. The recall for it does not delay later offers.
+    pub(in crate::core::coherence) fn add_appender(&mut self, ino: Ino, session: SessionId, now: Micros) {
+        self.waiters.insert(Waiter { ino, session, write: true, appends: true }, now);
+        self.inodes.get_mut(&ino).into_iter().for_each(|inode| inode.offers.last = None);
+    }
+
+    /// Returns the sessions whose appenders wait for their turn.
+    pub(crate) fn waiting_appenders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
+        self.waiters_for(ino).filter(|waiter| waiter.appends).map(|waiter| waiter.session)
+    }
+
+    /// Returns whether no session has a grant, and all writers are appenders.
+    pub(in crate::core::coherence) fn is_between_turns(&self, ino: Ino) -> bool {
+        self.inodes.get(&ino).is_some_and(|inode| {
+            inode.held.is_empty() && inode.opens.iter().all(|open| !open.write || open.appends())
+        })
+    }
+
+    /// Records the open whose reply brings the Write grant to its holder.
+    pub(in crate::core::coherence) fn note_sent(&mut self, ino: Ino, open: RequestId) {
+        let mut held = self.inodes.get_mut(&ino).into_iter().flat_map(|inode| &mut inode.held);
+        held.find(|held| held.grant.kind == GrantKind::Write)
+            .into_iter()
+            .for_each(|held| _ = held.sent_with.get_or_insert(open));
+    }
+
+    /// Returns the request of [`Grants::note_sent`].
+    pub(in crate::core::coherence) fn sent_with(&self, ino: Ino, session: SessionId) -> Option<RequestId> {
+        self.inodes.get(&ino)?.held_by(session)?.sent_with
     }
 
     /// Returns whether the session's grant has been recalled.

@@ -42,7 +42,7 @@ impl Core {
     /// # Errors
     /// `Recalling` while the file is finalized or truncated, and those of a truncation.
     pub(in crate::core::fs) fn await_trim(&mut self, ino: Ino) -> Result<(), Status> {
-        if self.coherence.grants().is_written(ino) {
+        if self.coherence.has_active_writer(ino) {
             return Ok(());
         }
         if self.may_have_abandoned_writes(ino) && self.prepare_grant(ino, true) == GrantReadiness::Wait {
