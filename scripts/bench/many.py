@@ -160,15 +160,19 @@ class Bench:
     def append(self, name: str, processes: int) -> None:
         """Appends lines to one log, and checks that each is stored once, whole and in its writer's order."""
 
-        def action(process: int) -> int:
+        def job(process: int) -> Action:
             log = Log(self.top(process) / name, os.O_APPEND, str(process))
-            log.rate()
-            os.close(log.descriptor)
-            return log.lines
+
+            def action() -> int:
+                log.rate()
+                os.close(log.descriptor)
+                return log.lines
+
+            return action
 
         with as_team_member():
             (self.top(0) / name).open("ab").close()
-        counts = self.measure(name, processes, lambda process: partial(action, process))
+        counts = self.measure(name, processes, job)
         print(f"{'':14} the slowest process wrote {min(counts)} lines, and the fastest {max(counts)}")
         if not self.leader.url:
             # MooseFS caches the size.
@@ -205,7 +209,7 @@ class Bench:
         def job(_: int) -> Action:
             rng = random.Random(1)
             blocks = [rng.randbytes(BLOCK_BYTES) for _ in range(DATA_SET_BLOCKS)]
-            write_file(f"{self.top(0)}/{name}", b"".join(blocks))
+            write_file(f"{self.top(1)}/{name}", b"".join(blocks))
             descriptor = os.open(self.top(0) / name, os.O_RDONLY)
             require(os.pread(descriptor, BLOCK_BYTES * DATA_SET_BLOCKS, 0) == b"".join(blocks), f"{name} differs from what was written")
 
@@ -220,8 +224,11 @@ class Bench:
 
             if is_disturbed:
                 blocks[0] = rng.randbytes(BLOCK_BYTES)
-                with (self.top(1) / name).open("r+b") as file:
+                with (self.top(1) / name).open("r+b", buffering=0) as file:
                     file.write(blocks[0])
+                    os.fsync(file)
+                    # The reader goes on meanwhile, so its kernel has every page when the writer closes.
+                    os.pread(descriptor, BLOCK_BYTES * DATA_SET_BLOCKS, 0)
                 read(SETTLE_S)
                 # Refills the cache, if the client may use one again.
                 os.pread(descriptor, BLOCK_BYTES * DATA_SET_BLOCKS, 0)
