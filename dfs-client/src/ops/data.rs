@@ -13,6 +13,7 @@ use crate::Caller;
 use crate::activity::Resource;
 use crate::client::Client;
 use crate::config::Queueing;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Inode, OpenFile};
 use crate::io::{Placed, Seek, Write};
