@@ -97,6 +97,7 @@ mod coherence {
     mod readers;
     mod sessions;
     mod dir_leases;
+    mod busy_dirs;
 }
 
 mod security {
