@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use dfs_proto::conn::{CallError, Conn, Handler, Hello, Masters, Responder};
-use dfs_proto::control::ReplicaInfo;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::{GrantId, Handle, Ino, LogIndex, OsBootId, SessionId, Term};
@@ -25,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::fleet::{Fleet, new_replica};
+use crate::fleet::Fleet;
 use crate::link::{self, LIMIT, RETRY_MIN};
 use crate::seed;
 
@@ -34,6 +33,11 @@ const CREDS: Creds = Creds { uid: 0, gid: 1000, groups: None };
 
 /// Numbers the handles and names of all clients.
 static NAMES: AtomicU64 = AtomicU64::new(1);
+
+/// Returns the first of `count` unused numbers.
+pub(crate) fn new_numbers(count: u64) -> u64 {
+    NAMES.fetch_add(count, Relaxed)
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Client {
@@ -47,6 +51,7 @@ pub(crate) struct Client {
 struct Session {
     id: Option<SessionId>,
     term: Term,
+    takes_releases: bool,
     /// The epoch and digest of its server list.
     servers: (u64, Option<u64>),
     opens: Vec<OpenClaim>,
@@ -57,6 +62,10 @@ struct Session {
 impl Client {
     pub(crate) fn is_connected(&self) -> bool {
         self.conn.borrow().as_ref().is_some_and(|conn| !conn.is_closed())
+    }
+
+    pub(crate) fn may_carry_releases(&self) -> bool {
+        self.session.lock().takes_releases
     }
 
     /// Keeps the session until the task is aborted.
@@ -88,6 +97,7 @@ impl Client {
             let opened = conn.call(&open, LIMIT).await?.body;
             self.session.lock().id = Some(opened.session);
             self.session.lock().term = opened.term;
+            self.session.lock().takes_releases = opened.takes_releases;
             learn(opened.servers);
         }
         self.conn.send_replace(Some(conn.clone()));
@@ -138,7 +148,7 @@ impl Client {
     }
 
     /// Makes a change, which takes effect once.
-    async fn change<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
+    pub(crate) async fn change<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
         let words = {
             let session = &mut *self.session.lock();
             session.last_request += 1;
@@ -158,14 +168,14 @@ impl Client {
     }
 
     pub(crate) async fn mkdir(&self, parent: Ino) -> anyhow::Result<Ino> {
-        let name = format!("new{}", NAMES.fetch_add(1, Relaxed)).into_bytes().into();
+        let name = format!("new{}", new_numbers(1)).into_bytes().into();
         Ok(self.change(&Mkdir { parent, name, mode: 0o755, umasked: 0, creds: CREDS }).await?.attr.ino)
     }
 
-    /// Creates, writes and closes a file.
+    /// Creates, writes and closes a file, without a directory grant.
     pub(crate) async fn create(&self, fleet: &Fleet) -> anyhow::Result<()> {
         let parent = *self.dir.get_or_try_init(|| self.mkdir(Ino::ROOT)).await?;
-        let (handle, access) = (Handle(NAMES.fetch_add(1, Relaxed)), Access { read: true, write: true });
+        let (handle, access) = (Handle(new_numbers(1)), Access { read: true, write: true });
         let name = seed::name_of(handle.0);
         let create = Create {
             parent,
@@ -194,22 +204,9 @@ impl Client {
             Some(place) => place,
             None => self.change(&locate).await?,
         };
-        let replica = ReplicaInfo { version: place.capability.version, ..new_replica(place.chunk(), ino) };
-        place.members.iter().for_each(|member| fleet.at(member.server).set(replica.chunk, Some(replica)));
-        let commit = Commit {
-            ino,
-            size_epoch,
-            size_at_least: Some(seed::FILE_BYTES),
-            mtime: Some(SetTime::Now),
-            atime: None,
-            synced: Vec::new(),
-            durable: false,
-            unused: Vec::new(),
-            set: None,
-            hole: false,
-            synced_size: None,
-            skips_first: false,
-        };
+        fleet.store(&place, ino);
+        let (size_at_least, mtime) = (Some(seed::FILE_BYTES), Some(SetTime::Now));
+        let commit = Commit { size_at_least, mtime, ..Commit::nothing(ino, size_epoch) };
         self.change(&commit).await?;
         self.close(ino, handle, opened.grant.id).await
     }
@@ -220,7 +217,7 @@ impl Client {
             .call(&Lookup { parent: seed::dir_of(file), name: seed::name_of(file), creds: CREDS })
             .await?
             .ino;
-        let (handle, access) = (Handle(NAMES.fetch_add(1, Relaxed)), Access { read: true, write: false });
+        let (handle, access) = (Handle(new_numbers(1)), Access { read: true, write: false });
         let opened = self.call(&Open { ino, handle, access, truncate: false, creds: CREDS }).await?;
         let map = self.call(&MapRead { ino, first: ChunkIndex(0), count: 1, follow: None }).await?;
         ensure!(

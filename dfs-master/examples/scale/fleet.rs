@@ -9,6 +9,7 @@ use dfs_proto::control::{
     HeatDetail, ReplicaClass, ReplicaInfo, ReplicaState, ServerEvent,
 };
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, DiskId, Ino, OpenNum, Seq, ServerNum};
+use dfs_proto::meta::ChunkPlace;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 use parking_lot::{Mutex, MutexGuard};
@@ -47,7 +48,7 @@ pub(crate) struct Replicas {
     pub(crate) is_listed: bool,
 }
 
-pub(crate) fn new_replica(chunk: ChunkId, ino: Ino) -> ReplicaInfo {
+fn new_replica(chunk: ChunkId, ino: Ino) -> ReplicaInfo {
     let (version, config, open_num) = (ChunkVersion(1), ConfigNum(1), OpenNum(1));
     let (disk, index) = (DiskId(u128::MAX), ChunkIndex(0));
     ReplicaInfo {
@@ -82,6 +83,12 @@ impl Fleet {
 
     pub(crate) fn at(&self, server: ServerNum) -> MutexGuard<'_, Replicas> {
         self.servers[usize::from(server.0) - 1].lock()
+    }
+
+    /// Creates the replicas of a new chunk, as a client's first write does.
+    pub(crate) fn store(&self, place: &ChunkPlace, ino: Ino) {
+        let replica = ReplicaInfo { version: place.capability.version, ..new_replica(place.chunk(), ino) };
+        place.members.iter().for_each(|member| self.at(member.server).set(replica.chunk, Some(replica)));
     }
 
     pub(crate) fn inventories_complete(&self) -> usize {

@@ -1,5 +1,6 @@
 //! Runs the masters as real processes on loopback ports, and reads their CPU time, memory and long steps.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Seek};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -75,6 +76,16 @@ impl Group {
         output(dfs).await
     }
 
+    /// Returns a master's metrics, by name and labels.
+    pub(crate) async fn metrics(&self, at: usize) -> anyhow::Result<BTreeMap<String, f64>> {
+        let (token, mut fetch) = (self.dfs(&["page", "--bearer"]).await?, Command::new("curl"));
+        fetch.args(["-sSkf", "--noproxy", "*", "-m", "30", "--oauth2-bearer", token.trim()]);
+        fetch.arg(format!("https://{}/metrics", self.masters[at].admin));
+        let page = output(fetch).await?;
+        let samples = page.lines().filter_map(|line| line.rsplit_once(' '));
+        Ok(samples.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
+    }
+
     async fn token(&self, role: &str, name: &str) -> anyhow::Result<PathBuf> {
         let file = self.masters[0].data.with_file_name(format!("{name}.token"));
         self.dfs(&["token", "create", "--role", role, "--output", &file.to_string_lossy()]).await?;
@@ -138,9 +149,28 @@ impl Master {
         })
     }
 
+    fn proc_path(&self, name: &str) -> anyhow::Result<String> {
+        Ok(format!("/proc/{}/{name}", self.process.as_ref().context("the master is not running")?.id()))
+    }
+
     fn proc_file(&self, name: &str) -> anyhow::Result<String> {
-        let pid = self.process.as_ref().context("the master is not running")?.id();
-        Ok(std::fs::read_to_string(format!("/proc/{pid}/{name}"))?)
+        Ok(std::fs::read_to_string(self.proc_path(name)?)?)
+    }
+
+    /// Returns the CPU time of each running thread, by its ID.
+    pub(crate) fn threads_cpu_s(&self) -> anyhow::Result<BTreeMap<String, f64>> {
+        let read = |thread: std::fs::DirEntry| {
+            let stat = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            Some((thread.file_name().into_string().ok()?, stat.split(' ').next()?.parse::<f64>().ok()? / 1e9))
+        };
+        Ok(std::fs::read_dir(self.proc_path("task")?)?.flatten().filter_map(read).collect())
+    }
+
+    /// Sets the priority of all its threads. Raising it needs root.
+    pub(crate) async fn set_nice(&self, nice: i8) -> anyhow::Result<()> {
+        let mut renice = Command::new("renice");
+        renice.arg(nice.to_string()).arg("-p").args(self.threads_cpu_s()?.keys());
+        output(renice).await.map(drop)
     }
 
     /// Returns the user and system time of all its threads.

@@ -11,8 +11,10 @@ mod group;
 mod link;
 mod phases;
 mod rig;
+mod saturation;
 mod seed;
 mod server;
+mod writer;
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -16,12 +16,15 @@ use tokio::time::sleep;
 use crate::client::Client;
 use crate::group::output;
 use crate::rig::Rig;
-use crate::seed;
+use crate::writer::Closes;
+use crate::{saturation, seed};
 
 /// The master's default.
 const REPAIR_DELAY: Duration = Duration::from_secs(25);
-/// Clients that work at once in a phase that measures throughput.
-const WORKERS: usize = 30;
+/// Clients that delete files at once.
+const DELETERS: usize = 300;
+/// The files in one request of a mount with `writebehind`.
+const FILES_BEHIND: usize = 16;
 /// Hot chunks on each server of the hot rack.
 const HOT_PER_SERVER: usize = 16;
 
@@ -33,6 +36,7 @@ pub(crate) enum Phase {
     Idle,
     Reports,
     Creates,
+    CreatesBehind,
     Callbacks,
     Trash,
     Snapshot,
@@ -52,7 +56,7 @@ fn secs(since: Instant) -> String {
 impl Phase {
     /// Returns whether the steady load runs meanwhile.
     pub(crate) fn has_load(self) -> bool {
-        !matches!(self, Phase::Idle | Phase::Creates | Phase::Restart)
+        !matches!(self, Phase::Idle | Phase::Creates | Phase::CreatesBehind | Phase::Restart)
     }
 
     pub(crate) fn needs_group(self) -> bool {
@@ -66,7 +70,8 @@ impl Phase {
             Phase::CatchUp => catch_up(rig).await,
             Phase::Idle => idle(rig, span).await,
             Phase::Reports => reports(rig).await,
-            Phase::Creates => creates(rig, span).await,
+            Phase::Creates => saturation::run(rig, span, Closes::Wait).await,
+            Phase::CreatesBehind => saturation::run(rig, span, Closes::Behind(FILES_BEHIND)).await,
             Phase::Callbacks => callbacks(rig).await,
             Phase::Trash => trash(rig).await,
             Phase::Snapshot => snapshot(rig).await,
@@ -81,12 +86,12 @@ impl Phase {
     }
 }
 
-/// Runs `work` on each client at once, with its position.
-async fn on_each<T: Send + 'static, F: Future<Output = anyhow::Result<T>> + Send + 'static>(
-    clients: &[Arc<Client>],
-    work: impl Fn(u64, Arc<Client>) -> F,
+/// Runs `work` on each item at once, with its position.
+pub(crate) async fn on_each<I, T: Send + 'static, F: Future<Output = anyhow::Result<T>> + Send + 'static>(
+    items: impl IntoIterator<Item = I>,
+    work: impl Fn(u64, I) -> F,
 ) -> anyhow::Result<Vec<T>> {
-    let tasks: JoinSet<_> = (0..).zip(clients).map(|(at, client)| work(at, Arc::clone(client))).collect();
+    let tasks: JoinSet<_> = (0..).zip(items).map(|(at, item)| work(at, item)).collect();
     tasks.join_all().await.into_iter().collect()
 }
 
@@ -142,37 +147,13 @@ async fn reports(rig: &mut Rig) -> anyhow::Result<String> {
         times.push(format!("/{route} {} ms", began.elapsed().as_millis()));
     }
     let began = Instant::now();
-    on_each(&rig.clients, async |_, client| client.call(&Statfs {}).await).await?;
+    on_each(rig.clients.clone(), async |_, client| client.call(&Statfs {}).await).await?;
     Ok(format!("{}, `df` on all clients {} ms", times.join(", "), began.elapsed().as_millis()))
-}
-
-async fn creates(rig: &mut Rig, span: Duration) -> anyhow::Result<String> {
-    let leader = rig.leader().await?;
-    let (began, before) = (Instant::now(), rig.group.masters[leader].cpu_s()?);
-    let work = |_, client: Arc<Client>| {
-        let fleet = Arc::clone(&rig.fleet);
-        async move {
-            let mut files = 0.0;
-            while began.elapsed() < span {
-                client.create(&fleet).await?;
-                files += 1.0;
-            }
-            Ok(files)
-        }
-    };
-    let files: f64 = on_each(&rig.clients[..WORKERS], work).await?.iter().sum();
-    let (ended, cpu_us) = (Instant::now(), (rig.group.masters[leader].cpu_s()? - before) * 1e6 / files);
-    rig.until(|rig, _| rig.fleet.open_replicas() == 0).await?;
-    let rate = files / span.as_secs_f64();
-    Ok(format!(
-        "{rate:.0} files/s, {cpu_us:.0} µs of the leader each; finalized {} after the last",
-        secs(ended)
-    ))
 }
 
 async fn callbacks(rig: &mut Rig) -> anyhow::Result<String> {
     let ino = seed::dir_of(0);
-    on_each(&rig.clients, |_, client| async move { client.call(&Getattr { ino }).await }).await?;
+    on_each(rig.clients.clone(), |_, client| async move { client.call(&Getattr { ino }).await }).await?;
     let began = Instant::now();
     rig.clients[0].mkdir(ino).await?;
     Ok(format!("a change of a directory that all clients cache takes {} ms", began.elapsed().as_millis()))
@@ -181,7 +162,7 @@ async fn callbacks(rig: &mut Rig) -> anyhow::Result<String> {
 /// Deletes the first or second fiftieth of the files, into a trash that keeps them for `keep_s`. Returns their number.
 async fn delete(rig: &mut Rig, part: u64, keep_s: u64) -> anyhow::Result<u64> {
     rig.call(&SetTrash { dir: Ino::ROOT, keep_s: Some(keep_s) }).await?;
-    let workers = &rig.clients[..rig.clients.len().min(10 * WORKERS)];
+    let workers = &rig.clients[..rig.clients.len().min(DELETERS)];
     let (each, count) = (rig.fleet.layout.files / 50 / workers.len() as u64, workers.len() as u64);
     let work = |at: u64, client: Arc<Client>| async move {
         for file in 0..each {
@@ -189,7 +170,7 @@ async fn delete(rig: &mut Rig, part: u64, keep_s: u64) -> anyhow::Result<u64> {
         }
         Ok(())
     };
-    on_each(workers, work).await?;
+    on_each(workers.to_vec(), work).await?;
     Ok(each * count)
 }
 
@@ -286,7 +267,7 @@ async fn restart(rig: &mut Rig) -> anyhow::Result<String> {
 async fn unmount(rig: &mut Rig) -> anyhow::Result<String> {
     let (kept, began) = (rig.clients.len() / 2, Instant::now());
     let leaving: Vec<_> = rig.clients.split_off(kept).into_iter().step_by(2).collect();
-    on_each(&leaving, async |_, client| client.call(&CloseSession { settled: true }).await).await?;
+    on_each(leaving.clone(), async |_, client| client.call(&CloseSession { settled: true }).await).await?;
     let closed = secs(began);
     rig.client_tasks.drain(kept..).for_each(|task| task.abort());
     rig.until(|_, status: &ClusterReport| status.sessions <= kept as u64).await?;
