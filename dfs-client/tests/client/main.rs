@@ -24,6 +24,7 @@ mod leases;
 mod order;
 mod quotas;
 mod rare_paths;
+mod releases;
 mod sessions;
 mod snapshots;
 mod zeros;

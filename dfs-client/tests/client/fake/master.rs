@@ -53,6 +53,7 @@ pub(crate) struct Master {
     pub(crate) setattrs: usize,
     pub(crate) returned_grants: Vec<GrantId>,
     pub(crate) releases: usize,
+    pub(crate) takes_releases: bool,
     /// The files for which releases and grant returns reported writes in doubt.
     pub(crate) unsettled: Vec<Ino>,
     pub(crate) want_groups: bool,
@@ -116,6 +117,7 @@ impl Master {
             setattrs: 0,
             returned_grants: Vec::new(),
             releases: 0,
+            takes_releases: false,
             unsettled: Vec::new(),
             want_groups: false,
             moved: false,
@@ -322,7 +324,7 @@ impl Master {
         let session = SessionId(self.number());
         self.sessions.insert(session, Some(link));
         SessionOpened {
-            takes_releases: false,
+            takes_releases: self.takes_releases,
             previous: Default::default(),
             session,
             cluster: ClusterId(1),
@@ -346,7 +348,7 @@ impl Master {
         let grants = self.files.iter().filter(|(ino, _)| claimed(ino));
         let grants = grants.filter_map(|(ino, file)| file.grant.map(|(_, grant)| (*ino, grant)));
         Ok(SessionResumed {
-            takes_releases: false,
+            takes_releases: self.takes_releases,
             previous: Default::default(),
             term: Term(self.term.into()),
             lease_ms: 30_000,

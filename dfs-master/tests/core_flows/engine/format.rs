@@ -1079,3 +1079,15 @@ fn monthly_schedule_record_and_checkpoint_match_their_fixtures() {
         [hex_lines(18, samples), checkpoint_lines(&state)]
     );
 }
+
+#[test]
+fn staged_batch_and_its_result_match_their_fixture() {
+    let (now, by, mode) = (Timespec { sec: 1, nsec: 6 }, Caller::default(), 0o600.into());
+    let stage = ops::Stage { parent: Ino(2), name: None, mode, now, by };
+    let firsts = vec![None, Some(NewChunk { id: ChunkId(77), members: vec![ServerNum(1), ServerNum(2)] })];
+    let record = hex_lines(18, [Command::Dirs(DirCommand::StageBatch { stage, firsts })]);
+    assert_eq!(include_str!("../../fixtures/record-staging.v18"), record);
+    // Checkpoints have it in the reply cache.
+    let result = dfs_master::core::state::command::CommandResult::Staged(vec![Ino(8), Ino(9)]);
+    assert_eq!(postcard::to_vec(&result).unwrap(), [11, 2, 8, 9]);
+}
