@@ -1,6 +1,8 @@
 //! A file that stays open on two mounts: its writer buffers again beside a follower or after a reader, and every read sees all
 //! completed writes.
 
+mod logs;
+
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
