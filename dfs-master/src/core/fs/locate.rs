@@ -123,6 +123,7 @@ impl Core {
     pub(crate) fn open_chunks(&mut self, client: &Client, request: &OpenChunks) -> Result<(), Status> {
         let OpenChunks { ino, first } = *request;
         if self.coherence.grants().is_followed(ino)
+            || self.awaits_appender(ino)
             || self.coherence.grants().buffering_writer(ino, client.session).is_some()
         {
             self.await_buffered_writes(ino, client.session, None)?;
