@@ -31,7 +31,7 @@ Job = Callable[[int], Action]
 IDLE_S = 3
 READ_S = 1
 BLOCK_BYTES = 4096
-DATA_SET_BLOCKS = 1024
+DATA_SET_BLOCKS = 512
 # Ends a hang.
 PATIENCE_S = 600
 
@@ -224,14 +224,13 @@ class Bench:
 
             if is_disturbed:
                 blocks[0] = rng.randbytes(BLOCK_BYTES)
-                with (self.top(1) / name).open("r+b", buffering=0) as file:
-                    file.write(blocks[0])
-                    os.fsync(file)
-                    # The reader goes on meanwhile, so its kernel has every page when the writer closes.
-                    os.pread(descriptor, BLOCK_BYTES * DATA_SET_BLOCKS, 0)
-                read(SETTLE_S)
-                # Refills the cache, if the client may use one again.
+                writer = os.open(self.top(1) / name, os.O_WRONLY)
+                os.pwrite(writer, blocks[0], 0)
+                # The reader goes on meanwhile, so its kernel has every page when the writer closes.
                 os.pread(descriptor, BLOCK_BYTES * DATA_SET_BLOCKS, 0)
+                os.close(writer)
+                os.pread(descriptor, BLOCK_BYTES * DATA_SET_BLOCKS, 0)
+                read(SETTLE_S)
             return partial(read, READ_S)
 
         self.measure(name, 1, job)
