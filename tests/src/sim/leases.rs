@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_client::{Client, Queueing};
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::ChangesApplied;
+use dfs_proto::meta::{BUSY, Callback, ChangesApplied};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
+use dfs_proto::units::Timespec;
 
 use super::World;
 use super::client::SimNet;
@@ -25,6 +26,10 @@ pub struct Reached {
     /// Trees that were judged, and those of them that lack steps that had returned.
     pub trees: u64,
     pub lost_suffixes: u64,
+    /// Replies about a busy directory, checks that used its permission lease, and evictions that emptied a directory lease.
+    pub busy_replies: u64,
+    pub permission_checks: u64,
+    pub evictions: u64,
     /// Observations of inodes that were staged under the team's quota, and creations that it refused.
     pub reservations: u64,
     pub full_quotas: u64,
@@ -40,6 +45,9 @@ impl std::ops::AddAssign for Reached {
         self.lost_queues += other.lost_queues;
         self.resolved_sizes += other.resolved_sizes;
         self.trees += other.trees;
+        self.busy_replies += other.busy_replies;
+        self.permission_checks += other.permission_checks;
+        self.evictions += other.evictions;
         self.reservations += other.reservations;
         self.full_quotas += other.full_quotas;
         self.regained_grants += other.regained_grants;
@@ -66,6 +74,8 @@ pub(super) struct Leases {
     /// The clients that are slow to process the master's one-way messages.
     pub(super) slow: BTreeSet<Node>,
     unconfirmed: BTreeSet<Ino>,
+    /// The former mtimes of the shared directory, each with the time at which a change that replaced it had returned.
+    pub(super) outdated_mtimes: BTreeMap<Timespec, u64>,
     pub(super) reached: Reached,
 }
 
@@ -91,6 +101,13 @@ impl World {
     /// Counts a client's batches and recalls, and checks that the master refuses no queued change without a cause.
     pub(super) fn watch_batches(&mut self, number: u16, what: &NodeEvent) {
         let frame = match what {
+            NodeEvent::Frame { frame, .. } if frame.header.op == Op::Callback => {
+                let empties = frame.decode::<Callback>().is_ok_and(|callback| !callback.emptied.is_empty());
+                return self.leases.reached.evictions += u64::from(empties);
+            }
+            NodeEvent::CallEnded { end: CallEnd::Reply(frame), .. } if frame.header.flags.contains(BUSY) => {
+                return self.leases.reached.busy_replies += 1;
+            }
             NodeEvent::Frame { frame, .. } if frame.header.op == Op::RecallDirs => {
                 return self.leases.reached.recalls += 1;
             }

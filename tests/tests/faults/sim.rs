@@ -41,7 +41,7 @@ fn assert_protection_was_judged(mut judged: Judged) {
 fn assert_grant_states_were_reached(mut reached: Reached) {
     // Few runs interrupt a tree at the right moment.
     for seed in SEEDS + 1..300 {
-        if reached.resolved_sizes > 0 && reached.lost_suffixes > 0 {
+        if reached.resolved_sizes > 0 && reached.lost_suffixes > 0 && reached.evictions > 0 {
             break;
         }
         let outcome = sim::run(seed, &Options { trees: true, ..Options::default() });
@@ -52,6 +52,10 @@ fn assert_grant_states_were_reached(mut reached: Reached) {
     assert!(
         ![batches, recalls, resolved_sizes, trees, lost_suffixes].contains(&0),
         "a state of directory grants was not reached: {reached:?}"
+    );
+    assert!(
+        ![reached.busy_replies, reached.permission_checks, reached.evictions].contains(&0),
+        "a state of busy directories was not reached: {reached:?}"
     );
     let Reached { reservations, full_quotas, regained_grants, followed_writes, .. } = reached;
     assert!(

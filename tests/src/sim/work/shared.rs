@@ -7,6 +7,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{RenameMode, SetTime};
 use dfs_proto::units::Timespec;
 
+use super::super::World;
 use super::super::kernel::Kernel;
 use super::names::text;
 use super::{BOTH, Program, ROOT};
@@ -36,7 +37,7 @@ async fn step(program: &mut Program, kernel: &Kernel, dir: Ino) {
             second => Change::Rename(first, second),
         },
         5 => Change::Stamp(program.shared.act(|world| world.history.stamp().0)),
-        6 | 7 => return read_stamp(program, kernel, dir).await,
+        kind @ (6 | 7) => return read_stamp(program, kernel, dir, kind == 6).await,
         _ => return look_up(program, kernel, dir, first).await,
     };
     let actor = program.actor;
@@ -45,13 +46,24 @@ async fn step(program: &mut Program, kernel: &Kernel, dir: Ino) {
         let at = world.history.tick();
         world.shared_names.begin(at, change)
     });
+    let mtime = program.shared.act(|world| logged_mtime(world, dir));
     let effect = perform(program, kernel, dir, change).await;
     program.shared.act(|world| {
+        let is_name_changed =
+            matches!(effect, Effect::Created(_) | Effect::Removed(_) | Effect::Renamed { .. });
+        if let Some(old) = mtime.filter(|old| is_name_changed && logged_mtime(world, dir) > Some(*old)) {
+            let at = world.history.tick().0;
+            world.leases.outdated_mtimes.entry(old).or_insert(at);
+        }
         world.operations += 1;
         world.note([61, 0, 0], || format!("{actor:?} {change:?}: {effect:?}"));
         let at = world.history.tick();
         world.shared_names.end(at, begun, effect);
     });
+}
+
+fn logged_mtime(world: &World, dir: Ino) -> Option<Timespec> {
+    Some(world.masters.state()?.ns.getattr(dir).ok()?.mtime)
 }
 
 async fn look_up(program: &Program, kernel: &Kernel, dir: Ino, name: Name) {
@@ -72,9 +84,26 @@ async fn look_up(program: &Program, kernel: &Kernel, dir: Ino, name: Name) {
     });
 }
 
-async fn read_stamp(program: &Program, kernel: &Kernel, dir: Ino) {
+/// Makes a stat or a permission check. The stamp stands for the mode, because the same request changes both.
+async fn read_stamp(program: &Program, kernel: &Kernel, dir: Ino, is_stat: bool) {
     let begun = program.shared.act(|world| world.history.tick());
-    let Ok(attr) = kernel.attributes(&program.client, dir).await else { return };
+    let attr = if let Some(attr) = program.client.try_permissions(dir).filter(|_| !is_stat) {
+        program.shared.act(|world| world.leases.reached.permission_checks += 1);
+        attr
+    } else {
+        let Ok(attr) = kernel.attributes(&program.client, dir).await else { return };
+        program.shared.act(|world| {
+            if world.tails_lost == 0
+                && world.leases.outdated_mtimes.get(&attr.mtime).is_some_and(|at| *at < begun.0)
+            {
+                world.violate(
+                    "mtime",
+                    format!("{:?} sees the outdated mtime {:?}", program.actor, attr.mtime),
+                );
+            }
+        });
+        attr
+    };
     let Ok(stamp) = u64::try_from(attr.atime.sec - STAMPS_FROM) else { return };
     let actor = program.actor;
     program.shared.act(|world| {
