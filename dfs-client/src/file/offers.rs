@@ -12,7 +12,6 @@ use crate::deadline::Until;
 use crate::error::Result;
 use crate::file::{Files, OpenMode};
 use crate::inode::Inode;
-use crate::lease::CachedAttr;
 use crate::net::Net;
 
 impl<N: Net> Files<N> {
@@ -45,32 +44,24 @@ impl<N: Net> Files<N> {
         });
     }
 
-    /// Waits for the write grant of a file that other clients append to. Returns the attributes, unless appends must take the lock.
-    pub(crate) async fn take_turn(self: &Arc<Self>, inode: &Inode, until: Until) -> Option<CachedAttr> {
-        let opened =
-            self.accept(inode.ino, Access { read: false, write: true }, OpenMode::Append, until).await;
-        // The descriptor stays valid where a new open is refused.
-        opened
-            .inspect_err(|_| inode.lock().handles.is_turn_refused = true)
-            .ok()
-            .filter(|_| inode.lock().may_buffer())
+    /// Waits for the write grant of a file that other clients append to, unless appends must take the lock.
+    pub(crate) async fn take_turn(self: &Arc<Self>, inode: &Inode, until: Until) {
+        if self.accept(inode.ino, Access { read: false, write: true }, OpenMode::Append, until).await.is_err()
+        {
+            // The descriptor stays valid where a new open is refused.
+            inode.lock().handles.is_turn_refused = true;
+        }
     }
 
-    async fn accept(
-        self: &Arc<Self>,
-        ino: Ino,
-        access: Access,
-        mode: OpenMode,
-        until: Until,
-    ) -> Result<CachedAttr> {
+    async fn accept(self: &Arc<Self>, ino: Ino, access: Access, mode: OpenMode, until: Until) -> Result<()> {
         let caller = until.bound(self.reopener(ino)).await??;
-        let (attr, file) = self.open_file(ino, access, mode, caller, until).await?;
+        let (_, file) = self.open_file(ino, access, mode, caller, until).await?;
         let may_have_pages = file.open().inode.lock().handles.iter().any(|(handle, _)| !handle.appends());
         self.release(file);
         if may_have_pages {
             // As at an application's open under a new grant, the kernel drops the pages from before it.
             self.cache.invalidate(ino).await;
         }
-        Ok(attr)
+        Ok(())
     }
 }

@@ -26,7 +26,7 @@ use crate::rpc::{Refused, Scope};
 /// How long appends continue after a recall. A hand-over takes about eight round trips, in which nobody appends.
 const TURN_MAX: Duration = Duration::from_millis(20);
 /// A turn ends early after this time without an append.
-const TURN_IDLE: Duration = Duration::from_millis(2);
+const TURN_IDLE: Duration = Duration::from_millis(4);
 
 /// A grant that is being returned.
 #[derive(Clone, Copy, Debug)]
@@ -86,12 +86,17 @@ impl<N: Net> Files<N> {
 
     /// Starts to return a recalled grant once its appenders pause, or their time is up.
     async fn end_turn(self: Arc<Self>, inode: Arc<Inode>, id: GrantId) {
-        let end = Instant::now() + TURN_MAX;
+        let (recalled, mut writes) = (Instant::now(), inode.lock().writeback.writes());
+        let mut active = recalled;
         loop {
-            let before = inode.lock().writeback.writes();
-            sleep(TURN_IDLE).await;
-            let mut state = inode.lock();
-            if (state.handles.appending == 0 && state.writeback.writes() == before) || Instant::now() >= end {
+            sleep(TURN_IDLE / 4).await;
+            let (mut state, now) = (inode.lock(), Instant::now());
+            if std::mem::replace(&mut writes, state.writeback.writes()) != writes
+                || state.handles.appending > 0
+            {
+                active = now;
+            }
+            if now >= (active + TURN_IDLE).min(recalled + TURN_MAX) {
                 return self.drain_grant(&inode, &mut state, Some(id));
             }
         }

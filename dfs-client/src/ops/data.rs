@@ -232,9 +232,12 @@ impl<N: Net> Client<N> {
     }
 
     async fn take_turn(&self, inode: &Inode, until: Until) {
-        let attr = self.shared.files.take_turn(inode, until).await;
-        if let Some(attr) = attr.filter(|attr| !self.is_unprivileged(attr.ino)) {
-            // The next append needs these. While it waited for them, the turn would end.
+        self.shared.files.take_turn(inode, until).await;
+        // The last holder's open has revoked the lease, and the next append needs one. While it waited for that, the turn would end.
+        if inode.lock().may_buffer()
+            && !self.is_unprivileged(inode.ino)
+            && let Ok(attr) = self.getattr(inode.ino).await
+        {
             _ = self.xattr_summary(&attr).await;
         }
     }
