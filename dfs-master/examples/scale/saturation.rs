@@ -44,6 +44,8 @@ impl Counters {
 }
 
 pub(crate) async fn run(rig: &mut Rig, span: Duration, closes: Closes) -> anyhow::Result<String> {
+    // The files of earlier phases must not count.
+    rig.until(|rig, _| rig.fleet.open_replicas() == 0).await?;
     let (team, leader) = (writer::make_team_directory(&rig.clients[0]).await?, rig.leader().await?);
     for subject in [Subject::Directory(team), Subject::User(writer::USER)] {
         rig.call(&SetQuota { subject, limit: Limit { bytes: Some(1 << 50), inodes: Some(1 << 32) } }).await?;
