@@ -37,6 +37,8 @@ pub struct Cluster {
     share: Option<Share>,
     dir: TempDir,
     bin: PathBuf,
+    /// The masters use several threads, whatever the number of cores.
+    is_threaded: bool,
     /// Dropping this ends the thread that enforces the maximum lifetime.
     _alive: Sender<()>,
 }
@@ -88,6 +90,14 @@ impl Cluster {
         Cluster::start(args, Some(16 << 30), LIMIT)
     }
 
+    /// Like [`Cluster::up`]. The masters use four threads for their connections, as on a machine with that many cores.
+    #[must_use]
+    pub fn threaded(args: &[&str]) -> Cluster {
+        let mut cluster = Cluster::empty(LIMIT);
+        cluster.is_threaded = true;
+        cluster.launch(args)
+    }
+
     /// Starts a cluster. With `volume_bytes`, its servers share a new filesystem of that size.
     fn start(args: &[&str], volume_bytes: Option<u64>, limit: Duration) -> Cluster {
         let mut cluster = Cluster::empty(limit);
@@ -98,17 +108,22 @@ impl Cluster {
             std::fs::remove_dir(at.join("lost+found")).expect("an empty filesystem");
             volume
         });
-        let mount = cluster.mount().display().to_string();
+        cluster.launch(args)
+    }
+
+    fn launch(self, args: &[&str]) -> Cluster {
+        let mount = self.mount().display().to_string();
         let mode = if args.contains(&"--secure") { &[] } else { open_options() };
-        cluster.dev("up", &[&["--mount", &mount], mode, args].concat());
-        cluster
+        self.dev("up", &[&["--mount", &mount], mode, args].concat());
+        self
     }
 
     /// Creates the directory, and the thread that enforces the maximum lifetime `limit`.
     fn empty(limit: Duration) -> Cluster {
         let dir = TempDir::with_prefix_in("dfs-test.", scratch_dir()).expect("temporary directory");
         let (alive, watched) = channel();
-        let cluster = Cluster { volume: None, share: None, dir, bin: binaries(), _alive: alive };
+        let cluster =
+            Cluster { volume: None, share: None, dir, bin: binaries(), is_threaded: false, _alive: alive };
         let (dir, bin) = (cluster.dir.path().to_path_buf(), cluster.bin.clone());
         thread::spawn(move || {
             if watched.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
@@ -198,6 +213,7 @@ impl Cluster {
         assert!(self.share.is_none() || ["addr", "admin"].contains(&command), "the cluster is shared");
         let state = self.dir.path().join("cluster");
         let mut run = self.command("dfs");
+        run.envs(self.is_threaded.then_some(("TOKIO_WORKER_THREADS", "4")));
         run.arg("dev").arg(command).arg("--dir").arg(state).args(args);
         text(run.output().expect("dfs runs"), command)
     }

@@ -23,6 +23,12 @@ impl Cluster {
         Cluster::production_for(LIMIT, args)
     }
 
+    /// Starts such a cluster, with masters that are [threaded](Cluster::threaded).
+    #[must_use]
+    pub fn production_threaded() -> Cluster {
+        Cluster::threaded(PRODUCTION)
+    }
+
     /// Starts such a cluster for a test that may take as long as `limit`.
     #[must_use]
     pub fn production_for(limit: Duration, args: &[&str]) -> Cluster {

@@ -6,6 +6,7 @@
 mod application;
 mod members;
 mod open_files;
+mod pipelined;
 mod stale;
 mod workload;
 
@@ -23,7 +24,7 @@ const FAILOVERS: usize = 2;
 
 /// Runs the workload on two mounts while `fail` removes the leader. `restore` brings it back once work has continued.
 fn survive(fail: impl Fn(&Cluster, &str), restore: impl Fn(&Cluster, &str)) {
-    let cluster = Cluster::group(3, &[]);
+    let cluster = Cluster::threaded(&["--masters", "3"]);
     let second = cluster.mount_process("second", &cluster.dev("addr", &[]));
     let files = OpenFiles::open(&cluster.mount(), second.root());
     let workload = Workload::start(&[&cluster.mount(), second.root()]);

@@ -59,7 +59,7 @@ pub(crate) fn join<T>(thread: JoinHandle<T>) -> T {
 
 impl Rig {
     pub(crate) fn up() -> Rig {
-        let (began, cluster) = (clock::now(), Cluster::production(&[]));
+        let (began, cluster) = (clock::now(), Cluster::production_threaded());
         fs::set_permissions(cluster.local(""), Permissions::from_mode(0o755)).expect("access for the user");
         sh(&cluster.mount(), &format!("install -d -o {USER} -g {USER} team; setfacl -m d:g:5000:rwx team"));
         let team = cluster.path("team").display().to_string();
