@@ -21,7 +21,7 @@ from everyday import as_team_member, sync_directory
 from everyday_inputs import run
 from everyday_workloads import require
 from leader_costs import OPERATION, Figures, Leader
-from sharing import LINE_BYTES, SETTLE_S, Log, check_coherence, line
+from sharing import SETTLE_S, Log, check_coherence, line
 
 # Does the timed work of one process, and returns the number of its operations.
 Action = Callable[[], int]
@@ -157,22 +157,29 @@ class Bench:
             require(wait_until(lambda: leader.gauge("inodes") <= remaining, PATIENCE_S), "some purged files are never freed")
         self.record("purge", figures, self.removed)
 
-    def append(self, name: str, processes: int) -> None:
-        """Appends lines to one log, and checks that each is stored once, whole and in its writer's order."""
+    def append(self, name: str, processes: int, first_lines: int = 0) -> None:
+        """Appends lines to one log, and checks that each is stored once, whole and in its writer's order.
+
+        Each process writes `first_lines` slowly, before the clock starts.
+        """
 
         def job(process: int) -> Action:
             log = Log(self.top(process) / name, os.O_APPEND, str(process))
+            for number in range(first_lines):
+                os.write(log.descriptor, line(log.writer, number))
+                time.sleep(SETTLE_S / first_lines)
+            log.lines = first_lines
 
             def action() -> int:
                 log.rate()
                 os.close(log.descriptor)
-                return log.lines
+                return log.lines - first_lines
 
             return action
 
         with as_team_member():
             (self.top(0) / name).open("ab").close()
-        counts = self.measure(name, processes, job)
+        counts = [first_lines + count for count in self.measure(name, processes, job)]
         print(f"{'':14} the slowest process wrote {min(counts)} lines, and the fastest {max(counts)}")
         if not self.leader.url:
             # MooseFS caches the size.
@@ -192,8 +199,9 @@ class Bench:
                 tail = subprocess.Popen(["tail", "-c+1", "-f", "-s0.2", self.top(1) / "followed"], stdout=seen)
             try:
                 time.sleep(1)
-                self.append("followed", 1)
-                size = self.rows["followed"]["operations"] * LINE_BYTES
+                # A client recognizes a follower by its reads, so `tail` needs some lines first.
+                self.append("followed", 1, first_lines=20)
+                size = (self.top(0) / "followed").stat().st_size
                 wait_until(lambda: os.fstat(seen.fileno()).st_size >= size, 5)
             finally:
                 tail.kill()
