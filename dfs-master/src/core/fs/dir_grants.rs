@@ -151,7 +151,7 @@ impl Fs {
             && ns.live_dir(dir).is_ok()
             && ns.subtrees().marking().is_none()
             && cx.state.dir_grants.count(session) < DIR_GRANTS_MAX
-            && !self.recalls.is_withheld(&cx.state.ns, dir)
+            && !self.recalls.is_withheld(&cx.state.ns, dir, session)
     }
 }
 

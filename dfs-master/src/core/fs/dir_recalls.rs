@@ -15,7 +15,7 @@ use crate::core::Core;
 use crate::core::engine::waiting::{Reason, Waiter};
 use crate::core::state::namespace::Namespace;
 
-/// A recalled directory is not granted again for this long.
+/// A recalled directory is not granted to the same session again for this long.
 const WITHHELD_MS: u64 = 10_000;
 /// No directory of a tree is granted for this long after a request needed the whole tree.
 const TREE_WITHHELD_MS: u64 = 1_000;
@@ -27,8 +27,8 @@ const RECALL_EVERY_MS: u64 = 1_000;
 pub(crate) struct DirRecalls {
     /// Grants whose records are not applied yet. They already exclude other clients.
     proposed: BTreeSet<(Ino, SessionId)>,
-    /// When each directory was last recalled.
-    recalled: BTreeMap<Ino, Micros>,
+    /// When each directory was last recalled from each session.
+    recalled: BTreeMap<(Ino, SessionId), Micros>,
     withheld_trees: BTreeMap<Ino, Micros>,
     /// A grant has ended since the parked requests were last tried.
     is_due: bool,
@@ -64,8 +64,9 @@ impl DirRecalls {
         (cx.state.dir_grants.is_empty() && self.proposed.is_empty()) || cx.engine.hold().is_active()
     }
 
-    pub(super) fn is_withheld(&self, ns: &Namespace, dir: Ino) -> bool {
-        self.recalled.contains_key(&dir) || self.withheld_trees.keys().any(|root| ns.is_below(*root, dir))
+    pub(super) fn is_withheld(&self, ns: &Namespace, dir: Ino, session: SessionId) -> bool {
+        self.recalled.contains_key(&(dir, session))
+            || self.withheld_trees.keys().any(|root| ns.is_below(*root, dir))
     }
 
     /// Recalls the grants that a session's request conflicts with. Returns whether it must wait.
@@ -163,8 +164,10 @@ impl DirRecalls {
 
     fn recall(&mut self, cx: &mut Context<'_>, session: SessionId, mut dirs: Vec<Ino>, all: bool) {
         let (now, recalled) = (cx.now.mono, &mut self.recalled);
-        dirs.retain(|dir| recalled.get(dir).is_none_or(|last| now.ms_since(*last) >= RECALL_EVERY_MS));
-        recalled.extend(dirs.iter().map(|dir| (*dir, now)));
+        dirs.retain(|dir| {
+            recalled.get(&(*dir, session)).is_none_or(|last| now.ms_since(*last) >= RECALL_EVERY_MS)
+        });
+        recalled.extend(dirs.iter().map(|dir| ((*dir, session), now)));
         if !dirs.is_empty() {
             cx.push(Action::RecallDirs(session, RecallDirs { dirs, all }));
         }

@@ -2,7 +2,8 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
-    Callback, CalledBack, Creds, FileKind, Getattr, GrantDir, Mknod, Rename, RenameMode, Setattr, Unlink,
+    Callback, CalledBack, Change, Creds, FileKind, Getattr, GrantDir, Mknod, Rename, RenameMode, Setattr,
+    Unlink,
 };
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
@@ -193,4 +194,16 @@ fn eviction_covers_at_most_16_384_entries() {
         let call = evict(&mut Site::new(), left + 8);
         assert_eq!((call.inos.len(), !call.emptied.is_empty()), (16_384 + 2, is_emptied));
     }
+}
+
+#[test]
+fn recalled_directory_is_withheld_only_from_its_former_holder() {
+    let mut site = Site::granted();
+    let Site { holder, other, dir, .. } = site;
+    site.cluster.start(other.conn, &lookup(dir, "absent"));
+    assert_eq!(site.apply([Change::Return { dir }]), None);
+    assert_eq!(site.grant(dir), None);
+    (0..8).for_each(|nth| _ = cost(&mut site, other, &mknod(dir, &nth.to_string())));
+    cost(&mut site, holder, &CalledBack { numbers: Vec::new(), unused: vec![dir] });
+    assert!(site.cluster.call(other.conn, &GrantDir { dir }).unwrap().is_some());
 }
