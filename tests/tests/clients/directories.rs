@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::disallowed_methods, reason = "tests use plain file writes")]
 
+mod busy;
 mod crashes;
 mod grants;
 mod leases;
