@@ -205,6 +205,7 @@ impl Sums {
             "full_quotas": self.reached.full_quotas,
             "regained_grants": self.reached.regained_grants,
             "followed_writes": self.reached.followed_writes,
+            "turns": [self.reached.passed_turns, self.reached.turns_after_failover, self.reached.lost_turns],
             "log_mirrors": self.mirroring,
             "large_paths": self.large_paths,
             "power_cuts": self.power_cuts,
@@ -284,12 +285,14 @@ fn main() -> ExitCode {
 fn print_summary(sums: &Sums, took: f64) {
     let Reached { batches, recalls, lost_queues, resolved_sizes, trees, lost_suffixes, .. } = sums.reached;
     let Reached { reservations, full_quotas, regained_grants, followed_writes, .. } = sums.reached;
+    let Reached { passed_turns, turns_after_failover, lost_turns, .. } = sums.reached;
     let Conversions { encoded, decoded, replaced, raised, power_cuts } = sums.conversions;
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
          failovers {} disk-moves {} cache-hits {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} races {} \
          batches {batches} dir-recalls {recalls} lost-queues {lost_queues} resolved-sizes {resolved_sizes} \
          trees {trees} lost-suffixes {lost_suffixes} reservations {reservations} full-quotas {full_quotas} \
+         passed-turns {passed_turns} turns-after-failover {turns_after_failover} lost-turns {lost_turns} \
          regained-grants {regained_grants} followed-writes {followed_writes} encoded {encoded} decoded {decoded} replaced-fragments {replaced} \
          coded-raises {raised} conversion-power-cuts {power_cuts} hash {:016x} violations {} seeds/s {:.1}",
         sums.seeds,

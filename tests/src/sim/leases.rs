@@ -36,6 +36,10 @@ pub struct Reached {
     /// Writers that got their grant back without reopening, and writes that were buffered beside a follower.
     pub regained_grants: u64,
     pub followed_writes: u64,
+    /// Write grants that passed between appenders, those that did under a new leader, and reads that lack a dead holder's appends.
+    pub passed_turns: u64,
+    pub turns_after_failover: u64,
+    pub lost_turns: u64,
 }
 
 impl std::ops::AddAssign for Reached {
@@ -52,6 +56,9 @@ impl std::ops::AddAssign for Reached {
         self.full_quotas += other.full_quotas;
         self.regained_grants += other.regained_grants;
         self.followed_writes += other.followed_writes;
+        self.passed_turns += other.passed_turns;
+        self.turns_after_failover += other.turns_after_failover;
+        self.lost_turns += other.lost_turns;
         self.lost_suffixes += other.lost_suffixes;
     }
 }

@@ -20,6 +20,7 @@ mod shared;
 mod stall;
 pub(super) mod teams;
 pub(super) mod trees;
+pub(super) mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -596,5 +597,6 @@ fn spawn_mixed(
         if rng.coin() {
             users::spawn(net, programs, logs::write(program(44, &mut rng)));
         }
+        users::spawn(net, programs, turns::run(program(49, &mut rng)));
     }
 }

@@ -37,6 +37,7 @@ use super::work::logs::Log;
 use super::work::races::Races;
 use super::work::teams::Team;
 use super::work::trees::Site;
+use super::work::turns::Turns;
 use super::{Options, Outcome};
 use crate::model::history::History;
 use crate::model::names::Directory;
@@ -185,6 +186,7 @@ pub struct World {
     pub(super) locks: Vec<Holder>,
     pub(super) appends: AppendLog,
     pub(super) logs: Vec<Log>,
+    pub(super) turns: Turns,
     pub(super) races: Races,
     pub(super) schedule: Schedule,
     pub(super) team: Team,
@@ -387,6 +389,7 @@ impl World {
             locks: Vec::new(),
             appends: AppendLog::default(),
             logs: Vec::new(),
+            turns: Turns::default(),
             races: Races::default(),
             schedule: Schedule::draw(seed, options),
             team: Team::default(),

@@ -62,6 +62,16 @@ fn assert_grant_states_were_reached(mut reached: Reached) {
         ![reservations, full_quotas, regained_grants, followed_writes].contains(&0),
         "a state of shared directories or files was not reached: {reached:?}"
     );
+    let has_turns = |it: &Reached| ![it.passed_turns, it.turns_after_failover, it.lost_turns].contains(&0);
+    for seed in SEEDS + 1..300 {
+        if has_turns(&reached) {
+            break;
+        }
+        let outcome = sim::run(seed, &Options { sharing: true, ..Options::default() });
+        assert!(outcome.violations.is_empty(), "--seed {seed} --sharing\n{:#?}", outcome.violations);
+        reached += outcome.reached;
+    }
+    assert!(has_turns(&reached), "a state of appenders was not reached: {reached:?}");
 }
 
 #[test]
