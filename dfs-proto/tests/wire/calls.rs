@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::conn::{CallError, CallsOnly, Conn, PeerAddr};
+use dfs_proto::conn::{CallError, CallsOnly, Conn, Corked, PeerAddr};
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
 use dfs_proto::request::Op;
@@ -200,6 +200,31 @@ async fn one_way_request_is_served_without_reply() {
     }
     conn.call_frame(request_for(act::ECHO), SOON).await.unwrap();
     assert_eq!(served.echo.served.load(Ordering::Relaxed), 4);
+}
+
+#[tokio::test]
+async fn corked_frames_precede_a_close_that_races_their_write() {
+    const FRAMES: usize = 300;
+    let served = serve().await;
+    for round in 1..=100 {
+        let (conn, mut corked) = (served.dial().await, Corked::default());
+        let cork = corked.cork(&conn);
+        (0..FRAMES).for_each(|_| conn.notify(request_for(act::ECHO)).unwrap());
+        drop(cork);
+        let both = std::sync::Barrier::new(2);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                both.wait();
+                drop(corked);
+            });
+            both.wait();
+            conn.flush_and_close();
+            assert!(matches!(conn.notify(request_for(act::ECHO)), Err(CallError::Closed)));
+        });
+        assert!(conn.is_closed());
+        until(|| served.echo.closed.load(Ordering::Relaxed) == round).await;
+        assert_eq!(served.echo.served.load(Ordering::Relaxed), round * FRAMES);
+    }
 }
 
 #[tokio::test]
