@@ -44,9 +44,7 @@ use dfs_master::core::{After, CallNum, ConnId, Core, Effect, Input, ReqId};
 use dfs_master::wal::{Identity, LogWriter, Record, RecordNum};
 use dfs_proto::conn::{Conn, Corked, Hello, Responder, Role, Step, Timeouts};
 use dfs_proto::frame::Outgoing;
-use dfs_proto::header::Flags;
 use dfs_proto::ids::LogIndex;
-use dfs_proto::meta::PROMISED;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::trace;
@@ -214,8 +212,7 @@ impl Driver {
             Effect::Persist { number, records, must_sync } => {
                 self.persist(inner, number, &records, must_sync)
             }
-            Effect::Reply { conn, req, op, status, detail, body, dirs, words, is_leased, after } => {
-                let flags = if is_leased { PROMISED } else { Flags::NONE };
+            Effect::Reply { conn, req, op, status, detail, body, dirs, words, flags, after } => {
                 let out =
                     Outgoing { status, flags, words, meta: body, ..Outgoing::new(op) }.with_payload(dirs);
                 let send = Send::Reply { req, out, detail };
