@@ -43,7 +43,7 @@ const IDLE: Duration = Duration::from_secs(1);
 const HAND_OVER: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(10);
 
-/// The most threads for connections by default. Three of them keep up with a fourth that runs the core.
+/// The most threads for connections by default. The core runs on one at a time, so more would mostly wait for it.
 const THREADS_MAX: usize = 4;
 
 fn main() -> ExitCode {
