@@ -1,9 +1,11 @@
 //! Grants follow use: a file that is no longer shared gets an offer, and a follower makes the writer flush instead of recalling it (R7).
+//! Appenders take turns.
 
 use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    Access, AskSize, Commit, Follow, GrantBack, GrantKind, MapRead, ReadMap, Recall, Release, SetTime,
-    TellSize,
+    Access, AskSize, Commit, Creds, Follow, Getattr, GrantBack, GrantKind, MapRead, Open, Opened, ReadMap,
+    Recall, Release, SetLock, SetTime, TellSize,
 };
 use dfs_proto::protect::QuotaNotice;
 use dfs_proto::request::Request;
@@ -136,4 +138,92 @@ fn ordinary_read_through_a_follower_recalls_the_writer() {
     shared.return_recalled_grant();
     shared.cluster.call(shared.reader.conn, &shared.read(None)).unwrap();
     assert_eq!(shared.write_until_offer(), None);
+}
+
+#[test]
+fn reader_that_only_asks_for_attributes_gets_an_offer() {
+    let mut shared = Shared::new();
+    let Shared { writer, reader, ino, .. } = shared;
+    shared
+        .cluster
+        .call(writer.conn, &Release { handles: vec![(ino, Handle(1))], unsettled: Vec::new() })
+        .unwrap();
+    shared.writer = reader;
+    let offers = [0, 90, 20].map(|ms| {
+        shared.cluster.run(ms);
+        shared.cluster.call(reader.conn, &Getattr { ino }).unwrap();
+        shared.told::<QuotaNotice>().len()
+    });
+    assert_eq!(offers, [0, 0, 1]);
+}
+
+fn turn(ino: Ino, handle: u64) -> Open {
+    let (handle, access) = (Handle(handle).for_append(), Access { read: false, write: true });
+    Open { ino, handle, access, truncate: false, creds: Creds::default() }
+}
+
+/// Returns a file that three sessions have open as appenders. Its writer is the last, and holds the grant.
+fn appended() -> (Shared, [Client; 3]) {
+    let mut shared = Shared::new();
+    let (ino, clients) = (shared.ino, [shared.writer, shared.reader, shared.cluster.client()]);
+    for client in &clients[..2] {
+        let release = Release { handles: vec![(ino, Handle(1))], unsettled: Vec::new() };
+        shared.cluster.call(client.conn, &release).unwrap();
+    }
+    assert_eq!(shared.cluster.call(clients[0].conn, &turn(ino, 2)).unwrap().grant.kind, GrantKind::Write);
+    for client in &clients[1..] {
+        let open = shared.cluster.start(client.conn, &turn(ino, 2));
+        shared.return_recalled_grant();
+        assert_eq!(shared.grant_in(*client, open), Some(GrantKind::Write));
+        shared.writer = *client;
+    }
+    (shared, clients)
+}
+
+impl Shared {
+    /// Returns the grant in the reply to an open, if that has come.
+    fn grant_in(&mut self, client: Client, open: dfs_master::core::ReqId) -> Option<GrantKind> {
+        self.cluster.run(10);
+        let reply = self.cluster.take_reply(client.conn, open)?;
+        Some(rmp_serde::from_slice::<Opened>(&reply.body).unwrap().grant.kind)
+    }
+}
+
+#[test]
+fn appenders_get_their_turns_in_order_and_a_session_at_once() {
+    let (mut shared, [a, b, c]) = appended();
+    let opens = [(b, 3), (a, 3), (c, 3), (b, 4)]
+        .map(|(client, handle)| (client, shared.cluster.start(client.conn, &turn(shared.ino, handle))));
+    for holder in [b, a, c] {
+        shared.return_recalled_grant();
+        for (client, open) in opens {
+            assert_eq!(
+                shared.grant_in(client, open),
+                (client.session == holder.session).then_some(GrantKind::Write)
+            );
+        }
+        shared.writer = holder;
+    }
+}
+
+#[test]
+fn append_lock_excludes_the_grant_and_delays_a_turn_only_briefly() {
+    for (held_ms, kind) in [(50, GrantKind::Write), (300, GrantKind::None)] {
+        let (mut shared, [a, b, _]) = appended();
+        let lock = SetLock {
+            ino: shared.ino,
+            owner: 1,
+            pid: 0,
+            range: Range::APPEND,
+            kind: Some(LockKind::Write),
+            wait: None,
+        };
+        assert_eq!(shared.cluster.call(a.conn, &lock).err(), Some(Status::Recalling));
+        shared.return_recalled_grant();
+        assert!(shared.cluster.call(a.conn, &lock).unwrap().held);
+        let open = shared.cluster.start(b.conn, &turn(shared.ino, 3));
+        shared.cluster.run(held_ms);
+        shared.cluster.call(a.conn, &SetLock { kind: None, ..lock }).unwrap();
+        assert_eq!(shared.grant_in(b, open), Some(kind));
+    }
 }
