@@ -137,6 +137,25 @@ pub(crate) fn check_counter(calls: &[Call]) -> Verdict {
     check(calls)
 }
 
+/// Checks the mtime of a directory whose changes do not overlap. A new or removed name replaces the one that was set.
+pub(crate) fn check_dir_mtime(calls: &[Call]) -> Verdict {
+    check_errors(calls)?;
+    let mtimes = Vec::from_iter(calls.iter().filter_map(|call| match call.op {
+        Op::Utime(_, second) => Some((call, Some(second))),
+        Op::Link(..) | Op::Unlink(_) => Some((call, None)),
+        _ => None,
+    }));
+    for (index, call) in calls.iter().enumerate() {
+        let Ok(Reply::Attr(Attr { mtime, .. })) = call.result else { continue };
+        let first = mtimes.iter().rposition(|(change, _)| change.precedes(call)).unwrap_or(0);
+        let mut possible = mtimes[first..].iter().take_while(|(change, _)| !call.precedes(change));
+        if !possible.any(|(_, set)| *set == mtime) {
+            return Err(Violation::new(calls, index, (Kind::Stale, "no change explains the mtime".into())));
+        }
+    }
+    Ok(())
+}
+
 fn changes(calls: &[Call]) -> Vec<usize> {
     (0..calls.len()).filter(|&index| is_change(&calls[index])).collect()
 }

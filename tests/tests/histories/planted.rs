@@ -83,9 +83,13 @@ fn local_directory_passes_every_workload() {
 
 #[test]
 fn stale_data_names_and_attributes_are_rejected() {
-    for workload in
-        [&workloads::REGISTERS, &workloads::FILE_NAME, &workloads::SYMLINK_NAME, &workloads::MTIME]
-    {
+    for workload in [
+        &workloads::REGISTERS,
+        &workloads::FILE_NAME,
+        &workloads::SYMLINK_NAME,
+        &workloads::MTIME,
+        &workloads::BUSY_DIR,
+    ] {
         assert_eq!(violation(Planted::StaleResults, workload), Some(Kind::Stale), "{}", workload.name);
     }
 }

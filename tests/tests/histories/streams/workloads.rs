@@ -7,7 +7,7 @@ use std::time::Duration;
 use dfs_sim_disk::Rng;
 use rustix::fs::OFlags;
 
-use crate::check::{Verdict, check, check_counter, check_log};
+use crate::check::{Verdict, check, check_counter, check_dir_mtime, check_log};
 use crate::history::{Call, Data, LockKind, Op, Reply, STAMP_LEN};
 use crate::process::Process;
 use crate::settings::{below, pick};
@@ -18,7 +18,7 @@ const RANGES: [(u64, usize); 5] =
     [(0, 104), (104, 104), (4000, 200), ((1 << 20) - 100, 200), ((64 << 20) - 4096, 8192)];
 const MESSAGES: usize = 12;
 
-pub(crate) const ALL: [&Workload; 11] = [
+pub(crate) const ALL: [&Workload; 12] = [
     &LOG,
     &LARGE_RECORDS,
     &REGISTERS,
@@ -30,6 +30,7 @@ pub(crate) const ALL: [&Workload; 11] = [
     &FILE_NAME,
     &SYMLINK_NAME,
     &MTIME,
+    &BUSY_DIR,
 ];
 
 #[derive(Debug)]
@@ -372,3 +373,34 @@ pub(crate) const MTIME: Workload = Workload {
     audit: |process| drop(process.call(Op::Stat(FILE.into()))),
     check,
 };
+
+/// The mtime of a directory whose names keep changing. Between their stats, readers make the kernel check its permissions.
+pub(crate) const BUSY_DIR: Workload = Workload {
+    name: "busy-dir",
+    prepare: |process| {
+        create(process, &[]);
+        set_dir_mtime(process);
+    },
+    write: |round, process, rng| {
+        for _ in 0..15 {
+            let turn = round.turns[0].lock();
+            for change in [Op::Link(FILE.into(), "link".into()), Op::Unlink("link".into())] {
+                set_dir_mtime(process);
+                nap(rng, 1000);
+                process.call(change);
+            }
+            drop(turn);
+            nap(rng, 3000);
+        }
+    },
+    read: |_, process, _| {
+        process.call(Op::Fetch("absent".into()));
+        process.call(Op::Stat(".".into()));
+    },
+    audit: |process| drop(process.call(Op::Stat(".".into()))),
+    check: check_dir_mtime,
+};
+
+fn set_dir_mtime(process: &mut Process) {
+    process.call(Op::Utime(".".into(), process.history.next_stamp().cast_signed()));
+}
