@@ -523,3 +523,21 @@ async fn pending_data_is_rejected_once_the_grant_is_gone() {
     let (read, ()) = tokio::join!(biased; get(&client, &file, 4000, 10), recall);
     assert_eq!(read, pattern(5000, 4).slice(4000..4010));
 }
+
+#[tokio::test(start_paused = true)]
+async fn appender_keeps_a_recalled_grant_only_while_it_appends_and_not_for_long() {
+    for (pause_ms, kept_ms) in [(3, 19..=25), (8, 4..=16)] {
+        let net = FakeNet::new();
+        let client = net.client().await;
+        let (_, file) = client
+            .create_to_append(dfs_proto::ids::Ino::ROOT, b"log", 0o644, (true, false), CALLER)
+            .await
+            .unwrap();
+        net.notify(&Recall { ino: file.ino(), grant: grant_of(&net, &file) });
+        let recalled = tokio::time::Instant::now();
+        while client.try_write(&file, 0, b"line", true) == Some(Ok(4)) {
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        }
+        assert!(kept_ms.contains(&recalled.elapsed().as_millis()), "{:?}", recalled.elapsed());
+    }
+}

@@ -4,6 +4,7 @@
 //! `DFS_HISTORY_ONLY` selects the cases or workloads whose description contains this text.
 
 mod check;
+mod dead_holder;
 mod history;
 mod lost_reply;
 mod model;

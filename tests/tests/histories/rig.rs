@@ -59,7 +59,15 @@ pub(crate) fn join<T>(thread: JoinHandle<T>) -> T {
 
 impl Rig {
     pub(crate) fn up() -> Rig {
-        let (began, cluster) = (clock::now(), Cluster::production_threaded());
+        Rig::on(clock::now(), Cluster::production_threaded())
+    }
+
+    /// Starts a cluster with these arguments of `dfs dev up`.
+    pub(crate) fn up_with(args: &[&str]) -> Rig {
+        Rig::on(clock::now(), Cluster::production(args))
+    }
+
+    fn on(began: Duration, cluster: Cluster) -> Rig {
         fs::set_permissions(cluster.local(""), Permissions::from_mode(0o755)).expect("access for the user");
         sh(&cluster.mount(), &format!("install -d -o {USER} -g {USER} team; setfacl -m d:g:5000:rwx team"));
         let team = cluster.path("team").display().to_string();
@@ -85,6 +93,10 @@ impl Rig {
 
     pub(crate) fn signal_masters(&self, with: Signal) {
         MASTERS.iter().for_each(|master| self.cluster.send_signal(master, with));
+    }
+
+    pub(crate) fn kill_client(&self, mount: usize) {
+        signal(pid_of(&self.mounts[mount]), Signal::KILL);
     }
 
     pub(crate) fn signal_clients(&self, with: Signal) {

@@ -11,6 +11,7 @@ use dfs_proto::ids::{SessionId, Term};
 use super::{Program, READ, ROOT};
 use crate::sim::World;
 use crate::sim::fabric::Node;
+use crate::sim::faults::Fault;
 
 /// A record repeats its number this many times. It is no divisor of a block.
 const WORDS: usize = 45;
@@ -25,6 +26,8 @@ pub(in crate::sim) struct Turns {
     appends: BTreeMap<u64, Append>,
     /// The client that has buffered the last append, and the term that it knew.
     holder: Option<(u16, Term)>,
+    /// A client was killed early in its turn, which random faults seldom do.
+    has_crashed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +84,7 @@ async fn use_log(program: &mut Program, generation: u64) -> Result<()> {
 
 async fn write_bursts(program: &mut Program, generation: u64, file: &FileHandle) -> Result<()> {
     let mut unflushed = Vec::new();
-    for left in (0..=program.below(12)).rev() {
+    for left in (0..=program.below(20)).rev() {
         for _ in 0..=program.below(8) {
             unflushed.push(append(program, generation, file).await?);
             program.shared.clone().sleep_us(program.below(3_000)).await;
@@ -91,7 +94,7 @@ async fn write_bursts(program: &mut Program, generation: u64, file: &FileHandle)
             0 => program.client.fsync(file, false).await?,
             _ if is_last => program.client.flush(file).await?,
             _ => {
-                program.shared.clone().sleep_us(program.below(600_000)).await;
+                program.shared.clone().sleep_us(program.below(300_000)).await;
                 continue;
             }
         }
@@ -132,6 +135,15 @@ async fn append(program: &Program, generation: u64, file: &FileHandle) -> Result
         if let (Some(before), Some(after)) = (std::mem::replace(&mut world.turns.holder, holder), holder) {
             world.leases.reached.passed_turns += u64::from(before.0 != after.0);
             world.leases.reached.turns_after_failover += u64::from(before.0 != after.0 && before.1 < after.1);
+            if before.0 != after.0
+                && number.is_multiple_of(3)
+                && world.injects_faults
+                && !world.quiet
+                && !world.turns.has_crashed
+            {
+                world.turns.has_crashed = true;
+                world.plan.add(&mut world.fabric, number * 997 % 20_000, Fault::Crash(Node::Client(me)));
+            }
         }
     });
     Ok(number)

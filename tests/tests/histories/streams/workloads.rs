@@ -18,8 +18,9 @@ const RANGES: [(u64, usize); 5] =
     [(0, 104), (104, 104), (4000, 200), ((1 << 20) - 100, 200), ((64 << 20) - 4096, 8192)];
 const MESSAGES: usize = 12;
 
-pub(crate) const ALL: [&Workload; 12] = [
+pub(crate) const ALL: [&Workload; 13] = [
     &LOG,
+    &TURNS,
     &LARGE_RECORDS,
     &REGISTERS,
     &MAPPED,
@@ -183,6 +184,25 @@ pub(crate) const LOG: Workload = Workload {
     },
     audit: |process| read_ranges(process, &[(0, 1 << 20)]),
     check: check_log,
+};
+
+/// A log whose appenders take turns, because its readers only ask for its size.
+pub(crate) const TURNS: Workload = Workload {
+    name: "turns",
+    write: |_, process, rng| {
+        let period = pick(rng, &[3, 50]);
+        for _ in 0..20 {
+            process.open(FILE, OFlags::WRONLY | OFlags::APPEND);
+            (0..=rng.below(8)).for_each(|_| process.append(pick(rng, &[104, 200, 400])));
+            process.call(if rng.coin() { Op::Fstat } else { Op::SeekEnd });
+            end_step(process, rng, period);
+        }
+    },
+    read: |_, process, rng| {
+        process.call(Op::Stat(FILE.into()));
+        nap(rng, 30_000);
+    },
+    ..LOG
 };
 
 /// A log whose records take several requests.
