@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_client::{Client, Queueing};
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::{BUSY, Callback, ChangesApplied};
+use dfs_proto::meta::{ApplyChanges, BUSY, Callback, ChangesApplied, Commit, CreateStaged, FinalizeWritten};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
@@ -36,6 +36,10 @@ pub struct Reached {
     /// Writers that got their grant back without reopening, and writes that were buffered beside a follower.
     pub regained_grants: u64,
     pub followed_writes: u64,
+    /// Requests that stage several inodes, that carry releases, and that announce a finalization.
+    pub staged_batches: u64,
+    pub carried_releases: u64,
+    pub announcements: u64,
     /// Write grants that passed between appenders, those that did under a new leader, and reads that lack a dead holder's appends.
     pub passed_turns: u64,
     pub turns_after_failover: u64,
@@ -49,6 +53,9 @@ impl std::ops::AddAssign for Reached {
         self.lost_queues += other.lost_queues;
         self.resolved_sizes += other.resolved_sizes;
         self.trees += other.trees;
+        self.staged_batches += other.staged_batches;
+        self.carried_releases += other.carried_releases;
+        self.announcements += other.announcements;
         self.busy_replies += other.busy_replies;
         self.permission_checks += other.permission_checks;
         self.evictions += other.evictions;
@@ -137,6 +144,28 @@ impl World {
         if let Some((nth, status)) = refused.filter(|_| has_session && self.tails_lost == 0) {
             self.violate("refused", format!("the master refused change {nth} of client {number}: {status}"));
         }
+    }
+
+    /// Counts the requests to a master that several files share.
+    pub(super) fn watch_shared_requests(&mut self, what: &NodeEvent) {
+        let (NodeEvent::Frame { frame, .. }, reached) = (what, &mut self.leases.reached) else { return };
+        let (count, is_shared) = match frame.header.op {
+            Op::CreateStaged => {
+                (&mut reached.staged_batches, frame.decode().map(|it: CreateStaged| it.count > Some(1)))
+            }
+            Op::ApplyChanges => (
+                &mut reached.carried_releases,
+                frame.decode().map(|it: ApplyChanges| !it.released.is_empty()),
+            ),
+            Op::Commit => {
+                (&mut reached.carried_releases, frame.decode().map(|it: Commit| !it.released.is_empty()))
+            }
+            Op::FinalizeWritten => {
+                (&mut reached.announcements, frame.decode().map(|it: FinalizeWritten| it.is_advance))
+            }
+            _ => return,
+        };
+        *count += u64::from(is_shared.unwrap_or(false));
     }
 
     fn has_ended(&self, queuer: &Queuer) -> bool {

@@ -524,6 +524,7 @@ impl World {
     fn handle_event(&mut self, node: Node, what: NodeEvent) {
         match node {
             Node::Master(_) => {
+                self.watch_shared_requests(&what);
                 self.masters.handle_event(&mut self.fabric, node, self.history.now(), what);
                 let Some(master) = self.masters.get(node) else { return };
                 if master.has_crashed() {

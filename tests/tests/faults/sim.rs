@@ -57,6 +57,11 @@ fn assert_grant_states_were_reached(mut reached: Reached) {
         ![reached.busy_replies, reached.permission_checks, reached.evictions].contains(&0),
         "a state of busy directories was not reached: {reached:?}"
     );
+    let Reached { staged_batches, carried_releases, announcements, .. } = reached;
+    assert!(
+        ![staged_batches, carried_releases, announcements].contains(&0),
+        "a request that files share was not sent: {reached:?}"
+    );
     let Reached { reservations, full_quotas, regained_grants, followed_writes, .. } = reached;
     assert!(
         ![reservations, full_quotas, regained_grants, followed_writes].contains(&0),
