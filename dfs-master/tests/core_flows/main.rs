@@ -37,6 +37,7 @@ mod fs {
     mod dir_recalls;
     mod pending_sizes;
     mod reservations;
+    mod small_files;
     mod followers;
     mod files;
     mod holes;

@@ -12,6 +12,7 @@ mod leases;
 mod limits;
 mod rig;
 mod shared_files;
+mod small_files;
 mod teams;
 mod tree;
 mod writebehind;

@@ -1,7 +1,5 @@
 //! Batches of queued changes apply once, as a prefix, and only under grants (N3).
 
-mod small_files;
-
 use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::{CHANGES_MAX, Change, ChangesApplied, FileKind, RenameMode};
 use dfs_proto::status::Status;

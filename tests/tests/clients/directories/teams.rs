@@ -1,8 +1,6 @@
 //! Team directories: changes are queued under quotas, ACLs, other extended attributes and sticky bits, with the results of a local
 //! filesystem. Also directories that are large, or in a snapshot.
 
-mod small_files;
-
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;

@@ -7,7 +7,7 @@ use std::path::Path;
 use dfs_tests::admin;
 use dfs_tests::cluster::sh;
 
-use crate::directories::rig::{ATTEMPTS, Rig};
+use super::rig::{ATTEMPTS, Rig};
 
 const FILES: u32 = 400;
 /// Several processes keep up a burst on a slow machine too.
