@@ -13,6 +13,8 @@ use crate::core::Core;
 const CALLBACKS_MAX: i32 = 8;
 /// The most entries that one eviction examines. It delays the next by one callback for every `CALLBACKS_MAX` that had no lease.
 const ENTRIES_MAX: usize = 16 << 10;
+/// The most entries that the evictions of one change revoke together.
+const REVOKED_MAX: usize = 4 * ENTRIES_MAX;
 
 impl Core {
     /// Counts the callbacks for a change in `dir`, and extends those that are due to evictions.
@@ -29,10 +31,12 @@ impl Core {
         if due.is_empty() {
             return;
         }
+        // A change that evicts many clients would otherwise take time and memory for each entry and each of them.
+        let most = (REVOKED_MAX / due.len()).min(ENTRIES_MAX);
         let entries: Vec<_> =
-            self.state.ns.entries(dir, 0).take(ENTRIES_MAX + 1).map(|it| (it.ino, it.kind)).collect();
+            self.state.ns.entries(dir, 0).take(most + 1).map(|it| (it.ino, it.kind)).collect();
         // A subdirectory's lease also covers its own names, so it stays.
-        for (ino, _) in entries.iter().take(ENTRIES_MAX).filter(|(_, kind)| *kind != FileKind::Dir) {
+        for (ino, _) in entries.iter().take(most).filter(|(_, kind)| *kind != FileKind::Dir) {
             for session in leases.holders(*ino) {
                 if let Some((callback, revoked)) = due.get_mut(&session) {
                     callback.inos.push(*ino);
@@ -46,7 +50,7 @@ impl Core {
             if callback.names.iter().any(|(at, _)| *at == dir) {
                 callback.dirs.push(dir);
             }
-            if entries.len() <= ENTRIES_MAX && dir_leases.begin_emptying(dir, session, self.now.mono) {
+            if entries.len() <= most && dir_leases.begin_emptying(dir, session, self.now.mono) {
                 callback.inos.extend(entries.iter().map(|(ino, _)| *ino).chain([dir]));
                 callback.emptied.push(dir);
             }

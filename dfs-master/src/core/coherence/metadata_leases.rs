@@ -370,17 +370,16 @@ impl Core {
             self.call_readers(command, request_key);
         }
         let author = request_key.map(|(session, _)| session);
-        if self.coherence.leases.listeners.keys().all(|session| Some(*session) == author) {
-            return;
+        if self.coherence.leases.listeners.keys().any(|session| Some(*session) != author) {
+            let mut invalidation = Invalidation::by(command, answer);
+            // The result of an exchange names only the first inode. The second now has the first one's old name.
+            if let (Command::Ns(NsCommand::Rename(op)), CommandResult::Renamed(_)) = (command, answer)
+                && op.mode == RenameMode::Exchange
+            {
+                invalidation.inos.extend(self.state.ns.child(op.parent, &op.name).map(|(ino, _)| ino));
+            }
+            self.call_holders(invalidation, request_key);
         }
-        let mut invalidation = Invalidation::by(command, answer);
-        // The result of an exchange names only the first inode. The second now has the first one's old name.
-        if let (Command::Ns(NsCommand::Rename(op)), CommandResult::Renamed(_)) = (command, answer)
-            && op.mode == RenameMode::Exchange
-        {
-            invalidation.inos.extend(self.state.ns.child(op.parent, &op.name).map(|(ino, _)| ino));
-        }
-        self.call_holders(invalidation, request_key);
         if let (Command::Ns(NsCommand::Rename(op) | NsCommand::RenameWhiteout(op)), Some(author)) =
             (command, author)
             && [op.parent, op.new_parent].iter().any(|dir| self.is_busy_for(*dir, author))

@@ -266,7 +266,7 @@ impl Core {
             Op::FinalizeWritten => self.finalize_written(client, &decode(body)?),
             Op::DropHoles => self.drop_holes(client, &decode(body)?),
             Op::ShareChunk => self.share_chunk(client, &decode(body)?),
-            Op::SetLock => self.set_lock(client, &decode(body)?),
+            Op::SetLock => self.lock_after_trim(client, &decode(body)?),
             Op::TestLock => self.test_lock(client, &decode(body)?),
             Op::CancelLock => self.cancel_lock(client, &decode(body)?),
             Op::CalledBack => self.called_back(client, &decode(body)?),

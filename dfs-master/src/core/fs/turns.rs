@@ -1,7 +1,8 @@
 //! Passes a file's Write grant among its appenders. Each asks for its *turn* with an open, which is parked until the grant is free.
 //! The opens are served in the order of their arrival, and those of one session together.
 
-use dfs_proto::meta::{Create, Open};
+use dfs_proto::locks::Range;
+use dfs_proto::meta::{Create, Open, SetLock};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
@@ -36,26 +37,39 @@ impl Core {
         Ok(())
     }
 
+    /// Serves a [`SetLock`]. The append lock lets an appender write without a turn, so it waits for a dead holder's writes as a turn does.
+    pub(crate) fn lock_after_trim(&mut self, client: &Client, request: &SetLock) -> Result<(), Status> {
+        if request.range == Range::APPEND
+            && request.kind.is_some()
+            && self.coherence.grants().is_open(request.ino, client.session, true)
+            && !self.is_in_grace(request.ino)
+        {
+            self.await_trim(request.ino)?;
+        }
+        self.set_lock(client, request)
+    }
+
     /// Serves the opens whose turn has come, and recalls the grants for which the others wait.
     pub(crate) fn serve_append_turns(&mut self) {
         let turn_of = |waiter: &Waiter| {
             if let Wait::AppendTurn { ino, session } = waiter.wait { Some((ino, session)) } else { None }
         };
-        let mut turns: Vec<_> = self.engine.waiting().of(Reason::AppendTurn).filter_map(turn_of).collect();
-        for &(ino, session) in &turns {
+        let with_time = |waiter: &Waiter| Some((turn_of(waiter)?, waiter.since));
+        let parked: Vec<_> = self.engine.waiting().of(Reason::AppendTurn).filter_map(with_time).collect();
+        for ((ino, session), since) in parked {
             let (coherence, now) = (&self.coherence, self.now.mono);
-            let is_due = |waiter: &mut Waiter| {
-                turn_of(waiter) == Some((ino, session))
-                    && !coherence.blocks_appender(ino, session, now.ms_since(waiter.since) < LOCK_WAIT_MS)
-            };
-            if !coherence.blocks_appender(ino, session, false) {
+            let is_free =
+                |since| !coherence.blocks_appender(ino, session, now.ms_since(since) < LOCK_WAIT_MS);
+            let is_due =
+                |waiter: &mut Waiter| turn_of(waiter) == Some((ino, session)) && is_free(waiter.since);
+            if is_free(since) {
                 let due: Vec<_> = self.engine.waiting().take_for(Reason::AppendTurn, ino.0, is_due).collect();
                 due.into_iter().for_each(|Waiter { request, .. }| {
                     self.request(request.caller, request.rid, request.done, &request.body)
                 });
             }
         }
-        turns = self.engine.waiting().of(Reason::AppendTurn).filter_map(turn_of).collect();
+        let turns: Vec<_> = self.engine.waiting().of(Reason::AppendTurn).filter_map(turn_of).collect();
         turns.into_iter().for_each(|(ino, session)| self.recall_for_turn(ino, session));
     }
 
