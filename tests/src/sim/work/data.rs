@@ -231,9 +231,12 @@ async fn write(program: &mut Program, open: &Open) -> Next {
     let bytes = fill(stamp, file, first, len);
     let count = bytes.len();
     open.unflushed.store(true, Ordering::Relaxed);
+    let began_in = program.client.session();
     let wrote = program.client.write(&open.handle, first * SECTOR_U64, bytes.into(), false).await;
     let through = before == CacheState::Shared && program.client.cache_state(open.ino) == CacheState::Shared;
-    let outcome = open.outcome_of(program, "write", &wrote);
+    // A write-through is not repeated if its session ends while its data is on its way.
+    let session = if open.handle.is_stale() { Some(open.session) } else { through.then_some(began_in) };
+    let outcome = open.judge(program, "write", &wrote, session);
     program.shared.act(|world| {
         world.operations += 1;
         world.history.write_returned(record, outcome, through);
