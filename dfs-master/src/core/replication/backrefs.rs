@@ -81,7 +81,8 @@ impl Backrefs {
         let mut parts: Vec<Box<[u8]>> = Vec::new();
         let (mut at, mut len) = (ino, 0);
         while at != Ino::ROOT && len <= NOTE_PATH_MAX {
-            let Ok(inode) = ns.inode(at) else { break };
+            // No search can find a staged or deleted inode.
+            let Some(inode) = ns.inode(at).ok().filter(|inode| inode.nlink > 0) else { break };
             let Some(name) = self.name_of(ns, (at, inode.kind), inode.parent, SCAN_MAX) else { break };
             len += name.len() + 1;
             parts.push(name);
