@@ -222,6 +222,11 @@ impl Callbacks {
         submit(&self.attributes, vec![Target::Attributes(ino)]).await;
     }
 
+    /// Invalidates a directory's attributes and its cached listing.
+    pub(crate) async fn invalidate_listing(&self, dir: Ino) {
+        submit(&self.attributes, vec![Target::Directory(dir)]).await;
+    }
+
     /// Implements [`dfs_client::Upcalls::changed`], except for pages and sizes.
     pub(crate) fn changed(&self, runtime: &Handle, changed: Changed, done: Ack) {
         // Before the mount exists, there is nothing to invalidate.

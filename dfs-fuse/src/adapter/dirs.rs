@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use dfs_client::fs::common::READ;
@@ -40,7 +41,8 @@ pub(crate) fn opendir(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32
 
 fn open_permitted(shared: &Shared, ino: Ino, (request, flags): (u64, i32), reply: ReplyOpen) {
     let notes_access = !shared.mount_flags.get().nodiratime && shared.notes_access(ino, flags);
-    let cache = if notes_access && shared.is_strictatime() {
+    let is_busy = shared.client.try_permissions(ino).is_some();
+    let cache = if is_busy || (notes_access && shared.is_strictatime()) {
         CacheUse::Bypass
     } else {
         shared.readdir_cache.take(ino, |dir, stamp| shared.name_ttl(dir, stamp))
@@ -201,7 +203,7 @@ fn fill_at_once(
     reply: &mut ReplyDirectoryPlus,
 ) -> bool {
     // A read from the start, as after rewinddir(3), must show the current contents.
-    if request.offset == 0 {
+    if request.offset == 0 || dir.has_cached_unleased.load(Ordering::SeqCst) {
         return false;
     }
     match fill(shared, dir, request, false, reply) {
@@ -227,6 +229,11 @@ async fn list(
     if restart && dir.notes_access {
         Box::pin(shared.access(dir.dir.ino())).await;
     }
+    if !restart && dir.has_cached_unleased.load(Ordering::SeqCst) {
+        // The kernel would serve a rewind from them while the mtime is the same. It uses its cache only after a further request.
+        Box::pin(shared.callbacks.invalidate_listing(dir.dir.ino())).await;
+        dir.has_cached_unleased.store(false, Ordering::SeqCst);
+    }
     loop {
         let missing = {
             let mut slot = slot.lock();
@@ -248,6 +255,7 @@ async fn list(
                 if cookie == 0 && dir.caches {
                     let left = |dir, stamp| shared.name_ttl(dir, stamp);
                     shared.readdir_cache.fill_begins(dir.dir.ino(), page.told, left);
+                    dir.has_cached_unleased.fetch_or(page.told == LeaseStamp::default(), Ordering::SeqCst);
                 }
                 dir.listing.lock().fetched(cookie, page, called);
                 restart = false;

@@ -7,6 +7,7 @@
 //!
 //! This module does no I/O: [`Listing::fill`] reports the data that it lacks.
 
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use dfs_client::{CachedAttr, DirHandle, DirPage, FRESH, LeaseStamp};
@@ -26,6 +27,8 @@ pub(crate) struct OpenDir {
     pub(crate) notes_access: bool,
     /// This descriptor has claimed the kernel's readdir cache ([`super::readdir_cache`]).
     pub(crate) caches: bool,
+    /// That cache may begin with entries that have no lease, so no callback would drop them.
+    pub(crate) has_cached_unleased: AtomicBool,
     _record: Record,
 }
 
@@ -34,7 +37,14 @@ impl OpenDir {
     pub(crate) fn new(dir: DirHandle, record: Record) -> OpenDir {
         let (notes_access, caches) =
             (record.flags().any(flag::NOTES_ACCESS), record.flags().any(flag::CACHED));
-        OpenDir { dir, listing: Mutex::default(), notes_access, caches, _record: record }
+        OpenDir {
+            dir,
+            listing: Mutex::default(),
+            notes_access,
+            caches,
+            has_cached_unleased: AtomicBool::new(false),
+            _record: record,
+        }
     }
 }
 
