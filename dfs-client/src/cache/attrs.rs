@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, LogIndex};
-use dfs_proto::meta::{Attr, FileKind, Getattr};
+use dfs_proto::meta::{Attr, FileKind, Getattr, Name, NewMode, XattrSummary};
 
 use crate::cache::Caches;
 use crate::deadline::Until;
@@ -171,6 +171,18 @@ impl<N: Net> Caches<N> {
     pub(crate) fn note_summary(&self, attr: &CachedAttr, summary: Summary) {
         let known = KnownXattrs { summary, is_setid: is_setid(attr) };
         self.attrs.lock().summaries.insert_within(SUMMARIES_MAX, attr.ino, (known, attr.told));
+    }
+
+    /// Caches the ACL that a new file has inherited from a busy directory. Its first write would otherwise need a request for its summary.
+    /// Call it before [`Caches::note_dirs`].
+    pub(crate) fn note_inherited(&self, new: &CachedAttr, parent: Ino, mode: NewMode) {
+        // A kernel keeps this client's own changes of the default ACL apart from creations. A repeated reply may show a changed file.
+        let is_certain = self.env.is_kernel_checked() && new.xattrs && new.ctime == new.btime;
+        let of_dir = self.leases.lock().summary_during(parent, new.told, self.env.now());
+        if let Some(default) = of_dir.filter(|_| is_certain).and_then(|summary| summary.default_acl()) {
+            let access = default.inherited(mode.unmasked()).stored_value().map(Name::from);
+            self.note_summary(new, Arc::new(XattrSummary { access, ..XattrSummary::default() }));
+        }
     }
 
     /// Saves the lease from [`Caches::bare_lease`] before a local change that leaves the inode bare.

@@ -126,6 +126,13 @@ impl<N: Net> Client<N> {
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
         let step = move |reply: Reply<Created>| {
+            if reply.body.new {
+                shared.cache.note_inherited(
+                    &CachedAttr { attr: reply.body.opened.attr, told: reply.told },
+                    parent,
+                    mode,
+                );
+            }
             let (made, dirs_lease) = (reply.body.new, shared.cache.note_dirs(&reply));
             let (mut opened, Created { opened: body, .. }) = (reply.with_body(()), reply.body);
             // The name of an existing file is not leased.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use dfs_tests::cluster::sh;
@@ -70,7 +70,7 @@ fn change_costs_the_same_for_any_number_of_mounts(rig: &Rig, mounts: &[&Path], r
     for requests in [&with_reader, &alone] {
         assert!(sum(requests, &["called_back"]) < f64::from(FILES), "{requests:?}");
     }
-    assert!(sum(&alone, &["getattr", "getxattr", "listxattr"]) < f64::from(2 * FILES), "{alone:?}");
+    assert!(sum(&alone, &["getattr", "getxattr", "listxattr"]) < f64::from(FILES), "{alone:?}");
 }
 
 fn every_mount_sees_each_change(rig: &Rig, mounts: &[&Path]) {
@@ -98,6 +98,13 @@ fn every_mount_sees_each_change(rig: &Rig, mounts: &[&Path]) {
         fs::rename(all[2].join("moved"), all[2].join("gone")).unwrap();
         assert!(!all[1].join("moved").exists());
     });
+    // The creator derives the new file's ACL, and the others ask for it.
+    let all = dirs.clone();
+    as_user(move || {
+        take_turns(&all, 0..8, |_, _| {});
+        fs::OpenOptions::new().write(true).create_new(true).mode(0o640).open(all[1].join("acl")).unwrap();
+    });
+    assert_eq!(sh(&dirs[1], "getfacl -n acl"), sh(&dirs[2], "getfacl -n acl"));
     // The master trusts the permission checks of a mount's kernel.
     for (script, expected) in
         [(format!("setfacl -m u:{USER}:rx ."), libc::EACCES), (format!("setfacl -m u:{USER}:rwx ."), 0)]
