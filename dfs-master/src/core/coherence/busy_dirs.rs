@@ -54,9 +54,16 @@ impl BusyDirs {
         })
     }
 
-    pub(super) fn note_change(&mut self, dir: Ino, author: Option<SessionId>, has_called: bool, now: Micros) {
+    /// Records a change of a name. If the directory is busy, returns when it will be quiet.
+    pub(super) fn note_change(
+        &mut self,
+        dir: Ino,
+        author: Option<SessionId>,
+        has_called: bool,
+        now: Micros,
+    ) -> Option<Micros> {
         if !has_called && !self.activity.contains_key(&dir) {
-            return;
+            return None;
         }
         let it = self.activity.entry(dir).or_default();
         let before = if now < it.quiet_at { it.calling_changes } else { 0 };
@@ -66,6 +73,7 @@ impl BusyDirs {
         }
         it.quiet_at = now.plus_ms(QUIET_MS);
         it.requests.clear();
+        (it.calling_changes >= CALLING_CHANGES_MAX).then_some(it.quiet_at)
     }
 
     /// Grants a permission lease, and counts the request.

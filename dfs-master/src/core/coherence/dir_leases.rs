@@ -19,7 +19,7 @@ use crate::core::engine::lease::expiry_bound;
 use crate::core::engine::request::RequestKey;
 use crate::core::state::namespace::INO_END;
 
-/// A directory gets no lease for this long after a change has ended one.
+/// A directory gets no lease for this long after a change has ended one, unless it becomes busy and then quiet.
 const WITHHELD_MS: u64 = 10_000;
 /// The most leases of all sessions: about 100 MiB.
 const LEASES_MAX: usize = 1 << 20;
@@ -38,6 +38,8 @@ struct Lingering {
     until: Micros,
     /// Inodes from this number on are younger than anything that the holder has cached.
     next_ino: Ino,
+    /// The holder's last callback before the lease ended.
+    after_callback: u64,
     /// The holder may still cache names.
     has_names: bool,
     /// The first callback for each entry. Once that is confirmed, the entry needs no other.
@@ -74,9 +76,13 @@ impl DirLeases {
         self.lingering.retain(|(_, of), _| *of != session);
     }
 
-    /// Handles a holder's report that it caches nothing of a directory.
-    pub(super) fn note_unused(&mut self, dir: Ino, session: SessionId) {
-        self.lingering.remove(&(dir, session));
+    /// Handles a holder's report that it caches nothing of a directory. It comes with the confirmation of these callbacks, of which
+    /// an old one may concern an earlier lease.
+    pub(super) fn note_unused(&mut self, dir: Ino, session: SessionId, numbers: &[u64]) {
+        let is_current = |lease: &Lingering| numbers.iter().all(|number| *number > lease.after_callback);
+        if self.lingering.get(&(dir, session)).is_some_and(is_current) {
+            self.lingering.remove(&(dir, session));
+        }
     }
 
     /// Records that a holder has dropped all cached names of a directory.
@@ -93,11 +99,13 @@ impl DirLeases {
         }
     }
 
-    /// Returns whether the session has a lingering lease to empty. The confirmation must not find a newer one, so none is granted.
-    pub(super) fn begin_emptying(&mut self, dir: Ino, session: SessionId, now: Micros) -> bool {
-        let lingers = self.lingering.contains_key(&(dir, session));
-        self.withheld.extend(lingers.then_some((dir, now.plus_ms(WITHHELD_MS))));
-        lingers
+    pub(super) fn lingers(&self, dir: Ino, session: SessionId) -> bool {
+        self.lingering.contains_key(&(dir, session))
+    }
+
+    /// Withholds the directory's leases until this time, and no longer.
+    pub(super) fn withhold(&mut self, dir: Ino, until: Micros) {
+        self.withheld.insert(dir, until);
     }
 
     /// Counts a callback that ends leases.
@@ -158,6 +166,7 @@ impl Core {
             let lease = Lingering {
                 until,
                 next_ino: self.state.ns.next_ino(),
+                after_callback: self.coherence.leases.last_callback(session),
                 has_names: true,
                 called: BTreeMap::new(),
             };

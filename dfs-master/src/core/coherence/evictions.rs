@@ -19,7 +19,7 @@ const REVOKED_MAX: usize = 4 * ENTRIES_MAX;
 impl Core {
     /// Counts the callbacks for a change in `dir`, and extends those that are due to evictions.
     pub(super) fn evict_from(&mut self, dir: Ino, callbacks: &mut BTreeMap<SessionId, Invalidation>) {
-        let (leases, dir_leases) = (&mut self.coherence.leases, &mut self.coherence.dir_leases);
+        let (leases, dir_leases) = (&mut self.coherence.leases, &self.coherence.dir_leases);
         let mut due = BTreeMap::new();
         for (session, callback) in callbacks {
             let count = leases.callbacks_for(*session, dir);
@@ -50,7 +50,7 @@ impl Core {
             if callback.names.iter().any(|(at, _)| *at == dir) {
                 callback.dirs.push(dir);
             }
-            if entries.len() <= most && dir_leases.begin_emptying(dir, session, self.now.mono) {
+            if entries.len() <= most && dir_leases.lingers(dir, session) {
                 callback.inos.extend(entries.iter().map(|(ino, _)| *ino).chain([dir]));
                 callback.emptied.push(dir);
             }

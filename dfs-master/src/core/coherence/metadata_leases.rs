@@ -179,6 +179,10 @@ impl MetadataLeases {
         self.holders(ino).any(|holder| holder != session && self.is_listening(holder))
     }
 
+    pub(super) fn last_callback(&self, session: SessionId) -> u64 {
+        self.listeners.get(&session).map_or(0, |listener| listener.last)
+    }
+
     pub(crate) fn is_listening(&self, session: SessionId) -> bool {
         self.listeners.contains_key(&session)
     }
@@ -445,7 +449,9 @@ impl Core {
             .retain(|session, _| Some(*session) != author && self.coherence.leases.is_listening(*session));
         for dir in invalidation.names.iter().map(|(dir, _)| *dir).collect::<BTreeSet<Ino>>() {
             let has_called = callbacks.values().any(|it| it.names.iter().any(|(at, _)| *at == dir));
-            self.coherence.busy_dirs.note_change(dir, author, has_called, now);
+            if let Some(quiet_at) = self.coherence.busy_dirs.note_change(dir, author, has_called, now) {
+                self.coherence.dir_leases.withhold(dir, quiet_at);
+            }
             self.evict_from(dir, &mut callbacks);
         }
         for (dir, name) in &invalidation.names {
@@ -511,7 +517,10 @@ impl Core {
             }
             self.engine.callback_acknowledged(client.session, *number);
         }
-        request.unused.iter().for_each(|dir| self.coherence.dir_leases.note_unused(*dir, client.session));
+        request
+            .unused
+            .iter()
+            .for_each(|dir| self.coherence.dir_leases.note_unused(*dir, client.session, &request.numbers));
         self.reply(client.caller, &Done {});
         Ok(())
     }

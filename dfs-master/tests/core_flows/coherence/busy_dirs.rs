@@ -207,3 +207,18 @@ fn recalled_directory_is_withheld_only_from_its_former_holder() {
     cost(&mut site, holder, &CalledBack { numbers: Vec::new(), unused: vec![dir] });
     assert!(site.cluster.call(other.conn, &GrantDir { dir }).unwrap().is_some());
 }
+
+#[test]
+fn quiet_directory_is_leased_again_and_a_late_confirmation_does_not_end_that() {
+    let (mut site, writers) = busy(2);
+    let Site { holder, dir, .. } = site;
+    for (pause_ms, is_leased) in [(900, false), (200, true)] {
+        site.cluster.run(pause_ms);
+        assert_eq!(site.cluster.call(holder.conn, &list(dir)).unwrap().renewal.is_some(), is_leased);
+    }
+    cost(&mut site, writers[0], &mknod(dir, "a"));
+    cost(&mut site, holder, &CalledBack { numbers: vec![1], unused: vec![dir] });
+    // The eviction finds the lease still lingering.
+    (0..7).for_each(|nth| _ = cost(&mut site, writers[0], &mknod(dir, &nth.to_string())));
+    assert_eq!(callbacks(&mut site.cluster, holder)[0].emptied, [dir]);
+}

@@ -15,6 +15,9 @@ use crate::model::names::Name;
 use crate::model::shared::{Change, Effect};
 
 const NAMES: u64 = 3;
+/// Each cycle begins without changes, so that the directory is no longer busy and its leases return.
+const CYCLE_US: u64 = 6_000_000;
+const CALM_US: u64 = 1_800_000;
 /// Stamps are stored as timestamps from this value on, which is above any simulated time.
 const STAMPS_FROM: i64 = 1 << 40;
 
@@ -29,7 +32,8 @@ pub(super) async fn run(mut program: Program, kernel: Arc<Kernel>) {
 async fn step(program: &mut Program, kernel: &Kernel, dir: Ino) {
     let name = |program: &mut Program| Name::try_from(program.below(NAMES)).unwrap_or(0);
     let first = name(program);
-    let change = match program.below(12) {
+    let is_calm = program.shared.act(|world| world.fabric.now_us() % CYCLE_US < CALM_US);
+    let change = match if is_calm { 6 + program.below(6) } else { program.below(12) } {
         0..2 => Change::Create(first),
         2..4 => Change::Remove(first),
         4 => match name(program) {
