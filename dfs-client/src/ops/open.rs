@@ -121,6 +121,10 @@ impl<N: Net> Client<N> {
         let shared = Arc::clone(&self.shared);
         let (until, handle) = (shared.env.default_deadline(), shared.session.handle());
         let handle = if appends { handle.for_append() } else { handle };
+        if shared.env.is_kernel_checked() {
+            // The file's ACL is derived from it. A kernel does not read it for the directory's owner.
+            Box::pin(self.fetch_busy_summary(parent)).await?;
+        }
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }

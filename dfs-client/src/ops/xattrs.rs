@@ -37,11 +37,9 @@ impl<N: Net> Client<N> {
         if let Some(value) = self.try_getxattr(ino, name) {
             return value;
         }
-        let busy = shared.leases.lock().permissions(ino, shared.env.now());
-        if let Some(busy) = busy.filter(|busy| is_acl(name) && busy.summary.is_none()) {
-            // A kernel reads the ACL of a busy directory for each permission check.
-            let summary = Box::pin(shared.rpc.call(&Listxattr { ino })).await?.summary;
-            shared.leases.lock().note_summary(&busy, summary, shared.env.now());
+        // A kernel reads the ACL of a busy directory for each permission check.
+        if is_acl(name) {
+            Box::pin(self.fetch_busy_summary(ino)).await?;
             if let Some(value) = self.try_getxattr(ino, name) {
                 return value;
             }
@@ -68,6 +66,17 @@ impl<N: Net> Client<N> {
             shared.io.commit_deferred(ino, shared.env.default_deadline()).await?;
         }
         self.request_xattr(ino, name).await
+    }
+
+    /// Caches the extended attributes of a busy directory under its permission lease, unless they are known.
+    pub(super) async fn fetch_busy_summary(&self, ino: Ino) -> Result<()> {
+        let shared = &self.shared;
+        let busy = shared.leases.lock().permissions(ino, shared.env.now());
+        if let Some(busy) = busy.filter(|busy| busy.attr.xattrs && busy.summary.is_none()) {
+            let summary = shared.rpc.call(&Listxattr { ino }).await?.summary;
+            shared.leases.lock().note_summary(&busy, summary, shared.env.now());
+        }
+        Ok(())
     }
 
     async fn request_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {

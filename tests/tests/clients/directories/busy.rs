@@ -57,6 +57,10 @@ fn change_costs_the_same_for_any_number_of_mounts(rig: &Rig, mounts: &[&Path], r
     const FILES: u32 = 40;
     let name = format!("of-{}", mounts.len());
     let (dirs, read) = (create(mounts, &name), reader.join("team").join(name));
+    // The kernel skips the ACL for the owner.
+    if mounts.len() == 2 {
+        sh(&dirs[0], &format!("chown {USER} ."));
+    }
     let work = |files, is_read: bool| {
         let (dirs, read) = (dirs.clone(), read.clone());
         move || {
