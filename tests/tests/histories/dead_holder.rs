@@ -6,7 +6,7 @@ use std::thread;
 use rustix::fs::OFlags;
 
 use crate::check::check_log;
-use crate::history::{History, Op};
+use crate::history::{History, Op, Reply};
 use crate::process::Process;
 use crate::rig::{Fault, Rig};
 
@@ -56,4 +56,32 @@ fn appenders_lose_only_the_unflushed_lines_of_a_dead_client() {
         }
     }
     check_log(&calls).unwrap_or_else(|violation| panic!("{violation}"));
+}
+
+#[test]
+fn extension_under_the_append_lock_shows_nothing_of_a_dead_holder() {
+    let rig = Rig::up_with(&["--", "master", "--session-lease-ms=8000"]);
+    let (history, site) = (Arc::<History>::default(), rig.site.clone());
+    let [mut doomed, mut survivor] = [0, 1].map(|mount| site.process(&history, mount, "appender"));
+    let as_user =
+        |work: &mut (dyn FnMut() + Send)| thread::scope(|scope| _ = scope.spawn(|| (site.enter(), work())));
+    as_user(&mut || {
+        assert!(doomed.open("log", OFlags::WRONLY | OFlags::CREATE));
+        doomed.close();
+        for process in [&mut survivor, &mut doomed] {
+            assert!(process.open("log", OFlags::WRONLY | OFlags::APPEND));
+            process.append(LINE);
+        }
+        (0..300).for_each(|_| doomed.append(40 * LINE));
+    });
+    rig.kill_client(0);
+    as_user(&mut || {
+        let Some(Reply::Attr(attr)) = survivor.call(Op::Fstat) else { panic!("fstat has failed") };
+        assert!(survivor.call(Op::Allocate(2 << 20)).is_some());
+        survivor.close();
+        assert!(survivor.open("log", OFlags::RDONLY));
+        let added = survivor.read(attr.size, 4 << 20).0;
+        assert_eq!(attr.size + added.len() as u64, 2 << 20);
+        assert_eq!(added.iter().position(|byte| *byte != 0), None, "after {} bytes", attr.size);
+    });
 }
