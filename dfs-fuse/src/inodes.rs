@@ -190,17 +190,16 @@ impl Inodes {
         // Old hard links are found all the time, but they leave the ctime alone.
         let is_same =
             |(version, _): (Option<AttrVersion>, _)| version.is_some_and(|it| it.ctime == attr.ctime);
-        if known.lacks_name(name)
-            && attr.kind != FileKind::Dir
-            && (attr.nlink == 1 || !known.reported.is_some_and(is_same))
-        {
+        let is_dir = attr.kind == FileKind::Dir;
+        // A directory counts too: the kernel discards this reply if it was only revalidating another inode's entry.
+        if known.lacks_name(name) && (is_dir || attr.nlink == 1 || !known.reported.is_some_and(is_same)) {
             known.moved = Some(clock::now());
         } else if known.lookups == 0 && !known.file.is_open() {
             known.file.size.reaches(attr.size);
         }
         known.lookups += 1;
         let previous = std::mem::replace(&mut known.name, name);
-        if attr.nlink <= 1 || attr.kind == FileKind::Dir {
+        if attr.nlink <= 1 || is_dir {
             known.links = Vec::new();
         } else if known.lookups > 1 && previous != name {
             known.links.retain(|link| *link != name);
@@ -210,7 +209,8 @@ impl Inodes {
             known.links.push(previous);
         }
         known.record_reply(attr);
-        (known.generation.into(), !known.was_moved())
+        // A directory has only one entry in the kernel, so no old name stays beside the new one.
+        (known.generation.into(), is_dir || !known.was_moved())
     }
 
     /// Records an entry reply whose attributes the kernel discards. Returns the generation, or `None` if the kernel lacks the inode.
