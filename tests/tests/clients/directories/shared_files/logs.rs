@@ -102,8 +102,8 @@ fn appenders_buffer_in_turns(team: &Team, len: usize) {
     eventually("fewer requests than lines", || burst(BURST / 10).0 < (MOUNTS * BURST / 10) as f64);
     let (requests, count) = burst(BURST);
     println!("{requests} requests for {} lines of {len} bytes", MOUNTS * BURST);
-    for mount in 0..MOUNTS {
-        assert_eq!(files[mount].metadata().unwrap().len(), (MOUNTS * count * len) as u64);
+    for file in &files {
+        assert_eq!(file.metadata().unwrap().len(), (MOUNTS * count * len) as u64);
     }
     assert_lines(&fs::read(team.path(0, &name)).unwrap(), MOUNTS, count, len);
 }
