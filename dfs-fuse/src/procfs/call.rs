@@ -69,7 +69,7 @@ const NATIVE: &[(c_long, Kind)] = &[
     (libc::SYS_io_uring_enter, Kind::Transfer),
 ];
 
-/// The calls of 64-bit programs that open, create or remove a name.
+/// The calls of 64-bit programs that open, create or remove a name, or read its link or extended attributes.
 const NAME_CALLS: &[c_long] = &[
     libc::SYS_openat,
     libc::SYS_openat2,
@@ -78,9 +78,14 @@ const NAME_CALLS: &[c_long] = &[
     libc::SYS_linkat,
     libc::SYS_symlinkat,
     libc::SYS_unlinkat,
+    libc::SYS_readlinkat,
+    libc::SYS_getxattr,
+    libc::SYS_lgetxattr,
+    libc::SYS_listxattr,
+    libc::SYS_llistxattr,
 ];
-/// Their older forms on x86-64: open, mkdir, rmdir, creat, link, unlink and symlink.
-const OLD_NAME_CALLS: &[c_long] = if IS_X86 { &[2, 83, 84, 85, 86, 87, 88] } else { &[] };
+/// Their older forms on x86-64: open, mkdir, rmdir, creat, link, unlink, symlink and readlink.
+const OLD_NAME_CALLS: &[c_long] = if IS_X86 { &[2, 83, 84, 85, 86, 87, 88, 89] } else { &[] };
 
 const IS_X86: bool = cfg!(target_arch = "x86_64");
 

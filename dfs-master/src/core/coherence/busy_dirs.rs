@@ -15,8 +15,10 @@ use crate::core::engine::held_replies::HeldReplies;
 const CALLING_CHANGES_MAX: u8 = 8;
 /// A pause of this length between its changes ends that.
 const QUIET_MS: u64 = 1_000;
-/// A session that sends this many requests about it between two changes gains from a full lease.
-const REQUESTS_MAX: u8 = 32;
+/// A callback costs about as much as this many requests.
+const REQUESTS_PER_CHANGE: u64 = 2;
+/// A session gains from a full lease once its requests about the directory exceed the cost of the callbacks by this many.
+const REQUESTS_MAX: u64 = 32;
 /// The most permission leases and leases on single names: about 50 MiB. Beyond that, no directory is busy.
 const LEASES_MAX: usize = 1 << 19;
 
@@ -28,8 +30,10 @@ struct Activity {
     /// When the last change is no longer recent, and the same for the last one that is not by `author`.
     quiet_at: Micros,
     others_quiet_at: Micros,
-    /// The requests of each session since the last change.
-    requests: BTreeMap<SessionId, u8>,
+    /// The cost of a callback for each change so far, in requests.
+    callback_cost: u64,
+    /// The requests of each session. A count that has fallen behind `callback_cost` continues from there.
+    requests: BTreeMap<SessionId, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -49,7 +53,10 @@ impl BusyDirs {
         self.activity.get(&dir).is_some_and(|it| {
             it.calling_changes >= CALLING_CHANGES_MAX
                 && now < if it.author == Some(session) { it.others_quiet_at } else { it.quiet_at }
-                && it.requests.get(&session).is_none_or(|requests| *requests < REQUESTS_MAX)
+                && it
+                    .requests
+                    .get(&session)
+                    .is_none_or(|requests| *requests < it.callback_cost + REQUESTS_MAX)
                 && self.permissions.len() + self.names.len() < LEASES_MAX
         })
     }
@@ -72,7 +79,7 @@ impl BusyDirs {
             (it.author, it.others_quiet_at) = (author, it.quiet_at);
         }
         it.quiet_at = now.plus_ms(QUIET_MS);
-        it.requests.clear();
+        it.callback_cost += REQUESTS_PER_CHANGE;
         (it.calling_changes >= CALLING_CHANGES_MAX).then_some(it.quiet_at)
     }
 
@@ -81,7 +88,7 @@ impl BusyDirs {
         self.permissions.insert((dir, session), until);
         if let Some(it) = self.activity.get_mut(&dir) {
             let requests = it.requests.entry(session).or_default();
-            *requests = requests.saturating_add(1);
+            *requests = it.callback_cost.max(*requests) + 1;
         }
     }
 
@@ -118,7 +125,10 @@ impl BusyDirs {
     pub(super) fn expire(&mut self, now: Micros) {
         if now >= self.next_sweep {
             self.next_sweep = now.plus_ms(QUIET_MS);
-            self.activity.retain(|_, it| now < it.quiet_at);
+            self.activity.retain(|_, it| {
+                it.requests.retain(|_, requests| *requests > it.callback_cost);
+                now < it.quiet_at
+            });
             self.permissions.retain(|_, until| now < *until);
             self.names.retain(|_, (until, _)| now < *until);
         }

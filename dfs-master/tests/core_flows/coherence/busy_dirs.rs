@@ -116,6 +116,8 @@ fn leases_return_after_a_pause_or_many_requests() {
     for (pause_ms, requests, called) in [(900, 1, 0), (1_000, 1, 1), (0, 32, 0), (0, 33, 1)] {
         let (mut site, writers) = busy(2);
         let Site { holder, dir, .. } = site;
+        // These changes outweigh the holder's earlier requests.
+        (0..32).for_each(|nth| _ = cost(&mut site, writers[nth % 2], &mknod(dir, &nth.to_string())));
         site.cluster.run(pause_ms);
         (0..requests).for_each(|_| _ = cost(&mut site, holder, &Getattr { ino: dir }));
         assert_eq!(
@@ -123,6 +125,19 @@ fn leases_return_after_a_pause_or_many_requests() {
             called,
             "{pause_ms} ms, {requests} requests"
         );
+    }
+}
+
+#[test]
+fn reader_gets_a_lease_if_it_sends_more_than_two_requests_per_change() {
+    for (requests, is_called) in [(2, false), (3, true)] {
+        let (mut site, writers) = busy(2);
+        let (reader, dir, mut called) = (site.cluster.client(), site.dir, 0);
+        for nth in 0..64 {
+            (0..requests).for_each(|_| _ = cost(&mut site, reader, &Getattr { ino: dir }));
+            called += cost(&mut site, writers[nth % 2], &mknod(dir, &nth.to_string()));
+        }
+        assert_eq!(called > 0, is_called, "{requests} requests");
     }
 }
 
