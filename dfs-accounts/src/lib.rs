@@ -13,5 +13,6 @@ pub mod secret;
 pub mod shares;
 pub mod state;
 pub mod tools;
+pub mod uploads;
 
 pub use cluster::{Cluster, ClusterArgs, STATE_DIR};

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::accounts::{Accounts, Owner, User};
 use crate::seal::is_sealed;
 use crate::state::{self, Collection, State, if_exists, names};
-use crate::{clock, secret, tools};
+use crate::{clock, secret, tools, uploads};
 
 /// The most links of one account.
 const LINKS_MAX: usize = 1000;
@@ -63,8 +63,13 @@ pub struct Stored {
 impl Stored {
     /// Returns the public identifier, from which the token cannot be derived.
     pub fn id(&self) -> &str {
-        self.digest.get(..ID_LEN).unwrap_or(&self.digest)
+        id_of(&self.digest)
     }
+}
+
+/// Returns the [`Stored::id`] of a link's digest.
+pub fn id_of(digest: &str) -> &str {
+    digest.get(..ID_LEN).unwrap_or(digest)
 }
 
 /// The permissions and lifetime of a new link.
@@ -109,6 +114,12 @@ pub struct Target {
     pub ino: u64,
     /// The shared directory, or the one that holds the shared file.
     pub dir: u64,
+}
+
+/// The part of an upload's record that names its link.
+#[derive(Debug, Serialize, Deserialize)]
+struct VisitorUpload {
+    link: String,
 }
 
 /// The record `settings/site`.
@@ -244,14 +255,37 @@ impl Shares {
 
     /// Revokes one of an account's links by its [`Stored::id`]. Returns whether it existed.
     pub async fn revoke(&self, owner: &Owner, id: &str) -> Result<bool, state::Error> {
-        match self.digests(owner).await?.iter().find(|digest| digest.get(..ID_LEN) == Some(id)) {
-            Some(digest) => self.remove(owner, digest).await,
-            None => Ok(false),
-        }
+        let digests = self.digests(owner).await?;
+        let Some(digest) = digests.iter().find(|digest| digest.get(..ID_LEN) == Some(id)) else {
+            return Ok(false);
+        };
+        let existed = self.remove(owner, digest).await?;
+        self.free_uploads(&owner.id).await?;
+        Ok(existed)
     }
 
-    /// Deletes expired links, those of removed accounts, and the markers that a crash has left. Has the master track
-    /// the files of earlier releases' links.
+    /// Deletes the unfinished uploads of an account's visitors whose links have ended, because they use its quota.
+    pub async fn free_uploads(&self, account_id: &str) -> Result<(), state::Error> {
+        let parent = uploads::dir_of(&uploads::visitors_id(account_id), uploads::WEB);
+        for id in names(&self.state.fs, &parent).await? {
+            let dir = parent.join(id);
+            let has_ended = async {
+                let upload = self.state.collection(&dir).get(uploads::INFO).await?;
+                let Some(VisitorUpload { link }) = upload else { return Ok(false) };
+                Ok(self.links.get(&link).await?.is_none_or(|link| link.expires <= clock::unix_now()))
+            };
+            match has_ended.await {
+                Ok(true) => uploads::remove(&self.state.fs, &dir).await?,
+                Ok(false) => {}
+                Err(error @ state::Error::Unreadable { .. }) => log::warn!("{error}"),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes expired links, those of removed accounts, their unfinished uploads, and the markers that a crash has left.
+    /// Has the master track the files of earlier releases' links.
     pub async fn expire(&self, accounts: &Accounts) -> Result<(), state::Error> {
         for (digest, link) in self.links.list().await? {
             let account = accounts.users.get(&link.owner.name).await?;
@@ -264,6 +298,7 @@ impl Shares {
         }
         let fs = &self.state.fs;
         for account in names(fs, Path::new(INDEX)).await? {
+            self.free_uploads(&account).await?;
             let dir = Path::new(INDEX).join(account);
             for digest in names(fs, &dir).await? {
                 let Some(marker) = if_exists(fs.metadata(dir.join(&digest)).await)? else { continue };

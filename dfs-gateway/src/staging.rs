@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dfs_accounts::uploads::{self, DIR, INFO, dir_of};
 use dfs_client::fs::{self, File, Filesystem};
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
@@ -16,15 +17,10 @@ use crate::accounts::User;
 use crate::state::{self, State, if_exists, is_id, names};
 use crate::{clock, secret};
 
-const DIR: &str = "uploads";
-/// The name of an upload's record. Parts must have other names.
-pub(crate) const INFO: &str = "info";
 /// The most unfinished uploads of one kind per account.
 pub(crate) const UPLOADS_MAX: u64 = 10_000;
 /// The parts that a completion opens while it joins earlier ones.
 const OPEN_AHEAD: usize = 8;
-/// How often a removal starts over because a part has arrived meanwhile.
-const REMOVALS_MAX: usize = 8;
 /// The time after which a directory without a record counts as left behind by a killed gateway.
 const LEFTOVER_AFTER: Duration = Duration::from_secs(60);
 
@@ -107,7 +103,7 @@ impl Staging {
         info: T,
         to: Destination<'_>,
     ) -> Result<Staged<T>, Error> {
-        let parent = account_dir(user).join(kind);
+        let parent = dir_of(&user.account.id, kind);
         if if_exists(self.fs().metadata(&parent).await)?.is_some_and(|dir| dir.nlink() >= UPLOADS_MAX + 2) {
             return Err(Error::TooMany);
         }
@@ -116,7 +112,7 @@ impl Staging {
         self.state.collection(&dir).put(INFO, &info).await?;
         // The record is older than the charge, so it counts against none of the user's quotas.
         if let Err(error) = self.charge(user, &dir, to, 0).await {
-            self.remove_dir(&dir).await?;
+            uploads::remove(self.fs(), &dir).await?;
             return Err(error);
         }
         Ok(Staged { id, info, dir })
@@ -190,7 +186,7 @@ impl Staging {
         if !is_id(id) {
             return Ok(None);
         }
-        let dir = account_dir(user).join(kind).join(id);
+        let dir = dir_of(&user.account.id, kind).join(id);
         let info = self.state.collection(&dir).get(INFO).await?;
         Ok(info.map(|info| Staged { id: id.to_owned(), info, dir }))
     }
@@ -202,7 +198,7 @@ impl Staging {
         kind: &'static str,
     ) -> Result<Vec<Staged<T>>, Error> {
         let mut uploads = Vec::new();
-        for id in names(self.fs(), &account_dir(user).join(kind)).await? {
+        for id in names(self.fs(), &dir_of(&user.account.id, kind)).await? {
             uploads.extend(self.get(user, kind, &id).await?);
         }
         Ok(uploads)
@@ -210,20 +206,7 @@ impl Staging {
 
     /// Deletes an upload with its parts.
     pub(crate) async fn remove<T>(&self, upload: &Staged<T>) -> Result<(), Error> {
-        Ok(self.remove_dir(&upload.dir).await?)
-    }
-
-    async fn remove_dir(&self, dir: &Path) -> fs::Result<()> {
-        // The record goes first, so that no request finds an upload that has lost some of its parts.
-        if_exists(self.fs().remove_file(dir.join(INFO)).await)?;
-        for _ in 0..REMOVALS_MAX {
-            match if_exists(self.fs().remove_dir_all(dir).await) {
-                Err(error) if error.errno() == libc::ENOTEMPTY => {}
-                result => return result.map(drop),
-            }
-        }
-        // `expire` removes the rest.
-        Ok(())
+        Ok(uploads::remove(self.fs(), &upload.dir).await?)
     }
 
     /// Deletes the uploads that have received no part for `expiry`, and the remains of interrupted removals. Returns
@@ -243,14 +226,10 @@ impl Staging {
             let Some(metadata) = if_exists(self.fs().metadata(&dir).await)? else { continue };
             let idle = clock::now().duration_since(metadata.modified()).unwrap_or_default();
             if idle >= expiry || (idle >= LEFTOVER_AFTER && !self.fs().try_exists(dir.join(INFO)).await?) {
-                self.remove_dir(&dir).await?;
+                uploads::remove(self.fs(), &dir).await?;
                 expired += 1;
             }
         }
         Ok(expired)
     }
-}
-
-fn account_dir(user: &User) -> PathBuf {
-    Path::new(DIR).join(&user.account.id)
 }

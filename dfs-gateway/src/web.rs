@@ -104,6 +104,8 @@ fn shared_routes(prefix: &str) -> Router<Arc<Web>> {
         .route(&at("zip"), archive.layer(DefaultBodyLimit::max(archive::SELECTION_MAX)))
         .route(&at("folder"), post(edit::create_folder))
         .route(&at("upload"), upload)
+        .route(&at("upload/folder"), get(upload::folder))
+        .route(&at("upload/path"), get(upload::path))
         .route(&at("upload/complete"), post(resumable::complete))
 }
 

@@ -15,16 +15,18 @@ pub(super) struct Folder {
     /// Also create missing parents, and accept an existing folder.
     #[serde(default)]
     parents: bool,
+    /// The ID of the parent; see [`Scope::follow`].
+    folder: Option<u64>,
 }
 
 pub(super) async fn create_folder(
     scope: Scope,
-    Json(Folder { path, parents }): Json<Folder>,
+    Json(Folder { path, parents, folder }): Json<Folder>,
 ) -> Result<Json<Value>> {
-    scope.check_upload(&path)?;
-    if parents { scope.fs().create_dir_all(&*path).await } else { scope.fs().create_dir(&*path).await }?;
+    let path = scope.follow(&path, folder).await?;
+    if parents { scope.fs().create_dir_all(&path).await } else { scope.fs().create_dir(&path).await }?;
     scope.fs().sync_dir(names::split(&path)?.0).await?;
-    Ok(Json(json!({ "path": path })))
+    Ok(Json(json!({ "id": scope.stat(&path).await?.ino(), "path": encode(path) })))
 }
 
 #[derive(Debug, Deserialize)]

@@ -4,25 +4,28 @@
 //! Completion joins the parts in an unnamed file and publishes that.
 
 use std::collections::HashSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Query;
+use dfs_accounts::shares::id_of;
+use dfs_accounts::uploads::WEB;
 use dfs_client::fs::{self, PublishOptions};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::error::{Error, Result};
-use super::scope::Scope;
+use super::names::WebPath;
+use super::scope::{self, Scope};
 use super::upload::{Conflict, Target};
 use crate::accounts::User;
 use crate::staging::{self, Destination, Source, Staged};
 use crate::state::names;
 use crate::transfer;
 
-const KIND: &str = "web";
 /// The part size of files up to [`SMALL_FILE_MAX`]. An interruption loses at most one part.
 const SMALL_PART: u64 = 8 << 20;
 /// Larger files have parts of whole chunks, which completion can share instead of copying.
@@ -86,12 +89,17 @@ fn staging_error(error: fs::Error) -> Error {
     staging::in_upload(error).into()
 }
 
-fn destination(target: &Target) -> Destination<'_> {
-    Destination { path: &target.path, may_replace: target.conflict == Conflict::Replace }
+fn destination<'a>(target: &Target, path: &'a Path) -> Destination<'a> {
+    Destination { path, may_replace: target.conflict == Conflict::Replace }
+}
+
+/// Returns the user who holds the uploads of the account's visitors.
+fn visitors(scope: &Scope) -> Arc<User> {
+    scope::visitor(&scope.user, scope.fs().clone())
 }
 
 async fn find(scope: &Scope, id: &str) -> Result<Staged<Info>> {
-    let upload = scope.gateway().staging.get::<Info>(&scope.user, KIND, id).await?;
+    let upload = scope.gateway().staging.get::<Info>(&scope.user, WEB, id).await?;
     upload.filter(|upload| upload.info.link == link_of(scope)).ok_or_else(no_upload)
 }
 
@@ -104,9 +112,10 @@ async fn stored_parts(scope: &Scope, upload: &Staged<Info>) -> Result<Vec<u64>> 
 }
 
 async fn describe(scope: &Scope, upload: &Staged<Info>) -> Result<Value> {
-    let Info { target, size, part_size, .. } = &upload.info;
+    let Info { target, size, part_size, link } = &upload.info;
     Ok(json!({
         "id": upload.id, "path": target.path, "modified": target.modified, "conflict": target.conflict,
+        "folder": target.folder, "link": link.as_deref().map(id_of),
         "size": size, "part_size": part_size, "parts": stored_parts(scope, upload).await?,
     }))
 }
@@ -121,12 +130,12 @@ pub(super) struct Start {
 pub(super) async fn start(scope: Scope, Json(Start { target, size }): Json<Start>) -> Result<Json<Value>> {
     let staging = &scope.gateway().staging;
     // Fails early if the completion would be refused.
-    let (file, _) = target.open(&scope, size).await?;
+    let (file, path) = target.open(&scope, size).await?;
     file.check_space(size).await?;
     file.close().await?;
     let part_size = part_size(size, scope.fs().chunk_size());
     let info = Info { target: target.clone(), size, part_size, link: link_of(&scope) };
-    let upload = staging.create(&scope.user, KIND, info, destination(&target)).await?;
+    let upload = staging.create(&scope.user, WEB, info, destination(&target, &path)).await?;
     describe(&scope, &upload).await.map(Json)
 }
 
@@ -139,16 +148,25 @@ pub(super) async fn show(scope: Scope, Query(Which { id }): Query<Which>) -> Res
     describe(&scope, &find(&scope, &id).await?).await.map(Json)
 }
 
+/// Lists all that use the account's quota: its own, and those of its visitors.
 pub(super) async fn list(scope: Scope) -> Result<Json<Value>> {
+    scope.web.shares.free_uploads(&scope.user.account.id).await?;
     let mut uploads = Vec::new();
-    for upload in scope.gateway().staging.list(&scope.user, KIND).await? {
-        uploads.push(describe(&scope, &upload).await?);
+    for user in [&scope.user, &visitors(&scope)] {
+        for upload in scope.gateway().staging.list(user, WEB).await? {
+            uploads.push(describe(&scope, &upload).await?);
+        }
     }
     Ok(Json(json!({ "uploads": uploads })))
 }
 
 pub(super) async fn abort(scope: Scope, Query(Which { id }): Query<Which>) -> Result<Json<Value>> {
-    scope.gateway().staging.remove(&find(&scope, &id).await?).await?;
+    let staging = &scope.gateway().staging;
+    let upload = match scope.visit {
+        None if let Some(upload) = staging.get(&visitors(&scope), WEB, &id).await? => upload,
+        _ => find(&scope, &id).await?,
+    };
+    staging.remove(&upload).await?;
     Ok(Json(json!({})))
 }
 
@@ -168,9 +186,9 @@ pub(super) async fn put_part(
     if part >= upload.info.parts() {
         return Err(Error::invalid(format!("the upload has {} parts, counted from 0", upload.info.parts())));
     }
-    let len = upload.info.len_of(part);
-    let file =
-        staging.create_part(&scope.user, (&upload.dir, part), len, destination(&upload.info.target)).await?;
+    let (len, target) = (upload.info.len_of(part), &upload.info.target);
+    let path = scope.follow(&target.path, target.folder).await?;
+    let file = staging.create_part(&scope.user, (&upload.dir, part), len, destination(target, &path)).await?;
     let received = match transfer::receive(&file, 0, body.into_data_stream(), len).await {
         Err(transfer::ReceiveError::File(error)) => return Err(staging_error(error)),
         result => result?,
@@ -188,11 +206,13 @@ pub(super) struct Complete {
     id: String,
     /// Overrides the choice that was made at the start.
     conflict: Option<Conflict>,
+    /// Overrides the path, for a name that was taken meanwhile.
+    path: Option<WebPath>,
 }
 
 pub(super) async fn complete(
     scope: Scope,
-    Json(Complete { id, conflict }): Json<Complete>,
+    Json(Complete { id, conflict, path }): Json<Complete>,
 ) -> Result<Json<Value>> {
     let _completion = scope.web.completions.begin(&id)?;
     let (staging, upload) = (&scope.gateway().staging, find(&scope, &id).await?);
@@ -200,7 +220,9 @@ pub(super) async fn complete(
     if let Some(missing) = (0..info.parts()).find(|part| stored.binary_search(part).is_err()) {
         return Err(Error::conflict(format!("part {missing} of the upload is missing; send it first")));
     }
-    let target = Target { conflict: conflict.unwrap_or(info.target.conflict), ..info.target.clone() };
+    let start = info.target.clone();
+    let target =
+        Target { conflict: conflict.unwrap_or(start.conflict), path: path.unwrap_or(start.path), ..start };
     let user =
         User { account: scope.user.account.clone(), fs: staging.joining_fs(&scope.user, &upload.dir).await? };
     let joining = Scope { user: Arc::new(user), ..scope.clone() };

@@ -3,11 +3,13 @@
 //! A visitor acts as the link's owner, with the shared directory as the root, so neither `..` nor a symlink leads out.
 //! Snapshots are inside that root but are not shared. They are refused by inode number, because a symlink can name them.
 
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use dfs_accounts::uploads::visitors_id;
 use dfs_client::fs::{File, Filesystem, Metadata};
 use dfs_proto::actor::Via;
 use dfs_proto::ids::Ino;
@@ -15,7 +17,7 @@ use dfs_proto::request::Request;
 
 use super::error::{Error, Result};
 use super::guard::Site;
-use super::{Web, links, names, session};
+use super::{Web, links, listing, names, session};
 use crate::accounts::{Account, User};
 use crate::gateway::Gateway;
 use crate::server::{Basis, Peer};
@@ -32,6 +34,8 @@ pub(super) struct Scope {
 #[derive(Debug)]
 pub(super) struct Visit {
     pub(super) stored: Stored,
+    /// The shared item's current name.
+    pub(super) name: OsString,
     /// For a link to a file, the only path that exists. The root is then the file's directory.
     only: Option<PathBuf>,
     /// The shared item at the start of the request.
@@ -82,10 +86,9 @@ impl Scope {
         if fs.metadata("/").await.map_err(|error| links::hide(error.into()))?.ino() != target.dir {
             return Err(links::gone());
         }
-        // With an ID of their own, visitors use up neither the owner's request slots nor its unfinished uploads.
-        let account = Account { id: format!("{}.visitors", owner.account.id), ..owner.account.clone() };
+        let name = path.file_name().map_or_else(|| stored.link.name.clone().into(), OsString::from);
         let (user, visit) =
-            (Arc::new(User { account, fs }), Some(Arc::new(Visit { stored, only, ino: target.ino })));
+            (visitor(owner, fs), Some(Arc::new(Visit { stored, name, only, ino: target.ino })));
         Ok(Scope { web: Arc::clone(web), user, visit })
     }
 
@@ -127,31 +130,47 @@ impl Scope {
     }
 
     /// Returns whether listings leave out an entry of this name.
-    pub(super) fn hides(&self, name: &std::ffi::OsStr) -> bool {
+    pub(super) fn hides(&self, name: &OsStr) -> bool {
         self.visit.is_some() && names::is_snapshots_dir(name)
+    }
+
+    /// Returns the current path of an entry that may be created, in the directory with the inode number `folder` if that is
+    /// given. Uploads name their directory in this way, so that they follow its renames.
+    pub(super) async fn follow(&self, path: &Path, folder: Option<u64>) -> Result<PathBuf> {
+        self.check_upload(path)?;
+        let (dir, name) = names::split(path)?;
+        let Some(folder) = folder else { return Ok(path.to_owned()) };
+        if self.stat(dir).await.is_ok_and(|found| found.ino() == folder) {
+            return Ok(path.to_owned());
+        }
+        let moved = listing::unless_refused(self.fs().path_of(folder).await.map_err(Error::from))?;
+        let moved = moved.map(|dir| dir.join(name));
+        moved
+            .filter(|path| !Ino(folder).is_in_snapshot() && self.check_path(path).is_ok())
+            .ok_or_else(|| Error::conflict("the upload's folder was deleted, or moved out of your reach"))
     }
 
     fn check_path(&self, path: &Path) -> Result<()> {
         let only = self.visit.as_ref().and_then(|visit| visit.only.as_deref());
         if only.is_some_and(|only| only != path) || path.iter().any(|name| self.hides(name)) {
-            return Err(not_shared(path));
+            return Err(not_shared());
         }
         Ok(())
     }
 
-    async fn check_inode(&self, path: &Path, found: Metadata) -> Result<Metadata> {
+    async fn check_inode(&self, found: Metadata) -> Result<Metadata> {
         let Some(visit) = &self.visit else { return Ok(found) };
         // The shared file may have been replaced during the request, but no other file at its name is shared.
         let is_other_file = visit.only.is_some()
             && found.ino() != visit.ino
             && found.ino() != self.web.shares.current_inode(&visit.stored).await?;
-        if is_other_file || Ino(found.ino()).is_in_snapshot() { Err(not_shared(path)) } else { Ok(found) }
+        if is_other_file || Ino(found.ino()).is_in_snapshot() { Err(not_shared()) } else { Ok(found) }
     }
 
     /// Returns the attributes of a path. Follows symlinks.
     pub(super) async fn stat(&self, path: &Path) -> Result<Metadata> {
         self.check_path(path)?;
-        self.check_inode(path, self.fs().metadata(path).await?).await
+        self.check_inode(self.fs().metadata(path).await?).await
     }
 
     /// Opens a regular file for reading.
@@ -161,9 +180,9 @@ impl Scope {
             self.stat(path).await?;
         }
         let file = self.fs().open(path).await?;
-        let found = self.check_inode(path, file.metadata().await?).await?;
+        let found = self.check_inode(file.metadata().await?).await?;
         if !found.is_file() {
-            return Err(Error::conflict(format!("{} is not a regular file", path.display())));
+            return Err(Error::conflict("this item is not a regular file"));
         }
         Ok((file, found))
     }
@@ -176,11 +195,16 @@ impl Scope {
         self.check_path(path)?;
         // The handle pins the directory, so the check and the listing concern the same one.
         let dir = self.fs().with_root(path).await?;
-        self.check_inode(path, dir.metadata("/").await?).await?;
+        self.check_inode(dir.metadata("/").await?).await?;
         Ok(dir.read_dir("/").await?)
     }
 }
 
-fn not_shared(path: &Path) -> Error {
-    Error::not_found(format!("{} is not part of this link", path.display()))
+/// Returns the user as whom the visitors of an account's links act.
+pub(super) fn visitor(owner: &User, fs: Filesystem) -> Arc<User> {
+    Arc::new(User { account: Account { id: visitors_id(&owner.account.id), ..owner.account.clone() }, fs })
+}
+
+fn not_shared() -> Error {
+    Error::not_found("this item is not part of the link; it may have been renamed, moved or deleted")
 }

@@ -26,6 +26,8 @@ use dfs_accounts::logins::{self, LIFETIME_S, Session, sessions};
 use dfs_proto::actor::Via;
 
 const PASSWORD_MIN: usize = 8;
+/// Names the account that a page shows. All tabs share the cookie, so another tab's login can change its account.
+const USER_HEADER: &str = "dfs-user";
 
 /// Returns the collection and the ID of the record that the request's cookie names.
 fn record_of(web: &Web, site: &Site, headers: &HeaderMap) -> Option<(Collection<Session>, String)> {
@@ -50,8 +52,11 @@ async fn find(web: &Web, site: &Site, headers: &HeaderMap) -> Result<Option<Arc<
 
 /// Returns the user of the request's session.
 pub(super) async fn require(web: &Web, site: &Site, headers: &HeaderMap) -> Result<Arc<User>> {
-    let ended = || Error::new(StatusCode::UNAUTHORIZED, "login", "you are not logged in");
-    let user = find(web, site, headers).await?.ok_or_else(ended)?;
+    let ended = |message: &str| Error::new(StatusCode::UNAUTHORIZED, "login", message);
+    let user = find(web, site, headers).await?.ok_or_else(|| ended("you are not logged in"))?;
+    if headers.get(USER_HEADER).is_some_and(|shown| *shown != user.account.name) {
+        return Err(ended(&format!("another tab has logged in as {}", user.account.name)));
+    }
     Via::assume(&format!("user:{}", user.account.name));
     Ok(user)
 }

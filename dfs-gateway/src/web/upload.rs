@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use axum::Json;
 use axum::body::{Body, HttpBody};
 use axum::extract::Query;
-use dfs_client::fs::{Condition, File, PublishOptions};
+use dfs_client::fs::{self, Condition, File, PublishOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -16,9 +16,9 @@ use super::error::{Error, Result};
 use super::names::{self, WebPath, encode};
 use super::scope::Scope;
 use crate::state::if_exists;
-use crate::transfer;
+use crate::{secret, transfer};
 
-/// How often a free name is chosen again after another client has taken it.
+/// How often a path is chosen again after another client has taken the name or renamed the directory.
 const RENAMES_MAX: usize = 8;
 
 /// The action to take if the name exists.
@@ -35,6 +35,8 @@ pub(super) enum Conflict {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Target {
     pub(super) path: WebPath,
+    /// The ID of the directory; see [`Scope::follow`]. Without it, missing directories are created.
+    pub(super) folder: Option<u64>,
     #[serde(default)]
     pub(super) conflict: Conflict,
     /// The file's mtime, in milliseconds since 1970.
@@ -42,9 +44,19 @@ pub(super) struct Target {
 }
 
 impl Target {
+    /// Returns the path that the file would get now, and whether that exists.
+    async fn locate(&self, scope: &Scope) -> Result<(PathBuf, bool)> {
+        let path = scope.follow(&self.path, self.folder).await?;
+        let exists = if_exists(scope.fs().symlink_metadata(&path).await)?.is_some();
+        if exists && self.conflict == Conflict::KeepBoth {
+            return Ok((names::free_variant(scope.fs(), &path, None).await?, false));
+        }
+        Ok((path, exists))
+    }
+
     /// Checks that a file of this size may be uploaded. Returns an unnamed file, and the path that it will get.
     pub(super) async fn open(&self, scope: &Scope, size: u64) -> Result<(File, PathBuf)> {
-        scope.check_upload(&self.path)?;
+        let (path, exists) = self.locate(scope).await?;
         let limit = scope.gateway().config.max_file_size;
         if size > limit {
             return Err(Error::too_large(format!("the file exceeds the limit of {limit} bytes")));
@@ -52,18 +64,13 @@ impl Target {
         if self.conflict == Conflict::Replace && scope.visit.is_some() {
             return Err(Error::denied("a link's visitors cannot replace files"));
         }
-        let exists = if_exists(scope.fs().symlink_metadata(&*self.path).await)?.is_some();
-        let path = match self.conflict {
-            Conflict::Fail if exists => {
-                return Err(Error::of_errno(libc::EEXIST, format!("{} already exists", self.path.display())));
-            }
-            Conflict::KeepBoth if exists => names::free_variant(scope.fs(), &self.path, None).await?,
-            _ => self.path.to_path_buf(),
-        };
+        if exists && self.conflict == Conflict::Fail {
+            return Err(Error::of_errno(libc::EEXIST, format!("{} already exists", path.display())));
+        }
         Ok((scope.fs().create_atomic(&path, 0o666).await?, path))
     }
 
-    /// Names a complete file, and creates the directories above it. Returns the response.
+    /// Names a complete file. Returns the response.
     pub(super) async fn publish(
         &self,
         scope: &Scope,
@@ -77,11 +84,17 @@ impl Target {
                 .and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms))),
             ..PublishOptions::default()
         };
-        let mut renames = 0;
-        while let Err(error) = publish_with_parents(scope, &file, &path, &options).await {
-            renames += 1;
-            if error.errno() != libc::EEXIST || self.conflict != Conflict::KeepBoth || renames > RENAMES_MAX {
-                return Err(error.into());
+        for _ in 0..=RENAMES_MAX {
+            if scope.follow(&self.path, self.folder).await?.parent() == path.parent() {
+                match self.publish_at(scope, &file, &path, &options).await {
+                    Ok(()) => {
+                        file.close().await?;
+                        return Ok(Json(json!({ "path": encode(path) })));
+                    }
+                    Err(error) if error.errno() == libc::EEXIST && self.conflict == Conflict::KeepBoth => {}
+                    Err(error) if error.errno() == libc::ENOENT && self.folder.is_some() => {}
+                    Err(error) => return Err(error.into()),
+                }
             }
             let (size, other);
             size = file.metadata().await?.len();
@@ -89,22 +102,50 @@ impl Target {
             other.copy_from(&file, 0, 0, size).await?;
             file = other;
         }
-        file.close().await?;
-        Ok(Json(json!({ "path": encode(path) })))
+        Err(Error::unavailable("other clients keep taking the file's name or renaming its folder; try again"))
+    }
+
+    async fn publish_at(
+        &self,
+        scope: &Scope,
+        file: &File,
+        path: &Path,
+        options: &PublishOptions,
+    ) -> fs::Result<()> {
+        match file.publish(options).await {
+            Err(error) if error.errno() == libc::ENOENT && self.folder.is_none() => {
+                scope.fs().create_dir_all(path.parent().unwrap_or(path)).await?;
+                file.publish(options).await.map(drop)
+            }
+            published => published.map(drop),
+        }
     }
 }
 
-async fn publish_with_parents(
-    scope: &Scope,
-    file: &File,
-    path: &Path,
-    options: &PublishOptions,
-) -> dfs_client::fs::Result<()> {
-    if if_exists(file.publish(options).await)?.is_none() {
-        scope.fs().create_dir_all(path.parent().unwrap_or(path)).await?;
-        file.publish(options).await?;
-    }
-    Ok(())
+/// Returns the path that an upload would get now. A client that then uploads to exactly this path can repeat its requests
+/// without storing the file twice.
+pub(super) async fn path(scope: Scope, Query(target): Query<Target>) -> Result<Json<Value>> {
+    Ok(Json(json!({ "path": encode(target.locate(&scope).await?.0) })))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Batch {
+    path: WebPath,
+    size: u64,
+}
+
+/// Returns the ID of the folder for several uploads, and whether all of them fit into it now.
+pub(super) async fn folder(scope: Scope, Query(Batch { path, size }): Query<Batch>) -> Result<Json<Value>> {
+    let unused = path.join(secret::token());
+    scope.check_upload(&unused)?;
+    let id = scope.stat(&path).await?.ino();
+    // The uploads themselves report why they fail.
+    let fits = async {
+        let file = scope.fs().create_atomic(&unused, 0o666).await?;
+        file.check_space(size).await?;
+        file.close().await
+    };
+    Ok(Json(json!({ "id": id, "fits": fits.await.is_ok() })))
 }
 
 pub(super) async fn put(scope: Scope, Query(target): Query<Target>, body: Body) -> Result<Json<Value>> {
