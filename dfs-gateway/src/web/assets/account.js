@@ -2,8 +2,8 @@
 
 import { isVisitor, post, remove } from "./api.js";
 import { ask, inform, menuButton } from "./dialogs.js";
-import { field, form, h, toast } from "./dom.js";
-import { isUploading } from "./uploads.js";
+import { explain, field, form, h, toast } from "./dom.js";
+import { clear, isUploading } from "./uploads.js";
 
 const KEYS = [
   ["↑ ↓ Home End", "Move in the list"],
@@ -21,6 +21,10 @@ const KEYS = [
   ["← →", "Go to the previous or next file, in the grid or a preview"],
   ["Escape", "Close, or clear the selection"],
 ];
+
+/** Why a page that was in use shows the login form. */
+let reason = "";
+addEventListener("logged-out", (event) => (reason = explain(/** @type {CustomEvent} */ (event).detail)));
 
 export const logo = () => h("img", { class: "logo", src: "/assets/icon.svg", alt: "" });
 
@@ -41,7 +45,8 @@ export function loginPage(entered) {
     await entered();
   });
   const title = isVisitor ? "This link has a password" : "Log in to dfs";
-  return h("main", { class: "card" }, logo(), h("h1", {}, title), content);
+  const note = reason && h("p", {}, reason, isUploading() && " Your uploads continue when you are back in.");
+  return h("main", { class: "card" }, logo(), h("h1", {}, title), note, content);
 }
 
 async function changePassword() {
@@ -69,6 +74,7 @@ async function logOut() {
   const fields = [h("p", {}, "Your uploads have not finished.")];
   if (isUploading() && !(await ask({ title: "Log out?", fields, confirm: "Log out", danger: true }))) return;
   await remove("session");
+  clear();
   // A new page forgets the names that this one has seen.
   location.assign("/");
 }

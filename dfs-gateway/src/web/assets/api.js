@@ -1,10 +1,24 @@
 // Sends requests to the gateway. On a link's page they go to that link's API.
 
-/** @typedef {Record<string, string | number | boolean>} Params */
+/** @typedef {Record<string, string | number | boolean | null | undefined>} Params */
 /** @typedef {{items: number, bytes: number, total_items: number, total_bytes: number, undo?: object}} Progress */
 
 export const isVisitor = location.pathname.startsWith("/s/");
 export const base = isVisitor ? `${location.pathname}/api` : "/api";
+
+/** The account that the page shows. It is empty for visitors. */
+export let user = "";
+
+/**
+ * Makes later requests fail unless the session is this account's, and continues the uploads that wait for a login.
+ * @param {string | null} [name]
+ */
+export function actAs(name) {
+  user = name ?? "";
+  dispatchEvent(new Event("logged-in"));
+}
+
+export const identity = () => (user ? { "Dfs-User": user } : {});
 
 export class ApiError extends Error {
   /**
@@ -32,7 +46,8 @@ export const hasCode = (error, code) => error instanceof ApiError && error.code 
  * @param {Params} params
  */
 export function url(name, params = {}) {
-  const query = new URLSearchParams(Object.entries(params).map(([key, value]) => [key, String(value)])).toString();
+  const given = Object.entries(params).filter(([, value]) => value !== null && value !== undefined);
+  const query = new URLSearchParams(given.map(([key, value]) => [key, String(value)])).toString();
   return `${base}/${name}${query && "?"}${query}`;
 }
 
@@ -50,7 +65,7 @@ export function interpret(status, text) {
     throw new ApiError(status, "failed", `the server sent an unexpected response with status ${status}`);
   }
   if (status < 400) return body;
-  if (body.code === "login") dispatchEvent(new Event("logged-out"));
+  if (body.code === "login") dispatchEvent(new CustomEvent("logged-out", { detail: body.message }));
   throw new ApiError(status, body.code, body.message);
 }
 
@@ -61,7 +76,7 @@ export function interpret(status, text) {
 export async function request(address, options) {
   let response, text;
   try {
-    response = await fetch(address, options);
+    response = await fetch(address, { ...options, headers: { ...options.headers, ...identity() } });
     text = await response.text();
   } catch (error) {
     throw options.signal?.aborted ? error : offline();
@@ -93,7 +108,7 @@ export function post(name, body, signal) {
  * @param {(progress: Progress, isLast: boolean) => void} report
  */
 export async function watch(name, { method, body, signal }, report) {
-  const headers = { "Content-Type": "application/json", Accept: "application/x-ndjson" };
+  const headers = { "Content-Type": "application/json", Accept: "application/x-ndjson", ...identity() };
   try {
     const response = await fetch(url(name), { method, headers, body: JSON.stringify(body), signal });
     if (response.headers.get("Content-Type") !== headers.Accept || !response.body) return interpret(response.status, await response.text());

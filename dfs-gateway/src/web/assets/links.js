@@ -3,10 +3,12 @@
 import { get, post, remove } from "./api.js";
 import { ask, inform } from "./dialogs.js";
 import { button, field, h, pageHead, placeholder, toast } from "./dom.js";
-import { count, date, folderLabel, nameOf, parentOf, subject, typeOf } from "./format.js";
+import { count, date, folderLabel, nameOf, parentOf, size, subject, typeOf } from "./format.js";
 import { Grid } from "./grid.js";
 import { forEach } from "./progress.js";
 import { href } from "./route.js";
+import { storedBytes, unfinished } from "./transfer.js";
+import { findInterrupted } from "./uploads.js";
 
 /** @typedef {{id: string, url: string | null, path: string | null, name: string, folder: boolean, upload: boolean, password: boolean, expires: number}} Link */
 
@@ -71,8 +73,9 @@ export async function share(entry) {
 /** @param {Link[]} links */
 async function revoke(links) {
   const title = links.length === 1 ? `Revoke the link to ${subject(links)}?` : `Revoke ${count(links.length, "link")}?`;
-  if (await ask({ title, fields: [h("p", {}, "Visitors lose access at once. Your files stay.")], confirm: "Revoke", danger: true })) {
+  if (await ask({ title, fields: [h("p", {}, "Visitors lose access at once, and their unfinished uploads are discarded. Your files stay.")], confirm: "Revoke", danger: true })) {
     await forEach(links, "Revoking", ({ id }) => remove("links", { id }), (done) => `Revoked ${count(done.length, "link")}.`);
+    await findInterrupted();
   }
 }
 
@@ -84,14 +87,20 @@ async function revoke(links) {
 export async function linksPage(_route, signal) {
   /** @type {{links: Link[]}} */
   const { links } = await get("links", {}, signal);
-  const place = (/** @type {Link} */ { path }) => (path === null ? "Deleted" : folderLabel(parentOf(path)));
+  const uploads = Map.groupBy(await unfinished(), ({ link }) => link);
+  /** @param {Link} link */
+  function access(link) {
+    const bytes = uploads.get(link.id)?.reduce((sum, staged) => sum + storedBytes(staged), 0);
+    return rights(link) + (bytes ? `; ${size(bytes)} unfinished` : "");
+  }
+  const place = (/** @type {Link} */ { path }) => (path === null ? "Deleted or inaccessible" : folderLabel(parentOf(path)));
   const grid = new Grid({
     label: "Shared links",
     place: href("links"),
     rows: links.map((link) => ({ ...link, name: nameOf(link.path ?? "") || link.name })),
     columns: [
       { label: "Folder", text: place, order: place },
-      { label: "Access", text: rights, order: rights },
+      { label: "Access", text: access, order: rights },
       { label: "Expires", text: (link) => date(link.expires * 1000), order: (link) => link.expires },
     ],
     key: (link) => link.id,

@@ -1,20 +1,29 @@
 // The queue of uploads and its panel. Uploads continue while the user browses.
 
 import { retention } from "./actions.js";
-import { hasCode, isVisitor, post } from "./api.js";
-import { askConflict } from "./dialogs.js";
+import { base, get, hasCode, isVisitor, post, user } from "./api.js";
+import { ask, askConflict } from "./dialogs.js";
 import { attempt, button, explain, fill, focusContent, h } from "./dom.js";
 import { count, date, join, nameOf, parentOf, shown, size, span, typeOf } from "./format.js";
 import { icon } from "./icons.js";
 import { refresh } from "./route.js";
-import { discard, existing, modifiedOf, send, unfinished } from "./transfer.js";
+import { continues, discard, existing, kept, locate, modifiedOf, persist, send, storedBytes, unfinished } from "./transfer.js";
 
 /** @typedef {import("./transfer.js").Staged} Staged */
-/** @typedef {{policy?: string, size: number}} Batch The files of one drop, and the answer to all of their conflicts. */
+/**
+ * @typedef {object} Batch The files of one drop.
+ * @property {string} folder
+ * @property {Map<string, Promise<number>>} ids The IDs of that folder and those below it, by their paths at the time of the drop.
+ * @property {number} size
+ * @property {string} [policy] The answer to all of their conflicts.
+ */
+/** @typedef {{path: string, isTree: boolean, files: number}} Missing A dropped file or folder, and its files that have no stored parts. */
 /** @typedef {"queued" | "sending" | "done" | "skipped" | "failed"} State */
-/** @typedef {import("./transfer.js").Job & {state: State, note: string, batch: Batch}} Upload */
+/** @typedef {import("./transfer.js").Job & {state: State, note: string, batch: Batch, wanted: string, top: string}} Upload */
 
 const PARALLEL = 3;
+/** Quotas count files in units of this size. */
+const BLOCK = 4096;
 const QUEUE_MAX = 100_000;
 const ROWS_MAX = 50;
 const DRAW_MS = 200;
@@ -25,9 +34,13 @@ const REFRESH_MS = 3000;
 let uploads = [];
 /** @type {Staged[]} Uploads from before the page was loaded. They wait for the user to choose the file again. */
 let interrupted = [];
-/** @type {Map<Upload | Staged, HTMLElement>} */
+/** @type {Missing[]} What was still queued at that time. */
+let missing = [];
+/** @type {Map<Upload | Staged | Missing, HTMLElement>} */
 let rows = new Map();
 let [running, nextIndex, refreshedAt, timer] = [0, 0, 0, 0];
+/** Unless all files fit, they are sent one at a time. Otherwise their parts could fill the quota before any is complete. */
+let parallel = PARALLEL;
 /** @type {Promise<unknown>} Conflicts are asked about one at a time. */
 let asking = Promise.resolve();
 
@@ -37,7 +50,7 @@ const list = h("ul", { class: "lines" });
 const retryAll = button({ label: "Retry all", style: "quiet", run: () => retry(uploads) });
 const fold = button({ label: "Show or hide the uploads", icon: "down", style: "quiet compact", run: () => panel.classList.toggle("folded") });
 const cancelAll = button({ label: "Cancel all", style: "quiet", run: () => uploads.forEach(cancel) });
-const close = button({ label: "Close uploads", icon: "close", style: "quiet compact", run: clear });
+const close = button({ label: "Close uploads", icon: "close", style: "quiet compact", run: dismiss });
 const head = h("header", {}, title, retryAll, cancelAll, fold, close);
 export const panel = h("section", { class: "uploads", "aria-label": "Uploads", hidden: true }, head, total, list);
 
@@ -45,11 +58,50 @@ export const panel = h("section", { class: "uploads", "aria-label": "Uploads", h
 const isOpen = ({ state }) => state === "queued" || state === "sending";
 export const isUploading = () => running > 0;
 
+/** @param {Upload} upload */
+const isUnfinished = (upload) => isOpen(upload) || upload.state === "failed";
+/** @param {(items: Missing[]) => Missing[]} change */
+const keepMissing = (change) => kept(`${base} ${user} missing`, change);
+
+/** Records what a reload would leave out. The gateway knows only the uploads that have parts. */
+function saveMissing() {
+  const tops = Map.groupBy(uploads, ({ top }) => top);
+  const left = [...tops].map(([path, some]) => {
+    const files = some.filter((upload) => isUnfinished(upload) && !upload.staged).length;
+    return { path, isTree: some[0].wanted !== path, files };
+  });
+  keepMissing((items) => [...items.filter(({ path }) => !tops.has(path)), ...left.filter(({ files }) => files)]);
+}
+addEventListener("pagehide", saveMissing);
+
 export function clear() {
   uploads.filter(isOpen).forEach(cancel);
   [uploads, interrupted, nextIndex] = [[], [], 0];
+  missing = keepMissing(() => []);
   draw();
   focusContent();
+}
+
+/** Closes the panel, and leaves no parts of failed uploads behind. */
+async function dismiss() {
+  const held = uploads.flatMap(({ state, staged }) => (state === "failed" && staged ? [staged] : []));
+  const fields = [h("p", {}, `Their parts use ${size(held.reduce((sum, staged) => sum + storedBytes(staged), 0))} of storage.`)];
+  const submit = () => Promise.all(held.map(discard)).finally(refresh);
+  if (!held.length || (await ask({ title: "Discard the failed uploads?", fields, confirm: "Discard", danger: true, submit }))) clear();
+}
+
+/**
+ * Removes a row, and frees its parts.
+ * @param {Upload | Staged | Missing} item
+ * @param {Staged} [staged]
+ */
+async function drop(item, staged) {
+  if (staged) await discard(staged);
+  if ("state" in item) Object.assign(item, { state: "skipped", note: "Discarded", staged: undefined });
+  if ("files" in item) keepMissing((items) => items.filter(({ path }) => path !== item.path));
+  [interrupted, missing] = [interrupted.filter((other) => other !== item), missing.filter((other) => other !== item)];
+  draw();
+  refresh();
 }
 
 /** @param {Upload} upload */
@@ -95,33 +147,73 @@ async function resolveConflict(upload) {
 }
 
 /**
+ * Returns the ID of a batch's folder, or of one below it, which it creates. The batch's own also decides about `parallel`.
+ * @param {Batch} batch
+ * @param {string} path
+ * @returns {Promise<number>}
+ */
+function folderId(batch, path) {
+  async function find() {
+    if (path !== batch.folder) return (await post("folder", { path, folder: await folderId(batch, parentOf(path)), parents: true })).id;
+    const bytes = uploads.filter(isOpen).reduce((sum, { file }) => sum + file.size + BLOCK, 0);
+    const { id, fits } = await get("upload/folder", { path, size: bytes });
+    parallel = fits ? PARALLEL : 1;
+    pump();
+    return id;
+  }
+  const id = batch.ids.get(path) ?? find();
+  if (!batch.ids.has(path)) id.catch(() => batch.ids.delete(path));
+  batch.ids.set(path, id);
+  return id;
+}
+
+/**
  * @param {Upload} upload
  * @returns {Promise<{state: State, note: string}>}
  */
 async function transfer(upload) {
-  try {
-    await send(upload);
-  } catch (error) {
-    if (!hasCode(error, "exists") || upload.conflict !== "fail") throw error;
-    const choice = await resolveConflict(upload);
+  if (upload.folder === undefined) upload.folder = await persist(upload, () => folderId(upload.batch, parentOf(upload.wanted)));
+  for (let choice = ""; ; ) {
+    upload.staged ??= interrupted.find((staged) => continues(upload, staged));
+    interrupted = interrupted.filter(({ id }) => id !== upload.staged?.id);
+    if (!choice) upload.conflict = upload.staged?.conflict ?? upload.conflict;
+    try {
+      await send(upload);
+      break;
+    } catch (error) {
+      if (!hasCode(error, "exists") || upload.conflict !== "fail") throw error;
+    }
+    if (choice && (await existing(upload)).isSame) break;
+    choice ||= await resolveConflict(upload);
     if (choice === "same") return { state: "done", note: "Already uploaded" };
     if (choice === "skip") return { state: "skipped", note: "Skipped" };
-    upload.conflict = choice;
-    await send(upload);
+    // With a fixed name, a repeated request finds its own file instead of storing another.
+    if (choice === "keep-both") upload.path = await locate(upload, upload.wanted, choice);
+    else upload.conflict = choice;
   }
   return { state: "done", note: size(upload.file.size) };
 }
 
+/**
+ * @param {Upload} upload
+ * @param {unknown} error
+ */
+function failure({ control, file, staged }, error) {
+  if (control.signal.aborted) return { state: "skipped", note: "Cancelled" };
+  if (!hasCode(error, "no-space")) return { state: "failed", note: explain(error) };
+  parallel = 1;
+  return { state: "failed", note: `Needs ${size(file.size - (staged ? storedBytes(staged) : 0))} of free space. ${explain(error)}` };
+}
+
 /** @param {Upload} upload */
 async function run(upload) {
-  const outcome = await transfer(upload).catch((error) =>
-    upload.control.signal.aborted ? { state: "skipped", note: "Cancelled" } : { state: "failed", note: explain(error) },
-  );
+  const outcome = await transfer(upload).catch((error) => failure(upload, error));
   // Parts that cannot be deleted now expire.
   if (outcome.state !== "failed" && upload.staged) await discard(upload.staged).catch(() => {});
   Object.assign(upload, outcome);
   running--;
   pump();
+  if (running === 0) saveMissing();
   if (running === 0 || Date.now() - refreshedAt > REFRESH_MS) {
     refreshedAt = Date.now();
     refresh();
@@ -129,7 +221,7 @@ async function run(upload) {
 }
 
 function pump() {
-  for (; running < PARALLEL && nextIndex < uploads.length; nextIndex++) {
+  for (; running < parallel && nextIndex < uploads.length; nextIndex++) {
     if (uploads[nextIndex].state !== "queued") continue;
     uploads[nextIndex].state = "sending";
     running++;
@@ -139,18 +231,29 @@ function pump() {
 }
 
 /**
- * Queues files. One that matches an interrupted upload continues it.
- * @param {{file: File, path: string}[]} files
+ * Queues files for a folder. One that matches an interrupted or failed upload continues it.
+ * @param {string} folder
+ * @param {{file: File, path: string, staged?: Staged}[]} files
  */
-function add(files) {
-  if (running === 0) [uploads, nextIndex] = [uploads.filter(({ state }) => state === "failed"), 0];
+function add(folder, files) {
+  if (running === 0) uploads = uploads.filter(({ state }) => state === "failed");
   if (uploads.length + files.length > QUEUE_MAX) throw new Error(`upload at most ${count(QUEUE_MAX, "file")} at a time`);
-  const batch = { size: files.length };
-  for (const { file, path } of files) {
-    const staged = interrupted.find((it) => it.path === path && it.size === file.size && it.modified === modifiedOf(file));
-    interrupted = interrupted.filter((it) => it !== staged);
-    const job = { file, path, staged, conflict: staged?.conflict ?? "fail", sent: 0, isWaiting: false };
-    uploads.push({ ...job, control: new AbortController(), state: "queued", note: "", batch });
+  const paths = new Set(files.map(({ path }) => path));
+  const repeated = new Set(uploads.filter(({ state, wanted }) => state === "failed" && paths.has(wanted)));
+  for (const { staged } of repeated) if (staged) interrupted.push(staged);
+  [uploads, nextIndex] = [uploads.filter((upload) => !repeated.has(upload)), 0];
+  const batch = { folder, ids: new Map(), size: files.length };
+  for (const { file, path, staged } of files) {
+    const top = join(folder, path.slice(join(folder, "").length).split("/")[0]);
+    const job = { file, path, staged, folder: staged?.folder, conflict: "fail", sent: 0, isWaiting: false };
+    uploads.push({ ...job, control: new AbortController(), state: "queued", note: "", batch, wanted: path, top });
+  }
+  missing = notQueued(missing);
+  saveMissing();
+  if (!files[0]?.staged) {
+    parallel = 1;
+    // The folder can be renamed while these files wait for others.
+    folderId(batch, folder);
   }
   refreshedAt = Date.now();
   panel.classList.remove("folded");
@@ -172,12 +275,16 @@ function choose(attributes, accept) {
 
 /**
  * @param {string} folder
+ * @param {File[]} files
+ */
+const addChosen = (folder, files) => add(folder, files.map((file) => ({ file, path: join(folder, file.webkitRelativePath || file.name) })));
+
+/**
+ * @param {string} folder
  * @param {boolean} isTree Whether the user chooses a folder instead of files.
  */
 export function chooseUploads(folder, isTree) {
-  choose({ multiple: true, webkitdirectory: isTree }, (files) => {
-    add(files.map((file) => ({ file, path: join(folder, file.webkitRelativePath || file.name) })));
-  });
+  choose({ multiple: true, webkitdirectory: isTree }, (files) => addChosen(folder, files));
 }
 
 /**
@@ -211,14 +318,32 @@ export async function uploadDropped(data, folder) {
     }
     if (pending.length === before) await post("folder", { path, parents: true });
   }
-  if (files.length) add(files);
+  if (files.length) add(folder, files);
   else refresh();
 }
 
-/** Offers to continue the uploads that a reload or a closed page has interrupted. */
+/** @param {Missing[]} items */
+function notQueued(items) {
+  const tops = new Set(uploads.map(({ top }) => top));
+  return items.filter(({ path }) => !tops.has(path));
+}
+
+/** Offers to continue the uploads that a reload or a closed page has interrupted, and shows those of visitors. */
 export async function findInterrupted() {
   interrupted = (await unfinished()).filter(({ id }) => !uploads.some(({ staged }) => staged?.id === id));
+  missing = notQueued(keepMissing((items) => items));
   draw();
+}
+
+/**
+ * @param {Staged | Missing} item
+ * @param {string} note
+ * @param {false | (() => void)} resume
+ */
+function waitingRow(item, note, resume) {
+  const label = h("div", {}, h("span", { title: shown(item.path) }, shown(nameOf(item.path))), h("small", {}, note));
+  const remove = button({ label: "Discard", icon: "trash", style: "quiet compact", run: () => drop(item, "id" in item ? item : undefined) });
+  return h("li", { class: "line" }, label, resume && button({ label: "Resume", run: resume }), remove);
 }
 
 /** @param {Staged} staged */
@@ -228,18 +353,26 @@ function interruptedRow(staged) {
       if (file.size !== staged.size || modifiedOf(file) !== staged.modified) {
         throw new Error("that is another file, or it has changed since the upload began");
       }
-      add([{ file, path: staged.path }]);
+      interrupted = interrupted.filter((other) => other !== staged);
+      add(parentOf(staged.path), [{ file, path: staged.path, staged }]);
     });
-  const drop = async () => {
-    await discard(staged);
-    interrupted = interrupted.filter((other) => other !== staged);
-    draw();
-  };
-  const stored = size(Math.min(staged.size, staged.parts.length * staged.part_size));
-  const note = h("small", {}, `${stored} of ${size(staged.size)}. Choose the file again to continue.`);
-  const label = h("div", {}, h("span", { title: shown(staged.path) }, shown(nameOf(staged.path))), note);
-  const buttons = [button({ label: "Resume", run: resume }), button({ label: "Discard", icon: "trash", style: "quiet compact", run: drop })];
-  return h("li", { class: "line" }, label, ...buttons);
+  const isOwn = isVisitor || !staged.link;
+  const advice = isOwn ? "Choose the file again to continue." : "A visitor of your link has not finished this upload.";
+  return waitingRow(staged, `${size(storedBytes(staged))} of ${size(staged.size)}. ${advice}`, isOwn && resume);
+}
+
+/** @param {Missing} item */
+function missingRow(item) {
+  const [folder, name] = [parentOf(item.path), nameOf(item.path)];
+  const resume = () =>
+    choose({ webkitdirectory: item.isTree }, (files) => {
+      if ((files[0]?.webkitRelativePath.split("/")[0] || files[0]?.name) !== name) throw new Error(`that is not “${shown(name)}”`);
+      addChosen(folder, files);
+    });
+  const note = item.isTree
+    ? `Incomplete: ${count(item.files, "more file")} may be missing. Choose the folder again to continue.`
+    : "Not finished. Choose the file again to continue.";
+  return waitingRow(item, note, resume);
 }
 
 /** @param {Upload} upload */
@@ -251,7 +384,9 @@ function uploadRow(upload) {
     const label = h("div", {}, h("span", { title: shown(upload.path) }, name), h("small"));
     const stop = isOpen(upload) && button({ label: `Cancel ${name}`, icon: "close", style: "quiet compact", run: () => cancel(upload) });
     const again = state === "failed" && button({ label: "Retry", run: () => retry([upload]) });
-    row = h("li", { class: "line", "data-state": state }, icon(typeOf({ name, kind: "file" })), label, stop, again, state === "done" && icon("check"));
+    const remove = again && button({ label: "Discard", icon: "trash", style: "quiet compact", run: () => drop(upload, upload.staged) });
+    const last = state === "done" ? icon("check") : remove;
+    row = h("li", { class: "line", "data-state": state }, icon(typeOf({ name, kind: "file" })), label, stop, again, last);
   }
   const progress = sent === file.size ? "Finishing" : `${size(sent)} of ${size(file.size)}`;
   const note = { queued: "Waiting", sending: upload.isWaiting ? "Connection lost. Retrying…" : progress }[String(state)];
@@ -268,6 +403,7 @@ function draw() {
   /** @type {typeof rows} */
   const next = new Map();
   for (const staged of interrupted.slice(0, ROWS_MAX)) next.set(staged, rows.get(staged) ?? interruptedRow(staged));
+  for (const item of missing.slice(0, ROWS_MAX)) next.set(item, rows.get(item) ?? missingRow(item));
   for (const upload of visible) next.set(upload, uploadRow(upload));
   rows = next;
   const elements = [...rows.values()];
@@ -276,7 +412,8 @@ function draw() {
   else if (visible === uploads) elements.forEach((row, at) => list.children[at] !== row && list.children[at].replaceWith(row));
   else if (elements.some((row, at) => list.children[at] !== row)) fill(list, ...elements);
 
-  let text = uploads.length ? `Uploaded ${count(done.length, "file")}` : count(interrupted.length, "interrupted upload");
+  const waiting = interrupted.length + missing.length;
+  let text = [uploads.length && `Uploaded ${count(done.length, "file")}`, waiting && count(waiting, "incomplete upload")].filter(Boolean).join("; ");
   if (failed.length) text = `${count(failed.length, "upload")} failed`;
   if (running) text = `Uploading ${count(sending.length + queued.length, "file")}`;
   if (title.textContent !== text) title.textContent = text;
@@ -285,7 +422,7 @@ function draw() {
   total.hidden = cancelAll.hidden = !running;
   close.hidden = running > 0;
   retryAll.hidden = failed.length < 2;
-  panel.hidden = uploads.length + interrupted.length === 0;
+  panel.hidden = uploads.length + waiting === 0;
   if (!running) {
     clearInterval(timer);
     timer = 0;
