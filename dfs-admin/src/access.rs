@@ -64,7 +64,8 @@ impl Caller {
         format!("{name}={ticket}; Max-Age={max_age_s}; Path=/; HttpOnly; SameSite=Lax{secure}")
     }
 
-    fn current_ticket(&self) -> Result<Claims, Denied> {
+    /// Returns the claims of the caller's ticket, if it is valid now.
+    pub fn current_ticket(&self) -> Result<Claims, Denied> {
         self.check_transport()?;
         let claims = self.ticket?;
         claims.check(&self.keyring.trust(), clock::unix_s()).map(|()| claims)

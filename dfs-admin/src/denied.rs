@@ -58,7 +58,9 @@ impl Denied {
         self.respond("text/plain; charset=utf-8", format!("{self}\n"))
     }
 
-    pub(crate) fn as_json(self) -> Response {
+    /// Returns the response for a JSON route.
+    #[must_use]
+    pub fn as_json(self) -> Response {
         self.respond("application/json", format!(r#"{{"error":"{self}"}}"#))
     }
 }

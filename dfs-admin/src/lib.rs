@@ -36,7 +36,7 @@ pub use page::{MetricsWriter, Page, number, state};
 pub use pem::certificate_pem;
 pub use runtime::DaemonRuntime;
 pub use serve::{Bound, secured};
-pub use ticket::{Claims, Purpose, TICKET_MAX};
+pub use ticket::{Claims, Purpose, TICKET_MAX, this_process};
 
 /// A daemon's reply, computed on its own runtime. An error is a message for people.
 pub type HttpReply<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;

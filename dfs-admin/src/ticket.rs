@@ -45,7 +45,7 @@ pub struct Claims {
     pub issued_unix_s: u64,
     /// For a link, the end of the login that it grants.
     pub expires_unix_s: u64,
-    /// A random number that identifies the issuing process.
+    /// The process that accepts a link; see [`this_process`].
     pub process: u64,
     pub serial: u64,
 }
@@ -83,7 +83,7 @@ impl Claims {
     }
 
     #[must_use]
-    pub fn is_from_this_process(&self) -> bool {
+    pub fn is_for_this_process(&self) -> bool {
         this_process() == Ok(self.process)
     }
 
@@ -126,7 +126,8 @@ impl Claims {
     }
 }
 
-fn this_process() -> Result<u64, KeyError> {
+/// Returns the random number that identifies this process in tickets.
+pub fn this_process() -> Result<u64, KeyError> {
     static PROCESS: LazyLock<Result<u64, KeyError>> =
         LazyLock::new(|| random_bytes().map(u64::from_le_bytes));
     *PROCESS

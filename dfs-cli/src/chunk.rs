@@ -63,6 +63,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         ("read load", format!("{} per replica, {} in total", rates.per_replica, rates.total)),
         ("max threshold", format!("{} per replica", rates.max)),
         ("min threshold", format!("{} per replica", rates.min)),
+        ("basis", heat.thresholds.as_ref().map(|own| own.basis.clone()).unwrap_or_default()),
         ("reason", report.now.clone()),
     ];
     let lines = lines.into_iter().filter(|(_, value)| !value.is_empty());

@@ -6,10 +6,10 @@ use std::process::Stdio;
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use dfs_daemon::master_options::PolicyOptions;
-use dfs_proto::admin::{Policy, PolicyReport};
+use dfs_proto::admin::{Heat, Policy, PolicyReport};
 
 use crate::connect::Target;
-use crate::output::{Tone, cost, pairs, print_json, throughput};
+use crate::output::{Tone, cost, from_root, pairs, print_json, throughput};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -98,16 +98,29 @@ fn show(target: &Target, report: &PolicyReport) -> anyhow::Result<()> {
         1000.. => "no".to_owned(),
         pace => format!("to {} % of the budget, because copies are slowing down other requests", pace / 10),
     };
+    // A chunk on a server that reads have saturated has lower thresholds.
+    let is_auto = [&set.max_threshold, &set.min_threshold].iter().all(|set| set.as_deref() == Some("auto"));
+    let bound = if is_auto { "at most " } else { "" };
+    let busiest = target.call(&Heat { ino: None, most: 1 }, None).ok().and_then(|mut heat| {
+        let chunk = heat.chunks.pop()?;
+        let (own, file) = (chunk.thresholds?, from_root(&chunk.path));
+        let text = format!("max {}, min {} per replica of {file}:{}", own.max, own.min, chunk.index.0);
+        Some((text, own.basis))
+    });
+    let (busiest, its_basis) = busiest.unwrap_or_default();
     let threshold = |set, value| {
         if report.max_milli == u64::MAX {
             setting(set, "no server is up".to_owned())
         } else {
-            setting(set, format!("{value} per replica"))
+            setting(set, format!("{bound}{value} per replica"))
         }
     };
     let lines = [
         ("max threshold", threshold(&set.max_threshold, max)),
         ("min threshold", threshold(&set.min_threshold, min)),
+        ("basis", report.basis.clone().unwrap_or_default()),
+        ("busiest chunk", busiest),
+        ("its basis", its_basis),
         ("max replicas", set.max_replicas.unwrap_or_default().to_string()),
         ("raise after", seconds(set.raise_after_ms)),
         ("lower after", seconds(set.lower_after_ms)),
@@ -122,6 +135,7 @@ fn show(target: &Target, report: &PolicyReport) -> anyhow::Result<()> {
         ("pending copies", report.raising.to_string()),
         ("pending removals", report.lowering.to_string()),
     ];
-    pairs(&lines.map(|(label, value)| (label, value, Tone::Plain)));
+    let lines = lines.into_iter().filter(|(_, value)| !value.is_empty());
+    pairs(&Vec::from_iter(lines.map(|(label, value)| (label, value, Tone::Plain))));
     Ok(())
 }

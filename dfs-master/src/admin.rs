@@ -12,6 +12,7 @@ mod metrics;
 mod elections;
 mod login;
 mod role;
+mod user_names;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -36,7 +37,8 @@ pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
     let client = api::CoreClient::new(runtime.clone(), driver);
     let watch = Arc::new(watch::Watch::new(driver.data()));
     let routes = api::routes(client.clone()).merge(watch::routes(&watch, client.clone()));
-    let port = port.with_keyring(driver.keyring()).with_public(page::routes().merge(login::routes(driver)));
+    let port =
+        port.with_keyring(driver.keyring()).with_public(page::routes().merge(login::routes(driver, &watch)));
     driver.admin_address.get_or_init(|| port.addr());
     let daemon = Port { driver: Arc::clone(driver), started_ms: clock::mono().as_ms() };
     port.serve(runtime, Arc::new(daemon), routes, watch.run(client, Arc::clone(driver)))

@@ -22,6 +22,7 @@ use dfs_daemon::{logging, pages, reload};
 use dfs_disk::real::replace_file_at;
 use dfs_master::core::Input;
 use dfs_proto::conn::{Acceptor, BindError, Endpoint, Listener, PeerAddr, RoleSet, Welcome, port};
+use dfs_proto::group::AdminPort;
 use dfs_proto::ids::BootId;
 use dfs_proto::security::Mode;
 use dfs_proto::words::in_words;
@@ -161,7 +162,9 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
         }
     }
     let admin_port = run.admin.bind(Some(admin::DEFAULT_ADDR))?;
-    let (started, audit_log) = recover(run, (port, beyond_loopback), &startup)?;
+    let process = dfs_admin::this_process()?;
+    let admin = admin_port.as_ref().map(|port| AdminPort { address: port.addr(), process });
+    let (started, audit_log) = recover(run, (port, beyond_loopback, admin), &startup)?;
     let identity = started.identity;
     let driver = Driver::new(started, (load_log(run)?, audit_log), tokio::runtime::Handle::current());
     driver.follow_credential()?;
@@ -225,7 +228,7 @@ fn is_exposed(listener: &Listener) -> bool {
 /// Recovers the state. The audit log starts first, because it gets the changes that it lacks from the replay.
 fn recover(
     run: &Run,
-    listening: (u16, bool),
+    listening: (u16, bool, Option<AdminPort>),
     startup: &Startup,
 ) -> anyhow::Result<(start::Started, Option<AuditLog>)> {
     let mut audit_log = None;

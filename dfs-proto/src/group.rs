@@ -4,6 +4,8 @@
 
 mod resources;
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 
 pub use self::resources::{AuditHealth, MasterUsage, Resources, Shortage};
@@ -103,6 +105,17 @@ pub struct MasterReport {
     pub resources: Option<Resources>,
     /// The credential that it uses, as last reported.
     pub credential: Option<PrincipalId>,
+    /// Its admin port, as last reported.
+    pub admin: Option<AdminPort>,
+}
+
+/// The port on which a master serves the status page.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AdminPort {
+    /// The bound address, which can be a wildcard.
+    pub address: SocketAddr,
+    /// The number by which a login link names the process that accepts it. It is no secret.
+    pub process: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -57,6 +57,8 @@ class Handler(BaseHTTPRequestHandler):
         elif self.path == "/api/v1/history?leader=1":
             history = {"samples": self.server.samples, "day": self.server.day, "now_unix_s": int(time.time())}
             self.reply("application/json", json.dumps(history).encode())
+        elif self.path == "/links":
+            self.reply("application/json", b"[]")
         elif file := files.get(self.path):
             self.reply(TYPES[file.suffix], file.read_bytes())
         else:
@@ -157,10 +159,11 @@ def view(servers=3, clients=2, down=(), alerts=(), **status_changes):
         "servers": {"servers": [server(number, number not in down) for number in range(1, servers + 1)]},
         "sessions": {"sessions": [session(number) for number in range(1, clients + 1)]},
         "activity": [{"by": by, "rows": [busy_row()]} for by in ("user", "client", "job")],
+        "user_names": {"4001": None},
         "heat": {"chunks": []},
         "changes": {"changes": []},
         "event_log": {"events": [{**event, "message": "server cs2 (s2) is down: connection lost"}]},
-        "policy": {"effective": ["313 MB/s", "104 MB/s"], "raising": 0, "lowering": 0},
+        "policy": {"raising": 0, "lowering": 0},
         "master": dict.fromkeys(statistics, 0),
         "sample": None,
         "via": None,

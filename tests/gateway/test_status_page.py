@@ -9,7 +9,7 @@ import pytest
 from harness import BIN, Cluster, run, until
 from playwright.sync_api import expect
 from status_page_mock import MockMaster, alert, day_with_gap, group, view
-from web_browser import PHONE, Tab, chromium
+from web_browser import PHONE, Tab
 
 SCREEN = {"width": 1280, "height": 900}
 # The page must show a change within this time.
@@ -18,12 +18,6 @@ SOON_MS = 5000
 ANY_ERROR = [""]
 # Elements in the colours of a fault.
 FAULTS = ".bad, .warn, .critical, .warning, .lost"
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as browser:
-        yield browser
 
 
 def page_url(cluster, master="master"):
@@ -109,7 +103,8 @@ def test_killed_server_shows_within_five_seconds(browser):
             # Without the master, the page must not present old data as current.
             tab.allowed = ANY_ERROR
             cluster.dev("kill", "master")
-            has_verdict(tab, "Connection lost", "the data below is from")
+            has_verdict(tab, "Connection lost", "state of the cluster is unknown")
+            shows(tab, ["Show the old data from"], ["Servers up", "cs1"])
 
 
 def test_keyboard_dark_mode_and_phone(browser):
@@ -296,6 +291,7 @@ def test_verdict_follows_the_alerts_and_the_connection(browser):
         message = "this master is a follower and knows no leader"
         master.send("standby", {"message": message, "alerts": [], "group": group(leader=None, serving=False)})
         has_verdict(tab, "No leader", "knows no leader")
+        expect(tab.page.locator("#tiles")).to_be_hidden()
         master.send(None, None)
         has_verdict(tab, "Connection lost")
         master.send("view", {**view(), "master": None, "via": "master2"})

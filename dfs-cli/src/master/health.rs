@@ -98,6 +98,7 @@ pub(crate) mod tests {
             trouble: None,
             resources: None,
             credential: None,
+            admin: None,
         };
         let masters: Vec<_> = (1..).zip(members.chars()).map(member).collect();
         GroupReport {

@@ -105,6 +105,13 @@ fn cluster(status: &ClusterReport, emit: &mut impl FnMut(Level, String, &str)) {
              recovery options.",
         );
     }
+    if status.hold.is_none() && status.servers_up == 0 {
+        emit(
+            Level::Warning,
+            "No chunk server is up".to_owned(),
+            "Chunks can be neither read nor written. Start the servers, or add one with `dfs setup chunkserver`.",
+        );
+    }
     if status.hold.is_none() && status.chunks_unavailable > 0 {
         let what = format!("Chunks with no available replica: {}", status.chunks_unavailable);
         emit(
@@ -126,7 +133,8 @@ fn cluster(status: &ClusterReport, emit: &mut impl FnMut(Level, String, &str)) {
         emit(
             Level::Warning,
             what,
-            "Repair is automatic. If the count does not fall, add servers or free space.",
+            "Repair is automatic, but needs readable data and a server with space. If the count does not fall, \
+             start the servers that are down, or add servers or free space.",
         );
     }
     replicas_and_space(status, emit);
@@ -153,11 +161,7 @@ fn replicas_and_space(status: &ClusterReport, emit: &mut impl FnMut(Level, Strin
     }
     if status.replicas_diverged > 0 {
         let what = format!("Replicas that have differed from their peers: {}", status.replicas_diverged);
-        emit(
-            Level::Info,
-            what,
-            "They are replaced automatically. Check `dfs events`, and the memory of those servers.",
-        );
+        emit(Level::Info, what, "Check `dfs conflict list`, `dfs events`, and the memory of those servers.");
     }
     if status.replicas_unknown > 0 {
         let what = format!("Replicas of unknown chunks: {}", status.replicas_unknown);
@@ -193,15 +197,15 @@ fn check_server(server: &ServerReport, emit: &mut impl FnMut(Level, String, &str
     }
     if !server.up && server.maintenance_ms.is_none() {
         let last_heartbeat = server.silent_ms.map_or_else(
-            || "no heartbeat since the master started".to_owned(),
+            || "no heartbeat since the master started or took over".to_owned(),
             |ms| format!("last heartbeat {} s ago", ms / 1000),
         );
         let what = format!("{} is down: {last_heartbeat}", server.name);
         emit(
             Level::Warning,
             what,
-            "Check its host and log. Reads use the other replicas, and repair starts after the repair \
-             delay.",
+            "Check its host and log. Only data with enough replicas or fragments elsewhere stays readable. Its \
+             repair can start after the repair delay.",
         );
     }
     for disk in &server.disks {

@@ -10,13 +10,14 @@ const HTML: &str = include_str!("page/page.html");
 const LOGIN: &str = include_str!("page/login.html");
 const STYLE: &str = include_str!("page/page.css");
 /// The JavaScript modules by route. The page loads the first, which imports the others.
-const SCRIPTS: [(&str, &str); 9] = [
+const SCRIPTS: [(&str, &str); 10] = [
     ("/page.js", include_str!("page/page.js")),
     ("/activity.js", include_str!("page/activity.js")),
     ("/chart.js", include_str!("page/chart.js")),
     ("/dom.js", include_str!("page/dom.js")),
     ("/format.js", include_str!("page/format.js")),
     ("/history.js", include_str!("page/history.js")),
+    ("/lost.js", include_str!("page/lost.js")),
     ("/members.js", include_str!("page/members.js")),
     ("/table.js", include_str!("page/table.js")),
     ("/verdict.js", include_str!("page/verdict.js")),

@@ -128,6 +128,7 @@ pub(super) mod tests {
             trouble: None,
             resources: None,
             credential: None,
+            admin: None,
         };
         GroupReport {
             me: NodeId(1),

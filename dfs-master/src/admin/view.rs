@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::alerts::{Alert, alerts};
 use super::api::EVENTS;
 use super::history::Load;
+use super::user_names::Names;
 use crate::driver::{Driver, clock};
 
 /// The numbers of hot chunks and of replica changes that the page shows.
@@ -41,7 +42,7 @@ impl Source {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(super) struct View {
     alerts: Vec<Alert>,
-    status: ClusterReport,
+    pub(super) status: ClusterReport,
     servers: ServerReports,
     heat: HeatShown,
     changes: ChangeReport,
@@ -49,7 +50,8 @@ pub(super) struct View {
     policy: PolicyReport,
     sessions: SessionReports,
     /// By user, client and job.
-    activity: Vec<ActivityReport>,
+    pub(super) activity: Vec<ActivityReport>,
+    pub(super) user_names: Names,
     /// `None` on a follower.
     pub(super) master: Option<MasterStats>,
     /// The name of the follower that serves the page.
@@ -101,6 +103,7 @@ impl View {
         }
         Ok(View {
             activity,
+            user_names: Names::new(),
             alerts: alerts(&status, &servers, &sessions, elections),
             status,
             servers,

@@ -18,7 +18,8 @@ use axum::{Extension, Router};
 use dfs_admin::clock::unix_s;
 use dfs_admin::{Caller, Tally};
 use dfs_proto::admin::ClusterStatus;
-use dfs_proto::group::{GroupReport, ListMasters};
+use dfs_proto::group::{GroupReport, ListMasters, MasterReport};
+use dfs_proto::ids::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -30,6 +31,7 @@ use super::api::{CoreClient, json_response};
 use super::elections::Elections;
 use super::history::{Day, Minute};
 use super::role::{self, Refusal};
+use super::user_names::UserNames;
 use super::view::{MasterStats, Sample, Source, View};
 use crate::driver::{Driver, clock};
 
@@ -74,6 +76,8 @@ pub(super) struct Watch {
     relayed: watch::Sender<Update>,
     samples: Mutex<VecDeque<Sample>>,
     day: Mutex<Day>,
+    /// The other members that were not down at the last update.
+    others: Mutex<Vec<MasterReport>>,
 }
 
 /// The latency tallies at the last sample, and the percentiles derived from them.
@@ -164,7 +168,28 @@ impl Watch {
     pub(super) fn new(data: &Path) -> Watch {
         let initial = Arc::new(("refused", "\"waiting for the first update\"".to_owned()));
         let (own, relayed) = (watch::Sender::new(Arc::clone(&initial)), watch::Sender::new(initial));
-        Watch { own, relayed, samples: Mutex::default(), day: Mutex::new(Day::open(data)) }
+        Watch {
+            own,
+            relayed,
+            samples: Mutex::default(),
+            day: Mutex::new(Day::open(data)),
+            others: Mutex::default(),
+        }
+    }
+
+    pub(super) fn other_masters(&self) -> Vec<MasterReport> {
+        self.others.lock().clone()
+    }
+
+    fn note_members(&self, group: &GroupReport, me: NodeId) {
+        let mut others = self.others.lock();
+        // Followers do not hear from each other, so keep the ports that a leader has reported.
+        let with_port = |master: &MasterReport| {
+            let earlier = || others.iter().find(|other| other.id == master.id)?.admin;
+            MasterReport { admin: master.admin.or_else(earlier), ..master.clone() }
+        };
+        let alive = group.masters.iter().filter(|master| master.id != me && master.up != Some(false));
+        *others = alive.map(with_port).collect();
     }
 
     fn subscribers(&self) -> usize {
@@ -176,6 +201,7 @@ impl Watch {
         let mut ticks = tokio::time::interval(UPDATE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut count, mut last, mut elections) = (0u32, LastSample::default(), Elections::default());
+        let mut names = UserNames::default();
         loop {
             ticks.tick().await;
             count = count.wrapping_add(1);
@@ -212,10 +238,17 @@ impl Watch {
                             .and_then(|(group, _)| group.masters.iter().find(|master| master.id == group.me));
                         view.via = own.map(|own| own.name.clone());
                         view.master = leader.is_none().then(|| last.stats(&driver));
+                        view.user_names = names.of(&view.activity).await;
+                        if let Some((members, own)) = view.status.group.as_ref().zip(group.as_ref()) {
+                            self.note_members(members, own.me);
+                        }
                         encode("view", &view)
                     }
                     Err(Refusal::Failed(why)) => encode("refused", &why),
-                    Err(Refusal::Standby(group)) => standby(&group, recent),
+                    Err(Refusal::Standby(group)) => {
+                        self.note_members(&group, group.me);
+                        standby(&group, recent)
+                    }
                 };
             publish(&self.relayed, &update);
             if leader.is_none() {

@@ -1,6 +1,6 @@
 //! The core's configuration, fixed at startup.
 
-use dfs_proto::group::MasterAddr;
+use dfs_proto::group::{AdminPort, MasterAddr};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
 
@@ -103,6 +103,7 @@ pub struct CoreConfig {
     pub renew_after_ms: u64,
     /// Whether this master listens on an address other than loopback.
     pub beyond_loopback: bool,
+    pub admin: Option<AdminPort>,
     /// Whether the data directory and the audit log are both encrypted at rest, if that is known.
     pub encrypted: Option<bool>,
     /// Whether the policy emits a [`crate::core::io::Effect::LogLoad`] each second.
@@ -162,6 +163,7 @@ impl CoreConfig {
             key_life_ms: 3_600_000,
             renew_after_ms: 30 * 86_400_000,
             beyond_loopback: false,
+            admin: None,
             encrypted: None,
             load_log: false,
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -13,6 +13,7 @@ use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredCheck
 use dfs_master::wal::member::{self, Member};
 use dfs_master::wal::{self, ConfState, EntryKind, Identity, IdentityError, LogWriter, NodeId, Options};
 use dfs_proto::conn::{Keyring, host_name};
+use dfs_proto::group::AdminPort;
 use dfs_proto::ids::LogIndex;
 use dfs_proto::security::Mode;
 use dfs_proto::words::{printable, shell_word};
@@ -157,7 +158,7 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
 /// Recovers the log and builds the core from it. `port` is the listening port, and `audit_from` gives [`CoreConfig::audit_from`].
 pub(crate) fn recover(
     run: &Run,
-    (port, beyond_loopback): (u16, bool),
+    (port, beyond_loopback, admin): (u16, bool, Option<AdminPort>),
     startup: &Startup,
     audit_from: impl FnOnce(&Identity, &Recovered) -> anyhow::Result<Option<LogIndex>>,
 ) -> anyhow::Result<Started> {
@@ -201,7 +202,7 @@ pub(crate) fn recover(
     let log = log.into_writer(crate::config::log_config())?;
     startup.stage(&format!("replaying {} log records", state.entries.len()));
     let config = config(run, &identity, member.unwrap_or_else(Member::first), port)?;
-    let config = CoreConfig { beyond_loopback, audit_from: audit_from(&identity, &state)?, ..config };
+    let config = CoreConfig { beyond_loopback, admin, audit_from: audit_from(&identity, &state)?, ..config };
     let core = Core::new(config, state, clock::now())?;
     let keys = open_keys(&run.data, &core)?;
     Ok(Started { core, log, disk, identity, keys })

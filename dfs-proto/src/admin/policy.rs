@@ -45,6 +45,17 @@ pub struct PolicyReport {
     pub lowering: u64,
     /// The effective max and min thresholds, formatted in one unit.
     pub effective: Option<(String, String)>,
+    /// What the effective max threshold is derived from.
+    pub basis: Option<String>,
+}
+
+/// The thresholds per replica that apply to one chunk, formatted in one unit.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChunkThresholds {
+    pub max: String,
+    pub min: String,
+    /// What `max` is derived from.
+    pub basis: String,
 }
 
 /// Lists the busiest chunks, or the chunks of one file.
@@ -88,6 +99,7 @@ pub struct ChunkHeatReport {
     /// The code of a coded chunk, such as `4+2`. `replicas` then lists only those for read load, and `goal` is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
+    pub thresholds: Option<ChunkThresholds>,
 }
 
 /// A [`HeatReport`] in the form that users and scripts read.
@@ -112,6 +124,7 @@ pub struct ChunkHeatShown {
     pub read_bytes_per_s: u64,
     pub read_requests_per_s: u64,
     pub code: Option<String>,
+    pub thresholds: Option<ChunkThresholds>,
 }
 
 impl HeatReport {
@@ -131,6 +144,7 @@ impl HeatReport {
             read_bytes_per_s: chunk.read_bytes_per_s,
             read_requests_per_s: chunk.read_requests_per_s,
             code: chunk.code.clone(),
+            thresholds: chunk.thresholds.clone(),
         };
         HeatShown { max_milli: self.max_milli, chunks: self.chunks.iter().map(chunk).collect() }
     }

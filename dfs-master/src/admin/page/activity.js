@@ -20,8 +20,14 @@ import { Table, numberColumn } from "./table.js";
 /** @type {Grouping[]} */
 const GROUPINGS = ["user", "client", "job"];
 
+/** @type {Record<number, string | null>} The names that the master's machine has for uids. */
+let userNames = {};
+
 /** @param {Row} row */
-const user = (row) => row.uid === null ? "unknown" : `uid ${row.uid}`;
+function user({ uid }) {
+  if (uid === null) return "unknown";
+  return userNames[uid] ? `${userNames[uid]}, uid ${uid}` : `uid ${uid}`;
+}
 
 /** @type {Record<Grouping, (row: Row) => string>} */
 const NAMES = {
@@ -51,9 +57,12 @@ const table = new Table("activity-table", {
   ],
 });
 
-/** @param {typeof reports} latest */
-export function showActivity(latest) {
-  reports = latest;
+/**
+ * @param {typeof reports} latest
+ * @param {typeof userNames} names
+ */
+export function showActivity(latest, names) {
+  [reports, userNames] = [latest, names];
   for (const by of GROUPINGS) byId(`by-${by}`).setAttribute("aria-pressed", String(by === grouping));
   table.show(reports.find((report) => report.by === grouping)?.rows ?? []);
 }
@@ -61,6 +70,6 @@ export function showActivity(latest) {
 for (const by of GROUPINGS) {
   byId(`by-${by}`).onclick = () => {
     grouping = by;
-    showActivity(reports);
+    showActivity(reports, userNames);
   };
 }

@@ -1,9 +1,10 @@
 // Renders the updates from /api/v1/events. Names are untrusted, so all cluster data is inserted as text.
 
 import { showActivity } from "./activity.js";
-import { byId, make, prose, setText, shortened, update } from "./dom.js";
+import { byId, make, prose, setText, shortened, update, withAttributes } from "./dom.js";
 import { bytes, count, duration, latency, localTime, rate } from "./format.js";
 import { addSample, interruptHistory, recentSamples } from "./history.js";
+import { noteUpdate, showLost } from "./lost.js";
 import { serverState, showClients, showGroup, showMirrors, showServers, showSingleMaster } from "./members.js";
 import { Table, numberColumn } from "./table.js";
 import { showAlerts, showClusterVerdict, showVerdict } from "./verdict.js";
@@ -60,6 +61,7 @@ function showStandby({ message, alerts, group }) {
   document.body.classList.toggle("standby", lastViewMs === null || Date.now() - lastViewMs > ELECTION_MS);
   interruptHistory();
   showVerdict("leaderless", group.leader === null || group.leader === group.me ? message : `${message}, but it sends no data`);
+  noteUpdate(group);
   showAlerts(alerts);
   showGroup(group);
 }
@@ -84,6 +86,12 @@ const heatTable = new Table("heat-table", {
     { label: "File", value: (chunk) => chunk.path, cell: (chunk) => shortened(chunk.path) },
     numberColumn("Chunk", (chunk) => chunk.index, String),
     numberColumn("Read", (chunk) => chunk.read_bytes_per_s, rate),
+    {
+      label: "Threshold per replica",
+      kind: "number",
+      value: ({ thresholds }) => thresholds ? parseFloat(thresholds.max) : null,
+      cell: ({ thresholds }) => thresholds ? withAttributes(make("span", thresholds.max), { title: thresholds.basis }) : "–",
+    },
     numberColumn("Requests", (chunk) => chunk.read_requests_per_s, (value) => `${count(value)}/s`),
     numberColumn("Write load", (chunk) => chunk.write_milli, (milli) => `${count(Math.round(milli / 1000))} units/s`),
     numberColumn("Replicas", (chunk) => chunk.replicas.length,
@@ -94,12 +102,12 @@ const heatTable = new Table("heat-table", {
   ],
 });
 
-function showHeat(chunks, policy) {
+function showHeat(chunks) {
   const recent = recentSamples().slice(-HEAT_SAMPLES);
   const peak = Math.max(1e6, ...recent.flatMap((sample) => sample.hot.map((hot) => hot.read_bytes_per_s)));
-  const [max, min] = policy.effective;
-  byId("heat-note").textContent = chunks.length === 0 ? "" : `Thresholds per replica: max ${max}, min ${min}. `
-    + `Full colour is ${rate(peak)}. Load counts one unit per request and one per 64 KiB.`;
+  const own = chunks[0]?.thresholds;
+  const thresholds = own ? `Thresholds per replica of the busiest chunk: max ${own.max} (${own.basis}), min ${own.min}. ` : "";
+  setText(byId("heat-note"), chunks.length === 0 ? "" : `${thresholds}Full colour is ${rate(peak)}. Load counts one unit per request and one per 64 KiB.`);
   heatTable.show(chunks.map((chunk) => ({ ...chunk, strip: () => heatStrip(chunk.chunk, recent, peak) })));
 }
 
@@ -107,7 +115,7 @@ const changedFile = (change) => change.path || `chunk ${change.chunk}`;
 
 const changeTable = new Table("change-list", {
   noun: "change",
-  empty: "No changes since the master started.",
+  empty: "No changes since the master started or took over.",
   limit: 8,
   text: (change) => `${changedFile(change)} ${change.what}`,
   columns: [
@@ -206,6 +214,7 @@ function show(view) {
   const onHold = status.hold !== null;
   lastViewMs = Date.now();
   document.body.classList.remove("standby", "leaderless");
+  noteUpdate(status.group, via);
   addSample(sample, status.term);
   setText(byId("about"), `version ${status.version}, ${via ? `via ${via}, ` : ""}cluster ${status.cluster}`);
   showClusterVerdict(view.alerts, status);
@@ -214,8 +223,8 @@ function show(view) {
   if (status.group) showGroup(status.group, via);
   else showSingleMaster(status);
   showServers(view.servers.servers, onHold);
-  showActivity(view.activity);
-  showHeat(view.heat.chunks, policy);
+  showActivity(view.activity, view.user_names);
+  showHeat(view.heat.chunks);
   changeTable.show(view.changes.changes);
   eventTable.show(view.event_log.events.reverse());
   showChunks(status, policy, onHold);
@@ -229,15 +238,14 @@ function show(view) {
 function showConnection(problem) {
   setText(byId("live"), problem ? "not updating" : "live");
   byId("live").className = problem ? "lost" : "";
-  document.body.classList.toggle("stale", Boolean(problem));
   if (problem) {
-    const age = lastViewMs === null ? "" : `; the data below is from ${localTime(lastViewMs)}`;
-    showVerdict("lost", `${problem}${age}`);
+    showLost(problem);
     interruptHistory();
   }
+  document.body.classList.toggle("stale", Boolean(problem));
   // A frozen master or a network partition leaves the stream open.
   clearTimeout(staleTimer);
-  if (!problem) staleTimer = setTimeout(showConnection, STALE_MS, "the master is not responding");
+  if (!problem) staleTimer = setTimeout(showConnection, STALE_MS, "it is not responding");
 }
 
 function start() {
@@ -253,8 +261,9 @@ function start() {
   // Without a login, the master replaces the page with the reason, which also clears the cluster's data.
   stream.addEventListener("login", () => location.reload());
   stream.onerror = async () => {
-    showConnection("cannot reach the master");
-    if (stream.readyState !== EventSource.CLOSED) return;
+    const isRefused = stream.readyState === EventSource.CLOSED;
+    showConnection(isRefused ? "the request for them failed" : "it has stopped, or the browser cannot reach it");
+    if (!isRefused) return;
     const page = await fetch("/").catch(() => null);
     if ([401, 403].includes(page?.status)) location.reload();
     // The browser does not reconnect after an HTTP error.
@@ -262,5 +271,5 @@ function start() {
   };
 }
 
-staleTimer = setTimeout(showConnection, STALE_MS, "the master is not responding");
+staleTimer = setTimeout(showConnection, STALE_MS, "it is not responding");
 start();

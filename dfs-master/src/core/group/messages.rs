@@ -177,6 +177,7 @@ impl Core {
             resources: self.own_resources(),
             log_reserve: self.engine.space().disk().map(|disk| disk.reserve),
             credential: self.group.credential,
+            admin: self.config.admin,
             penalty_ms: self.group.election.backoff.penalty_ms(self.now.mono),
             reached_ms_ago: self.group.reached.map(|at| self.now.mono.ms_since(at)),
         }

@@ -101,6 +101,7 @@ impl Core {
             trouble: status.and_then(|status| status.trouble.clone()).or_else(|| self.unreachable_reason(id)),
             resources: status.and_then(|status| status.resources),
             credential: status.and_then(|status| status.credential),
+            admin: status.and_then(|status| status.admin),
         }
     }
 

@@ -122,7 +122,12 @@ impl Thresholds {
         let median_of =
             |servers: &[&ServerView]| median(servers.iter().map(|server| server.capacity_bytes_per_s));
         let median = median_of(&known).or_else(|| median_of(&assumed)).unwrap_or(0);
-        let rule = Rule { max: self.max, min: self.min, link_bytes_per_s: median };
+        let rule = Rule {
+            max: self.max,
+            min: self.min,
+            link_bytes_per_s: median,
+            is_link_assumed: known.is_empty(),
+        };
         let (max, min) = rule.resolve(Profile::default());
         let one =
             |server: &ServerView| if server.capacity_assumed { median } else { server.capacity_bytes_per_s };
@@ -158,18 +163,21 @@ pub(super) struct Rule {
     min: Threshold,
     /// Capacity of the median server's link; 0 without any server.
     link_bytes_per_s: u64,
+    is_link_assumed: bool,
 }
 
 impl Rule {
+    /// Returns the capacity of which an `auto` max threshold is a part.
+    fn capacity(self, profile: Profile) -> Option<CostRate> {
+        let link = Threshold::BytesPerSecond(self.link_bytes_per_s).cost(profile.request_size);
+        link.filter(|link| link.0 > 0).into_iter().chain(profile.holder_capacity).min()
+    }
+
     /// Returns the max and min thresholds. An `auto` threshold adapts to an explicit one.
     fn resolve(self, profile: Profile) -> (CostRate, CostRate) {
         let min = self.min.cost(profile.request_size);
         let max = self.max.cost(profile.request_size).unwrap_or_else(|| {
-            let link = Threshold::BytesPerSecond(self.link_bytes_per_s)
-                .cost(profile.request_size)
-                .filter(|link| link.0 > 0);
-            let capacity = link.into_iter().chain(profile.holder_capacity).min();
-            let auto = capacity.map_or(u64::MAX, |capacity| (capacity.0 / AUTO_PARTS).max(1));
+            let auto = self.capacity(profile).map_or(u64::MAX, |capacity| (capacity.0 / AUTO_PARTS).max(1));
             CostRate(auto.max(min.unwrap_or_default().0.saturating_mul(MIN_PARTS)))
         });
         (max, min.unwrap_or(CostRate(max.0 / MIN_PARTS)))
@@ -200,6 +208,25 @@ impl Limits {
     pub fn for_chunk(&self, profile: Profile) -> Limits {
         let (max, min) = self.rule.resolve(profile);
         Limits { max, min, ..*self }
+    }
+
+    /// Explains what the max threshold of a chunk is derived from.
+    #[must_use]
+    pub fn basis(&self, profile: Profile) -> String {
+        if !self.is_auto() {
+            return "set by the operator".to_owned();
+        }
+        let Some(capacity) = self.rule.capacity(profile) else { return "no server is up".to_owned() };
+        let rate = self.scale(profile.request_size).format(capacity);
+        if self.for_chunk(profile).max.0 > (capacity.0 / AUTO_PARTS).max(1) {
+            "three times the min threshold".to_owned()
+        } else if profile.holder_capacity == Some(capacity) {
+            format!("a quarter of the {rate} at which such reads saturate the chunk's slowest server")
+        } else if self.rule.is_link_assumed {
+            format!("a quarter of a server's capacity, assumed to be {rate} until one is measured")
+        } else {
+            format!("a quarter of the median server's capacity of {rate}")
+        }
     }
 
     /// Returns whether the policy judges the benefit of a raise. An explicit max threshold is obeyed regardless.

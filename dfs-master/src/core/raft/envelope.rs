@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use dfs_proto::frame::decode_message;
-use dfs_proto::group::Resources;
+use dfs_proto::group::{AdminPort, Resources};
 use dfs_proto::ids::{LogIndex, NodeId, PrincipalId, Term};
 use dfs_proto::units::Micros;
 use serde::{Deserialize, Serialize};
@@ -64,6 +64,8 @@ pub struct MemberStatus {
     pub log_reserve: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credential: Option<PrincipalId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admin: Option<AdminPort>,
     /// What remains of its penalty for failed terms.
     #[serde(default)]
     pub penalty_ms: u64,

@@ -1,8 +1,8 @@
 //! Serves operator requests for load reports and for changes to the policy's settings.
 
 use dfs_proto::admin::{
-    ChangeReport, ChunkChange, ChunkChanges, ChunkExplained, ChunkHeatReport, ExplainChunk, ExplainedRates,
-    Heat, HeatReport, Policy, PolicyReport,
+    ChangeReport, ChunkChange, ChunkChanges, ChunkExplained, ChunkHeatReport, ChunkThresholds, ExplainChunk,
+    ExplainedRates, Heat, HeatReport, Policy, PolicyReport,
 };
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
@@ -13,7 +13,7 @@ use super::TrackedChunk;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
-use crate::core::policy::{Held, Limits, RequestSize, UnderWay, Wording};
+use crate::core::policy::{Held, Limits, Profile, RequestSize, UnderWay, Wording};
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::Command;
 use crate::core::state::storage::StorageCommand;
@@ -60,6 +60,7 @@ impl Core {
             raising: self.balancing.load.raises.values().map(|raise| raise.steps().len() as u64).sum(),
             lowering: self.replication.intents().lowering_count() as u64,
             effective: Some((scale.format(limits.max), scale.format(limits.min))),
+            basis: Some(limits.basis(Profile::default())),
         };
         let after = self.after_durable(self.state.applied);
         self.reply_at(caller, &report, self.state.applied, after);
@@ -125,6 +126,8 @@ impl Core {
         let read = tracked.map(|tracked| tracked.read).unwrap_or_default();
         let to_come = self.balancing.load.raises.get(&chunk).map_or(0, |raise| raise.steps().len());
         let (load, profile) = (tracked.map(TrackedChunk::load).unwrap_or_default(), self.profile(chunk));
+        let (Limits { max, min, .. }, scale) =
+            (limits.for_chunk(profile), limits.scale(profile.request_size));
         Some(ChunkHeatReport {
             chunk,
             ino,
@@ -134,7 +137,12 @@ impl Core {
             recent_milli: load.0,
             read_bytes_per_s: profile.request_size.bytes_per_s(load),
             read_requests_per_s: profile.request_size.requests_milli(load) / 1000,
-            hot: load.exceeds(limits.for_chunk(profile).max, super::readers(&meta)),
+            hot: load.exceeds(max, super::readers(&meta)),
+            thresholds: Some(ChunkThresholds {
+                max: scale.format(max),
+                min: scale.format(min),
+                basis: limits.basis(profile),
+            }),
             code: meta.layout.stripe().map(|stripe| stripe.shape.code.to_string()),
             write_milli: tracked.map_or(0, |tracked| tracked.write.0),
             goal: u8::try_from(self.state.goal_of(&meta)).unwrap_or(u8::MAX),
