@@ -147,6 +147,12 @@ pub trait Upcalls: Send + Sync + 'static {
         None
     }
 
+    /// Returns the deletion that a caller has declared, which takes the place of [`Upcalls::process`]. Not a stable interface.
+    #[doc(hidden)]
+    fn deletion(&self, _pid: u32) -> Option<dfs_proto::protect::Remover> {
+        None
+    }
+
     /// Returns whether a kernel authorizes every call before it reaches the client. If so, the master accepts calls
     /// that the caller's uid and groups alone would not allow, except those reserved for an inode's owner.
     fn kernel_checks_permissions(&self) -> bool {

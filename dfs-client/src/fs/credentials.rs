@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Creds;
+use dfs_proto::protect::Remover;
 use parking_lot::Mutex;
 use rustix::process::{getegid, geteuid, getgroups};
 
@@ -61,26 +62,34 @@ impl Credentials {
     }
 }
 
-/// The supplementary groups of every live [`User`], by the number that stands in for its process id.
+/// The supplementary groups and the declared deletion of every live [`User`], by the number that stands in for its process id.
 #[derive(Debug, Default)]
 pub(super) struct GroupTable(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
-    groups: HashMap<u32, Vec<u32>>,
+    users: HashMap<u32, (Vec<u32>, Option<Remover>)>,
     last: u32,
 }
 
 impl GroupTable {
     pub(super) fn register(self: &Arc<Self>, credentials: Credentials) -> User {
+        self.register_deleting(credentials, None)
+    }
+
+    pub(super) fn register_deleting(
+        self: &Arc<Self>,
+        credentials: Credentials,
+        deletion: Option<Remover>,
+    ) -> User {
         let mut table = self.0.lock();
         // Numbers are reused as late as possible: the client hands a prefetched file to any caller with the same one.
         let mut number = table.last.wrapping_add(1);
-        while table.groups.contains_key(&number) {
+        while table.users.contains_key(&number) {
             number = number.wrapping_add(1);
         }
         table.last = number;
-        table.groups.insert(number, credentials.groups.clone());
+        table.users.insert(number, (credentials.groups.clone(), deletion));
         User { credentials, number, table: Arc::clone(self) }
     }
 }
@@ -100,7 +109,11 @@ impl Upcalls for GroupTable {
     }
 
     fn groups(&self, pid: u32) -> Option<Vec<u32>> {
-        self.0.lock().groups.get(&pid).cloned()
+        self.0.lock().users.get(&pid).map(|(groups, _)| groups.clone())
+    }
+
+    fn deletion(&self, pid: u32) -> Option<Remover> {
+        self.0.lock().users.get(&pid)?.1
     }
 }
 
@@ -120,7 +133,7 @@ impl User {
 
 impl Drop for User {
     fn drop(&mut self) {
-        self.table.0.lock().groups.remove(&self.number);
+        self.table.0.lock().users.remove(&self.number);
     }
 }
 
@@ -137,6 +150,6 @@ mod tests {
         assert_eq!(table.groups(first.caller().pid), Some(vec![7]));
         assert_eq!(table.groups(second.caller().pid), Some(vec![8]));
         drop((first, second));
-        assert!(table.0.lock().groups.is_empty());
+        assert!(table.0.lock().users.is_empty());
     }
 }

@@ -204,8 +204,10 @@ impl View {
         match attr.kind {
             FileKind::Symlink => self.remove_file(path).await,
             FileKind::Dir => {
-                self.empty_dir(&attr).await?;
-                unless_gone(self.remove_dir(path).await).map(drop)
+                // A retry, also by another process, continues the deletion.
+                let view = self.deleting(attr.ino.0, true);
+                view.empty_dir(&attr).await?;
+                unless_gone(view.remove_dir(path).await).map(drop)
             }
             _ => Err(Error::NotDir),
         }

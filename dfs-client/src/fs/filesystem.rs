@@ -231,7 +231,7 @@ impl Filesystem {
         .await
     }
 
-    /// Removes a directory with its contents. Removes symlinks without following them.
+    /// Removes a directory with its contents. Removes symlinks without following them. The trash treats it as one deletion.
     pub async fn remove_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
         self.run(Kind::Change, "remove directory", path.as_ref(), |view, path| async move {
             view.remove_dir_all(&path).await

@@ -1,16 +1,18 @@
-//! Queries for servers that are built on the library: permissions, paths of inodes, and the state of the session.
+//! Queries for servers that are built on the library: permissions, paths of inodes, the trash, and the state of the session.
 
 use std::ffi::OsStr;
+use std::hash::Hash;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dfs_proto::conn::Keyring;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::FileKind;
+use dfs_proto::meta::{Access, FileKind};
 
 use super::common::{READ, SEARCH, WRITE, check_write, flags_of};
 use super::error::{Error, Result};
+use super::file::File;
 use super::filesystem::Filesystem;
 use super::view::{Kind, View};
 
@@ -51,6 +53,27 @@ impl Filesystem {
         found.map_err(|cause| {
             Error::without_path(cause.errno(), format!("cannot find the path of inode {ino}: {cause}"))
         })
+    }
+
+    /// Returns a handle for one request of a server. A restore from the trash treats its removals as one deletion, and may
+    /// add the earlier requests of an equal `source`. With `is_recursive`, the handle must itself empty each directory that
+    /// it removes. Not a stable interface.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn deleting(&self, source: impl Hash, is_recursive: bool) -> Filesystem {
+        Filesystem::new(self.view.deleting(source, is_recursive))
+    }
+
+    /// Opens a file in the trash for reading. Errors name `path`. This ignores the handle's root, so `ino` must come from
+    /// the user's listing of the trash. Not a stable interface.
+    #[doc(hidden)]
+    pub async fn open_trashed(&self, ino: Ino, path: &Path) -> Result<File> {
+        let open = move |view: View, path: PathBuf| async move {
+            let handle =
+                view.client().open(ino, Access { read: true, write: false }, false, view.caller()).await?;
+            Ok(File::new(view, handle, path, false))
+        };
+        self.run(Kind::Query, "open", path, open).await
     }
 
     /// Returns the cluster's chunk size in bytes.

@@ -1,11 +1,13 @@
 //! The context of an operation: the session, the user, the root directory and the umask.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dfs_proto::actor::Actor;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::NewMode;
+use dfs_proto::protect::Remover;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
@@ -50,6 +52,15 @@ impl View {
 
     pub(super) fn caller(&self) -> Caller {
         self.user.caller()
+    }
+
+    /// Returns a view whose removals are those of one [request](Remover::of_request).
+    #[expect(clippy::cast_possible_truncation, reason = "any 32 bits of a hash will do")]
+    pub(super) fn deleting(&self, source: impl Hash, is_recursive: bool) -> View {
+        let source = BuildHasherDefault::<DefaultHasher>::new().hash_one(source) as u32;
+        let deletion = Remover::of_request(source, RandomState::new().hash_one(()) as u32, is_recursive);
+        let user = self.session.groups.register_deleting(self.user.credentials.clone(), Some(deletion));
+        View { user: Arc::new(user), ..self.clone() }
     }
 
     pub(super) fn new_mode(&self, mode: u32) -> NewMode {

@@ -119,8 +119,8 @@ impl<N: Net> Namespace<N> {
         name: &[u8],
         pid: u32,
     ) -> RemoveName<IS_DIR> {
-        let (name, creds) = (Name::from(name), Creds::default());
-        let plain = RemoveName { parent, name, creds, remover: None, has_listed: false, open: Vec::new() };
+        let (name, creds, remover) = (Name::from(name), Creds::default(), self.env.upcalls.deletion(pid));
+        let plain = RemoveName { parent, name, creds, remover, has_listed: false, open: Vec::new() };
         let Some(Process { id, family }) = self.env.upcalls.process(pid) else { return plain };
         let (visit, writes, open) = {
             let removers = self.removers.lock();

@@ -170,8 +170,8 @@ impl<N: Net> Client<N> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         shared.files.register_named((parent, name), true, until).await?;
         self.flush_compared(file.ino, until).await?;
-        let (ino, version) = (file.ino, file.version());
-        let make = |creds| UnlinkIf { parent, name: Name::from(name), link, ino, version, creds };
+        let (ino, version, remover) = (file.ino, file.version(), shared.env.upcalls.deletion(caller.pid));
+        let make = |creds| UnlinkIf { parent, name: Name::from(name), link, ino, version, creds, remover };
         let removed = shared.namespace.change_names(caller, [parent], make, note_removed).await?;
         if removed.nlink == 0 {
             shared.prefetch.was_removed(removed.ino);

@@ -1,6 +1,6 @@
 //! Decides as whom a request runs, and what its key allows. `s3s` calls these hooks before an operation.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Extensions, HeaderMap, Method};
@@ -62,7 +62,8 @@ impl Admission {
             document: Document::default(),
             trailers,
             region,
-            _peer: Some(peer),
+            peer: Some(peer),
+            deleting: OnceLock::new(),
         }
     }
 }

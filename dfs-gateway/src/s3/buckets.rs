@@ -148,7 +148,7 @@ pub(super) async fn delete(
     call: &Call<'_>,
     input: dto::DeleteBucketInput,
 ) -> Result<dto::DeleteBucketOutput> {
-    let (fs, bucket, dir) = (&call.user.fs, &input.bucket, path(&input.bucket));
+    let (fs, bucket, dir) = (call.deleting(), &input.bucket, path(&input.bucket));
     let ino = check(&call.user, bucket).await?.ino();
     let mut result = fs.remove_dir(&dir).await;
     if result.as_ref().is_err_and(|error| error.errno() == libc::ENOTEMPTY)

@@ -50,7 +50,7 @@ pub(super) async fn lock<'a>(call: &Call<'a>, dir: &Path) -> MutexGuard<'a, ()> 
 
 /// Returns the user's handle for destructive steps. On it, a symlink that leads out of the bucket gives `EACCES`.
 pub(super) fn confined(call: &Call<'_>) -> Filesystem {
-    call.user.fs.beneath(1)
+    call.deleting().beneath(1)
 }
 
 /// Returns whether a symlink leads a key out of its bucket.
@@ -202,7 +202,7 @@ async fn remove_if_emptied(call: &Call<'_>, dir: &Path) -> Result<bool> {
     if has_keys(call, &key.to_string_lossy()).await? {
         return Ok(false);
     }
-    let (fs, is_ordinary) = (&call.user.fs, is_ordinary(call, dir).await);
+    let (fs, is_ordinary) = (call.deleting(), is_ordinary(call, dir).await);
     let _lock = lock(call, dir).await;
     let record = fs.xattr(dir, XATTR).await?;
     if matches!(Record::decode(record.as_deref()), Some(Record::Marker(_))) {
@@ -252,7 +252,7 @@ async fn is_ordinary(call: &Call<'_>, dir: &Path) -> Result<bool> {
 
 async fn remove_if_implicit(call: &Call<'_>, dir: &Path) -> fs::Result<bool> {
     let _lock = lock(call, dir).await;
-    Ok(is_implicit(call, dir).await? && call.user.fs.remove_dir(dir).await.map(|()| true)?)
+    Ok(is_implicit(call, dir).await? && call.deleting().remove_dir(dir).await.map(|()| true)?)
 }
 
 async fn is_implicit(call: &Call<'_>, dir: &Path) -> fs::Result<bool> {
@@ -292,9 +292,9 @@ pub(super) async fn empty_bucket(call: &Call<'_>, ino: u64) -> Result<bool> {
     }
     for entry in found.iter().rev() {
         if entry.file_type().is_dir() {
-            call.user.fs.remove_dir(entry.path()).await?;
+            call.deleting().remove_dir(entry.path()).await?;
         } else if call.user.fs.symlink_metadata(entry.path()).await?.is_symlink() {
-            call.user.fs.remove_file(entry.path()).await?;
+            call.deleting().remove_file(entry.path()).await?;
         }
     }
     Ok(true)

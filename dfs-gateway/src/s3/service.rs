@@ -1,8 +1,9 @@
 //! Connects the operations of `s3s` to their implementations.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::http::HeaderMap;
+use dfs_client::fs::Filesystem;
 use s3s::{S3, S3Request, S3Response, S3Result, TrailingHeaders, dto};
 
 use super::access::Admission;
@@ -47,7 +48,8 @@ pub(super) struct Call<'a> {
     /// The region for which the request is signed.
     pub(super) region: Option<String>,
     /// Counts the operation against `--max-requests` even after its client has disconnected.
-    pub(super) _peer: Option<Peer>,
+    pub(super) peer: Option<Peer>,
+    pub(super) deleting: OnceLock<Filesystem>,
 }
 
 impl<'a> Call<'a> {
@@ -65,8 +67,15 @@ impl<'a> Call<'a> {
             document: Document::default(),
             trailers: None,
             region: None,
-            _peer: None,
+            peer: None,
+            deleting: OnceLock::new(),
         }
+    }
+
+    /// Returns the user's handle for removals. Clients delete a tree in many requests of one kind, over lasting connections.
+    pub(super) fn deleting(&self) -> &Filesystem {
+        let source = (self.peer.as_ref().map(|peer| peer.addr), self.query.get("delete").is_some());
+        self.deleting.get_or_init(|| self.user.fs.deleting(source, false))
     }
 
     /// Enforces `--max-file-size`.

@@ -113,7 +113,7 @@ fn rename_error(error: fs::Error) -> Error {
 }
 
 pub(super) async fn delete(call: &Call) -> Result<Response> {
-    let (fs, path) = (&call.user.fs, &call.path);
+    let (fs, path) = (call.user.fs.deleting(call.peer.addr, false), &call.path);
     let recursive = call.query.flag("recursive")? == Some(true);
     // As in HDFS, the root is neither deleted nor emptied.
     let file = found(fs.symlink_metadata(path).await)?.filter(|_| path.parent().is_some());

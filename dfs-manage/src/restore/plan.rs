@@ -23,7 +23,7 @@ use dfs_proto::meta::FileKind;
 use dfs_proto::protect::TrashEntry;
 
 /// A trash entry with its absolute path, as the caller sees it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Item {
     pub path: PathBuf,
     pub entry: TrashEntry,

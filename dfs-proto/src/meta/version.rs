@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::ids::Ino;
 use crate::meta::{Attr, Creds, Name, Removed, request};
+use crate::protect::Remover;
 use crate::request::{Op, Request};
 use crate::units::Timespec;
 
@@ -53,5 +54,7 @@ pub struct UnlinkIf {
     pub ino: Ino,
     pub version: FileVersion,
     pub creds: Creds,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remover: Option<Remover>,
 }
 request!(UnlinkIf => Removed);

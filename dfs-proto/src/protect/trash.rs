@@ -19,7 +19,8 @@ pub const OPEN_FILES_MAX: usize = 32;
 /// Paths in reports are abbreviated above this length.
 pub const REPORTED_PATH_MAX: usize = 4096;
 
-/// The process that removed a name, as its client saw it. The master's log and checkpoints store this type.
+/// The process that removed a name, as its client saw it, or the [request](Remover::of_request) to a server that did. The
+/// master's log and checkpoints store this type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Remover {
     pub process: u32,
@@ -31,6 +32,28 @@ pub struct Remover {
 }
 
 impl Remover {
+    /// The families of requests.
+    const REQUEST: u32 = u32::MAX - 1;
+    const RECURSIVE_REQUEST: u32 = u32::MAX;
+
+    /// Returns the remover of all names that one request deletes. `source` is equal for requests that can continue each
+    /// other, and `number` tells them apart. A recursive request empties each directory that it removes.
+    #[must_use]
+    pub fn of_request(source: u32, number: u32, is_recursive: bool) -> Remover {
+        let family = if is_recursive { Remover::RECURSIVE_REQUEST } else { Remover::REQUEST };
+        Remover { process: source, family, writes: number, intent: Intent::Deliberate }
+    }
+
+    #[must_use]
+    pub fn is_request(self) -> bool {
+        self.family >= Remover::REQUEST
+    }
+
+    #[must_use]
+    pub fn is_recursive_request(self) -> bool {
+        self.family == Remover::RECURSIVE_REQUEST
+    }
+
     /// Returns the remover of a process that has a file open for writing in the same directory. See [`RemoveName::has_listed`].
     #[must_use]
     pub fn with_open_file(self, has_listed: bool) -> Remover {

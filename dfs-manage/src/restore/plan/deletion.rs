@@ -7,12 +7,16 @@
 //! - it ran concurrently with one;
 //! - it directly precedes a similar process, as in a shell loop; or
 //! - the deletion so far has only removed empty directories.
+//!
+//! A gateway declares its runs: each is one [request](Remover::of_request), and stays whole however long it takes.
 
+use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
+use super::journals::database_of;
 use super::{Item, Scope};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
@@ -23,7 +27,7 @@ use dfs_proto::units::Timespec;
 pub(super) const PROCESS_GAP: Duration = Duration::from_mins(1);
 /// The longest pause between two processes of one deletion.
 pub(super) const COMMAND_GAP: Duration = Duration::from_secs(1);
-/// The longest pause between removals whose process is unknown, such as a gateway's.
+/// The longest pause between requests of different sources, and between removals whose process is unknown.
 pub(super) const UNKNOWN_GAP: Duration = Duration::from_secs(3);
 
 /// The entries to restore, and those that programs removed in the course of their work.
@@ -69,17 +73,26 @@ pub(super) fn select(
 /// Returns the latest deletion that has a missing entry, or else the latest of all. Linkers, `git checkout` and `tar` delete
 /// files to write them again, which must not hide the deletions before.
 fn latest(items: &[&Item], is_missing: impl Fn(&Item) -> bool) -> HashSet<u64> {
-    let starts =
-        items.iter().rev().filter_map(|item| Some((run_of(item.entry.remover?), item.entry.id))).collect();
+    let mut starts = Starts::default();
+    for (remover, id) in items.iter().filter_map(|item| Some((item.entry.remover?, item.entry.id))) {
+        starts.runs.entry(run_of(remover)).or_insert(id);
+        starts.sources.entry(remover.process).or_insert(id);
+    }
     let (mut passed, mut last) = (HashSet::<u64>::new(), None);
     for end in (0..items.len()).rev() {
         if passed.contains(&items[end].entry.id) {
             continue;
         }
-        let (mut deletion, mut taken) =
-            (Deletion { start: u64::MAX, ..Deletion::default() }, Vec::<&Item>::new());
+        let (mut deletion, mut taken) = (
+            Deletion { start: u64::MAX, request_start: u64::MAX, ..Deletion::default() },
+            Vec::<&Item>::new(),
+        );
         for item in items[..=end].iter().rev().filter(|item| !passed.contains(&item.entry.id)) {
-            if deletion.first.is_some_and(|first| elapsed(item.entry.deleted, first.deleted) >= PROCESS_GAP) {
+            if item.entry.id < deletion.request_start
+                && deletion
+                    .first
+                    .is_some_and(|first| elapsed(item.entry.deleted, first.deleted) >= PROCESS_GAP)
+            {
                 break;
             }
             taken.extend(deletion.take(&item.entry, &starts).then_some(*item));
@@ -98,6 +111,7 @@ fn latest(items: &[&Item], is_missing: impl Fn(&Item) -> bool) -> HashSet<u64> {
 fn routine_removals(items: &[&Item], top: Option<&Item>) -> HashSet<u64> {
     let (mut routine, mut dirs) = (HashSet::new(), HashSet::new());
     let (mut names, mut removers) = (HashSet::<(Ino, &Path)>::new(), HashMap::new());
+    let paths = LazyCell::new(|| items.iter().map(|item| item.path.as_path()).collect::<HashSet<_>>());
     // A directory is removed after its contents, so this order finds it first.
     for Item { path, entry } in items.iter().rev() {
         let is_routine = match entry.remover {
@@ -107,7 +121,11 @@ fn routine_removals(items: &[&Item], top: Option<&Item>) -> HashSet<u64> {
             Some(Remover { intent: Intent::Routine, .. }) => true,
             Some(remover) => removers.get(&entry.parent) != Some(&run_of(remover)),
             // Nothing else tells SQLite's last journal from a file that was deleted just after it.
-            None => entry.cause == Cause::Deleted && path.as_os_str().as_bytes().ends_with(b"-journal"),
+            None => {
+                (entry.cause, entry.kind) == (Cause::Deleted, FileKind::File)
+                    && path.as_os_str().as_bytes().ends_with(b"-journal")
+                    && database_of(path).is_some_and(|database| paths.contains(database))
+            }
         };
         if is_routine {
             routine.insert(entry.id);
@@ -126,6 +144,13 @@ pub(super) fn run_of(remover: Remover) -> Run {
     (remover.process, remover.writes)
 }
 
+/// The id of the first entry of every run, and of every source of requests.
+#[derive(Default)]
+struct Starts {
+    runs: HashMap<Run, u64>,
+    sources: HashMap<u32, u64>,
+}
+
 /// A deletion that grows back in time.
 #[derive(Default)]
 struct Deletion<'a> {
@@ -135,8 +160,12 @@ struct Deletion<'a> {
     written: Option<Timespec>,
     has_files: bool,
     dirs: HashSet<Ino>,
-    /// The id of the first entry of any of its runs.
+    /// The directories that a recursive request has removed.
+    trees: HashSet<Ino>,
+    /// The id of the first entry of any of its processes' runs or its requests' sources.
     start: u64,
+    /// The id of the first entry of any of its requests.
+    request_start: u64,
     /// Whether each run belongs to it.
     runs: HashMap<Run, bool>,
     /// The time of each process's earliest entry.
@@ -145,8 +174,8 @@ struct Deletion<'a> {
 }
 
 impl<'a> Deletion<'a> {
-    /// Adds the next older entry if it belongs to the deletion. `starts` has the first entry id of every run.
-    fn take(&mut self, entry: &'a TrashEntry, starts: &HashMap<Run, u64>) -> bool {
+    /// Adds the next older entry if it belongs to the deletion.
+    fn take(&mut self, entry: &'a TrashEntry, starts: &Starts) -> bool {
         let belongs = self.first.is_none_or(|first| self.continues(entry, first));
         if let Some(remover) = entry.remover {
             self.runs.insert(run_of(remover), belongs);
@@ -162,7 +191,14 @@ impl<'a> Deletion<'a> {
         if let Some(remover) = entry.remover {
             self.processes.insert(remover.process, entry.deleted);
             self.families.insert(remover.family);
-            self.start = starts.get(&run_of(remover)).map_or(self.start, |start| self.start.min(*start));
+            self.start = self.start.min(starts.runs[&run_of(remover)]);
+            if remover.is_request() {
+                self.start = self.start.min(starts.sources[&remover.process]);
+                self.request_start = self.request_start.min(starts.runs[&run_of(remover)]);
+                self.trees.extend(
+                    (entry.kind == FileKind::Dir && remover.is_recursive_request()).then_some(entry.ino),
+                );
+            }
         }
         self.first = Some(entry);
         true
@@ -175,24 +211,28 @@ impl<'a> Deletion<'a> {
         let is_within = |gap, later: Timespec| elapsed(entry.deleted, later) < gap;
         let is_after_writes = self.written.is_none_or(|written| written <= entry.deleted);
         let (is_emptied, is_in_removed_dir) = (!self.has_files, self.dirs.contains(&entry.parent));
-        let Some(remover) = entry.remover else {
-            let gap = if is_emptied && is_in_removed_dir { PROCESS_GAP } else { UNKNOWN_GAP };
-            return is_after_writes
-                && (is_emptied || first.remover.is_none())
-                && is_within(gap, first.deleted);
-        };
-        let is_same_process =
-            self.processes.get(&remover.process).is_some_and(|at| is_within(PROCESS_GAP, *at));
-        match self.runs.get(&run_of(remover)) {
-            Some(belongs) => *belongs && is_same_process,
-            None if !is_after_writes => false,
-            None if is_same_process => true,
-            None if entry.id > self.start && is_within(COMMAND_GAP, first.deleted) => true,
-            None if is_emptied => {
+        let is_same_process = (entry.remover.and_then(|remover| self.processes.get(&remover.process)))
+            .is_some_and(|at| is_within(PROCESS_GAP, *at));
+        let is_concurrent = entry.remover.is_some() && entry.id > self.start;
+        let process_of = |entry: &TrashEntry| entry.remover.filter(|remover| !remover.is_request());
+        if let Some(belongs) = entry.remover.and_then(|remover| self.runs.get(&run_of(remover))) {
+            return *belongs && (is_same_process || process_of(entry).is_none());
+        }
+        match process_of(entry) {
+            _ if !is_after_writes => false,
+            _ if is_same_process => true,
+            _ if self.trees.contains(&entry.parent) && entry.id < self.request_start => false,
+            None => {
+                let may_pause = is_concurrent || (is_emptied && is_in_removed_dir);
+                (is_emptied || process_of(first).is_none())
+                    && is_within(if may_pause { PROCESS_GAP } else { UNKNOWN_GAP }, first.deleted)
+            }
+            Some(_) if is_concurrent && is_within(COMMAND_GAP, first.deleted) => true,
+            Some(_) if is_emptied => {
                 is_within(if is_in_removed_dir { PROCESS_GAP } else { COMMAND_GAP }, first.deleted)
             }
             // A command that removes a directory with its files is complete in itself.
-            None => {
+            Some(remover) => {
                 self.families.contains(&remover.family)
                     && !is_in_removed_dir
                     && is_within(COMMAND_GAP, first.deleted)

@@ -134,7 +134,7 @@ impl Core {
         self.change_by(client, command, None)
     }
 
-    fn change_by(
+    pub(super) fn change_by(
         &mut self,
         client: &Client,
         command: NsCommand,

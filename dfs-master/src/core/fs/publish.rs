@@ -7,6 +7,7 @@ use dfs_proto::status::Status;
 
 use super::Fs;
 use super::context::Context;
+use super::namei::remover_in;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
@@ -82,14 +83,15 @@ impl Core {
     }
 
     pub(crate) fn unlink_if(&mut self, client: &Client, request: meta::UnlinkIf) -> Result<(), Status> {
-        let meta::UnlinkIf { parent, name, link, ino, version, creds } = request;
+        let meta::UnlinkIf { parent, name, link, ino, version, creds, remover } = request;
         let unlink = ops::Unlink { parent, name, now: self.now.wall, by: By::from(&creds) };
         let condition = ops::UnlinkIf { link, ino, version };
         condition.check_name(&unlink, &self.state.ns)?;
         if self.state.ns.file(ino).is_ok() {
             self.recall_buffered_writes(ino, client)?;
         }
-        self.change(client, NsCommand::UnlinkIf(unlink, condition))
+        let remover = remover_in(&self.fs_context(), parent, remover, false, &[]);
+        self.change_by(client, NsCommand::UnlinkIf(unlink, condition), remover)
     }
 
     /// Fails with `Recalling` until no other client can have acknowledged writes to the file that are not committed.

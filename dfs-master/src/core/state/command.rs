@@ -283,7 +283,9 @@ impl Command {
             Command::Comparison(_) => 13,
             Command::SetLogMirrors { .. } => 12,
             Command::Upload(_) => 11,
-            Command::Protect(ProtectCommand::KeepDataVersions) | Command::Ns(NsCommand::UnlinkIf(..)) => 11,
+            Command::Protect(ProtectCommand::KeepDataVersions)
+            | Command::Ns(NsCommand::UnlinkIf(..))
+            | Command::Remove { command: NsCommand::UnlinkIf(..), .. } => 11,
             Command::Publish { publish, .. } | Command::Ns(NsCommand::Publish(publish))
                 if matches!(publish.condition, ops::Condition::SameVersion { .. }) =>
             {

@@ -95,6 +95,7 @@ fn setting_the_mtime_keeps_the_data_version() {
         ino,
         version: new.version(),
         creds: set.creds,
+        remover: None,
     };
     assert_eq!(new.data_version(), old.data_version());
     group.call(link, &unlink).unwrap();

@@ -175,7 +175,7 @@ pub(super) fn list_keys(dir: Ino) -> ListKeys {
 
 fn unlink_if(ino: Ino, parent: Ino) -> UnlinkIf {
     let version = FileVersion { size: 0, mtime: Default::default(), data: 1 };
-    UnlinkIf { parent, name: "symlink".into(), link: None, ino, version, creds: ROOT }
+    UnlinkIf { parent, name: "symlink".into(), link: None, ino, version, creds: ROOT, remover: None }
 }
 
 pub(super) fn stage(parent: Ino, name: &str) -> CreateStaged {

@@ -210,6 +210,50 @@ fn journal_of_an_unknown_process_is_left_out() {
         deleted(&history(&[("d/db-journal", 0, None), ("d/db", 1, None), ("d/", 2, None)])),
         "d d/db Routine:d/db-journal"
     );
+    assert_eq!(deleted(&history(&[("d/work-journal", 0, None), ("d/", 1, None)])), "d d/work-journal");
+}
+
+fn request(source: u32, number: u32) -> Option<Remover> {
+    Some(Remover::of_request(source, number, false))
+}
+
+fn recursive(source: u32, number: u32) -> Option<Remover> {
+    Some(Remover::of_request(source, number, true))
+}
+
+#[test]
+fn request_stays_whole_across_any_pause() {
+    let late = 10 * ms(PROCESS_GAP);
+    for by in [request(1, 1), recursive(1, 1)] {
+        let items = history(&[("d/db-journal", 0, by), ("d/db", late, by), ("d/", 2 * late, by)]);
+        assert_eq!(deleted(&items), "d d/db d/db-journal");
+    }
+}
+
+#[test]
+fn recursive_request_takes_only_its_retries_and_concurrent_removals() {
+    let last = recursive(1, 1);
+    for earlier in [recursive(2, 2), request(2, 2), rm(2), None] {
+        assert_eq!(deleted(&history(&[("d/old", 0, earlier), ("d/", 1, last)])), "d OtherDeletion:d/old");
+    }
+    assert_eq!(deleted(&history(&[("d/a", 0, recursive(1, 2)), ("d/", 9_000, last)])), "d d/a");
+    assert_eq!(
+        deleted(&history(&[("d/a", 0, last), ("d/b", 1, recursive(2, 2)), ("d/", 2, last)])),
+        "d d/a d/b"
+    );
+}
+
+#[test]
+fn requests_continue_each_other_for_longer_on_one_connection() {
+    for (gap, first) in
+        [(UNKNOWN_GAP, request(2, 2)), (UNKNOWN_GAP, recursive(2, 2)), (PROCESS_GAP, request(1, 2))]
+    {
+        let after = |gap| existing(&history(&[("d/a", 0, first), ("d/b", gap, request(1, 1))]));
+        assert_eq!([after(ms(gap) - 1), after(ms(gap))], ["d/a d/b", "d/b OtherDeletion:d/a"], "{gap:?}");
+    }
+    let pool =
+        history(&[("d/a", 0, request(1, 1)), ("d/b", 1, request(2, 2)), ("d/c", 9_000, request(1, 3))]);
+    assert_eq!(existing(&pool), "d/a d/b d/c");
 }
 
 #[test]
