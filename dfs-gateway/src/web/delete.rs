@@ -22,6 +22,7 @@ use super::names::{self, At, WebPath, encode};
 use super::progress::{Progress, Reporter};
 use super::scope::Scope;
 use super::{trash, tree};
+use crate::secret;
 use crate::state::if_exists;
 
 /// Deletes a file, a symlink, or a folder with its contents. Ends at the first entry that cannot be deleted.
@@ -35,7 +36,8 @@ async fn trash_of(scope: &Scope, dir: u64) -> Result<Option<TrashList>> {
 }
 
 async fn delete_path(scope: Scope, path: WebPath, progress: Progress) -> Result<Value> {
-    let (fs, dir) = (scope.fs(), names::split(&path)?.0);
+    // No other request continues this one.
+    let (fs, dir) = (&scope.fs().deleting(secret::token(), true), names::split(&path)?.0);
     let (found, parent) = (fs.symlink_metadata(&*path).await?, fs.metadata(dir).await?.ino());
     let trash = trash_of(&scope, parent).await?;
     let is_kept = trash.as_ref().is_some_and(|trash| trash.keep_s > 0);
@@ -51,7 +53,7 @@ async fn delete_path(scope: Scope, path: WebPath, progress: Progress) -> Result<
             return Err(Error::conflict(message));
         }
         deletion.progress.expect(tree::usage(fs, &path).await.unwrap_or_default().inodes, 0);
-        deletion.remove_tree(&path, found.clone(), is_kept).await?;
+        deletion.remove_tree(fs, &path, found.clone(), is_kept).await?;
     } else {
         fs.remove_file(&*path).await?;
         deletion.count(&found, is_kept);
@@ -85,14 +87,9 @@ struct Level {
 }
 
 impl Deletion<'_> {
-    /// The trash shows a user only that user's own files.
-    fn owns(&self, found: &Metadata) -> bool {
-        [0, found.uid()].contains(&self.scope.user.account.uid)
-    }
-
     fn count(&mut self, found: &Metadata, is_kept: bool) {
         self.deleted += 1;
-        self.kept += u64::from(is_kept && self.owns(found));
+        self.kept += u64::from(is_kept && trash::may_restore(self.scope, found));
         self.progress.advance(1, 0);
         if let Some(undo) = self.undo.as_ref().filter(|_| self.kept == 1) {
             self.progress.set_undo(undo.clone());
@@ -102,13 +99,19 @@ impl Deletion<'_> {
     async fn open(&self, fs: Filesystem, path: PathBuf, found: Metadata, is_kept: bool) -> Result<Level> {
         let entries = fs.read_dir("/").await.map_err(|error| Error::at("delete", &path, &error))?;
         let keeps = is_kept
-            && self.owns(&found)
+            && trash::may_restore(self.scope, &found)
             && trash_of(self.scope, found.ino()).await?.is_some_and(|trash| trash.keep_s > 0);
         Ok(Level { fs, path, found, entries, keeps })
     }
 
-    async fn remove_tree(&mut self, top: &Path, found: Metadata, is_kept: bool) -> Result<()> {
-        let fs = tree::enter(self.scope.fs(), top, found.ino(), top).await?;
+    async fn remove_tree(
+        &mut self,
+        root: &Filesystem,
+        top: &Path,
+        found: Metadata,
+        is_kept: bool,
+    ) -> Result<()> {
+        let fs = tree::enter(root, top, found.ino(), top).await?;
         // The master limits the depth of a tree.
         let mut stack = vec![self.open(fs, top.to_owned(), found, is_kept).await?];
         while let Some(mut level) = stack.pop() {
@@ -116,7 +119,7 @@ impl Deletion<'_> {
             let Some(entry) = level.entries.next_entry().await? else {
                 let removed = match stack.last() {
                     Some(parent) => parent.fs.remove_dir(names::split(&level.path)?.1).await,
-                    None => self.scope.fs().remove_dir(top).await,
+                    None => root.remove_dir(top).await,
                 };
                 if_exists(removed).map_err(|error| Error::at("delete", &level.path, &error))?;
                 self.count(&level.found, stack.last().map_or(is_kept, |parent| parent.keeps));

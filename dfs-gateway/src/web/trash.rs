@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use axum::Json;
 use axum::extract::Query;
 use axum::response::Response;
+use dfs_client::fs::Metadata;
 use dfs_client::fs::common::errno;
 use dfs_manage::restore::plan::{self as planning, Found, Item, Request, is_version, journals_of, plan};
 use dfs_manage::restore::{Action, Restore};
@@ -27,6 +28,7 @@ use super::error::{Error, Result};
 use super::names::{self, WebPath, encode};
 use super::progress::{Progress, Reporter};
 use super::scope::Scope;
+use super::versions;
 use crate::state::if_exists;
 
 /// The most entries that a request holds in memory.
@@ -42,6 +44,11 @@ const DEFERRED_MAX: u32 = 100;
 
 pub(super) fn name_of(name: &OsStr) -> Name {
     Name::from(name.as_bytes())
+}
+
+/// Returns whether the trash would show the file to the user.
+pub(super) fn may_restore(scope: &Scope, file: &Metadata) -> bool {
+    [0, file.uid()].contains(&scope.user.account.uid)
 }
 
 /// Reads the user's entries at or below a path, page by page.
@@ -255,17 +262,21 @@ async fn purge_entry(scope: Scope, Which { id, path }: Which, progress: Progress
     let is_same_name = |item: &Item| item.path == top.path && item.entry.parent == top.entry.parent;
     // Versions from before the previous deletion of this name belong to another file.
     let previous = items.iter().rfind(|it| it.entry.id < id && is_same_name(it) && !is_version(&it.entry));
-    let history = previous.map_or(0, |item| item.entry.id + 1)..id;
-    let (mut dirs, mut doomed) = (HashSet::new(), Vec::new());
+    let (since, mut history) = (previous.map_or(0, |item| item.entry.id + 1), Vec::new());
+    if !is_version(&top.entry) {
+        let named = items.iter().filter(|it| is_same_name(it) && (since..id).contains(&it.entry.id));
+        history = versions::history(&scope, top.entry.ino, top.entry.uid, named.cloned().collect()).await?;
+    }
+    let (mut dirs, mut doomed): (HashSet<Ino>, Vec<&Item>) =
+        history.iter().map(|it| (it.entry.ino, it)).unzip();
     // A directory is deleted after its contents, so this order finds it first.
     for item in items.iter().rev() {
-        let is_history = !is_version(&top.entry) && is_same_name(item) && history.contains(&item.entry.id);
-        if item.entry.id == id || is_history || dirs.contains(&item.entry.parent) {
+        if item.entry.id == id || dirs.contains(&item.entry.parent) {
             dirs.insert(item.entry.ino);
             doomed.push(item);
         }
     }
-    doomed.reverse();
+    doomed.sort_by_key(|item| item.entry.id);
     progress.expect(doomed.len() as u64, 0);
     purge_items(&scope, doomed.into_iter(), &progress).await?;
     Ok(json!({}))

@@ -17,6 +17,7 @@ pub(super) async fn usage(fs: &Filesystem, path: &Path) -> Option<Usage> {
         inodes: field("inodes=")?,
         length: field("length=")?,
         bytes: field("bytes=")?,
+        trash_inodes: field("trash_inodes=")?,
         ..Usage::default()
     })
 }

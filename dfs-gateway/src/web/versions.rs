@@ -1,48 +1,176 @@
 //! Lists and restores the earlier versions of a file, which are its entries in the trash.
 //!
-//! A version is first restored as a copy, and then renamed over the file. The rename puts the current contents into the
-//! trash. Where it would not, the version stays a copy, so the current contents are never lost.
+//! The trash knows a version by the name that its file had. Before a move, the gateway therefore *ties* the versions to the
+//! file's inode. A tie is the empty file `versions/UID/ENTRY-VERSION-FILE` of the state.
+//!
+//! A restored version replaces the file in one step, which puts the current contents into the trash. Where it would not, the
+//! version becomes a copy, so the current contents are never lost.
 
+use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Query;
-use dfs_manage::restore::plan::Item;
+use axum::response::Response;
+use dfs_client::fs::{self, Metadata, PublishOptions};
+use dfs_manage::restore::plan::{Item, is_version};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::Undelete;
+use dfs_proto::protect::{ListTrash, PurgeTrash, TRASH_KEEP_DEFAULT_S, TrashEntry, Undelete};
 use dfs_proto::status::Status;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::error::{Error, Result};
 use super::names::{self, At, encode};
+use super::progress::{Progress, Reporter};
 use super::scope::Scope;
-use super::{listing, trash};
+use super::{listing, trash, tree};
+use crate::clock;
+use crate::state::{self, if_exists};
 
-/// Returns a file's path without symlinks, and its versions, oldest first.
-async fn fetch(scope: &Scope, path: &Path) -> Result<(PathBuf, Vec<Item>)> {
-    let found = scope.fs().symlink_metadata(path).await?;
-    let path = if found.is_symlink() {
-        scope.fs().path_of(scope.stat(path).await?.ino()).await?
-    } else {
-        let (dir, name) = names::split(path)?;
-        scope.fs().path_of(scope.stat(dir).await?.ino()).await?.join(name)
+/// The most ties of one user's files. The oldest are removed.
+const TIES_MAX: usize = 10_000;
+
+/// The ties of one user's files.
+struct Ties {
+    dir: PathBuf,
+    /// The file of each version, by the ID and the inode of its entry.
+    files: BTreeMap<(u64, Ino), Ino>,
+}
+
+impl Ties {
+    async fn read(scope: &Scope, uid: u32) -> Result<Ties, state::Error> {
+        let dir = PathBuf::from(format!("versions/{uid}"));
+        let parse = |name: &String| {
+            let mut numbers = name.split('-').map_while(|number| number.parse().ok());
+            Some(((numbers.next()?, Ino(numbers.next()?)), Ino(numbers.next()?)))
+        };
+        let names = state::names(&scope.gateway().cluster.state.fs, &dir).await?;
+        Ok(Ties { dir, files: names.iter().filter_map(parse).collect() })
+    }
+
+    fn file_of(&self, version: &TrashEntry) -> Option<Ino> {
+        self.files.get(&(version.id, version.ino)).copied()
+    }
+
+    /// Ties the versions that belong to no file yet.
+    async fn add(mut self, fs: &fs::Filesystem, versions: &[TrashEntry], file: Ino) -> fs::Result<()> {
+        let path =
+            |(id, version): (u64, Ino), file: Ino| self.dir.join(format!("{id}-{}-{}", version.0, file.0));
+        fs.create_dir_all(&self.dir).await?;
+        for key in versions.iter().map(|version| (version.id, version.ino)) {
+            if *self.files.entry(key).or_insert(file) == file {
+                fs.write(path(key, file), b"").await?;
+            }
+        }
+        for (key, file) in self.files.iter().rev().skip(TIES_MAX) {
+            if_exists(fs.remove_file(path(*key, *file)).await)?;
+        }
+        Ok(())
+    }
+}
+
+/// Makes the versions of a file follow it. Call this before the file is moved.
+pub(super) async fn tie(scope: &Scope, path: &Path) -> Result<()> {
+    let (cluster, (dir, name)) = (&scope.gateway().cluster, names::split(path)?);
+    let Some(file) = if_exists(scope.fs().symlink_metadata(path).await)?.filter(Metadata::is_file) else {
+        return Ok(());
     };
-    if !scope.stat(&path).await?.is_file() {
+    // A listing searches the whole trash, so it is avoided where it can find nothing. The retention may have been longer.
+    let keep =
+        Duration::from_secs(listing::retention(scope, dir).await?.saturating_add(TRASH_KEEP_DEFAULT_S));
+    if clock::now().duration_since(file.changed()).is_ok_and(|age| age > keep)
+        || tree::usage(scope.fs(), dir).await.is_some_and(|usage| usage.trash_inodes == 0)
+    {
+        return Ok(());
+    }
+    let (dir, mut versions, mut next) = (Ino(scope.stat(dir).await?.ino()), Vec::new(), Some(0));
+    while let Some(from) = next {
+        // As root, because the file may be another user's.
+        let page =
+            cluster.tools.call(None, &ListTrash { dir, rest: vec![trash::name_of(name)], from }).await?;
+        for entry in page.entries.into_iter().filter(|entry| entry.path.is_empty()) {
+            // Versions from before a deletion of this name belong to another file.
+            if is_version(&entry) { versions.push(entry) } else { versions.clear() }
+        }
+        next = page.next;
+    }
+    if !versions.is_empty() {
+        let ties = Ties::read(scope, file.uid()).await?;
+        ties.add(&cluster.state.fs, &versions, Ino(file.ino())).await.map_err(state::Error::from)?;
+    }
+    Ok(())
+}
+
+/// Returns the versions of a file of the user `uid`, oldest first. `items` are the entries that have its name.
+pub(super) async fn history(scope: &Scope, file: Ino, uid: u32, mut items: Vec<Item>) -> Result<Vec<Item>> {
+    let ties = Ties::read(scope, uid).await?;
+    let untied = items.iter().map(|item| &item.entry).filter(|entry| ties.file_of(entry).is_none());
+    let (ids, mut files): (HashSet<u64>, HashSet<Ino>) = untied.map(|entry| (entry.id, entry.ino)).unzip();
+    files.insert(file);
+    if ties.files.values().any(|file| files.contains(file)) {
+        items.retain(|item| ids.contains(&item.entry.id));
+        let all = trash::fetch(scope, Path::new("/")).await?.0;
+        items.extend(all.into_iter().filter(|item| ties.file_of(&item.entry).is_some()));
+    }
+    // A file can have become a version itself, and is then newer than those that are tied to it.
+    items.sort_by_key(|item| std::cmp::Reverse(item.entry.id));
+    items.retain(|Item { entry, .. }| {
+        let belongs = ties.file_of(entry).is_none_or(|file| files.contains(&file));
+        files.extend(belongs.then_some(entry.ino));
+        belongs
+    });
+    items.reverse();
+    Ok(items)
+}
+
+/// Returns a file's path without symlinks, and its attributes.
+async fn resolve(scope: &Scope, path: &Path) -> Result<(PathBuf, Metadata)> {
+    let (found, (dir, name)) = (scope.stat(path).await?, names::split(path)?);
+    if !found.is_file() {
         return Err(Error::conflict(format!("{} is not a file, so it has no versions", path.display())));
     }
-    let (mut items, _) = trash::fetch(scope, &path).await?;
+    let path = if scope.fs().symlink_metadata(path).await?.is_symlink() {
+        scope.fs().path_of(found.ino()).await?
+    } else {
+        scope.fs().path_of(scope.stat(dir).await?.ino()).await?.join(name)
+    };
+    Ok((path, found))
+}
+
+/// Returns the versions of a [resolved](resolve) file, oldest first.
+async fn fetch(scope: &Scope, path: &Path, file: &Metadata) -> Result<Vec<Item>> {
+    let _turn = scope.web.trash_turns.acquire().await;
+    let (mut items, _) = trash::fetch(scope, path).await?;
     items.retain(|item| item.path == path && item.entry.kind == FileKind::File);
-    Ok((path, items))
+    let items = history(scope, Ino(file.ino()), file.uid(), items).await?;
+    Ok(items.into_iter().map(|item| Item { path: path.to_owned(), ..item }).collect())
 }
 
 pub(super) async fn list(scope: Scope, Query(At { path }): Query<At>) -> Result<Json<Value>> {
-    let (path, items) = fetch(&scope, &path).await?;
-    let versions: Vec<Value> = items.iter().rev().map(trash::describe).collect();
-    Ok(Json(
-        json!({ "versions": versions, "keep": listing::retention(&scope, names::split(&path)?.0).await? }),
-    ))
+    let (path, file) = resolve(&scope, &path).await?;
+    let versions: Vec<Value> = fetch(&scope, &path, &file).await?.iter().rev().map(trash::describe).collect();
+    let mut answer = terms_of(&scope, &path, &file).await?;
+    answer["versions"] = versions.into();
+    Ok(Json(answer))
+}
+
+/// Says for how long a file is kept if it is replaced or deleted, and names its owner if the user could not restore it.
+pub(super) async fn terms(scope: Scope, Query(At { path }): Query<At>) -> Result<Json<Value>> {
+    let (path, file) = resolve(&scope, &path).await?;
+    Ok(Json(terms_of(&scope, &path, &file).await?))
+}
+
+async fn terms_of(scope: &Scope, path: &Path, file: &Metadata) -> Result<Value> {
+    let mut owner = None;
+    if !trash::may_restore(scope, file) {
+        let accounts = scope.gateway().cluster.accounts.users.list().await?;
+        let account = accounts.into_iter().find(|(_, account)| account.uid == file.uid());
+        owner = Some(account.map_or_else(|| format!("uid {}", file.uid()), |(name, _)| name));
+    }
+    Ok(json!({ "keep": listing::retention(scope, names::split(path)?.0).await?, "owner": owner }))
 }
 
 #[derive(Debug, Deserialize)]
@@ -54,15 +182,19 @@ pub(super) struct Restore {
     copy: bool,
 }
 
-pub(super) async fn restore(
+pub(super) async fn restore(scope: Scope, reporter: Reporter, Json(restore): Json<Restore>) -> Response {
+    reporter.run(|progress| restore_version(scope, restore, progress)).await
+}
+
+async fn restore_version(
     scope: Scope,
-    Json(Restore { which, copy }): Json<Restore>,
-) -> Result<Json<Value>> {
-    let (fs, (path, items)) = (scope.fs(), fetch(&scope, &which.path).await?);
+    Restore { which, copy }: Restore,
+    progress: Progress,
+) -> Result<Value> {
+    let (fs, (path, current)) = (scope.fs(), resolve(&scope, &which.path).await?);
+    let items = fetch(&scope, &path, &current).await?;
     let (entry, dir) = (&trash::find(&items, which.id)?.entry, names::split(&path)?.0);
-    let (current, uid) = (fs.metadata(&path).await?, scope.user.account.uid);
-    // Another user's file would go to that user's trash.
-    let is_kept = listing::retention(&scope, dir).await? > 0 && (uid == 0 || uid == current.uid());
+    let is_kept = listing::retention(&scope, dir).await? > 0 && trash::may_restore(&scope, &current);
     let replaces = is_kept && !copy;
     if replaces {
         fs.access(&path, 2).await?;
@@ -74,10 +206,14 @@ pub(super) async fn restore(
         .first()
     {
         Some(Status::Ok) => {}
+        Some(Status::Quota) if replaces => {
+            publish_copy(&scope, entry, &path, &progress).await?;
+            return Ok(json!({ "path": encode(path), "replaced": true }));
+        }
         status => return Err(trash::restore_error(&path, status.copied().unwrap_or(Status::NotFound))),
     }
     if !replaces {
-        return Ok(Json(json!({ "path": encode(beside), "replaced": false })));
+        return Ok(json!({ "path": encode(beside), "replaced": false }));
     }
     // The file may have been made private since that version.
     if u32::from(entry.mode) & 0o7777 != current.mode() & 0o7777 {
@@ -85,5 +221,52 @@ pub(super) async fn restore(
     }
     fs.rename(&beside, &path).await?;
     fs.sync_dir(dir).await?;
-    Ok(Json(json!({ "path": encode(path), "replaced": true })))
+    Ok(json!({ "path": encode(path), "replaced": true }))
+}
+
+/// Replaces a file with a copy of its version. Quotas count only the growth, whereas the version itself must fit beside the file.
+async fn publish_copy(scope: &Scope, version: &TrashEntry, path: &Path, progress: &Progress) -> Result<()> {
+    let source = scope.fs().open_trashed(version.ino, path).await?;
+    let file = scope.fs().create_atomic(path, 0o600).await?;
+    progress.expect(1, version.size);
+    let before = source.metadata().await?;
+    fill(&file, (&source, &before), scope.fs().chunk_size(), path, progress).await?;
+    file.copy_xattrs_from(&source).await?;
+    file.publish(&PublishOptions { modified: Some(before.modified()), ..PublishOptions::default() }).await?;
+    file.close().await?;
+    // A retention may forbid this. The version then stays in the list.
+    drop(scope.call(&PurgeTrash { ids: vec![version.id] }).await);
+    Ok(())
+}
+
+async fn fill(
+    file: &fs::File,
+    (source, before): (&fs::File, &Metadata),
+    chunk: u64,
+    shown: &Path,
+    progress: &Progress,
+) -> Result<()> {
+    let failed = |error| Error::at("copy", shown, &error);
+    let changed =
+        || Error::conflict(format!("cannot copy {}: it was changed during the copy", shown.display()));
+    let (piece, mut offset) = ((64u64 << 20).next_multiple_of(chunk), 0);
+    // `copy_from` would fill the holes.
+    let (is_sparse, chunk) = (before.blocks().saturating_mul(512) < before.len(), chunk);
+    while offset < before.len() {
+        progress.check()?;
+        let data = if is_sparse { source.next_data(offset).await.map_err(failed)? } else { Some(offset) };
+        let start = data.filter(|data| *data < before.len()).map_or(before.len(), |data| data - data % chunk);
+        let len = piece.min(before.len() - start);
+        if len == 0 {
+            file.set_len(before.len()).await.map_err(failed)?;
+        } else if file.copy_from(source, start, start, len).await.map_err(failed)? != len {
+            return Err(changed());
+        }
+        progress.advance(0, start + len - offset);
+        offset = start + len;
+    }
+    if !crate::transfer::is_faithful(file, source, 0..before.len(), before).await.map_err(failed)? {
+        return Err(changed());
+    }
+    Ok(())
 }

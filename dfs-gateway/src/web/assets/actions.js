@@ -1,6 +1,6 @@
-// What users do with files: download, rename, move, copy, delete, and restore earlier versions.
+// What users do with files: rename, move, copy, delete, and restore earlier versions.
 
-import { get, hasCode, post, request, url } from "./api.js";
+import { get, hasCode, post } from "./api.js";
 import { ask, askConflict, askName, inform } from "./dialogs.js";
 import { button, h, toast } from "./dom.js";
 import { count, date, folderLabel, join, nameOf, parentOf, shown, size, span, subject } from "./format.js";
@@ -14,36 +14,15 @@ import { href, refresh } from "./route.js";
 /** The most folders whose retention is read before a deletion. */
 const RETENTIONS_MAX = 20;
 
-/** @param {string} path */
-export function downloadFile(path) {
-  h("a", { href: url("file", { path, download: true }), download: true }).click();
-}
-
 /**
- * Downloads a folder, or some of the entries below it, as a ZIP archive.
- * @param {string} folder
+ * Leaves out the entries that are inside a folder of the same selection, as the matches of a search can be.
  * @param {Entry[]} entries
  */
-export async function downloadArchive(folder, entries = []) {
-  const fields = { path: folder, names: entries.map((entry) => entry.path.slice(folder.length)).join("\0") };
-  // A refusal of the form would replace this page, so ask first.
-  await request(url("zip"), { method: "POST", body: new URLSearchParams({ ...fields, check: "true" }) });
-  const inputs = Object.entries(fields).map(([name, value]) => h("input", { type: "hidden", name, value }));
-  // Forms rewrite line breaks in names, and links do not. Links are limited in length.
-  const address = url("zip", fields);
-  if (address.length < 4000) return h("a", { href: address, download: true }).click();
-  const form = document.body.appendChild(h("form", { method: "post", action: url("zip"), hidden: true }, ...inputs));
-  form.submit();
-  form.remove();
-}
-
-/**
- * @param {string} folder
- * @param {Entry[]} entries
- */
-export function download(folder, entries) {
-  if (entries.length > 1) return downloadArchive(folder, entries);
-  return entries[0].kind === "folder" ? downloadArchive(entries[0].path) : downloadFile(entries[0].path);
+export function outermost(entries) {
+  const folders = new Set(entries.filter((entry) => entry.kind === "folder" && !entry.symlink).map((entry) => entry.path));
+  /** @type {(path: string) => boolean} */
+  const isInside = (path) => path !== "/" && (folders.has(parentOf(path)) || isInside(parentOf(path)));
+  return entries.filter((entry) => !isInside(entry.path));
 }
 
 /**
@@ -106,6 +85,7 @@ function withoutOverwriting(folder, hasMore) {
  * @param {string} folder
  */
 export function moveInto(entries, folder) {
+  entries = outermost(entries);
   const place = withoutOverwriting(folder, entries.length > 1);
   const move = async (/** @type {Entry} */ entry) => parentOf(entry.path) !== folder && place(entry, (body) => post("move", body));
   return forEach(entries, "Moving", move, (done) => `Moved ${subject(done)} to ${folderLabel(folder)}.`);
@@ -113,6 +93,7 @@ export function moveInto(entries, folder) {
 
 /** @param {Entry[]} entries */
 export async function copy(entries) {
+  entries = outermost(entries);
   // Nothing can be copied into a snapshot.
   const start = parentOf(entries[0].path).replace(/\/\.snapshots(\/.*)?$/s, "") || "/";
   const excluded = new Set(entries.map((entry) => entry.path));
@@ -135,6 +116,7 @@ export async function copy(entries) {
 
 /** @param {Entry[]} entries */
 export async function move(entries) {
+  entries = outermost(entries);
   const [start, excluded] = [parentOf(entries[0].path), new Set(entries.map((entry) => entry.path))];
   const folder = await pickFolder({ title: `Move ${subject(entries)}`, confirm: "Move here", start, excluded });
   if (folder !== null) await moveInto(entries, folder);
@@ -147,15 +129,43 @@ export async function move(entries) {
  */
 export const retention = async (path) => (await get("space", { path })).trash_keep ?? 0;
 
+/** @typedef {{keep: number, owner: string | null}} Terms `owner` is set if the user could not restore the file. */
+
+/** @param {string} owner */
+const onlyOwner = (owner) => `Only its owner, ${shown(owner)}, or an administrator can`;
+
+/**
+ * Says what becomes of a file if it is replaced.
+ * @param {string} path
+ */
+export async function replacementNote(path) {
+  /** @type {Terms} */
+  const { keep, owner } = await get("versions/terms", { path });
+  if (!keep) return "Replacing it cannot be undone.";
+  return `If you replace it, it is kept as an earlier version for ${span(keep)}.${owner ? ` ${onlyOwner(owner)} restore it.` : ""}`;
+}
+
+/**
+ * Says who can restore the entries after their deletion.
+ * @param {Entry[]} entries
+ * @param {number} keep
+ */
+async function deletionNote([first, ...others], keep) {
+  const own = `You can restore your own files from the trash for ${span(keep)}.`;
+  if (others.length || first.kind !== "file" || first.symlink) return `${own} Only their owners or an administrator can restore other users’ files.`;
+  /** @type {Terms} */
+  const { owner } = await get("versions/terms", { path: first.path });
+  return owner ? `It stays in the trash for ${span(keep)}. ${onlyOwner(owner)} restore it.` : own;
+}
+
 /** @param {Entry[]} entries */
 export async function remove(entries) {
+  entries = outermost(entries);
   // A folder can have a retention of its own.
   const places = entries.flatMap((it) => [parentOf(it.path), ...(it.kind === "folder" && !it.symlink ? [it.path] : [])]);
   let keep = Infinity;
   for (const place of [...new Set(places)].slice(0, RETENTIONS_MAX)) keep = Math.min(keep, await retention(place));
-  const text = keep
-    ? `You can restore your own files from the trash for ${span(keep)}.`
-    : "The trash is off here, so this cannot be undone.";
+  const text = keep ? await deletionNote(entries, keep) : "The trash is off here, so this cannot be undone.";
   if (await ask({ title: `Delete ${subject(entries)}?`, fields: [h("p", {}, text)], confirm: "Delete", danger: !keep })) {
     await removeNow(entries);
   }
@@ -204,19 +214,22 @@ async function undo(deletions) {
 /** @param {Entry} entry */
 export async function showVersions(entry) {
   const { path } = entry;
-  /** @type {{versions: {id: number, size: number, modified: number, expires_in: number}[], keep: number}} */
-  const { versions, keep } = await get("versions", { path });
+  /** @type {{versions: {id: number, size: number, modified: number, expires_in: number}[]} & Terms} */
+  const { versions, keep, owner } = await get("versions", { path });
   /** @type {(id: number, copy: boolean) => Promise<void>} */
-  const restore = async (id, copy) => {
+  const restore = (id, copy) => {
     dialog.close();
-    const result = await post("versions", { path, id, copy });
-    pointAt(href("files", parentOf(path)), result.path);
-    refresh();
-    toast(
+    let result = { path, replaced: false };
+    /** @type {(entry: Entry, send: import("./progress.js").Send) => Promise<void>} */
+    const work = async (_, send) => {
+      result = await send("versions", { path, id, copy });
+      pointAt(href("files", parentOf(path)), result.path);
+    };
+    const summary = () =>
       result.replaced
         ? `Restored ${subject([entry])}. The contents that it had are now an earlier version.`
-        : `Restored the version as “${shown(nameOf(result.path))}”.`,
-    );
+        : `Restored the version as “${shown(nameOf(result.path))}”.`;
+    return forEach([entry], "Restoring", work, summary);
   };
   /** @type {(version: {modified: number}, detail: string, ...buttons: Node[]) => Node} */
   const line = ({ modified }, detail, ...buttons) =>
@@ -231,5 +244,6 @@ export async function showVersions(entry) {
   );
   const list = h("ul", { class: "lines" }, line(entry, size(entry.size), h("span", { class: "badge" }, "Current")), ...earlier);
   const note = keep ? `Replaced contents are kept for ${span(keep)}.` : "The trash is off here, so no new versions are kept.";
-  const { dialog } = inform(`Versions of ${subject([entry])}`, h("p", {}, !earlier.length && "There are no earlier versions. ", note), list);
+  const missing = owner ? `${onlyOwner(owner)} see and restore ${earlier.length ? "all of " : ""}this file’s earlier versions. ` : !earlier.length && "There are no earlier versions. ";
+  const { dialog } = inform(`Versions of ${subject([entry])}`, h("p", {}, missing, note), list);
 }

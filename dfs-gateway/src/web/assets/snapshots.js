@@ -41,7 +41,7 @@ export async function restoreFromSnapshot(items) {
   const from = locateSnapshot(items[0].path);
   if (!from) return;
   const what = from.path === "/" ? folderLabel(from.folder) : subject(items);
-  const text = `This brings back the state of the snapshot “${shown(from.name)}”. Newer and changed files go to the trash.`;
+  const text = `This brings back the state of the snapshot “${shown(from.name)}”. Newer and changed files go to the trash, from which their owners can restore them.`;
   if (!(await ask({ title: `Restore ${what}?`, fields: [h("p", {}, text)], confirm: "Restore", danger: true }))) return;
   /**
    * @param {{name: string, path: string}} item
