@@ -4,6 +4,7 @@ import os
 
 import pytest
 from harness import Cluster
+from web_browser import Tab, chromium
 
 # No client may look for credentials or a region anywhere but in the test's own settings.
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
@@ -30,6 +31,25 @@ def second_gateway(cluster):
 @pytest.fixture
 def account(cluster):
     return cluster.account()
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture
+def open_tab(browser, gateway):
+    tabs = []
+
+    def open_tab(url=gateway.web_url, **options):
+        tabs.append(Tab(browser, url, **options))
+        return tabs[-1]
+
+    yield open_tab
+    for tab in tabs:
+        tab.close()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -5,29 +5,9 @@ import os
 import re
 import wave
 
-import pytest
 from playwright.sync_api import expect
-from web_browser import PHONE, Tab, chromium, png
+from web_browser import PHONE, png
 from web_client import PART, Web, create, unzip
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as browser:
-        yield browser
-
-
-@pytest.fixture
-def open_tab(browser, gateway):
-    tabs = []
-
-    def open_tab(url=gateway.web_url, **options):
-        tabs.append(Tab(browser, url, **options))
-        return tabs[-1]
-
-    yield open_tab
-    for tab in tabs:
-        tab.close()
 
 
 def test_login_deep_link_history_search_and_password(gateway, account, open_tab):

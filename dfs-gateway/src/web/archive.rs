@@ -4,15 +4,16 @@
 //! archived as files. Symlinks to directories are not followed, which rules out loops. What is left out is listed in a
 //! text file in the archive. After any other failure the response is aborted, so it never looks complete.
 
-use std::ffi::OsString;
+use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
 use axum::extract::{Form, Query};
-use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use axum::http::HeaderMap;
+use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE, USER_AGENT};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use dfs_client::fs::Metadata;
@@ -20,7 +21,8 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use zip::write::{SimpleFileOptions, StreamWriter};
+use zip::result::ZipResult;
+use zip::write::{FullFileOptions, StreamWriter};
 use zip::{CompressionMethod, DateTime, ZipWriter};
 
 use super::download::disposition;
@@ -68,29 +70,42 @@ pub(super) struct Selection {
     /// Only report whether the archive can be made.
     #[serde(default)]
     check: bool,
+    /// The minutes by which the recipient's clock is ahead of UTC.
+    #[serde(default)]
+    utc_offset: i16,
 }
 
-pub(super) async fn of_folder(scope: Scope, Query(selection): Query<Selection>) -> Result<Response> {
-    respond(scope, selection).await
+pub(super) async fn of_folder(
+    scope: Scope,
+    request: HeaderMap,
+    Query(selection): Query<Selection>,
+) -> Result<Response> {
+    respond(scope, &request, selection).await
 }
 
 /// Takes the parameters from a form, because a selection can be too long for a URL.
-pub(super) async fn of_selection(scope: Scope, Form(selection): Form<Selection>) -> Result<Response> {
-    respond(scope, selection).await
+pub(super) async fn of_selection(
+    scope: Scope,
+    request: HeaderMap,
+    Form(selection): Form<Selection>,
+) -> Result<Response> {
+    respond(scope, &request, selection).await
 }
 
-async fn respond(scope: Scope, selection: Selection) -> Result<Response> {
+async fn respond(scope: Scope, request: &HeaderMap, selection: Selection) -> Result<Response> {
     let plan = Plan::new(scope, &selection).await?;
     if selection.check {
         return Ok(axum::Json(serde_json::json!({ "entries": plan.items.len() })).into_response());
     }
-    let top =
-        plan.scope.visit.as_ref().map_or(&plan.scope.user.account.name, |visit| &visit.stored.link.name);
-    let mut name = selection.path.file_name().map_or_else(|| OsString::from(top), OsString::from);
+    let account = OsStr::new(&plan.scope.user.account.name);
+    let top = plan.scope.visit.as_ref().map_or(account, |visit| &visit.name);
+    let mut name = selection.path.file_name().unwrap_or(top).to_owned();
     name.push(".zip");
     let (pieces, receiver) = mpsc::channel(1);
     let output = Output::default();
-    let archive = Archive { zip: ZipWriter::new_stream(output.clone()), output, pieces };
+    let agent = request.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+    let recipient = Recipient { is_windows: agent.contains("Windows"), utc_offset: selection.utc_offset };
+    let archive = Archive { zip: ZipWriter::new_stream(output.clone()), output, pieces, recipient };
     let task = tokio::spawn(archive.write(plan));
     let pieces = stream::unfold(receiver, async |mut receiver| Some((Ok(receiver.recv().await?), receiver)));
     let end = stream::once(async { task.await?.map(|()| Bytes::new()) });
@@ -202,19 +217,20 @@ struct Archive {
     zip: ZipWriter<StreamWriter<Output>>,
     output: Output,
     pieces: mpsc::Sender<Bytes>,
+    recipient: Recipient,
 }
 
 impl Archive {
     async fn write(mut self, mut plan: Plan) -> io::Result<()> {
         for (path, is_dir) in &plan.items {
-            let (source, name) = (plan.top.join(path), entry_name(path));
+            let (source, name) = (plan.top.join(path), self.recipient.name(path));
             if *is_dir {
                 let found = unless_refused(plan.scope.stat(&source).await).map_err(io::Error::other)?;
-                self.zip.add_directory(name, options(found.as_ref()))?;
+                self.zip.add_directory(name, self.recipient.options(found.as_ref())?)?;
             } else if let Some((file, found)) =
                 unless_refused(plan.scope.open(&source).await).map_err(io::Error::other)?
             {
-                self.zip.start_file(name, options(Some(&found)))?;
+                self.zip.start_file(name, self.recipient.options(Some(&found))?)?;
                 let mut data = std::pin::pin!(transfer::send(file, 0..found.len(), Some(found)));
                 while let Some(piece) = data.next().await {
                     self.zip.write_all(&piece?)?;
@@ -230,7 +246,7 @@ impl Archive {
             while plan.items.iter().any(|(path, _)| *path == decode(&name)) {
                 name.insert(0, '_');
             }
-            self.zip.start_file(name, options(None))?;
+            self.zip.start_file(name, self.recipient.options(None)?)?;
             plan.omitted.iter().try_for_each(|line| writeln!(self.zip, "{line}"))?;
         }
         self.zip.finish()?;
@@ -238,30 +254,50 @@ impl Archive {
     }
 }
 
-/// Windows would take a backslash for a separator and a colon for a drive. They become the private-use characters
-/// that Cygwin and WSL use for them.
-fn entry_name(path: &Path) -> String {
-    encode(path).replace('\\', "\u{F05C}").replace(':', "\u{F03A}")
+/// The system on which an archive will probably be unpacked.
+struct Recipient {
+    is_windows: bool,
+    utc_offset: i16,
 }
 
-fn options(found: Option<&Metadata>) -> SimpleFileOptions {
-    let modified = dos_time(found.map_or_else(clock::now, Metadata::modified));
-    let options = SimpleFileOptions::default()
-        .compression_method(CompressionMethod::Stored)
-        .last_modified_time(modified.unwrap_or_default());
-    match found {
-        Some(found) => options.unix_permissions(found.mode() & 0o777).large_file(found.len() >= LARGE_FILE),
-        None => options,
+impl Recipient {
+    /// Returns an entry's name. For Windows, its forbidden characters become the private-use ones of Cygwin and WSL.
+    /// An archive can be passed on, so that always happens to a name that would lead out of the folder on Windows.
+    fn name(&self, path: &Path) -> String {
+        let substitute = |character| match character {
+            '\\' | ':' | '*' | '?' | '"' | '<' | '>' | '|' => char::from_u32(0xF000 + u32::from(character)),
+            _ => Some(character),
+        };
+        let names = path.iter().map(encode).map(|name| {
+            let escapes = matches!(name.as_bytes(), [b'\\', ..] | [b'a'..=b'z' | b'A'..=b'Z', b':', ..])
+                || (name.contains('\\') && name.contains(".."));
+            if self.is_windows || escapes { name.chars().filter_map(substitute).collect() } else { name }
+        });
+        names.collect::<Vec<_>>().join("/")
+    }
+
+    /// ZIP's own time field has no zone, and is read as local time. Most programs prefer the extended one, in UTC.
+    fn options(&self, found: Option<&Metadata>) -> ZipResult<FullFileOptions<'static, 'static>> {
+        let modified = clock::unix(found.map_or_else(clock::now, Metadata::modified));
+        let local = modified.saturating_add_signed(60 * i64::from(self.utc_offset));
+        let mut options = FullFileOptions::default()
+            .compression_method(CompressionMethod::Stored)
+            .last_modified_time(dos_time(local).unwrap_or_default());
+        if let Some(found) = found {
+            options = options.unix_permissions(found.mode() & 0o777).large_file(found.len() >= LARGE_FILE);
+        }
+        options.with_extended_timestamp(Some(u32::try_from(modified).unwrap_or(u32::MAX)), None, None)
     }
 }
 
-/// Converts a time, in UTC. ZIP holds only the years from 1980 to 2107.
-fn dos_time(time: SystemTime) -> Option<DateTime> {
+/// Converts seconds since 1970. ZIP holds only the years from 1980 to 2107.
+fn dos_time(seconds: u64) -> Option<DateTime> {
     // The formatter fails beyond the year 9999.
-    if !(1..1 << 33).contains(&clock::unix(time)) {
+    if seconds >= 1 << 33 {
         return None;
     }
-    let text = humantime::format_rfc3339_seconds(time).to_string();
+    let text =
+        humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).to_string();
     let two = |at: usize| text.get(at..at + 2)?.parse().ok();
     DateTime::from_date_and_time(text.get(..4)?.parse().ok()?, two(5)?, two(8)?, two(11)?, two(14)?, two(17)?)
         .ok()

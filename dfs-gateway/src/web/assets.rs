@@ -2,8 +2,8 @@
 
 use axum::extract::Path;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::{Html, IntoResponse, Redirect, Response};
 
 use super::error::{Error, Result};
 use crate::secret;
@@ -20,12 +20,22 @@ macro_rules! assets {
 const ASSETS: &[(&str, &str)] = assets! {
     "account.js" "actions.js" "api.js" "app.js" "dialogs.js" "dom.js" "files.js" "format.js" "grid.js" "icons.js"
     "links.js" "preview.js" "route.js" "snapshots.js" "transfer.js" "trash.js" "uploads.js" "picker.js"
-    "progress.js" "thumbnails.js"
+    "progress.js" "thumbnails.js" "downloads.js"
     "base.css" "layout.css" "overlays.css" "icon.svg"
 };
 
 pub(super) async fn page(headers: HeaderMap) -> Response {
     respond(&headers, "text/html; charset=utf-8", include_str!("assets/index.html"))
+}
+
+/// Redirects a link with a trailing slash to its page.
+pub(super) async fn without_slash(uri: Uri) -> Redirect {
+    Redirect::temporary(uri.path().trim_end_matches('/'))
+}
+
+pub(super) fn error_page(message: &str) -> impl IntoResponse + use<> {
+    let page = include_str!("assets/error.html").replace("{message}", &quick_xml::escape::escape(message));
+    ([(CONTENT_SECURITY_POLICY, POLICY)], Html(page))
 }
 
 pub(super) async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Result<Response> {

@@ -5,12 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use axum::Json;
-use axum::http::header::RETRY_AFTER;
+use axum::extract::Request;
+use axum::http::header::{ACCEPT, RETRY_AFTER};
 use axum::http::{HeaderValue, StatusCode};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use dfs_client::fs;
 use serde_json::{Value, json};
 
+use super::assets;
 use crate::gateway::Busy;
 use crate::password::Throttled;
 use crate::transfer::ReceiveError;
@@ -18,19 +21,23 @@ use crate::{accounts, shares, staging, state, tools};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
 
-#[derive(Debug, thiserror::Error)]
+const UNAVAILABLE: &str = "the storage cluster is unavailable; try again shortly";
+
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct Error {
     status: StatusCode,
     code: &'static str,
     message: String,
     retry_after: Option<Duration>,
+    /// Set if the message is the filesystem's, which names a system call and a path.
+    errno: Option<i32>,
 }
 
 impl Error {
     pub(super) fn new(status: StatusCode, code: &'static str, message: impl Display) -> Error {
         let retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(Duration::from_secs(1));
-        Error { status, code, message: message.to_string(), retry_after }
+        Error { status, code, message: message.to_string(), retry_after, errno: None }
     }
 
     pub(super) fn invalid(message: impl Display) -> Error {
@@ -75,11 +82,14 @@ impl Error {
         }
     }
 
+    fn of_filesystem(errno: i32, message: impl Display) -> Error {
+        Error { errno: Some(errno), ..Error::of_errno(errno, message) }
+    }
+
     /// Returns a filesystem's error for another path, because its own is relative to a folder deep in a tree.
     pub(super) fn at(verb: &str, path: &Path, error: &fs::Error) -> Error {
-        let reason = std::io::Error::from_raw_os_error(error.errno()).to_string().to_lowercase();
-        let reason = reason.split(" (os error").next().unwrap_or_default();
-        Error::of_errno(error.errno(), format!("cannot {verb} {}: {reason}", path.display()))
+        let (errno, path) = (error.errno(), path.display());
+        Error::of_filesystem(errno, format!("cannot {verb} {path}: {}", reason(errno)))
     }
 
     /// Appends a consequence to the message.
@@ -99,6 +109,42 @@ impl Error {
     pub(super) fn is_outage(&self) -> bool {
         self.status.is_server_error()
     }
+
+    /// Replaces a filesystem's message with one that a link's visitor can act on.
+    fn for_visitor(self) -> Error {
+        let Some(errno) = self.errno else { return self };
+        let message = match errno {
+            libc::ENOENT | libc::ENOTDIR => {
+                "this item does not exist; it may have been renamed, moved or deleted"
+            }
+            libc::EACCES | libc::EPERM => "the link's owner does not have the permission for this",
+            libc::EEXIST => "an item with this name already exists",
+            libc::EDQUOT | libc::ENOSPC => "there is not enough space; tell the link's owner",
+            _ if self.status == StatusCode::SERVICE_UNAVAILABLE => UNAVAILABLE,
+            _ => &reason(errno),
+        };
+        Error { message: message.to_owned(), ..self }
+    }
+}
+
+fn reason(errno: i32) -> String {
+    let text = std::io::Error::from_raw_os_error(errno).to_string().to_lowercase();
+    text.split(" (os error").next().unwrap_or_default().to_owned()
+}
+
+/// Adapts an error to its reader. A visitor gets no paths, and a browser that opens the address itself gets a page.
+pub(super) async fn for_reader(request: Request, next: Next) -> Response {
+    let is_visitor = request.uri().path().starts_with("/s/");
+    // Java's HTTP client accepts `text/html` too.
+    let accepted = request.headers().get(ACCEPT).and_then(|kinds| kinds.to_str().ok());
+    let is_navigation = accepted.is_some_and(|kinds| kinds.contains("application/xhtml+xml"));
+    let mut response = next.run(request).await;
+    let Some(error) = response.extensions_mut().remove::<Error>() else { return response };
+    let error = if is_visitor { error.for_visitor() } else { error };
+    if is_navigation {
+        return (error.status, assets::error_page(&error.message)).into_response();
+    }
+    response.map(|_| error.body().to_string().into())
 }
 
 impl IntoResponse for Error {
@@ -107,13 +153,14 @@ impl IntoResponse for Error {
         if let Some(wait) = self.retry_after {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(wait.as_secs().max(1)));
         }
+        response.extensions_mut().insert(self);
         response
     }
 }
 
 impl From<fs::Error> for Error {
     fn from(error: fs::Error) -> Error {
-        Error::of_errno(error.errno(), error)
+        Error::of_filesystem(error.errno(), error)
     }
 }
 
@@ -131,7 +178,7 @@ impl From<state::Error> for Error {
             state::Error::Cluster(error) if matches!(error.errno(), libc::ENOSPC | libc::EDQUOT) => {
                 Error::of_errno(error.errno(), "the storage cluster is full; ask an administrator")
             }
-            _ => Error::unavailable("the storage cluster is unavailable; try again shortly"),
+            _ => Error::unavailable(UNAVAILABLE),
         }
     }
 }

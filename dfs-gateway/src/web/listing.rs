@@ -13,11 +13,12 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use dfs_client::fs::{DirEntry, Metadata, ReadDir};
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::ListTrash;
+use dfs_proto::protect::{ListQuotas, ListTrash, Subject};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use unicode_normalization::UnicodeNormalization;
 
 use super::error::{Error, Result};
 use super::names::{At, WebPath, encode};
@@ -51,6 +52,9 @@ pub(super) struct Entry {
     items: Option<u64>,
     /// Milliseconds since 1970.
     modified: i64,
+    /// A file's entity tag, which changes with its contents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     symlink: bool,
     /// Only in the matches of a search.
@@ -67,7 +71,17 @@ impl Entry {
             _ => ("other", 0),
         };
         let modified = found.and_then(|it| i64::try_from(transfer::nanos(it.modified()) / 1_000_000).ok());
-        Entry { name, kind, size, items: None, modified: modified.unwrap_or(0), symlink: false, path: None }
+        let version = found.filter(|found| found.is_file()).map(transfer::version_tag);
+        Entry {
+            name,
+            kind,
+            size,
+            items: None,
+            modified: modified.unwrap_or(0),
+            version,
+            symlink: false,
+            path: None,
+        }
     }
 
     async fn of(scope: &Scope, dir: &Path, entry: &DirEntry, with_size: bool) -> Result<Entry> {
@@ -165,9 +179,14 @@ pub(super) struct Search {
     q: String,
 }
 
-/// Finds the names that contain every word, whatever their case, nearest first. Follows no symlink.
+/// Removes the differences of case and of Unicode normal form. Names from macOS often have decomposed accents.
+fn fold(text: &str) -> String {
+    if text.is_ascii() { text.to_ascii_lowercase() } else { text.to_lowercase().nfc().collect() }
+}
+
+/// Finds the names that contain every word, nearest first. Follows no symlink.
 pub(super) async fn search(scope: Scope, Query(Search { path, q }): Query<Search>) -> Result<Json<Value>> {
-    let words: Vec<String> = q.split_whitespace().map(str::to_lowercase).collect();
+    let words: Vec<String> = q.split_whitespace().map(fold).collect();
     if words.is_empty() || q.len() > dfs_proto::units::NAME_MAX {
         return Err(Error::invalid("a search needs a word, and at most 255 bytes"));
     }
@@ -185,8 +204,8 @@ pub(super) async fn search(scope: Scope, Query(Search { path, q }): Query<Search
         let Some(mut entries) = opened else { continue };
         while let Some(entry) = entries.next_entry().await? {
             let (name, is_dir) = (entry.file_name(), entry.file_type().is_dir());
-            let lower = name.to_string_lossy().to_lowercase();
-            let is_match = !scope.hides(&name) && words.iter().all(|word| lower.contains(word));
+            let folded = fold(&name.to_string_lossy());
+            let is_match = !scope.hides(&name) && words.iter().all(|word| folded.contains(word));
             searched += 1;
             if searched > SEARCHED_MAX
                 || (is_match && matches.len() == MATCHES_MAX)
@@ -217,9 +236,47 @@ pub(super) async fn retention(scope: &Scope, dir: &Path) -> Result<u64> {
     Ok(scope.call(&ListTrash { dir, rest: Vec::new(), from: u64::MAX }).await?.keep_s)
 }
 
+#[derive(Debug, Serialize)]
+struct Quota {
+    /// `folder`, `user` or `group`.
+    kind: &'static str,
+    used: u64,
+    limit: u64,
+}
+
+impl Quota {
+    fn left(&self) -> u64 {
+        self.limit.saturating_sub(self.used)
+    }
+
+    /// Returns the byte quota that leaves the least space for a new file in a directory.
+    async fn tightest(scope: &Scope, dir: &Path) -> Result<Option<Quota>> {
+        let (found, account) = (scope.stat(dir).await?, &scope.user.account);
+        let gid = if found.mode() & libc::S_ISGID == 0 { account.gid } else { found.gid() };
+        let mut quotas = Vec::new();
+        for (kind, subject) in [
+            ("folder", Subject::Directory(Ino(found.ino()))),
+            ("user", Subject::User(account.uid)),
+            ("group", Subject::Group(gid)),
+        ] {
+            let list = unless_refused(scope.call(&ListQuotas::Of(subject)).await)?.unwrap_or_default();
+            for report in list.quotas {
+                quotas.extend(report.limit.bytes.map(|limit| Quota {
+                    kind,
+                    used: report.usage.bytes,
+                    limit,
+                }));
+            }
+        }
+        Ok(quotas.into_iter().min_by_key(Quota::left))
+    }
+}
+
 pub(super) async fn space(scope: Scope, Query(At { path }): Query<At>) -> Result<Json<Value>> {
-    let available = scope.fs().space(&*path).await?.available_bytes();
+    let free = scope.fs().space(&*path).await?.available_bytes();
+    let quota = Quota::tightest(&scope, &path).await?;
+    let available = quota.as_ref().map_or(free, |quota| quota.left().min(free));
     let used = tree::usage(scope.fs(), &path).await.map(|usage| usage.bytes);
     let trash_keep = unless_refused(retention(&scope, &path).await)?;
-    Ok(Json(json!({ "used": used, "available": available, "trash_keep": trash_keep })))
+    Ok(Json(json!({ "used": used, "available": available, "quota": quota, "trash_keep": trash_keep })))
 }

@@ -106,14 +106,17 @@ pub(super) fn is_snapshots_dir(name: &OsStr) -> bool {
     name.as_bytes() == SNAPSHOTS_DIR
 }
 
-/// Returns `path` with ` (label)` before its extension. Shortens the stem if the name would be too long.
-fn labelled(path: &Path, label: &str) -> PathBuf {
-    let mut suffix = format!(" ({label})").into_bytes();
-    let mut stem = path.file_name().unwrap_or_default();
-    if let Some(extension) = path.extension().filter(|extension| extension.len() <= 16) {
-        suffix.extend([b".", extension.as_bytes()].concat());
+/// Returns `path` with ` (label)` before a file's extension. Shortens the stem if the name would be too long.
+fn labelled(path: &Path, is_dir: bool, label: &str) -> PathBuf {
+    let name = path.file_name().unwrap_or_default();
+    let mut stem = name;
+    if !is_dir && path.extension().is_some_and(|extension| extension.len() <= 16) {
         stem = path.file_stem().unwrap_or_default();
+        if Path::new(stem).extension().is_some_and(|inner| inner.eq_ignore_ascii_case("tar")) {
+            stem = Path::new(stem).file_stem().unwrap_or_default();
+        }
     }
+    let suffix = [format!(" ({label})").as_bytes(), &name.as_bytes()[stem.len()..]].concat();
     let mut stem = encode(stem);
     while decode(&stem).len() + suffix.len() > NAME_MAX && stem.pop().is_some() {}
     let mut name = decode(&stem);
@@ -124,11 +127,12 @@ fn labelled(path: &Path, label: &str) -> PathBuf {
 /// Returns a free variant of `path`: `a (2).txt` and so on, or `a (label).txt`, `a (label 2).txt` and so on.
 /// Another client can take it meanwhile, so the caller must still not overwrite.
 pub(super) async fn free_variant(fs: &Filesystem, path: &Path, label: Option<&str>) -> Result<PathBuf> {
+    let is_dir = if_exists(fs.symlink_metadata(path).await)?.is_some_and(|found| found.is_dir());
     for number in 1..=ALTERNATIVES_MAX {
         let candidate = match label {
-            Some(label) if number == 1 => labelled(path, label),
-            Some(label) => labelled(path, &format!("{label} {number}")),
-            None => labelled(path, &(number + 1).to_string()),
+            Some(label) if number == 1 => labelled(path, is_dir, label),
+            Some(label) => labelled(path, is_dir, &format!("{label} {number}")),
+            None => labelled(path, is_dir, &(number + 1).to_string()),
         };
         if if_exists(fs.symlink_metadata(&candidate).await)?.is_none() {
             return Ok(candidate);
@@ -154,7 +158,8 @@ mod tests {
 
     #[test]
     fn labels_keep_the_extension_and_the_length_limit() {
-        let name = |name: &str| encode(labelled(&Path::new("/d").join(name), "2").file_name().unwrap());
+        let name =
+            |name: &str| encode(labelled(&Path::new("/d").join(name), false, "2").file_name().unwrap());
         assert_eq!(name("a.txt"), "a (2).txt");
         assert_eq!(name(".profile"), ".profile (2)");
         assert_eq!(

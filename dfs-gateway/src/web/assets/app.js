@@ -1,8 +1,8 @@
 // Starts the application, and shows the page that the URL names.
 
 import { accountMenu, loginPage, logo, showKeys } from "./account.js";
-import { get, hasCode, isVisitor } from "./api.js";
-import { attempt, button, explain, fill, focusContent, h, pageHead, placeholder } from "./dom.js";
+import { actAs, get, hasCode, isVisitor } from "./api.js";
+import { attempt, button, explain, fill, focusContent, h, pageHead, placeholder, whenSlow } from "./dom.js";
 import { acceptDrops, filePage, folderPage, searchPage } from "./files.js";
 import { date, parentOf, size } from "./format.js";
 import { icon } from "./icons.js";
@@ -41,12 +41,26 @@ let loading = new AbortController();
 /** Whether the files have changed since the current load began. */
 let isStale = false;
 
-async function showQuota() {
-  const { used, available } = await get("space", { path: "/" });
-  const bar = used !== null && h("progress", { max: used + available || 1, value: used, "aria-label": "Storage used" });
-  quota.classList.toggle("full", available < used / 9);
-  fill(quota, bar, h("small", {}, used === null ? `${size(available)} free` : `${size(used)} of ${size(used + available)} used`));
+/**
+ * Shows the tightest quota in a folder. Without any, shows the usage of the top folder.
+ * @param {string} path
+ * @param {AbortSignal} signal
+ * @returns {Promise<unknown>}
+ */
+async function showQuota(path, signal) {
+  const space = await get("space", { path }, signal).catch(() => null);
+  if (signal.aborted) return;
+  if (!space?.quota && path !== "/") return showQuota("/", signal);
+  if (!space) return fill(quota);
+  const { used, kind, limit = Infinity } = space.quota ?? space;
+  if (used === null) return fill(quota, h("small", {}, `${size(space.available)} free`));
+  const total = Math.min(limit, used + space.available);
+  quota.classList.toggle("full", space.available < used / 9);
+  const text = `${size(used)} of ${size(total)} used${kind === "group" ? " by your group" : ""}`;
+  return fill(quota, h("progress", { max: total || 1, value: used, "aria-label": "Storage used" }), h("small", {}, text));
 }
+
+const waiting = () => placeholder("warning", "The server is slow to respond", "This page opens as soon as it does.");
 
 /**
  * @param {unknown} error
@@ -71,7 +85,8 @@ async function render() {
   const [route, place, { link }] = [current(), withPreview(null), session];
   const page = PAGES.get(route.page) ?? folderPage;
   main.setAttribute("aria-busy", "true");
-  const loaded = await (link?.folder === false ? filePage(link.name, signal) : page(route, signal, link?.name ?? "Files")).catch(failure);
+  const pending = link?.folder === false ? filePage(signal) : page(route, signal, link?.name ?? "Files");
+  const loaded = await whenSlow(pending, () => main.hasChildNodes() || fill(main, waiting())).catch(failure);
   if (signal.aborted || place !== withPreview(null)) return;
 
   const [isReload, focused] = [place === shownPlace, document.activeElement];
@@ -91,7 +106,7 @@ async function render() {
   }
   if (!isReload || !document.querySelector("dialog.preview")) view.update?.(current());
   if (isStale) render();
-  else if (!isVisitor) showQuota().catch(() => fill(quota));
+  else if (!isVisitor) showQuota(route.path, signal);
 }
 
 /** Loads the page again. A load in progress finishes first, so that frequent changes cannot starve a slow one. */
@@ -129,7 +144,7 @@ function showLogin() {
 async function start() {
   const previous = session.user;
   try {
-    session = await get("session");
+    session = await whenSlow(get("session"), () => fill(app, h("main", { class: "card" }, waiting())));
   } catch (error) {
     // The account's root is unusable. Logging in again explains that, and lets the user choose another account.
     if (hasCode(error, "denied")) return showLogin();
@@ -139,6 +154,7 @@ async function start() {
   if (!session.user && !session.link) return showLogin();
   // The uploads of the previous user must not continue in another account.
   if (previous && previous !== session.user) return location.reload();
+  actAs(session.user);
   shownPlace = "";
   fill(app, frame());
   fill(main);

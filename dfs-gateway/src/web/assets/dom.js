@@ -16,6 +16,7 @@ const TOAST_MS = 5000;
 const ERROR_TOAST_MS = 15000;
 const ACTION_TOAST_MS = 20000;
 const TOASTS_MAX = 3;
+const SLOW_MS = 2000;
 
 /**
  * @template {keyof HTMLElementTagNameMap} K
@@ -87,6 +88,17 @@ export async function attempt(work) {
   } catch (error) {
     toast(explain(error), true);
   }
+}
+
+/**
+ * Waits for a request, and calls `notify` if that takes long. During an outage, the gateway waits before it fails.
+ * @template T
+ * @param {Promise<T>} pending
+ * @param {() => unknown} notify
+ */
+export function whenSlow(pending, notify) {
+  const timer = setTimeout(notify, SLOW_MS);
+  return pending.finally(() => clearTimeout(timer));
 }
 
 /** Moves the focus to the page's list, or to the page if it has none. */

@@ -1,9 +1,10 @@
 // The pages for a folder, for the matches of a search, and for a link to a single file.
 
-import { copy, download, downloadArchive, downloadFile, move, moveInto, newFolder, remove, rename, showVersions } from "./actions.js";
+import { copy, move, moveInto, newFolder, remove, rename, showVersions } from "./actions.js";
 import { get, hasCode, isVisitor } from "./api.js";
 import { menuButton } from "./dialogs.js";
 import { attempt, button, h, pageHead, placeholder, toast } from "./dom.js";
+import { download, downloadArchive, downloadFile } from "./downloads.js";
 import { count, date, folderLabel, join, nameOf, parentOf, shown, size, typeOf } from "./format.js";
 import { Grid, pointAt } from "./grid.js";
 import { icon } from "./icons.js";
@@ -208,16 +209,17 @@ export async function searchPage(route, signal, top) {
 
 /**
  * The page of a link to one file.
- * @param {string} name
  * @param {AbortSignal} signal
  * @returns {Promise<View>}
  */
-export async function filePage(name, signal) {
+export async function filePage(signal) {
+  // The owner may have renamed the file. A link that is locked again has no name, and `stat` then asks for the password.
+  const name = (await get("session", {}, signal)).link?.name ?? "";
   const path = join("/", name);
-  const entry = { ...(await get("stat", { path }, signal)), path };
-  const title = h("div", {}, h("h1", {}, shown(name)), h("small", {}, `${size(entry.size)} · ${date(entry.modified)}`));
+  const { details, stage } = viewer({ ...(await get("stat", { path }, signal)), path });
+  const title = h("div", {}, h("h1", {}, shown(name)), details);
   const save = button({ label: "Download", icon: "download", style: "primary", run: () => downloadFile(path) });
-  return { title: shown(name), content: [pageHead(title, save), viewer(entry)] };
+  return { title: shown(name), content: [pageHead(title, save), stage] };
 }
 
 /**

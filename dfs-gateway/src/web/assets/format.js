@@ -1,6 +1,6 @@
 // Formats sizes, times and names, and takes paths apart.
 
-/** @typedef {{name: string, path: string, kind: "file" | "folder" | "other", size: number, items?: number, modified: number, symlink?: boolean}} Entry */
+/** @typedef {{name: string, path: string, kind: "file" | "folder" | "other", size: number, items?: number, modified: number, version?: string, symlink?: boolean}} Entry */
 
 const DATE = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -50,6 +50,12 @@ export function span(seconds) {
 export function shown(name) {
   return name.replace(/[\p{Cc}\u202A-\u202E\u2066-\u2069\u{10FF80}-\u{10FFFF}]/gu, "\uFFFD");
 }
+
+/**
+ * Removes the differences of case and of Unicode normal form, for comparing a name with typed text.
+ * @param {string} text
+ */
+export const fold = (text) => text.toLowerCase().normalize();
 
 /**
  * Names one item, or counts several.

@@ -5,7 +5,7 @@
 
 import { menu } from "./dialogs.js";
 import { attempt, button, fill, h } from "./dom.js";
-import { count, shown, size } from "./format.js";
+import { count, fold, shown, size } from "./format.js";
 import { icon } from "./icons.js";
 
 /** @typedef {import("./dom.js").Action} Action */
@@ -46,6 +46,8 @@ const COLLATOR = new Intl.Collator(undefined, { numeric: true });
 const places = new Map();
 /** @type {Map<string, {column: string, descending: boolean}>} */
 const orders = new Map();
+/** The page of the last single click. The second click of a double-click can land on the page that the first has opened. */
+let clickedPlace = "";
 
 /**
  * Returns the view that the user has chosen, after storing a new choice. A browser may forbid the storage.
@@ -254,7 +256,7 @@ export class Grid {
     const [name, address] = [shown(row.name), options.href(row)];
     const link = h(address ? "a" : "span", { href: address, tabindex: address && -1, title: name, draggable: "false" }, name);
     const texts = options.columns.map((column) => column.text(row));
-    const label = h("div", {}, link, h("small", { "aria-hidden": "true" }, texts.filter(Boolean).join(" · ")));
+    const label = h("div", {}, link, h("small", { "aria-hidden": "true" }, ...texts.map((text) => text && h("span", {}, text))));
     const tick = h("input", { type: "checkbox", tabindex: -1, "aria-label": `Select ${name}` });
     const more = h("button", { class: "quiet compact", tabindex: -1, "aria-label": `Actions for ${name}` }, icon("more"));
     const picture = h("span", { class: "picture" }, icon(options.icon(row)));
@@ -269,7 +271,7 @@ export class Grid {
     options.picture?.(picture, row);
     element.addEventListener("click", (event) => this.onClick(event, index));
     element.addEventListener("dblclick", (event) => {
-      if (!(/** @type {Element} */ (event.target).closest(".tick, .more, a"))) this.open(row);
+      if (clickedPlace === options.place && !(/** @type {Element} */ (event.target).closest(".tick, .more, a"))) this.open(row);
     });
     element.addEventListener("contextmenu", (event) => {
       event.preventDefault();
@@ -321,6 +323,8 @@ export class Grid {
   onClick(event, index) {
     const [row, target] = [this.rows[index], /** @type {Element} */ (event.target)];
     const isTouch = event instanceof PointerEvent && event.pointerType === "touch";
+    if (event.detail < 2 || isTouch) clickedPlace = this.options.place;
+    if (clickedPlace !== this.options.place) return event.preventDefault();
     this.element.focus();
     this.moveTo(index);
     if (target.closest(".more")) return this.showMenu(row, /** @type {Element} */ (target.closest(".more")));
@@ -372,9 +376,9 @@ export class Grid {
    * @param {number} at
    */
   seek(letter, at) {
-    const text = (at - this.typed.at < TYPING_MS ? this.typed.text : "") + letter.toLowerCase();
+    const text = (at - this.typed.at < TYPING_MS ? this.typed.text : "") + fold(letter);
     this.typed = { text, at };
-    const found = this.rows.findIndex((row) => row.name.toLowerCase().startsWith(text));
+    const found = this.rows.findIndex((row) => fold(row.name).startsWith(text));
     if (found >= 0) this.moveTo((this.anchor = found));
   }
 }

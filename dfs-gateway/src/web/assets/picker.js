@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { ask } from "./dialogs.js";
 import { button, explain, fill, h } from "./dom.js";
-import { folderLabel, join, parentOf, shown } from "./format.js";
+import { fold, folderLabel, join, parentOf, shown } from "./format.js";
 
 /** The most folders that are listed at once. The filter reaches the others. */
 const SHOWN_MAX = 200;
@@ -23,7 +23,7 @@ export async function pickFolder({ title, confirm, start, excluded }) {
   const list = h("div", { class: "choices", role: "group", "aria-label": "Folders", tabindex: -1, autofocus: true });
 
   function draw() {
-    const matches = names.filter((name) => name.toLowerCase().includes(filter.value.toLowerCase()));
+    const matches = names.filter((name) => fold(name).includes(fold(filter.value)));
     const choices = matches.slice(0, SHOWN_MAX).map((name) => {
       const folder = join(path, name);
       return button({ label: shown(name), icon: "folder", style: "quiet", run: () => enter(folder) });
@@ -57,6 +57,8 @@ export async function pickFolder({ title, confirm, start, excluded }) {
 
   filter.addEventListener("input", draw);
   filter.addEventListener("keydown", (event) => event.key === "Enter" && event.preventDefault());
+  // The second click of a double-click lands in the folder that the first has opened.
+  list.addEventListener("click", (event) => event.detail > 1 && event.stopPropagation(), { capture: true });
   list.addEventListener("keydown", (event) => {
     const now = /** @type {Element} */ (event.target);
     const next = { ArrowDown: now.nextElementSibling, ArrowUp: now.previousElementSibling }[event.key];

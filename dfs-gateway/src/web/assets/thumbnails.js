@@ -19,7 +19,7 @@ function loadNext() {
   waiting = waiting.filter(({ holder }) => holder.isConnected);
   for (const { holder, entry } of waiting.splice(0, LOADS_MAX - loads)) {
     // The version keeps the browser from showing a replaced picture from its memory.
-    const image = h("img", { alt: "", draggable: "false", src: url("thumbnail", { path: entry.path, v: `${entry.modified}-${entry.size}` }) });
+    const image = h("img", { alt: "", draggable: "false", src: url("thumbnail", { path: entry.path, v: entry.version ?? "" }) });
     const finish = () => (loads--, loadNext());
     loads++;
     image.addEventListener("load", () => (holder.replaceChildren(image), finish()));
