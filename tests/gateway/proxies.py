@@ -35,19 +35,24 @@ def accepts(port):
 
 
 @contextlib.contextmanager
-def proxied(cluster, program):
-    """Starts a gateway behind `nginx` or `caddy`, and yields the proxy's URLs and certificate."""
+def proxied(cluster, program, count=1):
+    """Starts a gateway behind `nginx` or `caddy`, and yields the proxy's URLs and certificate. nginx can balance `count` of them."""
     # The sockets keep other processes, and the gateway itself, from taking the ports.
     reserved = {name: socket.create_server(("127.0.0.1", 0)) for name in SITES}
     ports = {name: listener.getsockname()[1] for name, listener in reserved.items()}
     urls = {name: f"https://localhost:{port}" for name, port in ports.items()}
-    gateway, (cert, _) = cluster.gateway("--public-url", urls["http"]), certificate(cluster.dir)
+    gateways, (cert, _) = [cluster.gateway("--public-url", urls["http"]) for _ in range(count)], certificate(cluster.dir)
+    gateway = gateways[0]
     directory = gateway.files.with_suffix("." + program)
     directory.mkdir()
     sites = re.search(rf"^## {program}\n.*?^```text\n(.*?)^```", GUIDE.read_text(), re.DOTALL | re.MULTILINE | re.IGNORECASE)[1]
     sites = sites.replace("/etc/ssl/dfs", str(cluster.dir))
     for name, (host, default) in SITES.items():
-        sites = sites.replace(f"127.0.0.1:{default}", gateway.addresses[name])
+        upstream = gateway.addresses[name]
+        if count > 1:
+            servers = "".join(f"server {each.addresses[name]};" for each in gateways)
+            sites, upstream = f"{sites}upstream {name} {{ {servers} }}", name
+        sites = sites.replace(f"127.0.0.1:{default}", upstream)
         sites = re.sub(rf"listen 443( ssl;\s+server_name) {host}", rf"listen 127.0.0.1:{ports[name]}\1 localhost", sites)
         sites = sites.replace(host, urls[name])
     assert "example.com" not in sites and "listen 443" not in sites
@@ -62,7 +67,8 @@ def proxied(cluster, program):
         try:
             until(f"{program} serves", lambda: process.poll() is not None or all(map(accepts, ports.values())))
             assert process.poll() is None, log.read_text()
-            yield SimpleNamespace(s3_url=urls["s3"], webhdfs_url=urls["webhdfs"], web_url=urls["http"], cert=str(cert))
+            yield SimpleNamespace(s3_url=urls["s3"], webhdfs_url=urls["webhdfs"], web_url=urls["http"], cert=str(cert), gateways=gateways)
         finally:
             process.kill()
-            gateway.stop()
+            for each in gateways:
+                each.stop()

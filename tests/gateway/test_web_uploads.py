@@ -89,11 +89,46 @@ def test_parts_are_private_exact_and_kept_after_a_conflict(cluster, gateway, acc
     web.put_part(upload, 0, b"abc", 404)
 
 
+def test_uploads_follow_their_folder(account, web):
+    create(account, {"old": None})
+    folder = web.get("upload/folder", path="old", size=1)["id"]
+    upload = web.post("upload", path="old/parts", folder=folder, size=1)
+
+    def body():
+        # More than the socket's buffers hold, so the gateway has begun the file.
+        yield bytes(4 * PART)
+        web.post("move", **{"from": "old", "to": "new"})
+        web.post("folder", path="old")
+        yield b"after"
+
+    assert web.put("old/whole", body(), folder=folder) == {"path": "/new/whole"}
+    web.put_part(upload, 0, b"x")
+    assert web.post("upload/complete", id=upload["id"]) == {"path": "/new/parts"}
+    assert web.post("folder", path="old/sub", folder=folder)["path"] == "/new/sub"
+    assert (web.names("old"), web.names("new"), web.read("new/whole")) == ([], ["parts", "sub", "whole"], bytes(4 * PART) + b"after")
+    web.post("delete", path="new")
+    assert "folder was deleted" in web.put("new/late", b"", 409, folder=folder)["message"]
+    assert web.names() == ["old"]
+
+
+def test_a_folder_id_leads_nowhere_outside_the_root(cluster, account, web):
+    create(account, {"inbox/sub": None, "private": None})
+    web.post("snapshots", folder="inbox", name="secret")
+    visitor = web.share("inbox", upload=True)[1]
+    others = [account.home / "private", account.home / "inbox/.snapshots/secret/sub", cluster.mount / ".dfs-gateway"]
+    replies = [visitor.put("f", b"", 409, folder=folder) for folder in (0, 2**64 - 1, *(path.stat().st_ino for path in others))]
+    assert len({reply["message"] for reply in replies}) == 1
+    web.put("f", b"", 409, folder=cluster.account().home.stat().st_ino)
+    web.share("inbox")[1].get("upload/folder", 403, path="/", size=1)
+    assert not list(account.home.rglob("f"))
+
+
 def test_quota(cluster, account, web):
     cluster.dfs("quota", "set", account.home, "--bytes", "2M")
     web.put("f", bytes(1 << 20))
     until("the usage is counted", lambda: web.get("space", path="/")["used"] == 1 << 20)
-    assert web.get("space", path="/") == {"used": 1 << 20, "available": 1 << 20, "trash_keep": 86400}
+    quota = {"kind": "folder", "used": 1 << 20, "limit": 2 << 20}
+    assert web.get("space", path="/") == {"used": 1 << 20, "available": 1 << 20, "trash_keep": 86400, "quota": quota}
     assert web.post("upload", 507, path="g", size=(1 << 20) + 1)["code"] == "no-space"
     assert web.put("f", bytes(PART), 507, conflict="replace")["code"] == "no-space"
     assert web.names() == ["f"] and web.read("f") == bytes(1 << 20)
