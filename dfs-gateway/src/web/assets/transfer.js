@@ -178,9 +178,9 @@ export async function send(job) {
   const { signal } = job.control;
   const target = { path, folder, conflict, modified: modifiedOf(file) };
   job.sent = 0;
+  // An earlier attempt of the first request may have succeeded, and lost its response.
+  let attempts = 0;
   if (file.size <= SINGLE_REQUEST_MAX && !job.staged) {
-    let attempts = 0;
-    // An earlier attempt may have replaced the file, and lost its response.
     const isStored = async () => attempts++ > 0 && conflict === "replace" && (await existing(job)).isSame;
     return persist(job, async () => (await isStored()) || put(job, url("file", target), file));
   }
@@ -188,7 +188,7 @@ export async function send(job) {
   /** @type {Staged} */
   const staged = await persist(job, async () => {
     const found = known && (await get("upload", { id: known }).catch((error) => (hasCode(error, "not-found") ? null : Promise.reject(error))));
-    return found || post("upload", { ...target, size: file.size });
+    return found || (attempts++ > 0 && (await unfinished()).find((other) => continues(job, other))) || post("upload", { ...target, size: file.size });
   });
   const { id, part_size: partSize } = (job.staged = staged);
   remembered((ids) => [...new Set([...ids, id])]);
