@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Tests the gateway with real clients: boto3, the AWS CLI, s3cmd, s5cmd, mc, s3fs, rclone, restic, pyarrow, Delta Lake, Spark and Chromium. Needs root.
+# Tests the gateway with real clients: boto3, the AWS CLI, s3cmd, s5cmd, mc, s3fs, rclone, restic, pyarrow, Delta Lake, Spark, Chromium and Firefox. Needs root.
 # Usage: scripts/test-gateway.sh [PYTEST ARGUMENT...]     For example: test_s3.py -k multipart
 #        scripts/test-gateway.sh prepare                  Only installs the clients.
 # DFS_BIN names the dfs programs; without it they are built.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems and act as other users"
-need_packages fuse3 acl attr curl procps openssl restic s3cmd s3fs chromium fonts-dejavu-core python3-venv
+need_packages fuse3 acl attr curl procps openssl restic s3cmd s3fs unzip chromium firefox-esr fonts-dejavu-core python3-venv
 need_servers nginx-light caddy
 command -v java >/dev/null || need_packages default-jre-headless
 need_fuse
@@ -30,9 +30,10 @@ clients=$root/target/tools/s3-clients
 if [ ! -x "$clients/bin/mc" ] && command -v micromamba >/dev/null; then
   micromamba create --yes --quiet --prefix "$clients" --override-channels --channel conda-forge s5cmd minio-client
 fi
+need_built_tool geckodriver
 [ "${1:-}" != prepare ] || exit 0
 
 [ -n "${DFS_BIN:-}" ] || build_for_tests
 DFS_BIN=$(realpath "$DFS_BIN")
 cd "$root/tests/gateway"
-PATH=$venv/bin:$rclone/bin:$clients/bin:$PATH exec pytest --quiet -rfEs "$@"
+PATH=$venv/bin:$rclone/bin:$clients/bin:$PATH:$tools exec pytest --quiet -rfEs "$@"

@@ -79,7 +79,8 @@ quickstart() {
   return $code
 }
 hear_of_all() { for name in "${!beside[@]}"; do hear_of "$name"; done; }
-heavy_clients=(test_spark.py test_browser.py test_status_page.py)
+heavy_clients=(tests/gateway/test_{spark,browser*,status_page*}.py)
+heavy_clients=("${heavy_clients[@]##*/}")
 
 quick_tests() {
   local filter='default() & (not package(dfs-tests) | binary(faults) & test(/^sim::/))'
@@ -220,7 +221,7 @@ if [ $# = 0 ]; then
 else
   # Installations mostly wait for the network, so they and the checks that need no build run beside it.
   beside build test_cargo build --quiet --locked --workspace --bins --tests
-  need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs btrfs-progs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup rsync
+  need_packages fuse3 chromium firefox-esr fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs btrfs-progs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup rsync
   need_promtool
   scripts/delay.sh --prepare
   command -v cargo-nextest >/dev/null || need_built_tool cargo-nextest
