@@ -216,7 +216,7 @@ def test_any_master_serves_the_page_through_role_changes(browser):
             cluster.dev("kill", first)
             shows(tab, [f"Master {first} is down", "The masters tolerate no failure", "Masters up\n2 of 3"])
             cluster.dev("kill", second)
-            shows(tab, ["knows no leader", "No leader for"], ["Chunk servers", "Connection lost"])
+            shows(tab, ["knows no leader", "No leader for", f"Continue on {first}"], ["Chunk servers", "Connection lost"])
             has_verdict(tab, "No leader")
             cluster.dev("start", first)
             shows(tab, ["Chunk servers"], ["no leader", "No leader"])

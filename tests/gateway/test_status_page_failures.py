@@ -1,7 +1,6 @@
 """The status page of a secure cluster whose masters are on separate hosts, and what it says under failures and load."""
 
 import contextlib
-import os
 import re
 import shutil
 import socket
@@ -18,12 +17,14 @@ from test_status_page import ANY_ERROR, has_verdict, shows, status_page, wait_fo
 # A browser keeps separate cookies for each of these.
 HOSTS = {"m1": "127.0.104.1", "m2": "127.0.104.2", "m3": "127.0.104.3"}
 NOBODY = 65534
-# Small reads that bypass the caches.
+# Small reads that bypass the caches. They are too few to count as saturating a server, however busy the machine is.
 READER = """
-import mmap, os, random, sys
+import mmap, os, random, sys, time
+os.setuid(int(sys.argv[2]))
 file, block = os.open(sys.argv[1], os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, 4096)
 while True:
     os.preadv(file, [block], random.randrange(os.fstat(file).st_size // 4096) * 4096)
+    time.sleep(0.15)
 """
 
 
@@ -56,6 +57,8 @@ class Masters(DevCluster):
         ready = self.dir / f"{name}.port"
         command = [BIN / "dfs-master", "run", "--data", self.dir / name, "--name", name, "--listen", self.addresses[name]]
         command += ["--port-file", ready, "--admin", "0.0.0.0:0", "--admin-port-file", self.dir / f"{name}.admin"]
+        # A busy machine must not change the leader.
+        command += ["--election-timeout", "3s"]
         with (self.dir / f"{name}.log").open("ab") as log:
             self.processes[name] = subprocess.Popen(command, stderr=log, env=self.env)
         until(f"{name} listens", ready.exists)
@@ -130,10 +133,10 @@ def test_hot_chunk_shows_the_threshold_that_applies_and_its_reader(browser, slow
 
     assert policy()["basis"] == "a quarter of the median server's capacity of 2 MB/s"
     assert policy()["max threshold"] == "auto (at most 0.5 MB/s per replica)"
-    reader = subprocess.Popen([os.path.realpath(sys.executable), "-c", READER, file], user=NOBODY)
+    reader = subprocess.Popen([sys.executable, "-c", READER, file, str(NOBODY)])
     try:
         with status_page(browser, cluster.dfs("page").stdout.strip()) as tab:
-            shows(tab, [f"nobody, uid {NOBODY}"], [], "#activity")
+            expect(tab.page.locator("#activity")).to_contain_text(f"nobody, uid {NOBODY}")
             shows(tab, ["max 0.5 MB/s (a quarter of the median server's capacity of 2 MB/s)"], [], "#heat-note")
             # In requests, a chunk's threshold depends on the size of its reads: 0.5 MB/s is 122 reads of 4 KiB.
             cluster.dfs("policy", "set", "--min-threshold", "1req/s")

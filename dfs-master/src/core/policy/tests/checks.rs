@@ -70,6 +70,10 @@ fn auto_max_yields_to_an_explicit_min() {
 fn auto_follows_the_slowest_holder() {
     let profile = Profile { holder_capacity: Some(CostRate::per_second(200)), ..Profile::default() };
     assert_eq!(Thresholds::default().limits(&servers(5)).for_chunk(profile).max, CostRate::per_second(50));
+    assert_eq!(
+        Thresholds::default().limits(&servers(5)).basis(profile),
+        "a quarter of the 12.3 MB/s at which such reads saturate the chunk's slowest server"
+    );
     assert_eq!(limits(300, 100).for_chunk(profile).max, CostRate::per_second(300));
 }
 
