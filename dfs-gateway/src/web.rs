@@ -64,6 +64,7 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
     let router = Router::new()
         .route("/", get(assets::page))
         .route("/s/{token}", get(assets::page))
+        .route("/s/{token}/", get(assets::without_slash))
         .route("/assets/{name}", get(assets::asset))
         .route("/api/session", get(session::show).post(session::log_in).delete(session::log_out))
         .route("/api/password", post(session::change_password))
@@ -76,6 +77,7 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
         .route("/api/trash/restore", post(trash::restore))
         .route("/api/trash/purge", post(trash::purge))
         .route("/api/versions", get(versions::list).post(versions::restore))
+        .route("/api/versions/terms", get(versions::terms))
         .route("/api/snapshots", get(snapshots::list).post(snapshots::create).delete(snapshots::delete))
         .route("/api/snapshots/restore", post(snapshots::restore))
         .route("/api/links", get(links::list).post(links::create).delete(links::revoke))
@@ -85,6 +87,7 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
         .merge(shared_routes("/s/{token}/api"))
         .fallback(async || Error::new(StatusCode::NOT_FOUND, "not-found", "there is no such page"))
         .layer(DefaultBodyLimit::max(JSON_MAX))
+        .layer(axum::middleware::from_fn(error::for_reader))
         .layer(axum::middleware::from_fn_with_state(Arc::clone(&web), guard::guard));
     Ok(router.with_state(web))
 }

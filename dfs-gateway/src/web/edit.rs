@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::error::{Error, Result};
 use super::names::{self, WebPath, encode};
 use super::scope::Scope;
+use super::versions;
 use crate::state::if_exists;
 
 #[derive(Debug, Deserialize)]
@@ -51,6 +52,7 @@ pub(super) async fn rename(
     if keep_both && if_exists(fs.symlink_metadata(&target).await)?.is_some() {
         target = names::free_variant(fs, &to, None).await?;
     }
+    versions::tie(&scope, &from).await?;
     fs.rename_noreplace(&*from, &target).await?;
     fs.sync_dir(to_dir).await?;
     if from_dir != to_dir {

@@ -1,10 +1,10 @@
 // The queue of uploads and its panel. Uploads continue while the user browses.
 
-import { retention } from "./actions.js";
+import { replacementNote } from "./actions.js";
 import { base, get, hasCode, isVisitor, post, user } from "./api.js";
 import { ask, askConflict } from "./dialogs.js";
 import { attempt, button, explain, fill, focusContent, h } from "./dom.js";
-import { count, date, join, nameOf, parentOf, shown, size, span, typeOf } from "./format.js";
+import { count, date, join, nameOf, parentOf, shown, size, typeOf } from "./format.js";
 import { icon } from "./icons.js";
 import { refresh } from "./route.js";
 import { continues, discard, existing, kept, locate, modifiedOf, persist, send, storedBytes, unfinished } from "./transfer.js";
@@ -133,10 +133,7 @@ async function resolveConflict(upload) {
     if (batch.policy && (batch.policy !== "replace" || mayReplace)) return batch.policy;
     let text = `Yours has ${size(file.size)} and is from ${date(file.lastModified)}.`;
     if (entry?.kind === "file") text += ` The existing file has ${size(entry.size)} and is from ${date(entry.modified)}.`;
-    if (mayReplace) {
-      const keep = await retention(parentOf(path));
-      text += keep ? ` If you replace it, it is kept as an earlier version for ${span(keep)}.` : " Replacing it cannot be undone.";
-    }
+    if (mayReplace) text += ` ${await replacementNote(path)}`;
     const title = `“${shown(nameOf(path))}” already exists`;
     const { choice, forAll } = await askConflict({ title, text, mayReplace, hasMore: batch.size > 1 });
     if (forAll) batch.policy = choice;
