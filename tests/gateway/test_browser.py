@@ -386,6 +386,7 @@ def test_list_of_100_000_entries(account, open_tab):
     tab.keys("Control+a", "Space")
     assert len(unzip(tab.download(lambda: tab.button("Download"))[1])) == 29
 
+    create(account, {"huge": None})
     tab.page.route(re.compile("list.path=%2Fhuge"), lambda route: route.fulfill(json=listing))
     tab.page.evaluate("location.hash = '#/files/huge'")
     tab.says("100,000 items")

@@ -43,7 +43,8 @@ class Tab:
         if not self.page.is_closed():
             print(self.page.locator("body").inner_text()[:1000])  # pytest shows it after a failure.
         self.context.close()
-        assert not [text for text in self.errors if not any(allowed in text for allowed in self.allowed)]
+        unexpected = [text for text in self.errors if not any(allowed in text for allowed in self.allowed)]
+        assert not unexpected, unexpected
 
     def login(self, account):
         # After a session ends, the previous page stays for a moment, and one of its labels can match too.

@@ -106,7 +106,7 @@ async function render() {
   }
   if (!isReload || !document.querySelector("dialog.preview")) view.update?.(current());
   if (isStale) render();
-  else if (!isVisitor) showQuota(route.path, signal);
+  else if (!isVisitor) showQuota(view.folder ?? "/", signal);
 }
 
 /** Loads the page again. A load in progress finishes first, so that frequent changes cannot starve a slow one. */
