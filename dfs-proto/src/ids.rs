@@ -193,6 +193,19 @@ impl Handle {
     const EXECUTE: u64 = 1 << 62;
     const SHARED_DATABASE: u64 = 1 << 61;
     const APPEND: u64 = 1 << 60;
+    const TRASH: u64 = 1 << 59;
+
+    /// Marks a read-only handle as one with which an owner may open a file in the trash.
+    #[must_use]
+    pub fn for_trash(self) -> Handle {
+        Handle(self.0 | Self::TRASH)
+    }
+
+    /// Returns whether the handle has the mark of [`Handle::for_trash`].
+    #[must_use]
+    pub fn reads_trash(self) -> bool {
+        self.0 & Self::TRASH != 0
+    }
 
     /// Marks a write-only handle as an *appender*. It changes data only under the write grant or the append lock, so another session
     /// may hold that grant beside it.

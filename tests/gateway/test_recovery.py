@@ -64,13 +64,15 @@ def test_folder_returns_without_what_was_deleted_just_before(how, gateway, accou
 
 
 def test_folder_returns_whole_after_the_gateway_paused(cluster):
-    names, hows = [str(number) for number in range(600)], ["browser", "webhdfs", "s3-batch", "s3-singly"]
-    cases = [(how, cluster.gateway(), cluster.account()) for how in hows]
-    for _, _, account in cases:
+    # Each deletion must last long enough to be interrupted.
+    counts = {"browser": 600, "webhdfs": 600, "s3-batch": 600, "s3-singly": 100}
+    cases = [(how, cluster.gateway(), cluster.account()) for how in counts]
+
+    def check(how, gateway, account):
+        names = [str(number) for number in range(counts[how])]
         create(account, {"box/d": None})
         run("touch", *names, cwd=account.home / "box/d", user=account.uid, group=account.uid)
 
-    def check(how, gateway, account):
         def left():
             """Reads the count that the master keeps, which does not delay the deletion."""
             return int(dict(it.split("=") for it in os.getxattr(account.home / "box", "dfs.usage").decode().split())["inodes"])
@@ -90,7 +92,7 @@ def test_folder_returns_whole_after_the_gateway_paused(cluster):
         return len(os.listdir(account.home / "box/d"))
 
     with ThreadPoolExecutor(2 * len(cases)) as pool:
-        assert dict(zip(hows, pool.map(lambda case: check(*case), cases), strict=True)) == dict.fromkeys(hows, len(names))
+        assert dict(zip(counts, pool.map(lambda case: check(*case), cases), strict=True)) == counts
 
 
 def move(web, source, to):

@@ -43,6 +43,8 @@ pub(crate) enum OpenMode {
     Append,
     /// Runs the file as a program.
     Execute,
+    /// Reads a file in the trash.
+    Trashed,
     /// Restores an open of an earlier session.
     Reopen {
         executes: bool,
@@ -111,7 +113,11 @@ impl<N: Net> Files<N> {
     ) -> Result<(CachedAttr, FileHandle)> {
         let truncate = match mode {
             OpenMode::Truncate => Some(Box::pin(self.order_truncation(ino, access, until)).await?),
-            OpenMode::Plain | OpenMode::Append | OpenMode::Execute | OpenMode::Reopen { .. } => None,
+            OpenMode::Plain
+            | OpenMode::Append
+            | OpenMode::Execute
+            | OpenMode::Trashed
+            | OpenMode::Reopen { .. } => None,
         };
         let truncates = matches!(truncate, Some(Truncate::Gated(_) | Truncate::Blind));
         loop {
@@ -121,6 +127,7 @@ impl<N: Net> Files<N> {
                 OpenMode::Plain | OpenMode::Truncate if shares => handle.for_shared_database(),
                 OpenMode::Plain | OpenMode::Truncate => handle,
                 OpenMode::Execute => handle.for_execute(),
+                OpenMode::Trashed => handle.for_trash(),
                 OpenMode::Append => handle.for_append(),
                 OpenMode::Reopen { executes: true, .. } => handle.for_reopen().for_execute(),
                 OpenMode::Reopen { appends: true, .. } => handle.for_reopen().for_append(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dfs_proto::conn::Keyring;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Access, FileKind};
+use dfs_proto::meta::FileKind;
 
 use super::common::{READ, SEARCH, WRITE, check_write, flags_of};
 use super::error::{Error, Result};
@@ -69,8 +69,7 @@ impl Filesystem {
     #[doc(hidden)]
     pub async fn open_trashed(&self, ino: Ino, path: &Path) -> Result<File> {
         let open = move |view: View, path: PathBuf| async move {
-            let handle =
-                view.client().open(ino, Access { read: true, write: false }, false, view.caller()).await?;
+            let handle = view.client().open_trashed(ino, view.caller()).await?;
             Ok(File::new(view, handle, path, false))
         };
         self.run(Kind::Query, "open", path, open).await

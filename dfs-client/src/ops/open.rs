@@ -213,11 +213,20 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::Busy`] if another client has the file open for writing.
     pub async fn open_program(&self, ino: Ino, caller: Caller) -> Result<FileHandle> {
+        self.open_to_read(ino, OpenMode::Execute, caller).await
+    }
+
+    /// Opens the caller's file in the trash for reading.
+    pub(crate) async fn open_trashed(&self, ino: Ino, caller: Caller) -> Result<FileHandle> {
+        self.open_to_read(ino, OpenMode::Trashed, caller).await
+    }
+
+    async fn open_to_read(&self, ino: Ino, mode: OpenMode, caller: Caller) -> Result<FileHandle> {
         let shared = &self.shared;
         let (until, caller) = (shared.env.default_deadline(), shared.env.mapped(caller));
         shared.io.commit_deferred(ino, until).await?;
         let access = Access { read: true, write: false };
-        Ok(shared.files.open_file(ino, access, OpenMode::Execute, caller, until).await?.1)
+        Ok(shared.files.open_file(ino, access, mode, caller, until).await?.1)
     }
 
     /// Releases a handle after its last use. Does not wait: remaining writes are flushed in the background.

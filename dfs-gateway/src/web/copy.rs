@@ -135,14 +135,30 @@ async fn copy_leaf(item: Item, progress: Progress) -> Result<()> {
 
 async fn copy_file(Item { from, to, shown, .. }: &Item, progress: &Progress) -> Result<()> {
     let failed = |error| Error::at("copy", shown, &error);
-    let changed =
-        || Error::conflict(format!("cannot copy {}: it was changed during the copy", shown.display()));
     let source = from.fs.open(&from.name).await.map_err(failed)?;
     let before = source.metadata().await.map_err(failed)?;
     let file = to.fs.create_atomic(&to.name, before.mode() & 0o777).await.map_err(failed)?;
-    let (piece, mut offset) = (PIECE.next_multiple_of(to.fs.chunk_size()), 0);
+    fill(&file, (&source, &before), to.fs.chunk_size(), shown, progress).await?;
+    let options =
+        PublishOptions { condition: Condition::Absent, modified: Some(before.modified()), xattr: None };
+    file.publish(&options).await.map_err(failed)?;
+    file.close().await.map_err(failed)
+}
+
+/// Fills an empty file with the contents of `source`, whose attributes were `before`, and keeps its holes. Errors name `shown`.
+pub(super) async fn fill(
+    file: &fs::File,
+    (source, before): (&fs::File, &Metadata),
+    chunk: u64,
+    shown: &Path,
+    progress: &Progress,
+) -> Result<()> {
+    let failed = |error| Error::at("copy", shown, &error);
+    let changed =
+        || Error::conflict(format!("cannot copy {}: it was changed during the copy", shown.display()));
+    let (piece, mut offset) = (PIECE.next_multiple_of(chunk), 0);
     // `copy_from` would fill the holes.
-    let (is_sparse, chunk) = (before.blocks().saturating_mul(512) < before.len(), to.fs.chunk_size());
+    let is_sparse = before.blocks().saturating_mul(512) < before.len();
     while offset < before.len() {
         progress.check()?;
         let data = if is_sparse { source.next_data(offset).await.map_err(failed)? } else { Some(offset) };
@@ -150,19 +166,16 @@ async fn copy_file(Item { from, to, shown, .. }: &Item, progress: &Progress) -> 
         let len = piece.min(before.len() - start);
         if len == 0 {
             file.set_len(before.len()).await.map_err(failed)?;
-        } else if file.copy_from(&source, start, start, len).await.map_err(failed)? != len {
+        } else if file.copy_from(source, start, start, len).await.map_err(failed)? != len {
             return Err(changed());
         }
         progress.advance(0, start + len - offset);
         offset = start + len;
     }
-    if !transfer::is_faithful(&file, &source, 0..before.len(), &before).await.map_err(failed)? {
+    if !transfer::is_faithful(file, source, 0..before.len(), before).await.map_err(failed)? {
         return Err(changed());
     }
-    let options =
-        PublishOptions { condition: Condition::Absent, modified: Some(before.modified()), xattr: None };
-    file.publish(&options).await.map_err(failed)?;
-    file.close().await.map_err(failed)
+    Ok(())
 }
 
 /// A folder that is being copied. Its handles have the source and the copy as their roots.

@@ -26,8 +26,9 @@ use super::error::{Error, Result};
 use super::names::{self, At, encode};
 use super::progress::{Progress, Reporter};
 use super::scope::Scope;
-use super::{listing, trash, tree};
+use super::{copy, listing, trash, tree};
 use crate::clock;
+use crate::staging::Destination;
 use crate::state::{self, if_exists};
 
 /// The most ties of one user's files. The oldest are removed.
@@ -207,7 +208,13 @@ async fn restore_version(
     {
         Some(Status::Ok) => {}
         Some(Status::Quota) if replaces => {
-            publish_copy(&scope, entry, &path, &progress).await?;
+            // Only the file that completes an upload may exceed a quota until it is published.
+            let (staging, to) = (&scope.gateway().staging, Destination { path: &path, may_replace: true });
+            let upload = staging.create(&scope.user, "version", json!({}), to).await?;
+            let published = publish_copy(&scope, entry, (&upload.dir, &path), &progress).await;
+            // The expiry of uploads removes what a failure leaves.
+            drop(staging.remove(&upload).await);
+            published?;
             return Ok(json!({ "path": encode(path), "replaced": true }));
         }
         status => return Err(trash::restore_error(&path, status.copied().unwrap_or(Status::NotFound))),
@@ -225,48 +232,26 @@ async fn restore_version(
 }
 
 /// Replaces a file with a copy of its version. Quotas count only the growth, whereas the version itself must fit beside the file.
-async fn publish_copy(scope: &Scope, version: &TrashEntry, path: &Path, progress: &Progress) -> Result<()> {
-    let source = scope.fs().open_trashed(version.ino, path).await?;
-    let file = scope.fs().create_atomic(path, 0o600).await?;
+async fn publish_copy(
+    scope: &Scope,
+    version: &TrashEntry,
+    (upload, path): (&Path, &Path),
+    progress: &Progress,
+) -> Result<()> {
+    // A master of release 0.5.0 opens no file in the trash.
+    let source = scope.fs().open_trashed(version.ino, path).await.map_err(|error| match error.errno() {
+        libc::ESTALE => trash::restore_error(path, Status::Quota),
+        _ => error.into(),
+    })?;
+    let file =
+        scope.gateway().staging.joining_fs(&scope.user, upload).await?.create_atomic(path, 0o600).await?;
     progress.expect(1, version.size);
     let before = source.metadata().await?;
-    fill(&file, (&source, &before), scope.fs().chunk_size(), path, progress).await?;
+    copy::fill(&file, (&source, &before), scope.fs().chunk_size(), path, progress).await?;
     file.copy_xattrs_from(&source).await?;
     file.publish(&PublishOptions { modified: Some(before.modified()), ..PublishOptions::default() }).await?;
     file.close().await?;
     // A retention may forbid this. The version then stays in the list.
     drop(scope.call(&PurgeTrash { ids: vec![version.id] }).await);
-    Ok(())
-}
-
-async fn fill(
-    file: &fs::File,
-    (source, before): (&fs::File, &Metadata),
-    chunk: u64,
-    shown: &Path,
-    progress: &Progress,
-) -> Result<()> {
-    let failed = |error| Error::at("copy", shown, &error);
-    let changed =
-        || Error::conflict(format!("cannot copy {}: it was changed during the copy", shown.display()));
-    let (piece, mut offset) = ((64u64 << 20).next_multiple_of(chunk), 0);
-    // `copy_from` would fill the holes.
-    let (is_sparse, chunk) = (before.blocks().saturating_mul(512) < before.len(), chunk);
-    while offset < before.len() {
-        progress.check()?;
-        let data = if is_sparse { source.next_data(offset).await.map_err(failed)? } else { Some(offset) };
-        let start = data.filter(|data| *data < before.len()).map_or(before.len(), |data| data - data % chunk);
-        let len = piece.min(before.len() - start);
-        if len == 0 {
-            file.set_len(before.len()).await.map_err(failed)?;
-        } else if file.copy_from(source, start, start, len).await.map_err(failed)? != len {
-            return Err(changed());
-        }
-        progress.advance(0, start + len - offset);
-        offset = start + len;
-    }
-    if !crate::transfer::is_faithful(file, source, 0..before.len(), before).await.map_err(failed)? {
-        return Err(changed());
-    }
     Ok(())
 }

@@ -127,7 +127,7 @@ export async function move(entries) {
  * @param {string} path
  * @returns {Promise<number>}
  */
-export const retention = async (path) => (await get("space", { path })).trash_keep ?? 0;
+const retention = async (path) => (await get("space", { path })).trash_keep ?? 0;
 
 /** @typedef {{keep: number, owner: string | null}} Terms `owner` is set if the user could not restore the file. */
 

@@ -128,7 +128,12 @@ impl OpenFlow {
     /// Checks the type and the permissions of an existing file.
     fn check_existing(&self, cx: &Context<'_>, ino: Ino) -> Result<(), Status> {
         let attr = cx.state.ns.getattr(ino)?;
-        if cx.coherence.may_be_freed(&attr) {
+        // No record frees an inode while the trash holds it.
+        let is_own_trash = self.handle.reads_trash()
+            && !self.writes()
+            && cx.state.ns.is_trashed(ino)
+            && self.by.owns(&cx.state.ns.inode(ino)?);
+        if cx.coherence.may_be_freed(&attr) && !is_own_trash {
             // The kernel looks the name up again.
             return Err(Status::Stale);
         }

@@ -1,8 +1,8 @@
 //! The trash over time: expiry, its bounds, and the purge that precedes ENOSPC.
 
 use dfs_proto::conn::Role;
-use dfs_proto::ids::{Ino, ServerNum};
-use dfs_proto::meta::MapWrite;
+use dfs_proto::ids::{Handle, Ino, ServerNum};
+use dfs_proto::meta::{Access, Creds, MapWrite, Open};
 use dfs_proto::protect::{ListTrash, SetTrash, TRASH_KEEP_DEFAULT_S, TrashEntry};
 use dfs_proto::status::Status;
 
@@ -143,4 +143,22 @@ fn upgrade_turns_the_trash_on_unless_it_was_turned_off() {
         site.unlink("f");
         assert_eq!(entries(&mut site).len(), kept, "{chosen:?}");
     }
+}
+
+#[test]
+fn only_a_marked_read_by_the_owner_opens_a_file_in_the_trash() {
+    let mut site = Site::new();
+    let ino = site.file("f").0.ino;
+    site.unlink("f");
+    let mut open = |handle, uid, write| {
+        let (access, creds) =
+            (Access { read: true, write }, Creds { uid, gid: uid, groups: Some(Vec::new()) });
+        site.cluster.call(site.client.conn, &Open { ino, handle, access, truncate: false, creds }).err()
+    };
+    let marked = Handle(2).for_trash();
+    assert_eq!(
+        [open(Handle(2), 0, false), open(marked, 0, true), open(marked, 7, false)],
+        [Some(Status::Stale); 3]
+    );
+    assert_eq!(open(marked, 0, false), None);
 }
