@@ -12,7 +12,14 @@ import pytest
 from dev_cluster import DevCluster, new_directory, tails
 from harness import BIN, Cluster, run, until
 from playwright.sync_api import expect
-from test_status_page import ANY_ERROR, has_verdict, shows, status_page, wait_for_masters, write_3_mib
+from test_status_page import (
+    ANY_ERROR,
+    has_verdict,
+    shows,
+    status_page,
+    wait_for_masters,
+    write_3_mib,
+)
 
 # A browser keeps separate cookies for each of these.
 HOSTS = {"m1": "127.0.104.1", "m2": "127.0.104.2", "m3": "127.0.104.3"}
