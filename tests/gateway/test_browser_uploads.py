@@ -155,10 +155,13 @@ def test_a_session_ends_during_uploads(cluster, gateway, account, open_tab, tmp_
     held.wait(3)
     Web.login(gateway, account).post("password", current=account.password, new=account.password)
     until("the session ends", lambda: tab.context.request.get(f"{gateway.web_url}/api/session").json()["user"] is None)
+    late = held.routes.pop(next(at for at, route in enumerate(held.routes) if "/api/file" in route.request.url))
+    refusal = late.fetch()
     held.release()
     tab.says("Your uploads continue when you are back in.")
     if next_login == "same":
         tab.login(account)
+        late.fulfill(response=refusal)
         title(tab, "Uploaded 4 files")
         assert tree(account.home) == tree(tmp_path)
     else:

@@ -270,7 +270,7 @@ def test_visitors_add_files_but_replace_none(account, web):
     visitor.put(".snapshots/x", b"x", 404)
     upload = visitor.post("upload", path="a.txt", size=1, conflict="keep-both")
     other.put_part(upload, 0, b"y", 404)
-    assert web.get("uploads") == {"uploads": []}
+    assert [it["id"] for it in web.get("uploads")["uploads"] if it["link"]] == [upload["id"]]
     visitor.put_part(upload, 0, b"x")
     visitor.post("upload/complete", 403, id=upload["id"], conflict="replace")
     assert visitor.post("upload/complete", id=upload["id"]) == {"path": "/a (2).txt"}

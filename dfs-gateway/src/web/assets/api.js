@@ -8,6 +8,8 @@ export const base = isVisitor ? `${location.pathname}/api` : "/api";
 
 /** The account that the page shows. It is empty for visitors. */
 export let user = "";
+/** Counts the logins, so that the late refusal of an earlier request does not end a new session. */
+export let logins = 0;
 
 /**
  * Makes later requests fail unless the session is this account's, and continues the uploads that wait for a login.
@@ -15,9 +17,11 @@ export let user = "";
  */
 export function actAs(name) {
   user = name ?? "";
+  logins++;
   dispatchEvent(new Event("logged-in"));
 }
 
+/** @returns {Record<string, string>} */
 export const identity = () => (user ? { "Dfs-User": user } : {});
 
 export class ApiError extends Error {
@@ -55,9 +59,10 @@ export function url(name, params = {}) {
  * Returns a response's JSON, or throws its error.
  * @param {number} status
  * @param {string} text
+ * @param {number} sentAfter The value of `logins` when the request was sent.
  * @returns {any}
  */
-export function interpret(status, text) {
+export function interpret(status, text, sentAfter = logins) {
   let body;
   try {
     body = JSON.parse(text);
@@ -65,6 +70,7 @@ export function interpret(status, text) {
     throw new ApiError(status, "failed", `the server sent an unexpected response with status ${status}`);
   }
   if (status < 400) return body;
+  if (body.code === "login" && sentAfter < logins) throw new ApiError(0, "offline", "this was sent before your login; try again");
   if (body.code === "login") dispatchEvent(new CustomEvent("logged-out", { detail: body.message }));
   throw new ApiError(status, body.code, body.message);
 }
@@ -74,6 +80,7 @@ export function interpret(status, text) {
  * @param {RequestInit} options
  */
 export async function request(address, options) {
+  const sentAfter = logins;
   let response, text;
   try {
     response = await fetch(address, { ...options, headers: { ...options.headers, ...identity() } });
@@ -81,7 +88,7 @@ export async function request(address, options) {
   } catch (error) {
     throw options.signal?.aborted ? error : offline();
   }
-  return interpret(response.status, text);
+  return interpret(response.status, text, sentAfter);
 }
 
 /**

@@ -1,6 +1,6 @@
 // Sends one file. A small one takes one request. A large one is sent in parts, and continues after any interruption.
 
-import { ApiError, base, get, hasCode, identity, interpret, isVisitor, offline, post, remove, url } from "./api.js";
+import { ApiError, base, get, hasCode, identity, interpret, isVisitor, logins, offline, post, remove, url } from "./api.js";
 import { nameOf, parentOf } from "./format.js";
 
 /**
@@ -65,7 +65,7 @@ export async function persist(job, send) {
  * @param {Blob} data
  */
 async function put(job, address, data) {
-  const [request, before, { signal }] = [new XMLHttpRequest(), job.sent, job.control];
+  const [request, before, sentAfter, { signal }] = [new XMLHttpRequest(), job.sent, logins, job.control];
   const abort = () => request.abort();
   let timer = setTimeout(abort, STALL_MS);
   request.upload.addEventListener("progress", ({ loaded }) => {
@@ -82,7 +82,7 @@ async function put(job, address, data) {
   signal.removeEventListener("abort", abort);
   job.sent = request.status === 200 ? before + data.size : before;
   signal.throwIfAborted();
-  if (request.status !== 0) return interpret(request.status, request.responseText);
+  if (request.status !== 0) return interpret(request.status, request.responseText, sentAfter);
   // A file that has changed on disk fails like a lost connection.
   await data.slice(0, 1).arrayBuffer().catch(() => Promise.reject(new Error("the file was changed or removed; add it again")));
   throw offline();
