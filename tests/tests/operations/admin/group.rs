@@ -62,6 +62,7 @@ fn only_the_leader_exports_cluster_metrics() {
         let exported: BTreeSet<String> = scrape(&cluster, &follower).into_keys().collect();
         let own = [
             "build_info",
+            "core_busy_seconds_total",
             "current_term",
             "disk_free_bytes",
             "disk_full_state",
