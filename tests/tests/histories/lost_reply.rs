@@ -112,7 +112,8 @@ fn lose_the_reply(has_waiting_append: bool) {
     let [mut appender, mut reader, mut elsewhere] = [(0, "appender"), (0, "reader"), (1, "elsewhere")]
         .map(|(mount, name)| site.process(&history, mount, name));
     elsewhere.open("log", APPENDING | OFlags::CREATE);
-    appender.open("log", APPENDING);
+    // A write-only descriptor would wait for a turn at the grant instead of the lock.
+    appender.open("log", OFlags::RDWR | OFlags::APPEND);
     reader.open("log", OFlags::RDONLY);
     elsewhere.append(16);
     let mut appending = None;

@@ -41,7 +41,10 @@ fn backup_keeps_quotas_trash_and_snapshots() {
     let cluster = Cluster::up(&["--", "master", "--snapshot-records", "60", "--close-after", "1"]);
     run(&cluster, "head -c 1M /dev/urandom >../one; head -c 2M /dev/urandom >../two");
     protect(&cluster, "checkpoint");
-    run(&cluster, "dfs quota set --user 7 --bytes 1G; mkdir filler; cd filler; mkdir $(seq 120)");
+    run(
+        &cluster,
+        "dfs quota set --user 7 --bytes 1G; mkdir filler; cd filler; for n in $(seq 120); do mkdir $n; sync .; done",
+    );
     let filled = cluster.json(&["status"])["last_index"].as_u64().unwrap();
     cluster.wait_for("a checkpoint", |status| status["snapshot_index"].as_u64().unwrap() > filled - 120);
     protect(&cluster, "log");

@@ -53,7 +53,8 @@ fn snapshot_is_read_only_and_never_changes() {
     check();
     shell.run(
         r#"checkpoints() { find "$LOCAL/cluster/master" -name '*.snap'; }; before=$(checkpoints)
-        mkdir filler; (cd filler; mkdir $(seq 1000)); eventually eval '[ "$(checkpoints)" != "$before" ]'; restart_master"#,
+        mkdir filler; (cd filler; for n in $(seq 1000); do mkdir $n; sync .; done)
+        eventually eval '[ "$(checkpoints)" != "$before" ]'; restart_master"#,
     );
     check();
     shell.fsck();

@@ -216,7 +216,7 @@ fn nested_exports_survive_a_restart_and_a_checkpoint() {
 
     let checkpoints = || sh(&cluster.master_dir(), "find . -name '*.snap'");
     let before = checkpoints();
-    sh(&cluster.mount(), "mkdir filler; cd filler; mkdir $(seq 250)");
+    sh(&cluster.mount(), "mkdir filler; cd filler; for n in $(seq 250); do mkdir $n; sync .; done");
     wait_for("a checkpoint", || (checkpoints() != before).then_some(()));
     restart_master(&cluster);
     check("loaded");

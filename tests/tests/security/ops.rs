@@ -299,7 +299,7 @@ fn no_secret_reaches_logs_mirrors_bundles_or_command_lines() {
         .map(|file| fs::read_to_string(file).unwrap().trim().to_owned());
     let ticket = cluster.dfs(&["page", "--bearer"]).trim().to_owned();
     let checkpoint = cluster.json(&["status"])["last_index"].as_u64();
-    sh(&cluster.mount(), "mkdir $(seq 40); sync -f .");
+    sh(&cluster.mount(), "for n in $(seq 40); do mkdir $n; sync .; done");
     cluster.wait_for("a checkpoint", |status| status["snapshot_index"].as_u64() >= checkpoint);
     wait_for_mirrors(&cluster);
     let bundle = careless_bundle(&cluster, &tokens[1], &ticket);
