@@ -260,7 +260,9 @@ impl Shares {
             return Ok(false);
         };
         let existed = self.remove(owner, digest).await?;
-        self.free_uploads(&owner.id).await?;
+        if let Err(error) = self.free_uploads(&owner.id).await {
+            log::warn!("the link is revoked, but its uploads remain until the hourly expiry: {error}");
+        }
         Ok(existed)
     }
 

@@ -137,6 +137,21 @@ def test_versions_follow_a_file(second_gateway, account, web):
     assert web.get("trash")["versions"] == 0
 
 
+@pytest.mark.parametrize("copy", [True, False])
+def test_restore_keeps_the_versions_from_before_a_move(copy, cluster, account, web):
+    web.put("a", b"0")
+    web.put("a", bytes(2 << 20), conflict="replace")
+    move(web, "a", "b")
+    web.put("b", bytes(3 << 20), conflict="replace")
+    if not copy:
+        cluster.dfs("quota", "set", account.home, "--bytes", "4M")
+    restored = restore(web, "b", 2 << 20, copy=copy)["path"]
+    if copy:
+        web.post("delete", path=restored)
+        web.post("trash/purge", **row(web, restored))
+    assert sizes(web, "b") == ([1] if copy else [3 << 20, 1])
+
+
 def test_versions_follow_a_file_that_a_team_mate_moves(cluster, gateway, account, web):
     mate = Web.login(gateway, cluster.account(root=f"/home/{account.name}"))
     account.home.chmod(0o777)

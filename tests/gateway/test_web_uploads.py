@@ -123,6 +123,17 @@ def test_a_folder_id_leads_nowhere_outside_the_root(cluster, account, web):
     assert not list(account.home.rglob("f"))
 
 
+def test_a_folder_id_reveals_no_name_that_the_user_cannot_list(account, web):
+    secret = account.home / "closed/secret"
+    secret.mkdir(parents=True)
+    (secret / "file").touch()
+    secret.parent.chmod(0o711)
+    for path in secret, secret / "file":
+        assert "secret" not in str(web.get("upload/path", 409, path="/x", folder=path.stat().st_ino))
+    secret.parent.chmod(0o755)
+    assert web.get("upload/path", path="/x", folder=secret.stat().st_ino) == {"path": "/closed/secret/x"}
+
+
 def test_quota(cluster, account, web):
     cluster.dfs("quota", "set", account.home, "--bytes", "2M")
     web.put("f", bytes(1 << 20))

@@ -143,9 +143,15 @@ impl Scope {
         if self.stat(dir).await.is_ok_and(|found| found.ino() == folder) {
             return Ok(path.to_owned());
         }
-        let moved = listing::unless_refused(self.fs().path_of(folder).await.map_err(Error::from))?;
-        let moved = moved.map(|dir| dir.join(name));
-        moved
+        let moved = async {
+            let moved = self.fs().path_of(folder).await?;
+            // Inode numbers can be guessed, so the path may have only names that the user has given or can list.
+            for unknown in moved.ancestors().filter(|ancestor| !dir.starts_with(ancestor)) {
+                self.fs().access(names::split(unknown)?.0, 4).await?;
+            }
+            Ok(moved.join(name))
+        };
+        listing::unless_refused(moved.await)?
             .filter(|path| !Ino(folder).is_in_snapshot() && self.check_path(path).is_ok())
             .ok_or_else(|| Error::conflict("the upload's folder was deleted, or moved out of your reach"))
     }

@@ -56,18 +56,28 @@ impl Ties {
         self.files.get(&(version.id, version.ino)).copied()
     }
 
+    fn path(&self, (id, version): (u64, Ino), file: Ino) -> PathBuf {
+        self.dir.join(format!("{id}-{}-{}", version.0, file.0))
+    }
+
+    /// Ties the versions of one inode to another.
+    async fn hand_over(&self, fs: &fs::Filesystem, from: Ino, to: Ino) -> fs::Result<()> {
+        for (key, _) in self.files.iter().filter(|(_, file)| **file == from) {
+            if_exists(fs.rename(self.path(*key, from), self.path(*key, to)).await)?;
+        }
+        Ok(())
+    }
+
     /// Ties the versions that belong to no file yet.
     async fn add(mut self, fs: &fs::Filesystem, versions: &[TrashEntry], file: Ino) -> fs::Result<()> {
-        let path =
-            |(id, version): (u64, Ino), file: Ino| self.dir.join(format!("{id}-{}-{}", version.0, file.0));
         fs.create_dir_all(&self.dir).await?;
         for key in versions.iter().map(|version| (version.id, version.ino)) {
             if *self.files.entry(key).or_insert(file) == file {
-                fs.write(path(key, file), b"").await?;
+                fs.write(self.path(key, file), b"").await?;
             }
         }
         for (key, file) in self.files.iter().rev().skip(TIES_MAX) {
-            if_exists(fs.remove_file(path(*key, *file)).await)?;
+            if_exists(fs.remove_file(self.path(*key, *file)).await)?;
         }
         Ok(())
     }
@@ -87,6 +97,7 @@ pub(super) async fn tie(scope: &Scope, path: &Path) -> Result<()> {
     {
         return Ok(());
     }
+    let _turn = scope.web.trash_turns.acquire().await;
     let (dir, mut versions, mut next) = (Ino(scope.stat(dir).await?.ino()), Vec::new(), Some(0));
     while let Some(from) = next {
         // As root, because the file may be another user's.
@@ -200,6 +211,9 @@ async fn restore_version(
     if replaces {
         fs.access(&path, 2).await?;
     }
+    // Older versions can be tied to this one, which may now become another file.
+    let (ties, state) = (Ties::read(&scope, current.uid()).await?, &scope.gateway().cluster.state);
+    ties.hand_over(&state.fs, entry.ino, Ino(current.ino())).await.map_err(state::Error::from)?;
     let beside = names::free_variant(fs, &path, Some("restored")).await?;
     let (parent, name) = (Ino(fs.metadata(dir).await?.ino()), trash::name_of(names::split(&beside)?.1));
     match trash::undelete(&scope, vec![Undelete { id: entry.id, ino: entry.ino, parent, name }])

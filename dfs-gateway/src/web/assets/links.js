@@ -7,12 +7,13 @@ import { count, date, folderLabel, nameOf, parentOf, size, subject, typeOf } fro
 import { Grid } from "./grid.js";
 import { forEach } from "./progress.js";
 import { href } from "./route.js";
-import { storedBytes, unfinished } from "./transfer.js";
+import { storedBytes } from "./transfer.js";
 import { findInterrupted } from "./uploads.js";
 
 /** @typedef {{id: string, url: string | null, path: string | null, name: string, folder: boolean, upload: boolean, password: boolean, expires: number}} Link */
 
 const LIFETIMES = { "1 hour": 1, "1 day": 24, "7 days": 7 * 24, "30 days": 30 * 24, "1 year": 365 * 24 };
+const UPLOADS_WAIT_MS = 5000;
 
 /** @param {Link} link */
 const rights = ({ upload, password }) => (upload ? "View and upload" : "View") + (password ? ", with password" : "");
@@ -87,7 +88,9 @@ async function revoke(links) {
 export async function linksPage(_route, signal) {
   /** @type {{links: Link[]}} */
   const { links } = await get("links", {}, signal);
-  const uploads = Map.groupBy(await unfinished(), ({ link }) => link);
+  // A visitor can start thousands of uploads, which must not keep the owner from revoking the link.
+  const { uploads: staged = [] } = await get("uploads", {}, AbortSignal.timeout(UPLOADS_WAIT_MS)).catch(() => ({}));
+  const uploads = Map.groupBy(staged, ({ link }) => link);
   /** @param {Link} link */
   function access(link) {
     const bytes = uploads.get(link.id)?.reduce((sum, staged) => sum + storedBytes(staged), 0);

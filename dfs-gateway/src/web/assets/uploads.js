@@ -133,7 +133,7 @@ async function resolveConflict(upload) {
     if (batch.policy && (batch.policy !== "replace" || mayReplace)) return batch.policy;
     let text = `Yours has ${size(file.size)} and is from ${date(file.lastModified)}.`;
     if (entry?.kind === "file") text += ` The existing file has ${size(entry.size)} and is from ${date(entry.modified)}.`;
-    if (mayReplace) text += ` ${await replacementNote(path)}`;
+    if (mayReplace) text += ` ${await persist(upload, () => replacementNote(path))}`;
     const title = `“${shown(nameOf(path))}” already exists`;
     const { choice, forAll } = await askConflict({ title, text, mayReplace, hasMore: batch.size > 1 });
     if (forAll) batch.policy = choice;
