@@ -32,6 +32,29 @@ def test_dialogs_say_who_can_restore(cluster, gateway, account, open_tab, tmp_pa
         tab.confirm("Cancel")
 
 
+def test_restores_count_what_other_users_own(cluster, gateway, account, open_tab):
+    mate = Web.login(gateway, cluster.account(root=f"/home/{account.name}"))
+    account.home.chmod(0o777)
+    for top in "undone", "restored":
+        create(account, {f"{top}/mine": b""})
+        (account.home / top).chmod(0o777)
+        mate.put(f"{top}/sub/theirs", b"")
+        (account.home / top / "sub").chmod(0o777)
+        Web.login(gateway, account).put(f"{top}/sub/mine", b"")
+    tab = open_tab().login(account)
+    for top in "restored", "undone":
+        tab.act(top, "Delete")
+        tab.confirm("Delete")
+        tab.says(f"Deleted “{top}”. Undo will not bring back 3 items")
+    tab.button("Undo")
+    tab.says("3 items could not be restored")
+    tab.link("Trash")
+    tab.act("restored", "Restore")
+    tab.says("stayed in the trash until other users restore theirs")
+    tab.says("in “restored”")
+    assert [path.name for path in (account.home / "restored").iterdir()] == ["mine"]
+
+
 def test_folder_and_its_contents_count_as_one_item(gateway, account, open_tab):
     create(account, {"src/plan/deep/plan.txt": b"p", "src/plans.txt": b"s", "copies": None, "moved": None})
     web, tab = Web.login(gateway, account), open_tab().login(account)

@@ -125,11 +125,12 @@ def test_a_folder_is_incomplete_after_a_reload_until_it_is_chosen_again(account,
     title(tab, re.compile("^Uploaded .*; 1 incomplete upload$"))
     tab.page.reload()
     expect(row(tab, "trip")).to_contain_text("1 more file may be missing")
+    (account.home / "trip").rename(account.home / "renamed")
     resume(tab, "trip", tmp_path / "trip")
     title(tab, "Uploaded 4 files")
-    assert tree(account.home) == tree(tmp_path)
+    assert tree(account.home / "renamed") == tree(tmp_path / "trip")
     tab.page.reload()
-    tab.shows("trip")
+    tab.shows("renamed")
     expect(tab.uploads).to_be_hidden()
 
 

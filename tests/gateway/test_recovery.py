@@ -50,7 +50,7 @@ def test_folder_returns_with_names_like_journals(how, gateway, account, web):
     for name, data in JOURNALS.items():
         web.put(f"box/d/{name}", data)
     delete(how, gateway, account, JOURNALS)
-    assert web.post("trash/restore", **row(web, "/box/d")) == {"path": "/box/d", "skipped": 0, "left_out": 0}
+    assert web.post("trash/restore", **row(web, "/box/d")) == {"path": "/box/d", "skipped": 0, "left_out": 0, "of_others": 0}
     assert contents(account.home / "box/d") == JOURNALS
 
 

@@ -23,7 +23,7 @@ def test_restore_a_tree_or_one_file_of_it(account, web):
     create(account, {"d/e/a": b"a", "d/b": b"b"})
     web.post("delete", path="d")
     (row,) = trash(web).values()
-    assert web.post("trash/restore", **row) == {"path": "/d", "skipped": 0, "left_out": 0}
+    assert web.post("trash/restore", **row) == {"path": "/d", "skipped": 0, "left_out": 0, "of_others": 0}
     assert web.zip("d") == {"b": b"b", "e/": b"", "e/a": b"a"}
     web.post("trash/restore", 404, **row)
 
@@ -40,7 +40,7 @@ def test_restore_leaves_out_a_databases_journal(account, web):
         db.execute("create table t(x)")
         db.execute("insert into t values (1)")
     shutil.rmtree(account.home / "d")
-    assert web.post("trash/restore", **trash(web)["/d"]) == {"path": "/d", "skipped": 0, "left_out": 1}
+    assert web.post("trash/restore", **trash(web)["/d"]) == {"path": "/d", "skipped": 0, "left_out": 1, "of_others": 0}
     assert list(web.zip("d")) == ["db"]
 
 
@@ -81,7 +81,7 @@ def test_file_from_another_users_deleted_folder(account, web):
     create(account, {"roots/mine": b"mine"})
     shutil.rmtree(account.home / "roots")
     (row,) = trash(web).values()
-    assert web.post("trash/restore", **row) == {"path": "/roots/mine", "skipped": 0, "left_out": 0}
+    assert web.post("trash/restore", **row) == {"path": "/roots/mine", "skipped": 0, "left_out": 0, "of_others": 0}
     assert web.read("roots/mine") == b"mine"
 
 

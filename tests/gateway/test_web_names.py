@@ -49,6 +49,12 @@ def test_search_ignores_the_normal_form(account, web):
     assert web.search(composed.lower()) == web.search(decomposed.upper()) == sorted([f"/{composed} 1", f"/{decomposed} 2"])
 
 
+def test_search_ignores_case_beyond_ascii(account, web):
+    create(account, {"ΟΔΟΣ.txt": b"", "Straße.txt": b""})
+    assert web.search("ΟΔΟΣ") == web.search("οδος") == ["/ΟΔΟΣ.txt"]
+    assert web.search("strasse") == ["/Straße.txt"]
+
+
 def test_visitors_archive_has_the_current_name(account, web):
     create(account, {"old/a": b""})
     _, visitor = web.share("old")

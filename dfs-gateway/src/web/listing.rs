@@ -181,7 +181,12 @@ pub(super) struct Search {
 
 /// Removes the differences of case and of Unicode normal form. Names from macOS often have decomposed accents.
 fn fold(text: &str) -> String {
-    if text.is_ascii() { text.to_ascii_lowercase() } else { text.to_lowercase().nfc().collect() }
+    // Upper case has one form of sigma, and spells ß as SS.
+    if text.is_ascii() {
+        text.to_ascii_uppercase()
+    } else {
+        text.to_lowercase().to_uppercase().nfc().collect()
+    }
 }
 
 /// Finds the names that contain every word, nearest first. Follows no symlink.

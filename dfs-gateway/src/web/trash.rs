@@ -18,7 +18,7 @@ use dfs_manage::restore::{Action, Restore};
 use dfs_manage::retry;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
-use dfs_proto::protect::{ListTrash, PurgeTrash, RestoreTrash, TRASH_BATCH, Undelete};
+use dfs_proto::protect::{ListTrash, PurgeTrash, RestoreTrash, TRASH_BATCH, TrashEntry, Undelete};
 use dfs_proto::status::Status;
 use dfs_proto::units::NAME_MAX;
 use serde::Deserialize;
@@ -91,6 +91,22 @@ pub(super) async fn fetch(scope: &Scope, path: &Path) -> Result<(Vec<Item>, bool
         }
     }
     Ok((items.into(), truncated))
+}
+
+/// Visits the entries of all users, oldest first. The caller must not disclose them.
+pub(super) async fn visit_all(
+    scope: &Scope,
+    (dir, rest): (&Path, Vec<Name>),
+    mut visit: impl FnMut(TrashEntry),
+) -> Result<()> {
+    let (dir, mut next) = (Ino(scope.stat(dir).await?.ino()), Some(0));
+    while let Some(from) = next {
+        let page =
+            scope.gateway().cluster.tools.call(None, &ListTrash { dir, rest: rest.clone(), from }).await?;
+        page.entries.into_iter().for_each(&mut visit);
+        next = page.next;
+    }
+    Ok(())
 }
 
 pub(super) fn describe(Item { path, entry }: &Item) -> Value {
@@ -233,7 +249,18 @@ async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progre
             restore.skipped.first().map_or(Status::NotFound, |(_, status)| *status),
         ));
     }
-    Ok(json!({ "path": encode(to), "skipped": failed, "left_out": plan.left_out.len() }))
+    // The user's listing lacks the entries of other users, and all that is in their folders.
+    let deletion = |entry: &TrashEntry| entry.remover.map(|it| (entry.deleted_by, it.process, it.family));
+    let (own, mut of_others): (HashSet<u64>, u64) = (items.iter().map(|it| it.entry.id).collect(), 0);
+    if item.entry.kind == FileKind::Dir && item.entry.remover.is_some() {
+        visit_all(&scope, (&to, Vec::new()), |entry| {
+            of_others += u64::from(!own.contains(&entry.id) && deletion(&entry) == deletion(&item.entry));
+        })
+        .await?;
+    }
+    Ok(
+        json!({ "path": encode(to), "skipped": failed, "left_out": plan.left_out.len(), "of_others": of_others }),
+    )
 }
 
 async fn purge_items(scope: &Scope, items: impl Iterator<Item = &Item>, progress: &Progress) -> Result<()> {

@@ -17,7 +17,7 @@ use dfs_client::fs::{self, Metadata, PublishOptions};
 use dfs_manage::restore::plan::{Item, is_version};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::{ListTrash, PurgeTrash, TRASH_KEEP_DEFAULT_S, TrashEntry, Undelete};
+use dfs_proto::protect::{PurgeTrash, TRASH_KEEP_DEFAULT_S, TrashEntry, Undelete};
 use dfs_proto::status::Status;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -98,17 +98,15 @@ pub(super) async fn tie(scope: &Scope, path: &Path) -> Result<()> {
         return Ok(());
     }
     let _turn = scope.web.trash_turns.acquire().await;
-    let (dir, mut versions, mut next) = (Ino(scope.stat(dir).await?.ino()), Vec::new(), Some(0));
-    while let Some(from) = next {
-        // As root, because the file may be another user's.
-        let page =
-            cluster.tools.call(None, &ListTrash { dir, rest: vec![trash::name_of(name)], from }).await?;
-        for entry in page.entries.into_iter().filter(|entry| entry.path.is_empty()) {
+    let mut versions = Vec::new();
+    // The file may be another user's.
+    trash::visit_all(scope, (dir, vec![trash::name_of(name)]), |entry| {
+        if entry.path.is_empty() {
             // Versions from before a deletion of this name belong to another file.
             if is_version(&entry) { versions.push(entry) } else { versions.clear() }
         }
-        next = page.next;
-    }
+    })
+    .await?;
     if !versions.is_empty() {
         let ties = Ties::read(scope, file.uid()).await?;
         ties.add(&cluster.state.fs, &versions, Ino(file.ino())).await.map_err(state::Error::from)?;

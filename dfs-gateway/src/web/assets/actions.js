@@ -171,7 +171,7 @@ export async function remove(entries) {
   }
 }
 
-/** @typedef {{name: string, request: object, kept: number}} Deletion `kept` is 0 if the deletion did not finish. */
+/** @typedef {{name: string, request: object, deleted: number}} Deletion `deleted` is 0 if the deletion did not finish. */
 
 /** @param {Entry[]} entries */
 function removeNow(entries) {
@@ -180,10 +180,10 @@ function removeNow(entries) {
   let lost = 0;
   /** @type {(entry: Entry, send: import("./progress.js").Send) => Promise<void>} */
   const work = async (entry, send) => {
-    /** @type {(request: object | undefined, kept?: number) => unknown} */
-    const note = (request, kept = 0) => request && deletions.set(entry, { name: entry.name, request, kept });
+    /** @type {(request: object | undefined, deleted?: number) => unknown} */
+    const note = (request, deleted = 0) => request && deletions.set(entry, { name: entry.name, request, deleted });
     const { deleted, kept, undo } = await send("delete", { path: entry.path }, { observe: (progress) => note(progress.undo) });
-    note(undo, kept);
+    note(undo, deleted);
     lost += deleted - kept;
   };
   /** @param {Entry[]} done */
@@ -200,10 +200,10 @@ function removeNow(entries) {
 async function undo(deletions) {
   let [path, missing] = ["", 0];
   /** @type {(deletion: Deletion, send: import("./progress.js").Send) => Promise<void>} */
-  const work = async ({ request, kept }, send) => {
+  const work = async ({ request, deleted }, send) => {
     const result = await send("delete/undo", request);
     path = result.path;
-    missing += Math.max(result.skipped, kept - result.restored);
+    missing += Math.max(result.skipped, deleted - result.restored);
     pointAt(href("files", parentOf(path)), path);
   };
   const summary = (/** @type {Deletion[]} */ done) => `Restored ${subject(done.length > 1 ? done : [{ name: nameOf(path) }])}.`;

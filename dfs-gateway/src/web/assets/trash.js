@@ -22,6 +22,7 @@ function restore(items) {
     const result = await send("trash/restore", { id: item.id, path: item.path });
     path = result.path;
     if (result.skipped) toast(`${count(result.skipped, "item")} in ${subject([item])} could not be restored.`, true);
+    if (result.of_others) toast(`${count(result.of_others, "item")} in ${subject([item])} stayed in the trash until other users restore theirs.`, true);
     if (result.left_out) toast(`${count(result.left_out, "item")} deleted earlier from ${subject([item])} stayed in the trash.`);
   }
   const summary = (/** @type {Deleted[]} */ done) =>

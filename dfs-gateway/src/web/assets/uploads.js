@@ -14,10 +14,18 @@ import { continues, discard, existing, kept, locate, modifiedOf, persist, send, 
  * @typedef {object} Batch The files of one drop.
  * @property {string} folder
  * @property {Map<string, Promise<number>>} ids The IDs of that folder and those below it, by their paths at the time of the drop.
+ * @property {Map<string, number>} found Those of them that have arrived.
  * @property {number} size
  * @property {string} [policy] The answer to all of their conflicts.
  */
-/** @typedef {{path: string, isTree: boolean, files: number}} Missing A dropped file or folder, and its files that have no stored parts. */
+/**
+ * @typedef {object} Missing A dropped file or folder.
+ * @property {string} path
+ * @property {boolean} isTree
+ * @property {number} files Those that have no stored parts.
+ * @property {number} [parent] The ID of the folder that it was dropped into.
+ * @property {number} [folder] Its own ID, if it is a folder that has been created.
+ */
 /** @typedef {"queued" | "sending" | "done" | "skipped" | "failed"} State */
 /** @typedef {import("./transfer.js").Job & {state: State, note: string, batch: Batch, wanted: string, top: string}} Upload */
 
@@ -68,7 +76,8 @@ function saveMissing() {
   const tops = Map.groupBy(uploads, ({ top }) => top);
   const left = [...tops].map(([path, some]) => {
     const files = some.filter((upload) => isUnfinished(upload) && !upload.staged).length;
-    return { path, isTree: some[0].wanted !== path, files };
+    const [{ wanted, batch }] = some;
+    return { path, isTree: wanted !== path, files, parent: batch.found.get(batch.folder), folder: batch.found.get(path) };
   });
   keepMissing((items) => [...items.filter(({ path }) => !tops.has(path)), ...left.filter(({ files }) => files)]);
 }
@@ -159,7 +168,7 @@ function folderId(batch, path) {
     return id;
   }
   const id = batch.ids.get(path) ?? find();
-  if (!batch.ids.has(path)) id.catch(() => batch.ids.delete(path));
+  if (!batch.ids.has(path)) id.then((found) => batch.found.set(path, found), () => batch.ids.delete(path));
   batch.ids.set(path, id);
   return id;
 }
@@ -199,7 +208,7 @@ function failure({ control, file, staged }, error) {
   if (control.signal.aborted) return { state: "skipped", note: "Cancelled" };
   if (!hasCode(error, "no-space")) return { state: "failed", note: explain(error) };
   parallel = 1;
-  return { state: "failed", note: `Needs ${size(file.size - (staged ? storedBytes(staged) : 0))} of free space. ${explain(error)}` };
+  return { state: "failed", note: `Needs ${size(file.size - (staged ? storedBytes(staged) : 0))} of free space, and room for one more file. ${explain(error)}` };
 }
 
 /** @param {Upload} upload */
@@ -239,7 +248,7 @@ function add(folder, files) {
   const repeated = new Set(uploads.filter(({ state, wanted }) => state === "failed" && paths.has(wanted)));
   for (const { staged } of repeated) if (staged) interrupted.push(staged);
   [uploads, nextIndex] = [uploads.filter((upload) => !repeated.has(upload)), 0];
-  const batch = { folder, ids: new Map(), size: files.length };
+  const batch = { folder, ids: new Map(), found: new Map(), size: files.length };
   for (const { file, path, staged } of files) {
     const top = join(folder, path.slice(join(folder, "").length).split("/")[0]);
     const job = { file, path, staged, folder: staged?.folder, conflict: "fail", sent: 0, isWaiting: false };
@@ -272,16 +281,11 @@ function choose(attributes, accept) {
 
 /**
  * @param {string} folder
- * @param {File[]} files
- */
-const addChosen = (folder, files) => add(folder, files.map((file) => ({ file, path: join(folder, file.webkitRelativePath || file.name) })));
-
-/**
- * @param {string} folder
  * @param {boolean} isTree Whether the user chooses a folder instead of files.
  */
 export function chooseUploads(folder, isTree) {
-  choose({ multiple: true, webkitdirectory: isTree }, (files) => addChosen(folder, files));
+  choose({ multiple: true, webkitdirectory: isTree }, (files) =>
+    add(folder, files.map((file) => ({ file, path: join(folder, file.webkitRelativePath || file.name) }))));
 }
 
 /**
@@ -358,13 +362,30 @@ function interruptedRow(staged) {
   return waitingRow(staged, `${size(storedBytes(staged))} of ${size(staged.size)}. ${advice}`, isOwn && resume);
 }
 
+/**
+ * Returns where an item is after renames. If it was deleted, that is its former place.
+ * @param {Missing} item
+ * @returns {Promise<string>}
+ */
+async function currentPath({ path, parent, folder }) {
+  try {
+    if (folder === undefined) return (await get("upload/path", { path, folder: parent })).path;
+    return parentOf((await get("upload/path", { path: join(path, "any"), folder })).path);
+  } catch (error) {
+    if (hasCode(error, "conflict")) return path;
+    throw error;
+  }
+}
+
 /** @param {Missing} item */
 function missingRow(item) {
-  const [folder, name] = [parentOf(item.path), nameOf(item.path)];
+  const name = nameOf(item.path);
   const resume = () =>
-    choose({ webkitdirectory: item.isTree }, (files) => {
+    choose({ webkitdirectory: item.isTree }, async (files) => {
       if ((files[0]?.webkitRelativePath.split("/")[0] || files[0]?.name) !== name) throw new Error(`that is not “${shown(name)}”`);
-      addChosen(folder, files);
+      const path = await currentPath(item);
+      await drop(item);
+      add(parentOf(path), files.map((file) => ({ file, path: path + file.webkitRelativePath.slice(name.length) })));
     });
   const note = item.isTree
     ? `Incomplete: ${count(item.files, "more file")} may be missing. Choose the folder again to continue.`
