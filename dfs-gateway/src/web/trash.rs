@@ -249,18 +249,23 @@ async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progre
             restore.skipped.first().map_or(Status::NotFound, |(_, status)| *status),
         ));
     }
-    // The user's listing lacks the entries of other users, and all that is in their folders.
-    let deletion = |entry: &TrashEntry| entry.remover.map(|it| (entry.deleted_by, it.process, it.family));
-    let (own, mut of_others): (HashSet<u64>, u64) = (items.iter().map(|it| it.entry.id).collect(), 0);
-    if item.entry.kind == FileKind::Dir && item.entry.remover.is_some() {
-        visit_all(&scope, (&to, Vec::new()), |entry| {
-            of_others += u64::from(!own.contains(&entry.id) && deletion(&entry) == deletion(&item.entry));
-        })
-        .await?;
-    }
+    let of_others = count_of_others(&scope, &item.entry, &to, &items).await?;
     Ok(
         json!({ "path": encode(to), "skipped": failed, "left_out": plan.left_out.len(), "of_others": of_others }),
     )
+}
+
+/// Counts the entries of a restored folder's deletion that are missing from the user's `own`: those of other users, and all that is in their folders.
+async fn count_of_others(scope: &Scope, top: &TrashEntry, folder: &Path, own: &[Item]) -> Result<u64> {
+    let deletion = |entry: &TrashEntry| entry.remover.map(|it| (entry.deleted_by, it.process, it.family));
+    let (own, mut count): (HashSet<u64>, u64) = (own.iter().map(|it| it.entry.id).collect(), 0);
+    if top.kind == FileKind::Dir && top.remover.is_some() {
+        visit_all(scope, (folder, Vec::new()), |entry| {
+            count += u64::from(!own.contains(&entry.id) && deletion(&entry) == deletion(top));
+        })
+        .await?;
+    }
+    Ok(count)
 }
 
 async fn purge_items(scope: &Scope, items: impl Iterator<Item = &Item>, progress: &Progress) -> Result<()> {
