@@ -13,8 +13,7 @@ case ${1:-} in
 esac
 mib=${1:-2048}
 [[ $mib =~ ^[1-9][0-9]{2,4}$ && $mib -ge 256 ]] || die "$mib is not a size of at least 256 MiB; see --help"
-need_packages gcc libc6-dev libfuse3-dev pkg-config
-mkdir -p "$tools"
-read -ra fuse_flags < <(pkg-config --cflags --libs fuse3)
-gcc -O2 -w -o "$tools/passthrough_ll" /usr/share/doc/libfuse3-dev/examples/passthrough_ll.c "${fuse_flags[@]}"
+# shellcheck source=scripts/bench/scratch.sh
+. "$root/scripts/bench/scratch.sh"
+need_passthrough
 SYSTEMS=dfs exec "$root/scripts/bench.sh" run /usr/bin/python3 -B "$root/scripts/bench/cache.py" "$mib" "$tools/passthrough_ll"

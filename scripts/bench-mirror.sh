@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures snapshot diffs and mirrors between two clusters in the production configuration, beside rsync.
+# Measures snapshot diffs and mirrors between two clusters in the production configuration. bench.sh compares them with rsync.
 # Needs root and /dev/fuse. The method is in docs/bench/mirror.md.
 #
 # Usage: scripts/bench-mirror.sh tree [THOUSANDS]            a tree of that many thousand files (default: 1000)
@@ -13,7 +13,7 @@ set -o pipefail
 export LC_ALL=C
 [[ $* =~ ^(tree|link|image)( [1-9][0-9]*)*$ ]] || die "usage: scripts/bench-mirror.sh tree [THOUSANDS] | link [MBIT [MS [MIB]]] | image [MIB]"
 [ "$(id -u)" = 0 ] || die "run as root: it mounts filesystems and shapes a network"
-need_packages jq fuse3 rsync iproute2 curl
+need_packages jq fuse3 iproute2 curl
 need_fuse
 build_optimised
 "$root/scripts/delay.sh" --prepare
@@ -76,11 +76,6 @@ measure_tree() {
   mv "$mnt/tree/files" "$mnt/tree/moved"
   snapshot moved
   timed "Run for a renamed tree" mirror
-  mv "$mnt/tree/moved" "$mnt/tree/files"
-  snapshot back
-  mirror >/dev/null
-  change 4
-  timed "rsync for ten changes" rsync -aHAX --delete "$mnt/tree/" "$backup/tree/"
 }
 
 # shape MBIT MS: delays and limits the traffic of the source's ports, and no other.
@@ -98,14 +93,9 @@ measure_link() {
   local n rate=${1:-400} round_trip=${2:-50} mib=${3:-1024}
   for n in 1 2 3 4; do dd if=/dev/urandom of="$mnt/tree/$n" bs=256K count="$mib" conv=fsync status=none; done
   snapshot s0
-  dfs-fuse --master "$master" -o "ro,credential=$work/reader" "$(mktemp -d "$work/far.XXXXXX")"
-  trap 'code=$?; set +e; umount -l "$work"/far.*; dfs dev down --dir "$work/second" >/dev/null; (exit $code); stop_cluster' EXIT
   shape "$rate" "$round_trip"
-  share() { echo "  $(jq -n "$mib * 1048576 * 8 / ($ms * $rate * 1000) * 100 | round / 100") of $rate Mbit/s"; }
   timed "Run" mirror
-  share
-  timed "rsync" rsync -aHAX --fsync "$work"/far.*/tree/ "$backup/rsync/"
-  share
+  echo "  $(jq -n "$mib * 1048576 * 8 / ($ms * $rate * 1000) * 100 | round / 100") of $rate Mbit/s"
 }
 
 # traffic DIR: prints the bytes that the chunk servers of that cluster have sent and received.

@@ -91,7 +91,6 @@ disk() {
   install -m 755 "$root/tests/applications/users.py" "$work"
   as $ann dd if=/dev/urandom of="$team/ann" bs=1M count=1536 conv=fsync status=none
   as $bob dd if=/dev/urandom of="$team/bob" bs=1M count=512 conv=fsync status=none
-  need_fusectl
   throttle cs1 1 riops 1000
   echo 3 >/proc/sys/vm/drop_caches
   echo "p50 and p99 in ms of a 4 KiB read from a disk with 1,000 reads/s: idle $(workload $bob probe "$team/bob" 8)"
@@ -103,7 +102,6 @@ disk() {
   workload $bob probe "$team/bob" 3 >/dev/null
   echo "beside 800 readers of another user on the same mount: $(workload $bob probe "$team/bob" 8)"
   wait $scan
-  [ -z "${fusectl:-}" ] || umount "$fusectl"
 }
 
 "$@"

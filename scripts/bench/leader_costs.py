@@ -12,19 +12,26 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from everyday import BACKGROUND
-from everyday_inputs import run
+from harness import run
 from process_costs import TOTAL, parts_of
 
 # Sums over a period, by name. Requests of one operation are under OPERATION and its name.
 Figures = dict[str, float]
 OPERATION = "op "
+# Periodic requests of chunk servers and masters. Every other operation counts, so that a new one cannot be missed.
+BACKGROUND = {"heartbeat", "inventory", "list_log", "read_log", "replicate", "find_leader", "list_masters", "watch_trust"}
 COUNTERS = {"records": "dfs_master_log_appended_records_total", "core_s": "dfs_master_core_busy_seconds_total"}
 
 
 def metrics(url: str) -> Figures:
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=30) as reply:
         return {name: float(value) for name, value in re.findall(r"^(dfs_\S+) (\S+)$", reply.read().decode(), re.MULTILINE)}
+
+
+def requests(page: Figures) -> Figures:
+    """Returns the clients' requests on a master's page, by operation."""
+    matches = ((re.fullmatch(r'dfs_master_request_seconds_count\{op="(\w+)"\}', metric), count) for metric, count in page.items())
+    return {match[1]: count for match, count in matches if match and match[1] not in BACKGROUND}
 
 
 class Leader:
@@ -52,11 +59,8 @@ class Leader:
             sys.exit("the leader has changed, so its figures are incomplete: is the machine idle?")
         # Release 0.5.0 does not report the core's time.
         found = {name: page[metric] for name, metric in COUNTERS.items() if metric in page}
-        for metric, count in page.items():
-            match = re.fullmatch(r'dfs_master_request_seconds_count\{op="(\w+)"\}', metric)
-            if match and match[1] not in BACKGROUND:
-                found[OPERATION + match[1]] = count
-        return found | {"requests": sum(count for name, count in found.items() if name.startswith(OPERATION))}
+        counts = requests(page)
+        return found | {OPERATION + name: count for name, count in counts.items()} | {"requests": sum(counts.values())}
 
     @contextmanager
     def system_calls(self, figures: Figures) -> Iterator[None]:

@@ -1,4 +1,3 @@
-// lookbench cached DIR: stat, and open + read + close, of 500 small files that were just used, for two seconds each.
 // lookbench fill DIR N: makes N empty files, named by their numbers.
 // lookbench list DIR N: lists them with attributes; fails unless each is there once. Other names are passed over.
 //   Its limit is the rate at which the kernel alone could do that, by this program's own processor time.
@@ -7,16 +6,12 @@
 #include <ctype.h>
 #include <dirent.h>
 #include <err.h>
-#include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
-
-enum { FILES = 500, BYTES = 4096, SECONDS = 2 };
-static char bytes[BYTES];
 
 static double now(void) {
   struct timespec t;
@@ -33,28 +28,6 @@ static const char *name(long number) {
 static void stat_one(const char *path) {
   struct stat st;
   if (lstat(path, &st)) err(1, "stat %s", path);
-}
-
-static void read_one(const char *path) {
-  int fd = open(path, O_RDONLY);
-  if (fd < 0 || read(fd, bytes, BYTES) != BYTES || close(fd)) err(1, "read %s", path);
-}
-
-static void repeat(const char *workload, void (*one)(const char *)) {
-  for (int i = 0; i < FILES; i++) one(name(i));
-  double began = now();
-  long done = 0;
-  while (now() - began < SECONDS) one(name(done++ % FILES));
-  printf("%s %.0f ops/s\n", workload, done / (now() - began));
-}
-
-static void cached(void) {
-  for (int i = 0; i < FILES; i++) {
-    int fd = creat(name(i), 0644);
-    if (fd < 0 || write(fd, bytes, BYTES) != BYTES || close(fd)) err(1, "write %s", name(i));
-  }
-  repeat("cached-stat", stat_one);
-  repeat("cached-open", read_one);
 }
 
 static void fill(long count) {
@@ -82,8 +55,7 @@ static void list(long count) {
 
 int main(int argc, char **argv) {
   if (argc > 2 && chdir(argv[2])) err(1, "%s", argv[2]);
-  if (argc == 3 && !strcmp(argv[1], "cached")) cached();
-  else if (argc == 4 && !strcmp(argv[1], "fill")) fill(atol(argv[3]));
+  if (argc == 4 && !strcmp(argv[1], "fill")) fill(atol(argv[3]));
   else if (argc == 4 && !strcmp(argv[1], "list")) list(atol(argv[3]));
-  else errx(2, "usage: lookbench cached DIR | fill DIR N | list DIR N");
+  else errx(2, "usage: lookbench fill DIR N | list DIR N");
 }

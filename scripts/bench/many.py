@@ -17,9 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from everyday import as_team_member, sync_directory
-from everyday_inputs import run
-from everyday_workloads import require
+from harness import as_team_member, require, run, sync_directory
 from leader_costs import OPERATION, Figures, Leader
 from sharing import SETTLE_S, Log, check_coherence, line
 

@@ -7,9 +7,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from compare_report import results
+from harness import print_table, results
 from leader_costs import Figures
-from streams_report import print_table
 
 PEER = "moosefs"
 NAMES = {"dfs-base": "dfs, base", "dfs": "dfs", PEER: "MooseFS 3", "cephfs": "CephFS"}

@@ -6,12 +6,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-GIB = 1 << 30
 # By program, or by SeaweedFS's subcommand.
 ROLES = {
-    "Client": {"dfs-fuse", "mfsmount", "mfsmount3", "mount"},
-    "Chunk servers": {"dfs-chunkserver", "mfschunkserver", "volume"},
-    "Masters": {"dfs-master", "mfsmaster", "master", "filer"},
+    "client": {"dfs-fuse", "mfsmount", "mfsmount3", "mount", "ceph-fuse", "glusterfs", "passthrough_ll"},
+    "gateway": {"dfs-gateway", "filer"},
+    "servers": {"dfs-chunkserver", "mfschunkserver", "volume", "ceph-osd", "glusterfsd"},
+    "masters": {"dfs-master", "mfsmaster", "master", "ceph-mds", "ceph-mon"},
 }
 TOTAL = "total"
 
@@ -72,15 +72,12 @@ class Costs:
     def of(self, role: str) -> list[Parts]:
         return [parts for process, parts in self.by_process.items() if process.startswith(role)]
 
-    def per_gib(self, role: str, moved: int) -> float:
-        """Returns the CPU seconds of all processes with the role, for each GiB that the application has moved."""
-        return sum(parts[TOTAL] for parts in self.of(role)) * GIB / moved
+    def seconds(self) -> dict[str, float]:
+        """Returns the CPU time of each role."""
+        return {role: round(sum(parts[TOTAL] for parts in self.of(role)), 2) for role in ROLES}
 
-    def busiest(self, role: str, kind: str) -> tuple[float, str]:
-        """Returns the share of the busiest part of a kind in the CPU time of the role's busiest process, and its name."""
+    def busiest(self, role: str, kind: str) -> str:
+        """Describes the busiest thread, task or lock in the role's busiest process."""
         parts = max(self.of(role), key=lambda parts: parts[TOTAL])
-        shares = ((seconds / max(parts[TOTAL], 0.01), part) for part, seconds in parts.items() if part.startswith(kind))
-        return max(shares, default=(0, ""))
-
-    def summary(self, moved: int) -> str:
-        return "CPU s/GiB: " + ", ".join(f"{role.lower()} {self.per_gib(role, moved):.2f}" for role in ROLES)
+        seconds, part = max(((seconds, part) for part, seconds in parts.items() if part.startswith(kind)), default=(0, kind))
+        return f"{part} {seconds:.3f} s of {parts[TOTAL]:.2f}"

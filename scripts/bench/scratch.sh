@@ -1,4 +1,4 @@
-# Gives a benchmark a scratch directory, and cleans up when it exits. Source it after lib.sh.
+# Gives a benchmark a scratch directory and its helper programs, and cleans up when it exits. Source it after lib.sh.
 # shellcheck shell=bash
 
 # make_scratch NAME: sets $out, and builds mdbench there. The caller sets $work while a `dfs dev` cluster runs in it.
@@ -14,6 +14,15 @@ make_scratch() {
   trap clean_up EXIT
   trap 'exit 130' INT TERM
   gcc -O2 -w -pthread -o "$out/mdbench" "${root:?}/scripts/bench/mdbench.c"
+}
+
+# Builds libfuse's passthrough_ll in $tools: what FUSE costs on a local disk.
+need_passthrough() {
+  local flags
+  need_packages gcc libc6-dev libfuse3-dev pkg-config
+  mkdir -p "${tools:?}"
+  read -ra flags < <(pkg-config --cflags --libs fuse3)
+  gcc -O2 -w -o "$tools/passthrough_ll" /usr/share/doc/libfuse3-dev/examples/passthrough_ll.c "${flags[@]}"
 }
 
 clean_up() {

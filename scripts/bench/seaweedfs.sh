@@ -18,27 +18,22 @@ weed_start() {
   seaweedfs_pids+=($!)
 }
 
-# await_seaweedfs COMMAND...: waits until the command succeeds.
-await_seaweedfs() {
-  local deadline=$((SECONDS + 90))
-  until "$@" >/dev/null; do
-    [ $SECONDS -lt $deadline ] || { tail "$seaweedfs_dir"/weed-*.log >&2; die "SeaweedFS did not start within 90 s"; }
-    sleep 0.5
-  done
-}
-
-# start_seaweedfs DIR [FILER ARGUMENT...]
+# start_seaweedfs DIR: also exports the addresses and the key of its filer and S3 server.
 start_seaweedfs() {
   local n
-  seaweedfs_dir=$1
+  export seaweedfs_dir=$1 FILER_URL=http://127.0.0.1:8888 AWS_ENDPOINT_URL=http://127.0.0.1:8333
+  export AWS_ACCESS_KEY_ID=bench AWS_SECRET_ACCESS_KEY=$SRANDOM$SRANDOM
+  jq -n '{identities: [{name: "bench", actions: ["Admin", "Read", "Write", "List"],
+    credentials: [{accessKey: env.AWS_ACCESS_KEY_ID, secretKey: env.AWS_SECRET_ACCESS_KEY}]}]}' >"$1/s3.json"
   export no_proxy='*'
   weed_start weed-master master -ip=127.0.0.1 -mdir=. -peers=none -defaultReplication=001 -volumeSizeLimitMB=4096 -telemetry=false
   for n in 1 2 3; do weed_start "weed-volume$n" volume -ip=127.0.0.1 -dir=. -port="808$n" -max=32 -master=127.0.0.1:9333; done
   weed_start weed-filer filer -ip=127.0.0.1 -master=127.0.0.1:9333 -defaultReplicaPlacement=001 \
-    -localSocket="$seaweedfs_dir/weed-filer.sock" "${@:2}"
-  await_seaweedfs curl -fs http://127.0.0.1:8888/healthz
-  await_seaweedfs has_volume_servers
-  await_seaweedfs has_volumes
+    -localSocket="$seaweedfs_dir/weed-filer.sock" -s3 -s3.config="$1/s3.json" -s3.localSocket="$1/weed-s3.sock"
+  await "SeaweedFS's filer" curl -fs $FILER_URL/healthz
+  await "SeaweedFS's S3 server" curl -fs $AWS_ENDPOINT_URL/healthz
+  await "SeaweedFS's volume servers" has_volume_servers
+  await "SeaweedFS's volumes" has_volumes
 }
 
 # The first assignment creates the volumes, on the servers that have registered by then.
@@ -50,12 +45,12 @@ has_volumes() {
     curl -fs http://127.0.0.1:9333/dir/status | jq -e '[.Topology.Layouts[]?.writables[]?] | length >= 6'
 }
 
-# mount_seaweedfs MOUNTPOINT
+# mount_seaweedfs MOUNTPOINT: the client has an empty cache, and ends with its mount.
 mount_seaweedfs() {
-  mkdir -p "$1"
-  weed_start weed-mount mount -filer=127.0.0.1:8888 -dir="$1" -replication=001 -cacheDir="$seaweedfs_dir/weed-mount" \
-    -localSocket="$seaweedfs_dir/weed-mount.sock"
-  await_seaweedfs mountpoint -q "$1"
+  local cache
+  cache=$(mktemp -d "$seaweedfs_dir/weed-mount.XXXXXX")
+  weed -logtostderr=true mount -filer=127.0.0.1:8888 -dir="$1" -replication=001 -cacheDir="$cache" -localSocket="$cache.sock" &>"$cache.log" &
+  await "SeaweedFS's mount" mountpoint -q "$1"
 }
 
 stop_seaweedfs() {

@@ -1,6 +1,6 @@
 """Measures files that two mounts use at once, and one large directory, on the system that measure.sh has started.
 
-Usage: sharing.py ENTRIES
+Usage: MOUNTS=2 SYSTEMS="dfs moosefs" scripts/bench.sh run python3 -B scripts/bench/sharing.py ENTRIES
 Reads the variables of measure.sh from the environment, prints one line for each figure, and exits if a result is wrong.
 """
 
@@ -13,9 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from everyday import as_team_member, remount, sync_directory
-from everyday_inputs import run
-from everyday_workloads import require
+from harness import as_team_member, remount, require, run, sync_directory
 
 WRITE_S = 3
 # Long enough for a writer to regain what a reader took from it.
