@@ -4,11 +4,9 @@
 cd "$root"
 need_built_tool cargo-deny
 "$tools/cargo-deny" --log-level error check bans licenses sources
-# `scripts/check-dependencies.sh --fetch` downloads the RustSec database. Without it, an earlier download is used.
-if [ "${1:-}" = --fetch ]; then
-  "$tools/cargo-deny" --log-level error check advisories
-elif compgen -G "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs/advisory-db-*" >/dev/null; then
-  "$tools/cargo-deny" --log-level error check --disable-fetch advisories
+timeout 60 "$tools/cargo-deny" --log-level error fetch db || say "cannot download the RustSec database"
+if compgen -G "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs/advisory-db-*/crates" >/dev/null; then
+  "$tools/cargo-deny" --log-level error --offline check advisories
 else
-  say "ADVISORIES WERE NOT CHECKED: this machine has no RustSec database; run scripts/check-dependencies.sh --fetch"
+  say "ADVISORIES WERE NOT CHECKED: this machine has no earlier download of the RustSec database either"
 fi

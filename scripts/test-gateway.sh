@@ -6,7 +6,7 @@
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems and act as other users"
-need_packages fuse3 acl attr curl procps openssl restic s3cmd s3fs unzip chromium firefox-esr fonts-dejavu-core python3-venv
+need_packages fuse3 acl attr curl procps openssl restic s3cmd s3fs strace unzip chromium firefox-esr fonts-dejavu-core python3-venv
 need_servers nginx-light caddy
 command -v java >/dev/null || need_packages default-jre-headless
 need_fuse

@@ -9,11 +9,12 @@
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-parts=(simulator scale conversions btrfs protected mutations differential histories histories_6_1 caches writebehind upgrades mirrors kernels release
-  stress databases applications restarts gateway kubernetes reexports encryption systemd install rustdoc)
+parts=(scenarios simulator scale conversions btrfs protected mutations differential histories histories_6_1 caches writebehind upgrades mirrors kernels release
+  stress databases applications restarts limits gateway kubernetes reexports encryption systemd install rustdoc)
 
 long_tests() { test_cargo test --profile dev --workspace --locked --quiet "$@"; }
 
+part_scenarios() { scripts/test.sh long; }
 part_simulator() {
   local simulate=("$bin/simulate" --keep-going --seed "$seed")
   "${simulate[@]}" --seeds 1950
@@ -79,6 +80,12 @@ part_stress() { scripts/stress.sh; }
 part_databases() { MASTERS=3 scripts/databases.sh 6; }
 part_applications() { scripts/test-applications.sh --seed "$seed" --minutes 60; }
 part_restarts() { DFS_RESTARTS=200 long_tests --test faults -- --test-threads 1 restart::load; }
+part_limits() {
+  long_tests --test faults -- --ignored --nocapture --test-threads 1 restart::limits::
+  for distinct in 1 200000; do
+    DFS_OPEN_FILES=1048576 DFS_DISTINCT_FILES=$distinct long_tests --test faults -- --nocapture many_open_files_stay_open
+  done
+}
 part_gateway() {
   scripts/test-gateway.sh long_webhdfs.py
   scripts/test-gateway.sh long_uploads.py

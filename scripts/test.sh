@@ -3,14 +3,14 @@
 # Usage: scripts/test.sh          the short run: the core crates' tests, 20 simulator seeds, and 25 tests of real clusters, most with faults
 #        scripts/test.sh rest     checks and lints; the other Rust tests; 180 more seeds; the POSIX suites, databases, the gateway, the
 #                                 CSI driver and compatibility
-#        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the longest
-#                                 fault tests, scenarios in the production configuration, applications under faults, and load
+#        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, and load
+#        scripts/test.sh long     the Rust tests that take a minute or more each; a part of scripts/test-long.sh
 #        scripts/test.sh quick    for each commit: formatting, linters, layers, the product crates' tests and 50 simulator seeds
 #        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
 # .ci/run runs the first three. scripts/test-long.sh has the runs that do not fit into CI.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-[[ $* =~ ^(|rest|system|quick|quick\ [[:alnum:]_:-]+)$ ]] || die "usage: scripts/test.sh [rest | system | quick [CRATE | NAME]]"
+[[ $* =~ ^(|rest|system|long|quick|quick\ [[:alnum:]_:-]+)$ ]] || die "usage: scripts/test.sh [rest | system | long | quick [CRATE | NAME]]"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
 need_fuse
 need_packages gcc libc6-dev
@@ -169,7 +169,7 @@ short_tests() {
   hear_of_all
   say "left out"
   echo "scripts/test.sh rest      lints, most tests with real processes, more seeds, the POSIX suites, databases, the gateway, the CSI driver"
-  echo "scripts/test.sh system    packages and the manual under systemd, Spark, the file browser, applications under faults"
+  echo "scripts/test.sh system    packages and the manual under systemd, Spark and the file browser"
   echo "scripts/test-long.sh      the long runs before a release"
 }
 
@@ -199,9 +199,6 @@ system_tests() {
   # What was built is packed; a release build would take longer than the rest of it.
   beside packages scripts/test-systemd.sh prepare
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
-  stage long-tests rust_tests system
-  beside applications scripts/test-applications.sh
-  beside production rust_tests production
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: it asserts that the link limits a stream, and not the processors.
@@ -210,6 +207,11 @@ system_tests() {
   stage machines scripts/test-systemd.sh five
   # Runs alone: other load would move the bottlenecks that it sets up.
   stage load-adaptive-replication scripts/test-load.sh
+}
+
+long_tests() {
+  local elsewhere='default() | test(/::(timed|long_link)_/) | binary(faults) & test(/^matrix::/)'
+  stage long-tests rust_tests default --ignore-default-filter --filterset "not ($elsewhere)"
 }
 
 if [ $# = 0 ]; then

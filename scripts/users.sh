@@ -22,14 +22,8 @@ stop_shared() {
   [ $code = 0 ] || tail -n 15 "$work"/*.log >&2
   { jobs -p | xargs -r kill -KILL; wait; } 2>/dev/null
   umount --lazy --quiet "$work/second" 2>/dev/null
-  [ -z "${fusectl:-}" ] || umount --lazy "$fusectl"
   (exit $code)
   stop_cluster
-}
-
-# Mounts fusectl, as systemd does at boot.
-need_fusectl() {
-  mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none "${fusectl:=/sys/fs/fuse/connections}"
 }
 
 # mount_as NAME [TOKEN OPTION...]: joins a client, and mounts it on $work/NAME.

@@ -46,7 +46,7 @@ pub fn share(cluster: &ClusterArgs, command: options::share::Command, json: bool
     run(cluster, async |cluster| share::run(cluster, command, json).await).map_err(explain_missing_target)
 }
 
-/// Other `dfs` commands take paths on a mount, which makes such a path the likely mistake.
+/// Adds advice to the error for a share's missing target. The likely mistake is a path on a mount, as other `dfs` commands take.
 fn explain_missing_target(error: anyhow::Error) -> anyhow::Error {
     match error.downcast_ref() {
         Some(shares::Error::Target(cause)) if cause.errno() == libc::ENOENT => {

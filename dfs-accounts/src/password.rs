@@ -18,7 +18,7 @@ use crate::secret;
 pub const LENGTH_MAX: usize = 1024;
 /// Failed attempts within [`WINDOW`] after which one account or link refuses further ones.
 const FAILURES_PER_SUBJECT: u32 = 10;
-/// The same for one client address. Several users can share an address.
+/// Failed attempts within `WINDOW` after which one client address is refused. Several users can share an address.
 const FAILURES_PER_ADDRESS: u32 = 50;
 const WINDOW: Duration = Duration::from_secs(60);
 const COUNTERS_MAX: usize = 65_536;

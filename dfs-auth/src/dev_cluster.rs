@@ -103,7 +103,7 @@ fn cluster_of(process: &Path, addresses: &[String]) -> Option<PathBuf> {
     let value = |flag: &str| words().skip_while(|word| *word != flag).nth(1);
     let lists = ["--listen", "--unix", "--master"].into_iter().filter_map(|flag| value(flag)?.to_str());
     lists.flat_map(|list| list.split(',')).find(|address| addresses.iter().any(|ours| ours == address))?;
-    // That file is DIR/run/NAME.ready.
+    // A dev cluster's port file is `DIR/run/NAME.ready`.
     let dir = Path::new(value("--port-file")?).ancestors().nth(2)?;
     (dir.is_absolute() && dir.join(SPEC).exists()).then(|| dir.to_owned())
 }

@@ -119,7 +119,7 @@ impl<D: Disk> Writer<D> {
         self.capacity
     }
 
-    /// Returns whether the room that is left is no more than an eviction leaves.
+    /// Returns whether the free capacity is under two segments, which is no more than an eviction leaves.
     #[must_use]
     pub fn is_nearly_full(&self) -> bool {
         let (bytes, records) = self.segment_size();
@@ -250,7 +250,7 @@ impl<D: Disk> Writer<D> {
             || self.admission.admits(miss, index.usage().records, index.tick(), used)
     }
 
-    /// Evicts segments until there is room. Returns whether it has evicted any.
+    /// Evicts segments until `bytes` and `records` fit. Returns whether it has evicted any.
     fn make_room(&mut self, bytes: u64, records: u64) -> io::Result<bool> {
         let mut has_evicted = false;
         while !self.has_room(bytes, records) {

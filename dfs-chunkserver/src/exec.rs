@@ -398,7 +398,7 @@ fn digest<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
 
 fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
     if !store.is_on_disk(chunk) {
-        // An open descriptor may still read a file that would be gone after a restart.
+        // The replica's file is gone from the disk. An open descriptor could still read it, but only until a restart.
         return DiskDone::Failed(DiskFault::Missing);
     }
     let examine = || -> Result<DiskDone, StoreError> {

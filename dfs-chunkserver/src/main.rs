@@ -81,6 +81,7 @@ fn list_headers() -> ExitCode {
 }
 
 fn start(config: Config, settings: Settings<Args>) -> anyhow::Result<()> {
+    reload::ignore_hangup();
     descriptors::init();
     // Must precede the first thread, which inherits the setting.
     memory::register_io_flusher();

@@ -48,11 +48,11 @@ pub(crate) struct Target {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Needs {
     Reports,
-    /// Those of its user on a path, which a mount can provide.
+    /// The calling user's rights on a path, which a mount can provide.
     User,
     /// Access to file data, which takes an admin or client credential.
     Files,
-    /// The same, and root's rights whichever user runs the command. The credential must not squash root.
+    /// Access to file data with root's rights, whichever user runs the command. The credential must not squash root.
     Root,
 }
 
@@ -136,9 +136,9 @@ impl Target {
                 shown(path),
                 shown(&mount.at)
             ),
-            // The table lacks mounts of other namespaces, and the `subtype` option changes the type.
+            // A dfs mount is not found if it is in another namespace or has the `subtype` option. With `--master`, accept any FUSE mount.
             None => ensure!(
-                self.master.is_some() && rustix::fs::statfs(path)?.f_type == libc::FUSE_SUPER_MAGIC,
+                self.master.is_some() && mounts::is_fuse(path),
                 "{} is not on a dfs mount",
                 shown(path)
             ),
@@ -175,9 +175,10 @@ impl Target {
     }
 
     fn leader(&self, path: Option<&Path>) -> anyhow::Result<Leader> {
+        // The table lacks the mounts of other namespaces, which `--master` makes usable.
+        let is_usable = |path: &Path| self.master.is_some() && (path.is_symlink() || mounts::is_fuse(path));
         let mount = match path.map(mounts::containing) {
-            // The table lacks the mounts of other namespaces, which `--master` makes usable.
-            Some(Err(_)) if self.master.is_some() => None,
+            Some(Err(_)) if path.is_some_and(is_usable) => None,
             other => other.transpose()?,
         };
         let key = mount.as_ref().map(|mount| mount.at.clone());

@@ -142,7 +142,7 @@ impl Report {
         Ok(rows)
     }
 
-    /// With `--older`, sums the row's unchanged inodes. Returns how many directories below it the caller may not list.
+    /// Sums the row's inodes that are older than `--older`, if given. Returns how many directories below it the caller may not list.
     fn walk(&self, conn: &Connection, row: &mut Row) -> anyhow::Result<u64> {
         let Some(before) = self.changed_before else { return Ok(0) };
         let (mut sum, mut linked, mut unreadable) = (Usage::default(), BTreeSet::new(), 0);

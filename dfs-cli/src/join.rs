@@ -125,11 +125,25 @@ fn reserve(path: &Path) -> anyhow::Result<std::fs::File> {
         Err(error) => return Err(error.into()),
     }
     let dir = secret_file::parent(&path);
+    restore_chunk_server_home(dir)?;
     secret_file::create_dir(dir)?;
     let mut probe = tempfile::tempfile_in(dir)?;
     probe.write_all(&[0; SPACE_NEEDED])?;
     probe.sync_all()?;
     Ok(probe)
+}
+
+/// Creates the home of the chunk server's user for that user, if it is missing and `dir` is in it. The service could not enter
+/// one of root's, and systemd corrects only the directories below it.
+fn restore_chunk_server_home(dir: &Path) -> anyhow::Result<()> {
+    if let Some(user) = nix::unistd::User::from_name("dfs-chunkserver").ok().flatten()
+        && dir.starts_with(&user.dir)
+        && !user.dir.exists()
+    {
+        secret_file::create_dir(&user.dir)?;
+        std::os::unix::fs::chown(&user.dir, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
+    }
+    Ok(())
 }
 
 fn store(joined: &Joined, path: &Path) -> std::io::Result<()> {
@@ -197,7 +211,7 @@ fn advise(role: PrincipalRole, path: &Path, masters: &MasterList) {
     }
 }
 
-/// A credential gets the owner of its directory, which is root if the service's package is not installed yet.
+/// Advises a change of owner if root owns the credential. It gets its directory's owner: root, until the service's package is installed.
 fn advise_owner(path: &Path, user: &str) {
     if path.metadata().is_ok_and(|file| file.uid() == 0) {
         say!(

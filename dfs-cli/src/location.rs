@@ -64,9 +64,8 @@ impl<'a> Resolver<'a> {
         }
         let (dir, rest) = walk::split(&absolute, follows).with_context(|| shown(path))?;
         // The table lacks the mounts of other namespaces, which `--master` makes usable.
-        let is_fuse = || rustix::fs::statfs(&dir).is_ok_and(|stats| stats.f_type == libc::FUSE_SUPER_MAGIC);
         let mount = mounts::innermost(&mounts, &dir);
-        let is_usable = mount.is_some() || (self.target.master.is_some() && is_fuse());
+        let is_usable = mount.is_some() || (self.target.master.is_some() && mounts::is_fuse(&dir));
         ensure!(is_usable, "{} is not on a dfs mount", shown(path));
         let (conn, top) = (self.connection(&dir, mount)?, mount.map_or(&dir, |mount| &mount.at).clone());
         Ok(Location { target: self.target, conn, given: path.to_owned(), top, dir, rest })

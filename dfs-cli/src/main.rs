@@ -104,8 +104,9 @@ enum Command {
     Sync(sync::Args),
     /// Load files into a mount's disk cache, or check or evict them
     ///
-    /// The mount needs the option cachedir. Directories are walked with your rights. Symbolic links and other mounts inside
-    /// them are skipped. Exit code: 0 all data is cached (or was evicted), 1 otherwise.
+    /// The mount needs the option cachedir. Directories are walked with your rights, and symbolic links are followed. Special
+    /// files and other filesystems are named and skipped. Exit code: 0 all data on dfs is cached (or was evicted),
+    /// 1 otherwise, and also for a broken link, or if only skipped paths were found.
     Warm(warm::Args),
     /// Show the size, hits and misses of a mount's disk cache
     Cache(cache::Args),

@@ -32,7 +32,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: TargetArgs,
         /// The greatest acceptable age of the last copy, counted from its snapshot at the source
-        #[arg(long, value_name = "DURATION", default_value = "26h", value_parser = values::seconds)]
+        #[arg(long, value_name = "DURATION", default_value = "26h", value_parser = values::duration)]
         max_age: Duration,
     },
     /// Compare a copy with the source's snapshot, byte for byte
@@ -49,7 +49,7 @@ pub(crate) enum Command {
 pub(crate) struct TargetArgs {
     /// The directory that holds the copies: a path on a dfs mount, or MASTERS:/PATH with --credential
     target: OsString,
-    /// How long to wait for a cluster that does not respond
+    /// How long to wait for a cluster that does not respond. A bare number is seconds
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = timeout)]
     timeout: Duration,
 }

@@ -1,4 +1,4 @@
-//! This machine's mounts.
+//! Finds this machine's dfs mounts, and asks their clients for the masters, credential and inode numbers.
 
 use std::ffi::OsString;
 use std::fs::Metadata;
@@ -14,16 +14,16 @@ use rustix::io::Errno;
 
 use crate::output::shown;
 
-/// A client answers this extended attribute with its master addresses.
+/// The extended attribute in which a client reports its master addresses.
 const MASTER_XATTR: &str = "system.dfs.master";
-/// The same for the path of its credential, or `none`.
+/// The extended attribute with the path of the client's credential, or `none`.
 const CREDENTIAL_XATTR: &str = "system.dfs.credential";
-/// The same for the cluster's inode number of its root.
+/// The extended attribute with the cluster's inode number of the mount's root.
 const ROOT_XATTR: &str = "system.dfs.root";
-/// The same for the cluster's number of any inode.
+/// The extended attribute with the cluster's number of any inode.
 const INODE_XATTR: &str = "system.dfs.inode";
 const XATTR_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same if the mount table already has an address.
+/// The timeout for reading `MASTER_XATTR` if the mount table already has an address to fall back on.
 const XATTR_TIMEOUT_SHORT: Duration = Duration::from_millis(250);
 
 /// Returns the cluster's number of a path in a snapshot. `stat` is that of the path, or of its target if it is followed.
@@ -144,6 +144,11 @@ pub(crate) fn containing(path: &Path) -> anyhow::Result<Mount> {
     }
     let resolved = std::fs::canonicalize(path).with_context(|| shown(path))?;
     innermost(&mounts, &resolved).cloned().with_context(|| format!("{} is not on a dfs mount", shown(path)))
+}
+
+/// Returns whether `path` may be on a dfs mount that the table lacks, such as one of another namespace.
+pub(crate) fn is_fuse(path: &Path) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|stats| stats.f_type == libc::FUSE_SUPER_MAGIC)
 }
 
 fn from_entry(Entry { at, device: (major, minor), fs_type, source, .. }: Entry) -> Mount {

@@ -25,7 +25,7 @@ pub(crate) struct Args {
     #[arg(long, requires = "bearer")]
     metrics_only: bool,
     /// How long the login or token lasts (default: 12h for a login, 365d for a token)
-    #[arg(long = "for", value_name = "DURATION", value_parser = values::seconds)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = values::duration)]
     lifetime: Option<Duration>,
     /// Print the certificate of the cluster's CA as PEM, for HTTPS clients
     #[arg(long, conflicts_with_all = ["bearer", "lifetime"])]

@@ -1,15 +1,19 @@
 //! `dfs quota`: shows and sets the limits of directories, users and groups.
 
 use std::cmp::Reverse;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use anyhow::Context;
 use clap::{ArgGroup, Subcommand};
+use dfs_proto::ids::Ino;
 use dfs_proto::protect::{Limit, ListQuotas, QuotaReport, SetQuota, Subject};
+use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
+use rustix::process::{getegid, geteuid, getgroups};
 
-use crate::connect::{Connection, Refused, Target};
+use crate::connect::{Connection, Refused, Target, status_of};
 use crate::location::Resolver;
 use crate::output::{Table, Tone, bytes, from_root, print_json, say, shown, warn};
 use crate::values::{Bound, bound};
@@ -29,7 +33,11 @@ pub(crate) enum Command {
         #[arg(long, group = "limits", value_name = "COUNT|none", value_parser = inode_limit)]
         inodes: Option<Bound>,
     },
-    /// Show usage and limits. For a directory, also show the quotas above it
+    /// Show usage and the quotas that apply
+    ///
+    /// For a path, these are the quotas of the directories above it, of its owner and group, and of your user and groups. The
+    /// default is the working directory, if that is on dfs, and any other quota that is nearly full.
+    #[command(mut_group("SubjectArgs", |group| group.required(false)))]
     Show(SubjectArgs),
     /// Remove both limits
     Remove(SubjectArgs),
@@ -47,7 +55,7 @@ pub(crate) enum Command {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct SubjectArgs {
-    /// A directory on a dfs mount
+    /// A directory on a dfs mount. `show` also takes a file
     path: Option<PathBuf>,
     /// A user name or ID
     #[arg(long, value_parser = accounts::uid)]
@@ -78,6 +86,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::Remove(subject) => {
             set(target, &select(target, subject)?, Some(Bound(None)), Some(Bound(None)))
         }
+        Command::Show(SubjectArgs { path, user: None, group: None }) => show(target, path.as_deref()),
         Command::Show(subject) => print(target, &select(target, subject)?.quotas()?),
         Command::List { users: true, .. } => list_owners(target, Subject::User(0)),
         Command::List { groups: true, .. } => list_owners(target, Subject::Group(0)),
@@ -145,18 +154,64 @@ fn set(
     Ok(())
 }
 
-fn list(target: &Target) -> anyhow::Result<()> {
-    let (conn, mut quotas, mut after) = (connect(target)?, Vec::new(), None);
+/// Shows the quotas that can stop a write to `named`, or without that any write of the caller.
+fn show(target: &Target, named: Option<&Path>) -> anyhow::Result<()> {
+    let groups = getgroups()?.into_iter().chain([getegid()]).map(|gid| Subject::Group(gid.as_raw()));
+    let mut owners: Vec<Subject> = groups.chain([Subject::User(geteuid().as_raw())]).collect();
+    let here = Some(Path::new(".")).filter(|here| named.is_none() && mounts::containing(here).is_ok());
+    let (conn, mut quotas) = if let Some(path) = named.or(here) {
+        let location = Resolver::new(target).follow(path)?;
+        let stat = location.path().metadata().with_context(|| shown(path))?;
+        location.require_live()?;
+        let subject = Subject::Directory(location.inode_at(&location.dir)?);
+        let selected = Selected { conn: location.conn, subject, label: shown(path) };
+        let quotas = selected.quotas()?;
+        let (user, group) = (Subject::User(stat.uid()), Subject::Group(stat.gid()));
+        // A write counts against the file's owner and group, not against the writer.
+        let charged = [
+            (user, !stat.is_dir(), "owner"),
+            (group, !stat.is_dir() || stat.mode() & libc::S_ISGID != 0, "group"),
+        ];
+        for (subject, _, role) in charged.into_iter().filter(|(_, is_charged, _)| *is_charged) {
+            let read = selected.conn.call_protect(&ListQuotas::Of(subject));
+            if read.is_err_and(|error| status_of(&error) == Some(Status::NotPermitted)) {
+                warn(&format!("dfs: you may not see whether the {role} of {} has a quota", selected.label));
+            }
+        }
+        owners.extend([user, group]);
+        (selected.conn, quotas)
+    } else {
+        (Rc::new(connect(target)?), Vec::new())
+    };
+    let after = named.map(|_| Subject::Directory(Ino(u64::MAX)));
+    let mut others = visible(&conn, after)?;
+    others.retain(|other| quotas.iter().all(|quota| quota.subject != other.subject));
+    quotas.extend(others.extract_if(.., |other| owners.contains(&other.subject)));
+    quotas.extend(others.into_iter().filter(|other| named.is_none() && is_nearly_full(other)));
+    if quotas.is_empty() && !target.json {
+        say!("Your user and groups have no quota. For those of a directory, run `dfs quota show DIR`.");
+        return Ok(());
+    }
+    print(target, &quotas)
+}
+
+/// Returns the quotas that the caller may see, of directories first.
+fn visible(conn: &Connection, mut after: Option<Subject>) -> anyhow::Result<Vec<QuotaReport>> {
+    let mut quotas = Vec::new();
     loop {
         let page = conn.call_protect(&ListQuotas::All { after }).context("cannot list the quotas")?;
         quotas.extend(page.quotas);
         after = page.next;
         if after.is_none() {
-            break;
+            return Ok(quotas);
         }
     }
+}
+
+fn list(target: &Target) -> anyhow::Result<()> {
+    let mut quotas = visible(&connect(target)?, None)?;
     if quotas.is_empty() && !target.json {
-        say!("No quotas. Set one with `dfs quota set PATH --bytes 10G`.");
+        say!("No quotas that you may see. Root sets one with `dfs quota set PATH --bytes 10G`.");
         return Ok(());
     }
     quotas.sort_by(|a, b| {
@@ -179,6 +234,12 @@ fn list_owners(target: &Target, first: Subject) -> anyhow::Result<()> {
 fn is_full(QuotaReport { limit, usage, .. }: &QuotaReport) -> bool {
     limit.bytes.is_some_and(|most| usage.bytes >= most)
         || limit.inodes.is_some_and(|most| usage.inodes >= most)
+}
+
+/// Returns whether at most a tenth is left, or the MiB below the limit in which a write can be refused.
+fn is_nearly_full(QuotaReport { limit, usage, .. }: &QuotaReport) -> bool {
+    limit.bytes.is_some_and(|most| most.saturating_sub(usage.bytes) <= (most / 10).max(1 << 20))
+        || limit.inodes.is_some_and(|most| most.saturating_sub(usage.inodes) <= most / 10)
 }
 
 fn print(target: &Target, quotas: &[QuotaReport]) -> anyhow::Result<()> {

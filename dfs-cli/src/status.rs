@@ -126,7 +126,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         ));
     }
     if report.servers_waiting > 0 {
-        // These figures would treat the waiting servers as lost.
+        // Omit the space and redundancy lines, which would count the servers that wait to register as lost.
         lines.retain(|(label, ..)| {
             !["  mirrors", "space", "  below goal", "  unavailable", "redundancy"].contains(label)
         });

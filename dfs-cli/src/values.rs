@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 pub(crate) use dfs_daemon::master_options::advertised;
+pub(crate) use dfs_manage::storage::age as duration;
 use dfs_proto::security::CREDENTIAL_NAME_MAX;
 use dfs_proto::values::{self, BadValue};
 

@@ -14,7 +14,7 @@ use dfs_manage::progress::Progress;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use self::files::{Failures, Listed};
+use self::files::{Listed, Reported};
 use crate::clock::Deadline;
 use crate::output::{bytes, counted, print_json, say};
 use crate::{cache, values};
@@ -39,7 +39,7 @@ pub(crate) struct Args {
     #[arg(long)]
     evict: bool,
     /// How long to wait for recently written files to become cacheable, such as 2m
-    #[arg(long, value_name = "TIME", default_value = "0", value_parser = values::seconds, conflicts_with_all = ["check", "evict"])]
+    #[arg(long, value_name = "TIME", default_value = "0", value_parser = values::duration, conflicts_with_all = ["check", "evict"])]
     wait: Duration,
     /// The files, or parts of a large file, to work on at once
     #[arg(long, short, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
@@ -53,25 +53,36 @@ struct Totals {
     /// In the cache before the command.
     cached_bytes: u64,
     fetched_bytes: u64,
-    /// Not in the cache after the command, although they could be.
+    /// Bytes that could be cached, but are not in the cache after the command.
     missing_bytes: u64,
     uncacheable_bytes: u64,
     /// The paths that could not be listed, opened or read.
     failures: u64,
+    /// The paths that lead to no data on dfs.
+    skipped: u64,
 }
 
 pub(crate) fn run(args: &Args, json: bool) -> anyhow::Result<()> {
     let roots = files::roots(&args.paths, args.from_list.as_deref())?;
-    let failures = Failures::default();
-    let (mount, listed) = files::list(&roots, &failures)?;
+    let mount = files::mount(&roots)?;
     let action = match (args.check, args.evict) {
         (true, _) => Action::Check,
         (_, true) => Action::Evict,
         _ => Action::Fetch,
     };
-    // This also keeps the files' cached parts from being evicted for their other parts.
-    let mut totals = pass(&listed, Action::Check, args.jobs, &failures);
-    let status = cache::status(&mount)?;
+    let deadline = Deadline::after(args.wait.min(WAIT_MAX));
+    let (listed, mut totals, failures, skipped) = loop {
+        // The writers that are awaited can add data, and add or rename files.
+        let (failures, skipped) = (Reported::default(), Reported::default());
+        let listed = files::list(mount, &roots, &failures, &skipped)?;
+        // This also keeps the files' cached parts from being evicted for their other parts.
+        let totals = pass(&listed, Action::Check, args.jobs, &failures);
+        if totals.uncacheable_bytes == 0 || deadline.passed() {
+            break (listed, totals, failures, skipped);
+        }
+        std::thread::sleep(WAIT_PAUSE);
+    };
+    let status = cache::status(mount)?;
     if let Some(problem) = status.problem.as_ref().filter(|_| status.capacity_bytes == 0) {
         bail!("the cache in {} is not usable: {problem}", status.directory);
     }
@@ -80,27 +91,23 @@ pub(crate) fn run(args: &Args, json: bool) -> anyhow::Result<()> {
         Action::Evict => totals = pass(&listed, action, args.jobs, &failures),
         Action::Fetch => totals = fetch(args, (&listed, &failures), &status, totals)?,
     }
-    totals.failures = failures.count();
+    (totals.failures, totals.skipped) = (failures.print(), skipped.print());
     if json {
         print_json(&totals)?
     } else {
         print(&totals, action)
     }
-    check(&totals, action, cache::status(&mount)?.problem)
+    check(&totals, action, cache::status(mount)?.problem)
 }
 
 /// Fetches what a check, whose result is `before`, has found missing.
 fn fetch(
     args: &Args,
-    (listed, failures): (&[Listed], &Failures),
+    (listed, failures): (&[Listed], &Reported),
     status: &CacheStatus,
     before: Totals,
 ) -> anyhow::Result<Totals> {
-    let (deadline, mut now) = (Deadline::after(args.wait.min(WAIT_MAX)), before);
-    while now.uncacheable_bytes > 0 && !deadline.passed() {
-        std::thread::sleep(WAIT_PAUSE);
-        now = pass(listed, Action::Check, args.jobs, failures);
-    }
+    let mut now = before;
     let needed = now.cached_bytes + now.missing_bytes;
     let needed = if needed > status.capacity_bytes {
         needed.min(listed.iter().map(Listed::allocated).sum())
@@ -127,7 +134,7 @@ fn fetch(
 }
 
 /// Applies an action to all files.
-fn pass(listed: &[Listed], action: Action, jobs: u16, failures: &Failures) -> Totals {
+fn pass(listed: &[Listed], action: Action, jobs: u16, failures: &Reported) -> Totals {
     let verb = match action {
         Action::Fetch => "fetching",
         Action::Check => "checking",
@@ -157,7 +164,7 @@ fn pass(listed: &[Listed], action: Action, jobs: u16, failures: &Failures) -> To
         fetched_bytes,
         missing_bytes,
         uncacheable_bytes,
-        failures: 0,
+        ..Totals::default()
     }
 }
 
@@ -183,6 +190,12 @@ fn print(totals: &Totals, action: Action) {
         ),
         Action::Evict => say!("{files}: evicted {cached}"),
     }
+    if action == Action::Evict && uncacheable_bytes > 0 {
+        say!("skipped {}, which cannot be cached or evicted now", bytes(uncacheable_bytes));
+    }
+    if totals.skipped > 0 {
+        say!("skipped {} without data on dfs", counted(totals.skipped, "path", "paths"));
+    }
 }
 
 /// Fails unless the action has reached its goal for all data.
@@ -190,6 +203,9 @@ fn check(totals: &Totals, action: Action, problem: Option<String>) -> anyhow::Re
     let mut reasons = Vec::new();
     if totals.failures > 0 {
         reasons.push(format!("{} failed", counted(totals.failures, "path", "paths")));
+    }
+    if totals.skipped > 0 && totals.files == 0 {
+        reasons.push("no path leads to a file on this mount".to_owned());
     }
     if action != Action::Evict && totals.missing_bytes > 0 {
         let why = match problem {

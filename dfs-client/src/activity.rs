@@ -25,10 +25,10 @@ const PAUSE_SHORT: Duration = Duration::from_millis(100);
 const PAUSE_LONG: Duration = Duration::from_millis(400);
 /// Bounds a pause that the master demands.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// For this long after the recall of a directory or the loss of the link, the calls concerned are hurried.
+/// For this long after a directory's recall or the loss of the master link, the affected calls wait for at most `HURRIED_WAIT`.
 const HURRY: Duration = Duration::from_secs(2);
-/// A waiting call can hold kernel locks that an invalidation needs. It is then hurried: it waits for at most this long, and its user
-/// pays afterwards.
+/// The longest rate-limit wait of a call that may hold kernel locks which an invalidation needs. The user's later calls make up for the
+/// shorter wait.
 const HURRIED_WAIT: Duration = Duration::from_millis(50);
 /// The state of a user is dropped after this long without a call.
 const IDLE: Duration = Duration::from_secs(10);
@@ -84,7 +84,7 @@ struct State {
     gates: BTreeMap<u32, [Option<Gate>; 2]>,
     transfers: BTreeMap<Actor, Transfers>,
     jobs: BTreeSet<String>,
-    /// Until when the changes in each directory are hurried. `None` stands for all calls.
+    /// Until when the rate-limit waits of changes in each directory are shortened. The key `None` applies to all calls.
     hurried: BTreeMap<Option<Ino>, Instant>,
     /// The files whose pages the kernel is invalidating, once for each invalidation.
     invalidating: Vec<Ino>,
@@ -216,7 +216,7 @@ impl Activity {
         })
     }
 
-    /// Hurries the changes in a recalled directory. `None` stands for all calls.
+    /// Shortens the rate-limit waits of changes in a recalled directory, or with `None` those of all calls.
     pub(crate) fn hurry(&self, ino: Option<Ino>) {
         if self.has_limits() {
             self.state.lock().hurried.insert(ino, Instant::now() + HURRY);

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 pub(crate) use self::attrs::{Bare, has_nothing_to_lose};
 pub(crate) use self::page::Page;
-pub use self::page::{FRESH, LISTING_LEFT};
+pub use self::page::{COOKIE_GROUP_BITS, FRESH, LISTING_LEFT};
 
 use self::attrs::AttrCache;
 use self::invalidate::CallbackAcks;

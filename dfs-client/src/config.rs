@@ -57,6 +57,8 @@ pub struct Config {
     pub idle_grants: usize,
     /// The most closed files whose unsynced writes are tracked. Beyond that, the client syncs the oldest.
     pub owed_files: usize,
+    /// The most handles, locks or synced chunks in one request. The master serves nobody else while it applies them.
+    pub items_per_request: usize,
     pub hedging: Hedging,
 }
 
@@ -95,6 +97,7 @@ impl Config {
             idle_grants: 4096,
             // About 8 MiB.
             owed_files: 1 << 16,
+            items_per_request: 8192,
             hedging: Hedging::default(),
         }
     }

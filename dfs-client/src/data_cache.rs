@@ -42,13 +42,13 @@ pub enum WarmAction {
 /// The bytes of a range, by their state. Holes do not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Warmed {
-    /// They were cached before the call.
+    /// Bytes that were cached before the call.
     pub cached: u64,
-    /// The call has cached them.
+    /// Bytes that the call has cached.
     pub fetched: u64,
-    /// They could be cached, but are not.
+    /// Bytes that could be cached, but are not.
     pub missing: u64,
-    /// Their chunk is not finalized, or their file is shared with a writer.
+    /// Bytes whose chunk is not finalized, or whose file is shared with a writer.
     pub uncacheable: u64,
 }
 

@@ -62,7 +62,7 @@ struct State {
     wall: WallClock,
     /// The end of the last renewal. The tables may be used only until then.
     renewed_until: Micros,
-    /// When the tables last answered a call.
+    /// When a call was last served from the cached directory tables.
     used: Micros,
     /// When an application last opened a file for reading.
     opened: Micros,

@@ -98,6 +98,7 @@ impl<N: Net> Shared<N> {
                 let notice: QuotaNotice = frame.decode()?;
                 if !notice.chunks.is_empty() {
                     self.chunks.relocated(&notice.chunks);
+                    self.io.join_crowds();
                 }
                 if notice.rate_limits {
                     self.env.activity.refetch_limits();

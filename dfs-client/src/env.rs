@@ -40,7 +40,7 @@ pub(crate) struct Env<N: Net> {
 }
 
 impl<N: Net> Env<N> {
-    /// Must run within a tokio runtime.
+    /// Creates the environment on the current tokio runtime, and panics outside one.
     pub(crate) fn new(config: Config, net: N, upcalls: SharedUpcalls) -> Env<N> {
         Env {
             runtime: tokio::runtime::Handle::current(),

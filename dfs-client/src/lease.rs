@@ -170,13 +170,18 @@ impl Leases {
         LeaseStamp { count: self.count, until }
     }
 
-    pub(crate) fn is_called_back(&self, ino: Ino, told: LeaseStamp) -> bool {
+    fn is_called_back(&self, ino: Ino, told: LeaseStamp) -> bool {
         self.is_overtaken(&self.called, ino, told) || self.is_overtaken(&self.busy, ino, told)
     }
 
     /// Returns whether a callback in `by`, or the revocation of all leases, came after the request.
     fn is_overtaken(&self, by: &Marks<u64>, ino: Ino, told: LeaseStamp) -> bool {
         told.count < self.floor || by.last(ino).is_some_and(|last| last > told.count)
+    }
+
+    /// Returns whether this client or another has changed the inode since the request that has this stamp.
+    pub(crate) fn is_changed_since(&self, ino: Ino, told: LeaseStamp) -> bool {
+        self.is_called_back(ino, told) || self.last_change(ino) > Some(told.count)
     }
 
     pub(crate) fn trust(&self, ino: Ino, told: LeaseStamp, now: Micros) -> Duration {
@@ -246,7 +251,7 @@ impl Leases {
         // A read-only workload changes nothing and may get no callback for days, so the marks must also age here.
         self.age(now);
         if !self.is_called_back(dir, told) {
-            // Their old times must not replace those that a kernel caches from now on.
+            // The attributes kept for permission checks have old times, which must not replace those that a kernel caches from now on.
             self.permissions.remove(dir);
         }
         if told != LeaseStamp::default() && self.dirs.last(dir).is_none_or(|last| last.until < told.until) {

@@ -75,6 +75,8 @@ mod permission;
 mod rng;
 mod split;
 
+#[doc(hidden)]
+pub use cache::COOKIE_GROUP_BITS;
 pub use cache::LISTING_LEFT;
 pub use client::{CacheState, Client, DirHandle, DirPage, FRESH, FileHandle, SetAttrs};
 pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Process, Queueing, Upcalls};

@@ -156,6 +156,9 @@ pub trait Net: Clone + Send + Sync + 'static {
     fn round_trip(&self, _to: &ServerAddr) -> Duration {
         Duration::ZERO
     }
+
+    /// Prepares for later calls to these chunk servers.
+    fn note_servers(&self, _servers: &[ServerAddr]) {}
 }
 
 #[cfg(test)]

@@ -83,6 +83,7 @@ impl<N: Net> Rpc<N> {
     }
 
     pub(crate) fn replace_servers(&self, servers: Servers) {
+        self.env.net.note_servers(&servers.list);
         self.servers.lock().replace(servers);
     }
 

@@ -42,6 +42,7 @@ fn main() {
 }
 
 fn run(command: Command) -> anyhow::Result<()> {
+    dfs_daemon::reload::ignore_hangup();
     logging::start(&logging::Target::Stderr, "info")?;
     // The sockets have no other access control.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);

@@ -102,7 +102,7 @@ fn attend(stream: &UnixStream, held: &Mutex<Vec<OwnedFd>>) -> io::Result<()> {
     Ok(())
 }
 
-/// An exit releases the highest numbers first. A depositor can thus rely on its order, as for a drop.
+/// Renumbers the descriptors in descending order. An exit closes the highest number first, so they then close in the list's order.
 fn in_descending_order(mut fds: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
     let mut least = 0;
     for fd in fds.iter_mut().rev() {
@@ -119,7 +119,7 @@ fn check_peer(stream: &UnixStream) -> io::Result<()> {
     }
 }
 
-/// A peer outside this PID namespace has the pid 0, which rustix's type for the result cannot hold.
+/// Returns the peer's uid. Uses libc because a peer outside this PID namespace has the pid 0, which rustix's type cannot hold.
 fn peer_uid(stream: &UnixStream) -> io::Result<libc::uid_t> {
     let mut peer = libc::ucred { pid: 0, uid: libc::uid_t::MAX, gid: 0 };
     let mut len = libc::socklen_t::try_from(size_of_val(&peer)).map_err(io::Error::other)?;

@@ -57,7 +57,7 @@ static LOGGER: OnceLock<Switchable> = OnceLock::new();
 /// A logger whose filter can be replaced.
 struct Switchable {
     /// Formats and writes every record, without filtering.
-    inner: Logger,
+    inner: RwLock<Logger>,
     filter: RwLock<Filter>,
     /// The value of `RUST_LOG` at startup.
     fixed: Option<String>,
@@ -72,12 +72,12 @@ impl Log for Switchable {
         if self.filter.read().matches(record) {
             // Messages contain names that users and peers chose.
             let text = record.args().to_string();
-            self.inner.log(&record.to_builder().args(format_args!("{}", printable(&text))).build());
+            self.inner.read().log(&record.to_builder().args(format_args!("{}", printable(&text))).build());
         }
     }
 
     fn flush(&self) {
-        self.inner.flush();
+        self.inner.read().flush();
     }
 }
 
@@ -89,7 +89,7 @@ pub fn start(target: &Target, filter: &str) -> Result<(), LoggingError> {
     let fixed = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
     let filter = parse(fixed.as_deref().unwrap_or(filter)).map_err(LoggingError::Filter)?;
     let level = filter.filter();
-    let switchable = Switchable { inner: inner(target)?, filter: RwLock::new(filter), fixed };
+    let switchable = Switchable { inner: RwLock::new(inner(target)?), filter: RwLock::new(filter), fixed };
     if LOGGER.set(switchable).is_err() {
         return Err(LoggingError::Twice);
     }
@@ -109,6 +109,18 @@ pub fn change(filter: &str) -> Result<bool, LoggingError> {
     log::set_max_level(filter.filter());
     *logger.filter.write() = filter;
     Ok(true)
+}
+
+/// Continues the log in the file that now has this path.
+///
+/// # Errors
+/// If it cannot be opened. The previous file then stays in use.
+pub fn reopen(path: &Path) -> Result<(), LoggingError> {
+    let opened = inner(&Target::File(path.to_owned()))?;
+    if let Some(logger) = LOGGER.get() {
+        *logger.inner.write() = opened;
+    }
+    Ok(())
 }
 
 /// Appends one line to a log file without starting the process's logger, which a later fork can then still start.

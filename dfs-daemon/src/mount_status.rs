@@ -26,9 +26,9 @@ pub struct Status {
     /// The number of the last restart.
     pub attempt: u64,
     pub is_restarting: bool,
-    /// Why it failed.
+    /// Why the last restart failed.
     pub error: Option<String>,
-    /// What is reduced because the kernel lacks a FUSE feature.
+    /// The limitations of this mount that are due to FUSE features which the kernel lacks.
     #[serde(default)]
     pub kernel_limits: Vec<String>,
     /// Present with the mount option `cachedir`.

@@ -18,7 +18,6 @@ pub fn pin_namespace() {
     std::mem::forget(std::fs::File::open("/proc/self/ns/mnt"));
 }
 
-/// One mount.
 #[derive(Debug)]
 pub struct Entry {
     pub id: u32,
@@ -30,7 +29,7 @@ pub struct Entry {
     pub at: OsString,
     pub fs_type: String,
     pub source: String,
-    /// The same, where it is not UTF-8.
+    /// The exact bytes of `source`, which may not be UTF-8.
     pub source_bytes: Vec<u8>,
     /// The options of the mount and then those of its superblock, separated by commas.
     pub options: String,

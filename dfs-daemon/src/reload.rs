@@ -11,8 +11,13 @@ use crate::{logging, notify};
 /// The option that takes effect without a restart in every program.
 const LOG_LEVEL: &str = "log-level";
 
-/// Handles SIGHUP until the process exits. Without a configuration file, the signal is only logged. The handler is
-/// installed when this returns. Before that, the signal would end the process.
+/// Keeps SIGHUP from ending this process and its children while they have no handler for it.
+pub fn ignore_hangup() {
+    // SAFETY: the call installs no handler.
+    unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
+}
+
+/// Handles SIGHUP until the process exits. Without a configuration file, the signal is only logged.
 pub fn on_hangup<T: Parser + Send + 'static>(
     runtime: &Handle,
     settings: Settings<T>,

@@ -29,6 +29,7 @@ mod readdir_cache;
 mod listing;
 mod locks;
 mod numbers;
+mod offsets;
 mod ownership;
 mod privileges;
 mod programs;
@@ -104,6 +105,7 @@ pub(crate) struct Shared {
     pub(crate) callbacks: Callbacks,
     pub(crate) pages: Arc<PageCache>,
     numbers: Numbers,
+    offsets: offsets::Offsets,
     tasks: Tasks,
     files: Handles<files::Opened>,
     dirs: Handles<Arc<OpenDir>>,
@@ -157,6 +159,9 @@ impl Shared {
     ) -> Arc<Shared> {
         let options = &config.options;
         let (stats, readers) = (Arc::new(Stats::default()), crate::sizing::readers(options));
+        if !recalls.saved.has_predecessor() {
+            recalls.inodes.mounted(root);
+        }
         Arc::new(Shared {
             pages: PageCache::new(client.clone(), recalls.pages.clone()),
             client,
@@ -165,9 +170,10 @@ impl Shared {
             saved: recalls.saved.clone(),
             callbacks: recalls.callbacks.clone(),
             numbers: Numbers::new(root, Some(recalls.saved.clone())),
+            offsets: offsets::Offsets::default(),
             tasks: Tasks::new(runtime, options.retry_mode, Arc::clone(&stats), Arc::clone(&recalls.inodes)),
-            files: Handles::new(),
-            dirs: Handles::new(),
+            files: Handles::new(|file| file.ino()),
+            dirs: Handles::new(|open| open.dir.ino()),
             opened_by: Mutex::default(),
             risks: risks::Risks::new(recalls.saved.clone()),
             guards_databases: !options.shared_wal,

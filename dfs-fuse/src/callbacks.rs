@@ -13,6 +13,7 @@
 //! while its inode is being evicted, which may need writes that this process serves. An invalidation of a name waits
 //! for the lock.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -236,10 +237,11 @@ impl Callbacks {
         let this = self.clone();
         runtime.spawn(async move {
             let Changed { inos, names, dirs, files: _ } = changed;
-            let parents = names.iter().map(|(dir, _)| Target::Directory(*dir));
-            let targets: Vec<_> = inos.into_iter().map(Target::Attributes).chain(parents).collect();
+            let parents = BTreeSet::from_iter(names.iter().map(|(dir, _)| *dir));
+            let others = inos.into_iter().filter(|ino| !parents.contains(ino)).map(Target::Attributes);
+            let targets = Vec::from_iter(others.chain(parents.iter().copied().map(Target::Directory)));
             if !targets.is_empty() {
-                submit(&this.attributes, targets).await;
+                this.drop_cached(targets).await;
             }
             if !names.is_empty() {
                 this.drop_names(names).await;
@@ -251,6 +253,16 @@ impl Callbacks {
             }
             done.ack();
         });
+    }
+
+    /// Invalidates the targets that the kernel may have cached. Even if there is none, it waits for the earlier invalidations that
+    /// have made them needless.
+    async fn drop_cached(&self, mut targets: Vec<Target>) {
+        targets.retain(|target| match *target {
+            Target::Attributes(ino) => self.inodes.begin_invalidation(ino, false),
+            Target::Directory(dir) => self.inodes.begin_invalidation(dir, true),
+        });
+        submit(&self.attributes, targets).await;
     }
 
     async fn drop_names(&self, names: Vec<DirName>) {
@@ -294,8 +306,7 @@ impl Callbacks {
     }
 
     async fn drop_all(&self) {
-        let targets = self.inodes.recently_reported().into_iter().map(Target::Attributes).collect();
-        submit(&self.attributes, targets).await;
+        self.drop_cached(self.inodes.recently_reported().into_iter().map(Target::Attributes).collect()).await;
         self.drop_all_names().await;
     }
 }

@@ -56,7 +56,7 @@ pub(crate) struct Config {
     pub(crate) admin: AdminArgs,
     /// The log filter.
     pub(crate) log_level: String,
-    /// There is a configuration file, so SIGHUP reloads it instead of ending the process.
+    /// There is a configuration file, which SIGHUP reloads.
     pub(crate) reloads: bool,
     /// The socket of the process that keeps the mount while the supervisor is replaced.
     pub(crate) fd_store: Option<PathBuf>,
@@ -68,6 +68,15 @@ pub(crate) struct Config {
     pub(crate) dead_device: Option<Device>,
     /// The session of a daemon that is known to have exited without closing it.
     pub(crate) dead_session: Option<u64>,
+    /// The command is `mount -a`, which succeeds if the mount exists already.
+    pub(crate) is_of_mount_all: bool,
+}
+
+impl Config {
+    /// Returns the log file, unless the mount covers it. Opening that path would wait for the mount's own client.
+    pub(crate) fn outside_log_file(&self) -> Option<&Path> {
+        self.log_file.as_deref().filter(|file| !file.starts_with(absolute(self.mount_point.clone())))
+    }
 }
 
 /// The source of the options, for reloading them.
@@ -135,7 +144,7 @@ pub(crate) struct DaemonArgs {
     /// Write the client's process ID to this file when the mount is ready
     #[arg(long, value_name = "FILE")]
     pid_file: Option<PathBuf>,
-    /// Log to this file instead of syslog
+    /// Log to this file instead of syslog. SIGHUP reopens it
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
     #[command(flatten)]
@@ -266,6 +275,7 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
         replace_dead: args.replace_dead,
         dead_device: None,
         dead_session: None,
+        is_of_mount_all: false,
     });
     Ok(Action::Mount(config, origin))
 }
@@ -284,7 +294,9 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
         let remount = Remount::new(args.mount_point, &lists, unknown)?;
         return Ok(if args.fake { Action::Nothing } else { Action::Remount(remount) });
     }
-    let spec = Spec::parse(&args.spec)?;
+    // mount(8) turns the source into a path if the working directory has an entry of that name.
+    let source = Path::new(&args.spec).strip_prefix(std::env::current_dir().unwrap_or_else(|_| "/".into()));
+    let spec = Spec::parse(source.map_or(&*args.spec, Path::as_os_str))?;
     // No other process would restart the client: systemd does not track the daemon of a mount unit.
     // As for any other filesystem, a stray file must not stop a boot.
     let supervised =
@@ -295,12 +307,16 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
         return Ok(Action::Nothing);
     }
     let is_of_systemd = parent.as_ref().is_some_and(|parent| parent.is_of_systemd);
-    let usual = match parent {
+    let is_of_mount_all = parent.is_some_and(|parent| parent.is_all);
+    let usual = if mount::is_automounted(&args.mount_point) {
         // An application is waiting, and the next access tries again.
-        _ if mount::is_automounted(&args.mount_point) => Duration::ZERO,
-        _ if is_of_systemd => WAIT_BACKGROUND,
-        Some(parent) if parent.is_all && !std::io::stdin().is_terminal() => WAIT_SCRIPT,
-        Some(_) | None => Duration::ZERO,
+        Duration::ZERO
+    } else if is_of_systemd {
+        WAIT_BACKGROUND
+    } else if is_of_mount_all && !std::io::stdin().is_terminal() {
+        WAIT_SCRIPT
+    } else {
+        Duration::ZERO
     };
     // systemd kills what a mount command leaves behind without a mount. Its unit is in the background already.
     options.background &= !is_of_systemd;
@@ -321,6 +337,7 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
         replace_dead: false,
         dead_device: None,
         dead_session: None,
+        is_of_mount_all,
     });
     Ok(Action::Mount(config, None))
 }

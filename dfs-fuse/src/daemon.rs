@@ -52,7 +52,7 @@ pub(crate) enum Outcome {
     LeftToAutomount,
     /// A one-line error message.
     Failed(String),
-    /// The same, if no leader could be reached.
+    /// A one-line error message, if no leader could be reached.
     Unreachable(String),
 }
 
@@ -138,7 +138,8 @@ impl Child {
 /// Reaps a child. Returns `None` if it still runs, which needs `NOHANG`.
 pub(crate) fn exit_of(pid: libc::pid_t, options: WaitOptions) -> Option<ExitReason> {
     let Ok(status) = rustix::io::retry_on_intr(|| waitpid(Pid::from_raw(pid), options)) else {
-        return Some(ExitReason::Unknown);
+        // A supervisor that its client has started is not its parent.
+        return crate::procfs::is_gone(pid.cast_unsigned()).then_some(ExitReason::Unknown);
     };
     let (_, status) = status?;
     Some(match (status.exit_status(), status.terminating_signal()) {

@@ -10,7 +10,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command};
 use std::sync::LazyLock;
 
 use anyhow::Context;
@@ -42,7 +42,7 @@ pub(crate) fn program() -> &'static Path {
 /// The numbers of the descriptors that keep a mount alive: the device, the saved state and the tripwire.
 type MountFds = (RawFd, RawFd, Option<[RawFd; 2]>);
 
-/// `fds` are in the order of [`Held::fds`](crate::serve::Held::fds).
+/// Returns the raw numbers of a mount's descriptors, which must be in the order of [`Held::fds`](crate::serve::Held::fds).
 pub(crate) fn numbers_of(fds: &[BorrowedFd<'_>]) -> MountFds {
     let numbers: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
     (numbers[0], numbers[1], numbers[2..].try_into().ok())
@@ -71,6 +71,15 @@ pub(crate) enum Role {
         client: i32,
         mounted: Mounted,
     },
+}
+
+impl Role {
+    /// Returns the role of the supervisor of `client`. `fds` are those of the mount, followed by the supervisor's end of the channel.
+    pub(crate) fn supervisor(fds: &[BorrowedFd<'_>], client: i32, mounted: Mounted) -> Role {
+        let (channel, of_mount) = fds.split_last().expect("there is a channel");
+        let (device, saved, tripwire) = numbers_of(of_mount);
+        Role::Supervisor { device, saved, tripwire, channel: channel.as_raw_fd(), client, mounted }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -137,6 +146,19 @@ pub(crate) fn replace(role: Role, config: &Config, fds: &[BorrowedFd<'_>]) -> io
         libc::signal(libc::SIGPIPE, libc::SIG_IGN);
     }
     error
+}
+
+/// Starts the installed binary in a child process, which inherits `fds`.
+pub(crate) fn spawn(role: Role, config: &Config, fds: &[BorrowedFd<'_>]) -> io::Result<Child> {
+    let (mut command, fds): (_, Vec<RawFd>) =
+        (command(role, config)?, fds.iter().map(AsRawFd::as_raw_fd).collect());
+    // SAFETY: the descriptors stay open during this call, and the closure makes only system calls.
+    unsafe {
+        command.pre_exec(move || {
+            Ok(fds.iter().try_for_each(|fd| fcntl_setfd(BorrowedFd::borrow_raw(*fd), FdFlags::empty()))?)
+        });
+    }
+    command.spawn()
 }
 
 /// Returns the signals that stop a client, reload its configuration or request its handover.

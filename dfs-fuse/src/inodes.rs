@@ -4,6 +4,7 @@
 //! This table describes the kernel's cache, not the state of the filesystem. Every reply with attributes is recorded
 //! here before it is sent, so the kernel never knows more than the table.
 
+mod directories;
 mod inherit;
 
 use std::collections::HashMap;
@@ -121,6 +122,7 @@ struct KernelInode {
     /// applies first, and this process cannot tell which that is.
     ambiguous: bool,
     file: CachedFile,
+    dir: directories::CachedDir,
     /// The full attributes last reported, for inodes that applications can hold without the cluster's knowledge:
     /// directories, FIFOs, sockets and devices.
     last_attr: Option<Box<Attr>>,
@@ -155,6 +157,7 @@ impl KernelInode {
         let owner = Owner::Is(attr.uid);
         self.owner = if [Owner::Unreported, owner].contains(&self.owner) { owner } else { Owner::Ambiguous };
         if !matches!(attr.kind, FileKind::File | FileKind::Symlink) {
+            self.dir.record_reply(self.last_attr.as_deref(), attr);
             self.last_attr = Some(Box::new(*attr));
         }
     }

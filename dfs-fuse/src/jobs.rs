@@ -44,12 +44,14 @@ fn parse(text: &str) -> Option<String> {
     paths().find_map(slurm_job).or_else(|| paths().find_map(pod)).or_else(|| paths().rev().find_map(unit))
 }
 
+/// Finds the Slurm job in a cgroup path: `job_ID`, or since Slurm 26.05 the opaque ID that is the parent of the `step_` cgroup.
 fn slurm_job(path: &str) -> Option<String> {
-    let mut below = path.split('/').skip_while(|part| !part.contains("slurm")).skip(1);
-    below.find_map(|part| part.strip_prefix("job_")).map(|id| format!("slurm:{id}"))
+    let below: Vec<_> = path.split('/').skip_while(|part| !part.contains("slurm")).skip(1).collect();
+    let opaque = || below.array_windows().find(|[_, step]| step.starts_with("step_")).map(|[job, _]| *job);
+    below.iter().find_map(|part| part.strip_prefix("job_")).or_else(opaque).map(|id| format!("slurm:{id}"))
 }
 
-/// The cgroupfs driver names a pod's cgroup `podUID`, and the systemd driver `kubepods-CLASS-podUID.slice`.
+/// Finds the Kubernetes pod in a cgroup path: `podUID` with the cgroupfs driver, or `kubepods-CLASS-podUID.slice` with systemd's.
 fn pod(path: &str) -> Option<String> {
     path.split('/').find_map(|part| {
         let uid = part.trim_end_matches(".slice").rsplit_once("pod")?.1.replace('_', "-");
@@ -72,6 +74,11 @@ mod tests {
         let (pod, slice) = (format!("pod:{uid}"), uid.replace('-', "_"));
         for (text, job) in [
             ("0::/system.slice/slurmstepd.scope/job_42/step_0/user/task_0\n".to_owned(), Some("slurm:42")),
+            (
+                "0::/system.slice/n1_slurmstepd.scope/sEKNKTV3WPV500/step_extern/slurm\n".to_owned(),
+                Some("slurm:sEKNKTV3WPV500"),
+            ),
+            ("0::/system.slice/slurmstepd.scope/system\n".to_owned(), Some("slurmstepd.scope")),
             (
                 "4:memory:/slurm_n1/uid_7/job_42/step_batch\n0::/system.slice/slurmd.service\n".to_owned(),
                 Some("slurm:42"),

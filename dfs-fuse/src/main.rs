@@ -56,6 +56,7 @@ fn main() -> ExitCode {
     if std::env::args_os().next().is_some_and(unmount::is_helper) {
         return unmount::run();
     }
+    dfs_daemon::reload::ignore_hangup();
     exec::program();
     if let Some(inherited) = exec::inherited() {
         return inherited.and_then(continue_as).unwrap_or_else(|error| fail(&in_words(error.as_ref())));
@@ -118,6 +119,10 @@ fn start(config: Config, origin: Option<Origin>) -> ExitCode {
     match spawn(first, origin.clone()) {
         Err(code) => code,
         Ok(Outcome::Live(_) | Outcome::LeftToAutomount) => ExitCode::SUCCESS,
+        // mount(8) skips only a mount that shows the very source in fstab, and that was there when it began.
+        Ok(_) if config.is_of_mount_all && mount::exists(&config.mount_point, &config.options) => {
+            ExitCode::SUCCESS
+        }
         Ok(Outcome::Unreachable(line)) if continues => background::retry(config, origin, &line),
         Ok(Outcome::Failed(line) | Outcome::Unreachable(line)) => fail(&line),
     }

@@ -15,10 +15,12 @@ mod table;
 mod tripwire;
 mod utab;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -82,6 +84,21 @@ pub(crate) enum MountError {
 /// Fails early if the machine has no FUSE device.
 pub(crate) fn check_device() -> Result<(), MountError> {
     if Path::new(FUSE_DEVICE).exists() { Ok(()) } else { Err(MountError::NoDevice) }
+}
+
+/// Returns whether the topmost mount at `path` has the type and the source that these options would give it.
+pub(crate) fn exists(path: &Path, options: &Options) -> bool {
+    let top = std::fs::read(table::PATH).ok().and_then(|all| table::find(&all, path));
+    top.is_some_and(|top| {
+        top.fs_type.split_once('.').is_some_and(|(_, subtype)| subtype == options.subtype)
+            && block::may_show(&options.fs_name, OsStr::from_bytes(&top.source_bytes))
+    })
+}
+
+/// Keeps root's other clients from mounting until the result is dropped. The kernel would let two cover each other.
+pub(crate) fn exclude_others() -> Option<File> {
+    let file = File::options().append(true).create(true).mode(0o600).open("/run/dfs-mount.lock");
+    file.ok().filter(|file| file.lock().is_ok())
 }
 
 /// Enters the mount namespace that a process ID or a file names. Must precede the first thread.

@@ -81,9 +81,9 @@ pub(crate) struct Write {
     /// The file's previous write through the pages.
     previous: u64,
     was_granted: bool,
-    /// It has `O_APPEND`, or its offset may be the kernel's size.
+    /// The write has `O_APPEND`, or its offset may be the file size that the kernel has cached.
     pub(crate) may_append: bool,
-    /// It is too short to be followed by more of its call, and does not continue one that began under a grant.
+    /// The request is too short to be followed by more of its system call, and does not continue one that began under a grant.
     pub(crate) is_alone: bool,
     /// Dirty pages must be written back before it, because their writeback would undo it.
     pub(crate) follows_writeback: bool,

@@ -88,6 +88,11 @@ pub(crate) fn has_exited(pid: u32) -> bool {
         || status(pid).is_some_and(|text| has_state(&text, 'Z'))
 }
 
+/// Returns whether all threads of a process have exited.
+pub(crate) fn is_gone(pid: u32) -> bool {
+    has_exited(pid) && std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count) <= 1
+}
+
 /// Returns the `/proc` directory of this process's thread of that name.
 pub(crate) fn own_thread(name: &str) -> Option<PathBuf> {
     let mut threads = std::fs::read_dir("/proc/self/task").ok()?.flatten().map(|entry| entry.path());
@@ -144,7 +149,7 @@ fn stat(pid: u32) -> Option<String> {
     read(pid, "stat")
 }
 
-/// The kernel detaches the file table from an exiting thread before it closes the files.
+/// Returns whether a thread's `status` shows no file table. The kernel detaches it from an exiting thread before it closes the files.
 fn parse_has_no_file_table(text: &str) -> bool {
     field(text, "FDSize:").is_some_and(|size| size.trim() == "0")
 }
@@ -171,7 +176,7 @@ fn parse_groups(text: &str) -> Option<Vec<u32>> {
     field(text, "Groups:")?.split_whitespace().map(|group| group.parse().ok()).collect()
 }
 
-/// Any signal that ends a process makes the kernel queue a SIGKILL to each of its threads.
+/// Returns whether a thread's `status` shows a pending SIGKILL. The kernel queues one to each thread for any signal that ends a process.
 fn parse_killed(text: &str) -> bool {
     const SIGKILL_BIT: u64 = 1 << (libc::SIGKILL - 1);
     pending(text) & SIGKILL_BIT != 0

@@ -24,7 +24,7 @@ const FROM_KERNEL: [&[u8]; 4] = [b"user_id=", b"group_id=", b"blksize=", b"secla
 #[derive(Debug)]
 pub(crate) struct Remount {
     mount_point: PathBuf,
-    /// One option each.
+    /// The mount options, one per element.
     lists: Vec<OsString>,
     /// The options extend those of the mount table, which omits `suid`, `dev` and `strictatime`.
     from_mount_table: bool,

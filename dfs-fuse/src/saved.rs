@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dfs_client::QueueAtRisk;
+use dfs_proto::conn::resolver;
 use dfs_proto::ids::SessionId;
 use rustix::fs::MemfdFlags;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
@@ -37,6 +38,7 @@ const VERSION: u64 = 1;
 
 /// The byte offsets of the parts after the header. Only pages that were written take memory.
 const SETUP_AT: usize = 4096;
+const ADDRESSES_AT: usize = 512 << 10;
 const CACHED_AT: usize = 1 << 20;
 const QUEUE_AT: usize = 3 << 20;
 const RECORDS_AT: usize = 4 << 20;
@@ -73,6 +75,7 @@ enum Word {
     CachedNext = 24,
     OverwrittenExpire = 25,
     NamesExpire = 26,
+    AddressesLength = 27,
     FirstReader = 32,
     SecondReader = 40,
 }
@@ -181,12 +184,32 @@ impl Saved {
 
     /// Stores the facts that never change after the mount.
     pub(crate) fn write_setup(&self, setup: &impl Serialize) -> io::Result<()> {
-        self.write(Word::SetupLength, (SETUP_AT, CACHED_AT - SETUP_AT), setup)
+        self.write(Word::SetupLength, (SETUP_AT, ADDRESSES_AT - SETUP_AT), setup)
     }
 
     pub(crate) fn setup<T: DeserializeOwned>(&self) -> io::Result<T> {
         self.read(Word::SetupLength, SETUP_AT)?
             .ok_or_else(|| io::Error::other("the mount's state is incomplete"))
+    }
+
+    /// Lets lookups fall back on the predecessor's addresses of host names. A crash may have torn them, and then there are none.
+    pub(crate) fn assume_addresses(&self) {
+        resolver::assume(self.read(Word::AddressesLength, ADDRESSES_AT).ok().flatten().unwrap_or_default());
+    }
+
+    /// Stores the addresses of host names whenever they change, so that a successor can start while the name service is down.
+    pub(crate) async fn keep_addresses(self) {
+        let mut known = resolver::Known::new();
+        loop {
+            known = resolver::changed(&known).await;
+            if let Err(error) =
+                self.write(Word::AddressesLength, (ADDRESSES_AT, CACHED_AT - ADDRESSES_AT), &known)
+            {
+                log::warn!(
+                    "cannot save the addresses of host names: {error}; a restart will need the name service"
+                );
+            }
+        }
     }
 
     /// Stores the last state of a client that stops in order.

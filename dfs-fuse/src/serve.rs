@@ -11,6 +11,7 @@ mod watch;
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ use dfs_daemon::{heap, logging, memory, notify as manager, profile, reload};
 use dfs_proto::ids::Ino;
 use dfs_proto::words::{in_words, printable};
 use tokio::runtime::{Handle, Runtime};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::adapter::{Recalls, Session, Shared, Unmounting};
@@ -65,6 +67,17 @@ struct Live {
     channel: Option<Channel>,
 }
 
+impl Live {
+    fn mounted(&self) -> Mounted {
+        Mounted {
+            session: self.shared.saved.session().0,
+            device: self.mount.device(),
+            flags: self.mount.initial_flags,
+            automounted: mount::is_automounted(self.mount.path()),
+        }
+    }
+}
+
 /// What a client gets from the process that starts it.
 #[derive(Debug, Default)]
 pub(crate) struct Launch {
@@ -107,13 +120,7 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report, launc
             return ExitCode::FAILURE;
         }
     };
-    let made = Mounted {
-        session: live.shared.saved.session().0,
-        device: live.mount.device(),
-        flags: live.mount.initial_flags,
-        automounted: mount::is_automounted(live.mount.path()),
-    };
-    if let Err(error) = report.live(made) {
+    if let Err(error) = report.live(live.mounted()) {
         log::error!("cannot detach from the terminal: {error}");
     }
     let place = format!("{} on {}", config.spec.source().display(), live.mount.path().display());
@@ -181,8 +188,22 @@ fn start_runtime(config: &Config, origin: Option<Origin>) -> anyhow::Result<(Run
     if let Some(origin) = origin {
         reload::on_hangup(runtime.handle(), origin, filter);
     }
+    if let Some(file) = config.outside_log_file() {
+        let hangups =
+            runtime.block_on(async { signal(SignalKind::hangup()) }).context("cannot handle SIGHUP")?;
+        runtime.spawn(reopen_log(file.to_owned(), hangups));
+    }
     exec::unblock_signals();
     Ok((runtime, signals))
+}
+
+async fn reopen_log(file: PathBuf, mut hangups: Signal) {
+    while hangups.recv().await.is_some() {
+        match tokio::task::block_in_place(|| logging::reopen(&file)) {
+            Ok(()) => log::info!("SIGHUP: reopened the log file"),
+            Err(error) => log::error!("SIGHUP: {}; keeping the previous log file", in_words(&error)),
+        }
+    }
 }
 
 fn filter(level: &str) -> String {
@@ -204,6 +225,8 @@ fn start_logging(config: &Config) -> anyhow::Result<()> {
 
 impl Base {
     fn new(runtime: &Handle, saved: Saved, channel: Option<Channel>) -> Base {
+        saved.assume_addresses();
+        runtime.spawn(saved.clone().keep_addresses());
         let inodes = Arc::new(Inodes::saving_in(Some(saved.clone())));
         let (notify, page_jobs) = notify::channel();
         let (callbacks, name_jobs) = callbacks::channel(&inodes);

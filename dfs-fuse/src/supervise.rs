@@ -8,8 +8,8 @@
 //! Over an automount, that client only detaches the stale mount, and the next access makes the automounter mount
 //! again. Two mounts at one path would cover each other, and systemd would then hang at shutdown.
 //!
-//! The supervisor has one thread, so that it can fork, and never accesses a mount that it holds. Killing it leaves a working
-//! but unsupervised mount, except in the foreground. There it stands for its client: it forwards signals, and the client ends with it.
+//! The supervisor has one thread, so that it can fork, and never accesses a mount that it holds. If it is killed, its client starts
+//! another, except in the foreground. There it stands for its client: it forwards signals, and the client ends with it.
 
 mod channel;
 mod store;
@@ -76,7 +76,7 @@ struct Supervisor {
     signals: Option<OwnedFd>,
     /// A termination signal was forwarded.
     is_stopping: bool,
-    /// That signal, and when it was last sent.
+    /// The forwarded termination signal, and when it was last sent.
     stop_signal: Option<(Signal, Instant)>,
     /// Unset at first: a restart replaces this process without giving it a new watchdog period.
     pinged: Option<Instant>,
@@ -259,6 +259,10 @@ impl Supervisor {
             (Some(LOST), Some(Mounted { automounted: true, .. })) => return Some(ExitCode::SUCCESS),
             // The client has detached the mount itself.
             (Some(LOST), _) => None,
+            // Only a parent gets the exit code of a client that has unmounted.
+            (None, _) if reason == ExitReason::Unknown && Device::at(&self.config.mount_point).is_none() => {
+                return Some(ExitCode::SUCCESS);
+            }
             (Some(code), _) if code != ABORTED && !had_mount => return Some(code.into()),
             (_, mounted) => mounted.map(|mounted| mounted.device),
         };
@@ -308,9 +312,7 @@ impl Supervisor {
     }
 
     fn log(&self, level: Level, line: &str) {
-        // The file could be below the mount that this process holds.
-        let file = self.config.log_file.as_ref().filter(|file| !file.starts_with(&self.config.mount_point));
-        match file.map(|file| to_file(file, level, module_path!(), line)) {
+        match self.config.outside_log_file().map(|file| to_file(file, level, module_path!(), line)) {
             Some(Ok(())) => {}
             _ if self.config.foreground => crate::print_error(&line),
             _ => to_syslog(NAME, level, &printable(line)),

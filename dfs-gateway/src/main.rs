@@ -38,6 +38,7 @@ const HEAP_SPARE_MAX: i32 = 32 << 20;
 const HEAP_SPARE_MIN: i32 = 2 << 20;
 
 fn main() -> ExitCode {
+    reload::ignore_hangup();
     if let Some(code) = web::thumbnail::worker::run_if_named() {
         return code;
     }

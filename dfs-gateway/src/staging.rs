@@ -19,6 +19,8 @@ use crate::{clock, secret};
 
 /// The most unfinished uploads of one kind per account.
 pub(crate) const UPLOADS_MAX: u64 = 10_000;
+/// The attribute of an upload's directory that holds its destination. A listing selects by it without reading each record.
+const DESTINATION_XATTR: &str = "user.dfs.destination";
 /// The parts that a completion opens while it joins earlier ones.
 const OPEN_AHEAD: usize = 8;
 /// The time after which a directory without a record counts as left behind by a killed gateway.
@@ -110,8 +112,12 @@ impl Staging {
         let id = format!("{:016x}{}", crate::transfer::nanos(clock::now()), secret::token());
         let dir = parent.join(&id);
         self.state.collection(&dir).put(INFO, &info).await?;
-        // The record is older than the charge, so it counts against none of the user's quotas.
-        if let Err(error) = self.charge(user, &dir, to, 0).await {
+        let started = async {
+            self.fs().set_xattr(&dir, DESTINATION_XATTR, to.path.as_os_str().as_encoded_bytes()).await?;
+            // The record is older than the charge, so it counts against none of the user's quotas.
+            self.charge(user, &dir, to, 0).await
+        };
+        if let Err(error) = started.await {
             uploads::remove(self.fs(), &dir).await?;
             return Err(error);
         }
@@ -202,6 +208,23 @@ impl Staging {
             uploads.extend(self.get(user, kind, &id).await?);
         }
         Ok(uploads)
+    }
+
+    /// Returns the IDs of the user's uploads, with the destinations that they were started with. Uploads from gateways up to
+    /// 0.5.0 have none. An upload may be gone already.
+    pub(crate) async fn destinations(
+        &self,
+        user: &User,
+        kind: &'static str,
+    ) -> Result<Vec<(String, Option<String>)>, Error> {
+        let (dir, mut found) = (dir_of(&user.account.id, kind), Vec::new());
+        if let Some(mut entries) = if_exists(self.fs().read_dir_with_xattr(dir, DESTINATION_XATTR).await)? {
+            while let Some(entry) = entries.next_entry().await? {
+                let path = entry.xattr().and_then(|path| String::from_utf8(path.to_vec()).ok());
+                found.extend(entry.file_name().into_string().map(|id| (id, path)));
+            }
+        }
+        Ok(found)
     }
 
     /// Deletes an upload with its parts.

@@ -66,7 +66,7 @@ fn changed() -> io::Error {
     io::Error::other("the file changed during the download")
 }
 
-/// One reading of a range.
+/// One pass over a download's byte range, with a hash of the data read so far.
 struct Pass {
     rest: Range<u64>,
     /// Not a CRC, which the overwrite of a record that contains its own would keep.

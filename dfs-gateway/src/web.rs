@@ -31,8 +31,10 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
+use dfs_accounts::logins::Session;
 use tokio::sync::Semaphore;
 
+use crate::accounts::Cache;
 use crate::gateway::Gateway;
 use crate::shares::Shares;
 use error::Error;
@@ -45,6 +47,8 @@ const JSON_MAX: usize = 128 << 10;
 struct Web {
     gateway: Arc<Gateway>,
     shares: Shares,
+    /// The records of logins, by their version.
+    sessions: Cache<Session>,
     archives: archive::Memory,
     completions: resumable::Completions,
     thumbnails: thumbnail::Thumbnails,
@@ -55,6 +59,7 @@ struct Web {
 pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
     let web = Arc::new(Web {
         shares: Shares::new(&gateway.cluster.state),
+        sessions: Cache::default(),
         archives: archive::Memory::new(),
         completions: resumable::Completions::default(),
         thumbnails: thumbnail::Thumbnails::new(),

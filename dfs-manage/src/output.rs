@@ -3,8 +3,8 @@
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
-use std::time::{Duration, UNIX_EPOCH};
 
+pub use dfs_proto::words::date;
 pub use dfs_proto::words::escape_json;
 use dfs_proto::words::{printable, printable_bytes};
 use unicode_width::UnicodeWidthStr;
@@ -87,14 +87,6 @@ pub fn paint(text: &str, tone: Tone, colour: bool) -> String {
 /// Returns whether standard output is a terminal.
 pub fn on_terminal() -> bool {
     std::io::stdout().is_terminal()
-}
-
-/// Formats seconds since 1970 as a time in UTC. A negative number counts as 0.
-pub fn date(unix_s: impl TryInto<u64>) -> String {
-    /// The end of the year 9999, the last time that RFC 3339 can express.
-    const LAST: u64 = 253_402_300_799;
-    let since = Duration::from_secs(unix_s.try_into().unwrap_or(0).min(LAST));
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string()
 }
 
 /// Prints one escaped line to standard error.

@@ -12,6 +12,9 @@ use dfs_daemon::settings::FileArgs;
 use dfs_master::wal::LogConfig;
 use dfs_proto::conn::{Endpoint, MasterList, port};
 
+/// The heading in the help for options that operators should not need.
+const EXPERT: &str = "Expert options";
+
 /// The dfs master: stores the namespace and tracks chunk locations.
 #[derive(Debug, Parser)]
 #[command(name = "dfs-master", version, max_term_width = 100)]
@@ -220,6 +223,7 @@ pub(crate) struct Run {
     pub(crate) unix: Option<PathBuf>,
     /// Write the listening address to this file when the master is ready
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = EXPERT)]
     pub(crate) port_file: Option<PathBuf>,
     /// When to acknowledge a metadata change: `always` and `auto` wait for fdatasync; `interval` replies after the write
     /// and syncs within 10 ms, so a power cut can undo the change. A group of masters always syncs
@@ -230,6 +234,7 @@ pub(crate) struct Run {
     pub(crate) directory_grants: Switch,
     /// How long a chunk server may serve after its last heartbeat: 500ms to 60s (bare number: milliseconds)
     #[arg(long, value_name = "DURATION", default_value_t = 6000, value_parser = parse::server_lease_ms)]
+    #[arg(help_heading = EXPERT)]
     pub(crate) lease_ms: u64,
     /// How long the leader may be silent before the other masters elect another: 750ms to 15s. Raise it on slow or overloaded
     /// machines. It doubles by itself, up to 12s, while leaders keep being deposed
@@ -238,6 +243,7 @@ pub(crate) struct Run {
     pub(crate) election_timeout_ms: u64,
     /// How long an unresponsive client keeps its session and locks: 2s to 100s (bare number: milliseconds)
     #[arg(long, value_name = "DURATION", default_value_t = 30_000, value_parser = parse::session_lease_ms)]
+    #[arg(help_heading = EXPERT)]
     pub(crate) session_lease_ms: u64,
     /// Delay before the chunks of an offline server are re-replicated, such as 5m (bare number: seconds)
     #[arg(long = "repair-delay", value_name = "DURATION", default_value = "25", value_parser = parse::delay_ms)]
@@ -248,26 +254,29 @@ pub(crate) struct Run {
     /// Idle time before a written chunk is finalized, such as 90s (bare number: seconds). Finalizing syncs and
     /// compares the replicas and logs their digest
     #[arg(long = "close-after", value_name = "DURATION", default_value = "30", value_parser = parse::delay_ms)]
+    #[arg(help_heading = EXPERT)]
     pub(crate) close_after_ms: u64,
     /// How long the chunks of a deleted file are kept unless space is low, such as 1h30m (bare number: seconds).
     /// The delay restarts with the master
     #[arg(long = "gc-delay", value_name = "DURATION", default_value = "3600", value_parser = parse::delay_ms)]
     pub(crate) gc_delay_ms: u64,
-    /// In a secure cluster, the age at which each machine replaces its key: 1s or more (bare number: seconds)
+    /// In a secure cluster, the age at which each machine replaces its key: 1s or more (bare number, from 3600: seconds)
     #[arg(long = "renew-after", value_name = "DURATION", default_value = "30d")]
-    #[arg(value_parser = parse::renew_after_ms)]
+    #[arg(value_parser = parse::renew_after_ms, help_heading = EXPERT)]
     pub(crate) renew_after_ms: u64,
     /// Log records between metadata checkpoints. A large namespace raises this to one per 16 files and chunks
     #[arg(long, value_name = "COUNT", default_value_t = 400_000, value_parser = parse::snapshot_records)]
+    #[arg(help_heading = EXPERT)]
     pub(crate) snapshot_records: u64,
     /// Log size between metadata checkpoints, such as 64MiB (bare number: bytes). A large namespace raises this to
     /// 10 bytes per file and chunk
     #[arg(long, value_name = "SIZE", default_value_t = 64 << 20, value_parser = parse::snapshot_bytes)]
+    #[arg(help_heading = EXPERT)]
     pub(crate) snapshot_bytes: u64,
     /// Size limit of the load log in the data directory, such as 1.5G (bare number: MiB). The oldest samples are
     /// deleted first; 0 disables the log
     #[arg(long = "load-log-mib", value_name = "SIZE", default_value = "256")]
-    #[arg(value_parser = parse::load_log_bytes)]
+    #[arg(value_parser = parse::load_log_bytes, help_heading = EXPERT)]
     pub(crate) load_log_bytes: u64,
     /// Memory that the master may use, such as 16G. Near this limit it refuses changes that add metadata. The machine's
     /// memory, the cgroup's limit and resource limits always apply

@@ -17,6 +17,7 @@ mod fetch;
 mod log_mirror;
 mod held;
 mod load_log;
+pub(crate) mod names;
 mod ops;
 mod peers;
 mod security;

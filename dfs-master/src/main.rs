@@ -113,6 +113,7 @@ fn abort_on_panic() {
 }
 
 fn serve(run: &mut Run, settings: Settings<Cli>) -> anyhow::Result<()> {
+    reload::ignore_hangup();
     Kernel::running().admit(&[Feature::FsyncErrors])?;
     run.directories().try_for_each(|dir| run.encryption.check(&dir))?;
     if !settings.is_given("listen") {
@@ -120,7 +121,12 @@ fn serve(run: &mut Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     }
     dfs_daemon::descriptors::init();
     dfs_proto::conn::favour_connections();
-    runtime()?.block_on(serve_on(run, settings))
+    driver::names::load(&run.data);
+    let runtime = runtime()?;
+    let result = runtime.block_on(serve_on(run, settings));
+    // A lookup may hang in the name service.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    result
 }
 
 /// Builds the runtime for the connections. On one or two cores, a second thread would only add wake-ups.
@@ -170,6 +176,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     driver.follow_credential()?;
     driver.open_tool();
     tokio::spawn(Arc::clone(&driver).maintain_keys(Duration::from_millis(run.renew_after_ms)));
+    tokio::spawn(Arc::clone(&driver).maintain_names());
     let sync = driver.start_sync()?;
     driver.input(Input::Tick);
     if let Some(port) = admin_port {
@@ -197,8 +204,17 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     }
     notify::ready(&format!("serving cluster {} at {addr}", identity.cluster));
     let result = run_until_end(&driver, Meter::new(run.memory_limit)).await;
+    shut_down(&driver, sync, result).await
+}
+
+/// Stops the master, whose service has ended with `result`, and waits for its log's `sync` thread.
+async fn shut_down(
+    driver: &Arc<Driver>,
+    sync: std::thread::JoinHandle<()>,
+    result: anyhow::Result<()>,
+) -> anyhow::Result<()> {
     notify::stopping();
-    hand_over(&driver).await;
+    hand_over(driver).await;
     driver.stop();
     let synced = tokio::task::spawn_blocking(move || sync.join()).await?;
     synced.map_err(|_| anyhow!("the sync thread panicked"))?;

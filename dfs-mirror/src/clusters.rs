@@ -14,7 +14,7 @@ use dfs_proto::protect::{CopyProgress, Pairing, SnapshotCreated, SnapshotReport}
 pub trait Clusters: Debug {
     fn target(&self, name: &OsStr) -> anyhow::Result<Place>;
 
-    /// Without `credential`, uses a default one.
+    /// Finds the source directory and its cluster. Without `credential`, uses a default one.
     fn source(&self, name: &OsStr, credential: Option<&Path>) -> anyhow::Result<Place>;
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct Copier {
     holding: Holding,
     /// The target's inode for each hard-linked one of the source, once it is complete.
     links: RefCell<HashMap<Ino, Rc<Mutex<Option<Ino>>>>>,
-    /// The target's hard-linked inodes that stand for one of the source.
+    /// The target's hard-linked inodes that are already matched with an inode of the source.
     claimed: RefCell<HashSet<Ino>>,
     /// New names of files that the target has under another name, which was not reached yet.
     late_links: RefCell<Vec<Entry>>,
@@ -154,7 +154,7 @@ impl Copier {
         self.tasks.run(entries.zip(found).map(|(entry, found)| self.work(entry, Some(found)))).await
     }
 
-    /// `listed` is what the target has under the entry's name, if that is known.
+    /// Returns the task that copies an entry. `listed` is what the target has under the entry's name, if that is known.
     fn work(self: &Rc<Self>, entry: Entry, listed: Option<Option<Attr>>) -> (Attr, Work) {
         let (this, source) = (Rc::clone(self), entry.source);
         let work = async move {

@@ -45,7 +45,7 @@ pub use crate::verify::{Verification, VerifyOptions};
 pub struct Mirror {
     driver: Driver,
     clusters: Box<dyn Clusters>,
-    /// As the user has named it.
+    /// The target directory, as the user has named it.
     target: OsString,
     /// How long to wait for a cluster that does not respond.
     timeout: Duration,

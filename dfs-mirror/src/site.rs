@@ -34,7 +34,7 @@ pub(crate) struct Site<'d> {
     pub(crate) root: Ino,
     /// The directory as the user has named it.
     pub(crate) name: String,
-    /// Its masters, if the name lacks them.
+    /// The cluster's master addresses, if `name` is a path on a mount and so lacks them.
     mounted_from: Option<String>,
 }
 

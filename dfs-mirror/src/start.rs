@@ -39,7 +39,7 @@ pub(crate) struct Ends<'a> {
     pub(crate) lock: &'a Lock<'a>,
     /// The source's snapshots that a run may read.
     pub(crate) snapshots: &'a [SnapshotReport],
-    /// Its other snapshots, which show an unfinished run of another mirror.
+    /// The source's other snapshots, which show an unfinished run of another mirror.
     pub(crate) unfinished: &'a [SnapshotId],
     pub(crate) newest: &'a SnapshotReport,
 }

@@ -54,7 +54,7 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// `total` is the expected amount of file data.
+    /// Starts tracking a transfer and showing its progress. `total` is the expected amount of file data.
     pub(crate) fn new(rate: Option<u64>, total: u64) -> Transfer {
         let progress = if total == 0 { Progress::show("") } else { Progress::of_bytes("", total) };
         let (window, clock) = (Window::new(), Instant::now());

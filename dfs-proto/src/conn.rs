@@ -26,7 +26,7 @@ mod masters;
 mod outbox;
 mod pool;
 mod reader;
-mod resolver;
+pub mod resolver;
 mod responder;
 mod stream;
 mod tcp_stats;
@@ -58,7 +58,6 @@ pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
 pub use listen::{Listener, evict_idle_connection, favour_connections};
 pub use masters::{LeaderDial, MasterList, Masters, endpoint_of};
 pub use pool::Pool;
-pub use resolver::Resolver;
 pub use responder::Responder;
 pub use stream::Stream;
 pub use together::{Corked, together};
@@ -129,9 +128,9 @@ struct Inner {
     calls: Calls,
     /// The number of received requests that await their replies.
     serving: AtomicUsize,
-    /// Their total size in bytes.
+    /// The total size of the requests that await their replies.
     serving_bytes: AtomicUsize,
-    /// Their descriptions, for `dfs ops`.
+    /// Descriptions of the requests that await their replies, for `dfs ops`.
     serving_now: Serving,
     /// Present if a [`Listener`] accepted the connection.
     activity: Option<Arc<Activity>>,

@@ -67,7 +67,7 @@ pub struct Register {
     /// The previous process completed its writes and synced every disk before it exited.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped_cleanly: bool,
-    /// Those of all leaders so far. A restored log may lack some.
+    /// The revocations that the server has stored from all leaders so far. A restored log may lack some.
     #[serde(default, skip_serializing_if = "Revocations::is_empty")]
     pub revocations: Revocations,
 }
@@ -307,7 +307,7 @@ pub enum ServerEvent {
     NotMember { chunk: ChunkId, version: ChunkVersion, config: ConfigNum },
     /// A session has ended. Its capabilities are invalid, and its operation IDs can be dropped.
     SessionEnded { session: SessionId },
-    /// The same for several sessions.
+    /// Several sessions have ended, each as in `SessionEnded`.
     SessionsEnded { sessions: Arc<[SessionId]> },
 }
 

@@ -3,10 +3,12 @@
 //! The master decides with this table. A client keeps its own, to reclaim its locks after a master restart. They share
 //! this code because they must reach the same state.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
-/// The most locks and queued requests of one session; further ones get ENOLCK. Each takes a few hundred bytes of the
-/// master's memory.
+/// The most locks and queued requests of one session; further ones get ENOLCK. Each takes about 200 bytes of the
+/// master's memory, and the first one of a file 1 KiB.
 pub const SESSION_LOCKS_MAX: usize = 65_536;
 
 /// A shared or an exclusive lock.
@@ -139,33 +141,33 @@ pub struct Locked<O> {
     pub kind: LockKind,
 }
 
-impl<O: Eq> Locked<O> {
-    /// Returns whether the two cannot be held together, if their classes are ignored.
-    fn conflicts(&self, owner: &O, range: Range, kind: LockKind) -> bool {
-        self.owner != *owner && self.range.overlaps(range) && self.kind.max(kind) == LockKind::Write
-    }
-
-    fn blocks(&self, wanted: &Locked<O>) -> bool {
-        self.conflicts(&wanted.owner, wanted.range, wanted.kind)
-            && LockClass::of(self.pid).conflicts_with(LockClass::of(wanted.pid))
+impl<O: Copy> Locked<O> {
+    fn position(&self) -> ((LockKind, u32), u64, O) {
+        ((self.kind, (self.range.end - self.range.start).bit_width()), self.range.start, self.owner)
     }
 }
 
-/// The locks of one file.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// The locks of one file. An operation takes logarithmic time, plus the time for the locks in or near its range.
+///
+/// `O::default()` must be the lowest owner.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecordLocks<O> {
-    held: Vec<Locked<O>>,
+    /// By owner and start.
+    held: BTreeMap<(O, u64), Locked<O>>,
+    /// By group, start and owner. A group has one kind, and lengths with the same number of bits. That bounds how far before a range
+    /// an overlapping lock can start.
+    positions: BTreeSet<((LockKind, u32), u64, O)>,
 }
 
-impl<O> Default for RecordLocks<O> {
-    fn default() -> RecordLocks<O> {
-        RecordLocks { held: Vec::new() }
-    }
-}
-
-impl<O: Copy + Eq> RecordLocks<O> {
+impl<O: Copy + Ord + Default> RecordLocks<O> {
+    /// Returns the locks in the order of their owners.
     pub fn iter(&self) -> impl Iterator<Item = &Locked<O>> {
-        self.held.iter()
+        self.held.values()
+    }
+
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.held.len()
     }
 
     #[must_use]
@@ -173,148 +175,134 @@ impl<O: Copy + Eq> RecordLocks<O> {
         self.held.is_empty()
     }
 
-    /// Returns the locks of other owners that conflict with this request.
-    pub fn conflicts(&self, owner: O, range: Range, kind: LockKind) -> impl Iterator<Item = &Locked<O>> {
-        self.held.iter().filter(move |held| held.conflicts(&owner, range, kind))
+    /// Returns the owner's locks that overlap the range, from the last to the first.
+    pub fn of(&self, owner: O, range: Range) -> impl Iterator<Item = &Locked<O>> {
+        let earlier = self.held.range((owner, 0)..=(owner, range.end)).rev();
+        earlier.map(|(_, held)| held).take_while(move |held| range.start <= held.range.end.min(range.end))
     }
 
-    /// Returns the locks that block `wanted`: its [`RecordLocks::conflicts`], except those of an independent [`LockClass`].
+    /// Returns all locks that overlap the range and are at least as strong as `kind`.
+    pub fn overlapping(&self, range: Range, kind: LockKind) -> impl Iterator<Item = &Locked<O>> {
+        let from = move |group, start| self.positions.range((group, start, O::default())..);
+        let group_from = move |group| from(group, 0).next().map(|(group, ..)| *group);
+        let groups =
+            std::iter::successors(group_from((kind, 0)), move |&(kind, bits)| group_from((kind, bits + 1)));
+        let near = groups.flat_map(move |group| {
+            let reach = u64::MAX.unbounded_shr(u64::BITS - group.1);
+            from(group, range.start.saturating_sub(reach))
+                .take_while(move |(of, start, _)| *of == group && *start <= range.end)
+        });
+        near.map(|&(_, start, owner)| &self.held[&(owner, start)])
+            .filter(move |held| held.range.overlaps(range))
+    }
+
+    /// Returns the locks of other owners that conflict with `wanted`, except those of an independent [`LockClass`].
     pub fn blockers(&self, wanted: Locked<O>) -> impl Iterator<Item = &Locked<O>> {
-        self.held.iter().filter(move |held| held.blocks(&wanted))
+        let weakest = if wanted.kind == LockKind::Write { LockKind::Read } else { LockKind::Write };
+        self.overlapping(wanted.range, weakest).filter(move |held| {
+            held.owner != wanted.owner && LockClass::of(held.pid).conflicts_with(LockClass::of(wanted.pid))
+        })
     }
 
     /// Returns whether `owner` has locked the whole range with `kind` or a stronger kind.
     #[must_use]
     pub fn has(&self, owner: O, range: Range, kind: LockKind) -> bool {
-        let mut open = vec![range];
-        for held in self.held.iter().filter(|held| held.owner == owner && held.kind >= kind) {
-            open = open.into_iter().flat_map(|range| range.without(held.range)).collect();
-        }
-        open.is_empty()
+        self.parts(owner, range).iter().all(|(_, held)| *held >= Some(kind))
     }
 
     /// Returns whether `owner` has locked any part of the range.
     #[must_use]
     pub fn has_any(&self, owner: O, range: Range) -> bool {
-        self.held.iter().any(|held| held.owner == owner && held.range.overlaps(range))
+        self.of(owner, range).next().is_some()
     }
 
     /// Returns whether unlocking `range` would split one of the owner's locks in two.
     #[must_use]
     pub fn would_split(&self, owner: O, range: Range) -> bool {
-        let surrounds = |held: Range| held.start < range.start && range.end < held.end;
-        self.held.iter().any(|held| held.owner == owner && surrounds(held.range))
+        self.of(owner, range).any(|held| held.range.start < range.start && range.end < held.range.end)
     }
 
     /// Returns whether the request replaces or repeats one of the owner's locks, and so cannot add to their number.
     #[must_use]
     pub fn would_replace(&self, owner: O, range: Range, kind: LockKind) -> bool {
-        let mut own = self.held.iter().filter(|held| held.owner == owner);
-        own.any(|held| range.covers(held.range) || (held.kind == kind && held.range.covers(range)))
-    }
-
-    /// Adds all locks of another table, whose owners have none here. Returns false and changes nothing if a lock here
-    /// blocks one of them. Takes O(n log n) time, where repeated calls of [`RecordLocks::lock`] would take O(n²).
-    pub fn merge(&mut self, added: &[Locked<O>]) -> bool {
-        let mut all: Vec<(bool, &Locked<O>)> = self.held.iter().map(|held| (false, held)).collect();
-        all.extend(added.iter().map(|new| (true, new)));
-        all.sort_by_key(|(_, lock)| lock.range.start);
-        // Of the locks that start earlier, only the one that ends last matters for each side, class and kind.
-        let mut farthest: Vec<(bool, &Locked<O>)> = Vec::new();
-        let group = |side: bool, lock: &Locked<O>| (side, LockClass::of(lock.pid), lock.kind);
-        for (side, lock) in all {
-            if farthest.iter().any(|(other_side, other)| *other_side != side && other.blocks(lock)) {
-                return false;
-            }
-            match farthest
-                .iter_mut()
-                .find(|(other_side, other)| group(*other_side, other) == group(side, lock))
-            {
-                Some((_, other)) if other.range.end < lock.range.end => *other = lock,
-                Some(_) => {}
-                None => farthest.push((side, lock)),
-            }
-        }
-        self.held.extend_from_slice(added);
-        true
+        self.of(owner, range)
+            .any(|held| range.covers(held.range) || (held.kind == kind && held.range.covers(range)))
     }
 
     /// Locks the range, replacing the owner's existing locks in it. The caller must have checked for conflicts.
-    pub fn lock(&mut self, owner: O, pid: u32, range: Range, kind: LockKind) {
+    pub fn lock(&mut self, owner: O, pid: u32, mut range: Range, kind: LockKind) {
         // Fast path: a repeated request is usually covered by an existing lock of the same kind.
-        if self.held.iter().any(|held| held.owner == owner && held.kind == kind && held.range.covers(range)) {
+        if self.of(owner, range).any(|held| held.kind == kind && held.range.covers(range)) {
             return;
         }
         self.unlock(owner, range);
-        let mut merged = range;
-        self.held.retain(|held| {
-            let same = held.owner == owner && held.kind == kind;
-            let touches = held.range.end.checked_add(1) == Some(merged.start)
-                || merged.end.checked_add(1) == Some(held.range.start);
-            if same && touches {
-                merged =
-                    Range { start: merged.start.min(held.range.start), end: merged.end.max(held.range.end) };
-            }
-            !(same && touches)
-        });
-        self.held.push(Locked { owner, pid, range: merged, kind });
+        let touching = Range { start: range.start.saturating_sub(1), end: range.end.saturating_add(1) };
+        for held in self.take(owner, touching, |held| held == kind) {
+            range = Range { start: range.start.min(held.range.start), end: range.end.max(held.range.end) };
+        }
+        self.insert(Locked { owner, pid, range, kind });
     }
 
     /// Releases the owner's locks in the range. Returns whether there were any.
     pub fn unlock(&mut self, owner: O, range: Range) -> bool {
-        self.replace(owner, range, |_| None)
+        !self.cut(owner, range, |_| true).is_empty()
     }
 
     /// Downgrades the owner's locks in the range to at most `kind`. Returns whether any was stronger.
     pub fn weaken(&mut self, owner: O, range: Range, kind: LockKind) -> bool {
-        let stricter = self
-            .held
-            .iter()
-            .any(|held| held.owner == owner && held.range.overlaps(range) && held.kind > kind);
-        stricter && self.replace(owner, range, |had| Some(had.min(kind)))
+        let stronger = self.cut(owner, range, |held| held > kind);
+        for held in &stronger {
+            self.lock(owner, held.pid, held.range.within(range), kind);
+        }
+        !stronger.is_empty()
     }
 
-    fn replace(&mut self, owner: O, range: Range, to: impl Fn(LockKind) -> Option<LockKind>) -> bool {
-        let hit = |held: &Locked<O>| held.owner == owner && held.range.overlaps(range);
-        if !self.held.iter().any(hit) {
-            return false;
+    /// Releases the range from the owner's locks of the selected kinds. Returns those locks as they were.
+    fn cut(&mut self, owner: O, range: Range, selects: impl Fn(LockKind) -> bool) -> Vec<Locked<O>> {
+        let taken = self.take(owner, range, selects);
+        for held in &taken {
+            held.range.without(range).for_each(|range| self.insert(Locked { range, ..*held }));
         }
-        let (affected, mut rest): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.held).into_iter().partition(hit);
-        let mut relocked = Vec::new();
-        for held in affected {
-            rest.extend(held.range.without(range).map(|range| Locked { range, ..held }));
-            relocked.extend(to(held.kind).map(|kind| Locked {
-                range: held.range.within(range),
-                kind,
-                ..held
-            }));
+        taken
+    }
+
+    /// Removes the owner's locks of the selected kinds that overlap the range.
+    fn take(&mut self, owner: O, range: Range, selects: impl Fn(LockKind) -> bool) -> Vec<Locked<O>> {
+        let taken: Vec<_> = self.of(owner, range).filter(|held| selects(held.kind)).copied().collect();
+        for held in &taken {
+            self.held.remove(&(owner, held.range.start));
+            self.positions.remove(&held.position());
         }
-        self.held = rest;
-        for held in relocked {
-            self.lock(held.owner, held.pid, held.range, held.kind);
-        }
-        true
+        taken
+    }
+
+    fn insert(&mut self, lock: Locked<O>) {
+        self.held.insert((lock.owner, lock.range.start), lock);
+        self.positions.insert(lock.position());
     }
 
     /// Splits the range into the parts that `owner` has locked, with their kinds, and the unlocked parts.
     #[must_use]
     pub fn parts(&self, owner: O, range: Range) -> Vec<(Range, Option<LockKind>)> {
-        let mut parts = Vec::new();
-        let mut free = vec![range];
-        for held in self.held.iter().filter(|held| held.owner == owner && held.range.overlaps(range)) {
-            free = free.into_iter().flat_map(|range| range.without(held.range)).collect();
-            parts.push((held.range.within(range), Some(held.kind)));
+        let (mut parts, mut rest) = (Vec::new(), Some(range));
+        for held in self.of(owner, range) {
+            let (part, end) = (held.range.within(range), rest.map_or(0, |rest| rest.end));
+            parts.extend((part.end < end).then(|| (Range { start: part.end + 1, end }, None)));
+            parts.push((part, Some(held.kind)));
+            rest = (range.start < part.start).then(|| Range { start: range.start, end: part.start - 1 });
         }
-        parts.extend(free.into_iter().map(|range| (range, None)));
+        parts.extend(rest.map(|rest| (rest, None)));
+        parts.reverse();
         parts
     }
 
     /// Releases the locks for which `keep` returns false. Returns whether there were any.
     pub fn retain(&mut self, keep: impl Fn(&Locked<O>) -> bool) -> bool {
-        let before = self.held.len();
-        self.held.retain(keep);
-        self.held.len() < before
+        let before = self.len();
+        for (_, held) in self.held.extract_if(.., |_, held| !keep(held)) {
+            self.positions.remove(&held.position());
+        }
+        self.len() < before
     }
 }
 
@@ -357,25 +345,25 @@ mod tests {
     }
 
     #[test]
-    fn merge_finds_the_same_conflicts_as_single_locks() {
+    fn index_finds_the_same_locks_as_a_scan() {
         let mut below = random();
-        let mut refused = 0;
-        for _ in 0..2000 {
-            let mut draw = |owner: u64| {
-                let start = below(40);
-                let class = [LockClass::Unspecified, LockClass::Fcntl, LockClass::Flock]
-                    [usize::try_from(below(3)).unwrap()];
-                let kind = if below(4) == 0 { LockKind::Write } else { LockKind::Read };
-                Locked { owner, pid: class.tag(1), range: Range { start, end: start + below(12) }, kind }
+        let mut locks = RecordLocks::default();
+        for _ in 0..5000 {
+            let mut offset = || {
+                let bits = below(64);
+                ((1 << bits) + below(5)).saturating_sub(3).min(Range::EVER)
             };
-            let mut locks = RecordLocks { held: (0..4).map(&mut draw).collect() };
-            let added: Vec<_> = (4..8).map(&mut draw).collect();
-            let is_free = added.iter().all(|new| locks.blockers(*new).next().is_none());
-            assert_eq!(locks.merge(&added), is_free, "{locks:?} {added:?}");
-            assert_eq!(locks.iter().count(), if is_free { 8 } else { 4 });
-            refused += usize::from(!is_free);
+            let ends = [offset(), offset()];
+            let range = Range { start: ends[0].min(ends[1]), end: ends[0].max(ends[1]) };
+            let kind = if below(2) == 0 { LockKind::Read } else { LockKind::Write };
+            let mut found: Vec<&Locked<u64>> = locks.overlapping(range, kind).collect();
+            found.sort_by_key(|held| (held.owner, held.range.start));
+            assert!(locks.iter().filter(|held| held.range.overlaps(range) && held.kind >= kind).eq(found));
+            locks.lock(below(30), 1, range, kind);
+            let ended = below(300);
+            locks.retain(|held| held.owner != ended);
+            assert_eq!(locks.positions.len(), locks.len());
         }
-        assert!((400..1600).contains(&refused), "{refused}");
     }
 
     #[test]
@@ -394,9 +382,9 @@ mod tests {
                 match below(4) {
                     0 => {
                         let had = bytes().any(|byte| model[byte][owner].is_some());
-                        let (before, splits) = (locks.iter().count(), locks.would_split(owner, range));
+                        let (before, splits) = (locks.len(), locks.would_split(owner, range));
                         assert_eq!(locks.unlock(owner, range), had);
-                        assert_eq!(locks.iter().count() > before, splits);
+                        assert_eq!(locks.len() > before, splits);
                         bytes().for_each(|byte| model[byte][owner] = None);
                     }
                     1 => {
@@ -413,12 +401,14 @@ mod tests {
                                         || model[byte][other] == Some(LockKind::Write))
                             })
                         });
-                        assert_eq!(locks.conflicts(owner, range, kind).next().is_some(), is_blocked);
+                        assert_eq!(
+                            locks.blockers(Locked { owner, pid: 1, range, kind }).next().is_some(),
+                            is_blocked
+                        );
                         if !is_blocked {
-                            let (before, replaces) =
-                                (locks.iter().count(), locks.would_replace(owner, range, kind));
+                            let (before, replaces) = (locks.len(), locks.would_replace(owner, range, kind));
                             locks.lock(owner, 1, range, kind);
-                            assert!(!replaces || locks.iter().count() <= before);
+                            assert!(!replaces || locks.len() <= before);
                             bytes().for_each(|byte| model[byte][owner] = Some(kind));
                         }
                     }

@@ -5,6 +5,8 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use jiff::civil::date;
+use jiff::{Span, Unit};
 
 /// A value that cannot be parsed. The message includes an example.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -70,10 +72,7 @@ pub fn duration(text: &str, bare_unit: Option<Duration>) -> Result<Duration, Bad
                 .map(Duration::from_millis)
         }
         ((number, ""), None) if !number.is_empty() => Err("missing a unit"),
-        _ if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") => {
-            Err("ambiguous: M can mean minutes or months")
-        }
-        _ => humantime::parse_duration(&text.trim().to_ascii_lowercase()).map_err(|_| MALFORMED),
+        _ => sum_of_terms(text, MALFORMED),
     };
     parsed
         .and_then(|time| u64::try_from(time.as_millis()).map(|_| time).map_err(|_| TOO_LARGE))
@@ -92,6 +91,27 @@ pub fn percent(text: &str) -> Result<u64, BadValue> {
         _ => Err(MALFORMED),
     };
     parsed.map_err(|problem| BadValue { text: text.to_owned(), problem, examples: "20%" })
+}
+
+/// Adds up terms such as `1.5d` and `30 min`. jiff gets only their units, because it refuses a fraction of a day.
+fn sum_of_terms(mut text: &str, malformed: &'static str) -> Result<Duration, &'static str> {
+    let mut sum = Duration::ZERO;
+    loop {
+        let (number, rest) = split(text);
+        text = rest.trim_start_matches(char::is_alphabetic);
+        let unit = &rest[..rest.len() - text.len()];
+        if unit == "M" {
+            return Err("ambiguous: M can mean minutes or months");
+        }
+        // From this date, a month has 31 days and a year 365.
+        let seconds = |one: Span| one.total((Unit::Second, date(2001, 1, 1)));
+        let unit_s = format!("1{}", unit.to_lowercase()).parse().and_then(seconds).map_err(|_| malformed)?;
+        let term = Duration::try_from_secs_f64(number.parse::<f64>().map_err(|_| malformed)? * unit_s);
+        sum = term.ok().and_then(|term| sum.checked_add(term)).ok_or(TOO_LARGE)?;
+        if text.is_empty() {
+            return Ok(sum);
+        }
+    }
 }
 
 /// Splits the leading number from its unit.
@@ -164,7 +184,12 @@ mod tests {
         for text in ["5400", "5400s", "1h30m", "1h 30min", "1.5h", "1.5H"] {
             assert_eq!(duration(text, second), Ok(Duration::from_mins(90)), "{text}");
         }
-        for text in ["", "30", "5M", "-1s", "soon", "99999999999999999999d"] {
+        for (text, ms) in
+            [("1.5d", 129_600_000), ("2 weeks", 1_209_600_000), ("1y 1ms", 31_536_000_001), ("700ms", 700)]
+        {
+            assert_eq!(duration(text, None), Ok(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "30", "5M", "1h30", "1,5h", "1h ago", "-1s", "soon", "99999999999999999999d"] {
             assert!(duration(text, None).unwrap_err().to_string().contains("such as 90s"), "{text}");
         }
     }

@@ -1,9 +1,12 @@
-//! Formats errors and untrusted names for terminals and logs.
+//! Formats errors, times and untrusted names for terminals and logs.
 
 use std::borrow::Cow;
 use std::error::Error;
 use std::fmt::Display;
 use std::process::ExitCode;
+use std::time::Duration;
+
+use jiff::civil::{DateTime, datetime};
 
 /// The exit code for an invalid command line.
 const USAGE: u8 = 2;
@@ -20,6 +23,17 @@ pub fn in_words(error: &(dyn Error + 'static)) -> String {
         }
     }
     printable(&text).into_owned()
+}
+
+/// Returns the date and time in UTC that is this long after 1970, and at most the end of the year 9999.
+#[must_use]
+pub fn utc(since_1970: Duration) -> DateTime {
+    datetime(1970, 1, 1, 0, 0, 0, 0).saturating_add(since_1970)
+}
+
+/// Formats seconds since 1970 as RFC 3339 in UTC. A negative number counts as 0.
+pub fn date(unix_s: impl TryInto<u64>) -> String {
+    format!("{:.0}Z", utc(Duration::from_secs(unix_s.try_into().unwrap_or(0))))
 }
 
 /// Returns `text` with control characters, line separators and bidirectional overrides escaped, for a terminal or a log.

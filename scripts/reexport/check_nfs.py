@@ -98,6 +98,12 @@ class Export(SharedDirectory):
             (self.other / "sub" / name).touch()
         self.assertEqual(sorted(os.listdir(self.nfs / "sub")), names)
 
+    def test_names_with_colliding_hashes_are_listed_once(self) -> None:
+        names = (Path(__file__).parents[2] / "tests/tests/posix/colliding_names.txt").read_text().split()[:300]
+        for name in names:
+            (self.other / name).touch()
+        self.assertEqual(sorted(os.listdir(self.nfs)), sorted(names))
+
     def test_permissions(self) -> None:
         for name, mode in (("private", 0o600), ("group", 0o660), ("acl", 0o600)):
             (self.nfs / name).touch(mode)

@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import boto3
 import botocore.config
+import requests
 from dev_cluster import BIN, DevCluster, new_directory, tails, until
 from dev_cluster import run as run  # noqa: PLC0414 - the tests import it from here.
 
@@ -50,6 +52,13 @@ class Cluster(DevCluster):
         if failure:
             print(self.logs())
         self.close()
+
+    def count(self, *operations):
+        """Returns how many such requests the master has served."""
+        page = requests.get(f"http://{self.dev('admin', 'master').strip()}/metrics", timeout=60).text
+        served = dict(re.findall(r'request_seconds_count\{op="(\w+)"\} (\d+)', page))
+        assert served.keys() & set(operations), f"the master has served none of {operations}"
+        return sum(int(served.get(operation, 0)) for operation in operations)
 
     def gateway(self, *options):
         """Starts a gateway with all three interfaces on free ports."""

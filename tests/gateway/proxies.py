@@ -35,7 +35,7 @@ def accepts(port):
 
 
 @contextlib.contextmanager
-def proxied(cluster, program, count=1):
+def proxied(cluster, program, count=1, runner=()):
     """Starts a gateway behind `nginx` or `caddy`, and yields the proxy's URLs and certificate. nginx can balance `count` of them."""
     # The sockets keep other processes, and the gateway itself, from taking the ports.
     reserved = {name: socket.create_server(("127.0.0.1", 0)) for name in SITES}
@@ -63,7 +63,7 @@ def proxied(cluster, program, count=1):
     env["PATH"] += ":/usr/sbin"
     for listener in reserved.values():
         listener.close()
-    with log.open("ab") as output, subprocess.Popen([program, *arguments], stderr=output, env=env) as process:
+    with log.open("ab") as output, subprocess.Popen([*runner, program, *arguments], stderr=output, env=env) as process:
         try:
             until(f"{program} serves", lambda: process.poll() is not None or all(map(accepts, ports.values())))
             assert process.poll() is None, log.read_text()

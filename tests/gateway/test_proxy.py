@@ -73,13 +73,24 @@ def test_file_browser(proxy, account):
     web.put("/a b+%41", data)
     assert web.read("/a b+%41") == data
     assert unzip(web.send("GET", "zip", params={"path": "/", "names": "a b+%41"}).content) == {"a b+%41": data}
-    # A browser posts a long selection, with HTTP/2 if the proxy offers it. With HTTP/1.1, Caddy can cut the response short.
+    # A browser posts a long selection, with HTTP/2 if the proxy offers it.
     cookies = "; ".join(f"{cookie.name}={cookie.value}" for cookie in web.http.cookies)
     curl = ["curl", "-sSf", "--http2", "--cacert", proxy.cert, "--cookie", cookies, "--header", f"Origin: {web.origin}"]
     form = ["--data", "path=/", "--data-urlencode", "names=a b+%41", f"{web.url}/api/zip"]
     assert unzip(subprocess.check_output([*curl, *form], timeout=60)) == {"a b+%41": data}
     link, visitor = web.share("/")
     assert link["url"].startswith(proxy.web_url) and visitor.read("a b+%41") == data
+
+
+def test_busy_caddy_passes_the_whole_reply_to_a_post(cluster, account, monkeypatch):
+    # Each of its threads pauses after a write, so the reply arrives before Caddy has seen the end of the request's body.
+    busy = "strace -D -f -qq -o /dev/null -e trace=write -e inject=write:delay_exit=50000"
+    with proxied(cluster, "caddy", runner=busy.split()) as proxy:
+        monkeypatch.setenv("REQUESTS_CA_BUNDLE", proxy.cert)
+        web, data = Web.login(proxy, account), random.randbytes(200_000)
+        (account.home / "f").write_bytes(data)
+        for _ in range(3):
+            assert web.zip("/", "f") == {"f": data}
 
 
 def test_no_redirect_leaves_https(cluster, gateway, account):

@@ -120,6 +120,13 @@ def test_no_key_or_symlink_leaves_the_root(bucket, cluster):
     assert [entry["Key"] for entry in everything.list_objects_v2(Bucket=outside.name)["Contents"]] == ["secret"]
 
 
+def test_presigned_url_lasts_at_most_seven_days(bucket):
+    bucket.put("key", b"data")
+    urls = [bucket.s3.generate_presigned_url("get_object", {"Bucket": "data", "Key": "key"}, 604800 + more) for more in (0, 1)]
+    longest, longer = map(requests.get, urls)
+    assert (longest.content, longer.status_code) == (b"data", 400) and re.search("604800|7 days", longer.text)
+
+
 def test_key_and_xml_limits(bucket):
     longest = "/".join(["k" * 204] * 5)
     for key in ["k" * 255, longest]:

@@ -190,6 +190,46 @@ def test_uploads_are_listed_aborted_and_private(bucket, cluster):
     assert listed() == ([], [])
 
 
+def opens(cluster, action):
+    """Returns how many files the master opens for an action, or directories whose lease lets the gateway open them."""
+    before = cluster.count("open", "lease_dir")
+    action()
+    return cluster.count("open", "lease_dir") - before
+
+
+def test_a_listing_reads_only_the_uploads_of_its_page(bucket, cluster):
+    other = Bucket(bucket.gateway, bucket.account, name="data2")
+    for number in range(30):
+        for each in bucket, other:
+            each.create_multipart_upload(Key=f"left/{number}")
+    for selection in {"Prefix": "none"}, {"Prefix": "left/29"}, {"MaxUploads": 1}, {"Delimiter": "/"}:
+        assert opens(cluster, lambda selection=selection: bucket.list_multipart_uploads(**selection)) < 10, selection
+
+
+def test_uploads_of_earlier_releases_are_listed_and_completed(bucket, cluster):
+    other = Bucket(bucket.gateway, bucket.account, name="other")
+    uploads = [each.upload(key, [LAST]) for each, key in [(bucket, "a"), (bucket, "b"), (bucket, "c/d"), (bucket, "e"), (other, "a")]]
+    dirs = [next(cluster.mount.glob(f".dfs-gateway/uploads/*/s3/{upload['UploadId']}")) for upload in uploads]
+    for at in 0, 3, 4:
+        os.removexattr(dirs[at], "user.dfs.destination")
+    # A gateway that is killed in a removal leaves this.
+    (dirs[2] / "info").unlink()
+    found = bucket.list_multipart_uploads(Delimiter="/")
+    assert ([upload["Key"] for upload in found["Uploads"]], found.get("CommonPrefixes")) == (["a", "b", "e"], None)
+    bucket.complete_multipart_upload(**uploads[0])
+    assert bucket.get("a") == LAST
+    other.delete_bucket()
+    assert [path.exists() for path in dirs[3:]] == [True, False]
+
+
+def test_largest_part_is_accepted_and_a_larger_one_refused_before_its_data(bucket):
+    path = f"/data/key?partNumber=1&uploadId={bucket.create_multipart_upload(Key='key')['UploadId']}"
+    largest, larger = (bucket.start(bucket.sign("PUT", path, {"Expect": "100-continue"}), (5 << 30) + more) for more in (0, 1))
+    assert largest.sock.recv(100).startswith(b"HTTP/1.1 100")
+    largest.close()
+    assert reply_of(larger).code == "EntityTooLarge"
+
+
 def test_a_slow_completion_keeps_its_client_waiting(bucket):
     # Holding back the request's body delays the completion for as long as the test needs.
     waiting = []

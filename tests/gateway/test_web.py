@@ -245,6 +245,20 @@ def test_archive_is_aborted_if_a_file_changes(account, web):
         sum(map(len, pieces))
 
 
+def test_archive_opens_small_files_before_their_turn(cluster, account, web):
+    small = {f"small{number}": os.urandom((128 << 10) - 1 + number % 3) for number in range(20)}
+    create(account, {"large": b"", **small})
+    os.truncate(account.home / "large", 64 << 20)
+    # No directory lease covers a file with two links, so each open is a request.
+    for name in small:
+        os.link(account.home / name, account.home / f"{name}.link")
+    assert web.send("GET", "zip", params={"path": "/", "names": "small0"}).ok
+    before = cluster.count("open")
+    response = web.send("GET", "zip", params={"path": "/", "names": "\0".join(["large", *small])}, stream=True)
+    until("the files behind the unread one are opened", lambda: cluster.count("open") >= before + len(small))
+    assert unzip(response.content) == {"large": bytes(64 << 20), **small}
+
+
 def test_archive_beyond_4_gib_is_zip64(account, web, tmp_path):
     create(account, {"a": b"", "b": b"after"})
     os.truncate(account.home / "a", (1 << 32) + 1)

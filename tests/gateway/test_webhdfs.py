@@ -11,7 +11,7 @@ import hdfs
 import pytest
 import requests
 from harness import run
-from webhdfs_client import GUIDE, Client, example
+from webhdfs_client import GUIDE, Client, example, exception
 
 MIB = 1 << 20
 
@@ -31,6 +31,23 @@ def test_a_file_is_the_same_through_every_interface(web, gateway, second_gateway
     s3.put_object(Bucket="bucket", Key="from-s3", Body=data)
     (account.home / "from-mount").write_bytes(data)
     assert web.read("/bucket/from-s3") == web.read("/from-mount") == data
+
+
+def test_create_looks_its_name_up_once(web, cluster):
+    web.create("/first")
+    before, files = cluster.count("lookup", "lease_dir"), 100
+    for number in range(files):
+        web.create(f"/f{number}")
+    assert cluster.count("lookup", "lease_dir") - before < 2 * files
+
+
+def test_create_fails_if_its_name_is_taken_between_the_steps(web, account):
+    locations = [web.ok("PUT", path, "CREATE", follow=False).headers["Location"] for path in ("/file", "/dir")]
+    web.create("/file", b"first")
+    web.boolean("PUT", "/dir", "MKDIRS")
+    for location in locations:
+        assert exception(requests.put(location, data=b"second", timeout=60)) == (403, "FileAlreadyExistsException")
+    assert (account.home / "file").read_bytes() == b"first"
 
 
 def test_ranges_and_blocks_at_a_chunk_boundary(web, account, cluster):

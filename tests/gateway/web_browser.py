@@ -13,7 +13,10 @@ FLAGS += ["--disable-component-update", "--disable-sync"]
 DESKTOP = {"viewport": {"width": 1280, "height": 720}}
 PHONE = {"viewport": {"width": 360, "height": 720}, "is_mobile": True, "has_touch": True}
 
-expect.set_options(timeout=30_000)
+# Only ends a hang. Browsers run at a low priority, beside other tests.
+TIMEOUT_MS = 120_000
+
+expect.set_options(timeout=TIMEOUT_MS)
 
 
 @contextlib.contextmanager
@@ -31,6 +34,7 @@ class Tab:
 
     def __init__(self, browser, url, **options):
         self.context = browser.new_context(**{**DESKTOP, "locale": "en-GB", "timezone_id": "UTC", **options})
+        self.context.set_default_timeout(TIMEOUT_MS)
         self.page = self.context.new_page()
         self.errors, self.allowed = [], []
         self.page.on("console", lambda message: message.type == "error" and self.errors.append(message.text))

@@ -224,7 +224,7 @@ impl Cluster {
         self.send_signal(member, Signal::CONT);
     }
 
-    /// Sends a signal to a member within microseconds. It starts no process, and does not wait for the effect.
+    /// Sends a signal to a member within microseconds. It starts no process, and waits only for the effect of SIGSTOP.
     pub fn send_signal(&self, member: &str, with: Signal) {
         assert!(self.share.is_none(), "the cluster is shared");
         signal(&self.local(&format!("cluster/run/{member}.pid")), with);
@@ -430,7 +430,7 @@ fn logs(dir: &Path) -> String {
 fn signal(pid_file: &Path, signal: Signal) {
     let pid = std::fs::read_to_string(pid_file).unwrap_or_default();
     if let Some(pid) = pid.trim().parse().ok().and_then(Pid::from_raw) {
-        _ = rustix::process::kill_process(pid, signal);
+        _ = crate::real::signals::send(pid, signal);
     }
 }
 

@@ -11,6 +11,7 @@
 
 pub mod aio;
 pub mod clock;
+pub mod signals;
 pub mod threads;
 pub mod held;
 pub mod daemon;

@@ -23,7 +23,7 @@ pub(super) fn authorize(args: &ClusterArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The master verifies the certificate when the command connects.
+/// Returns whether the credential claims the admin role. The master verifies the certificate when the command connects.
 fn is_admin(credential: &Path) -> bool {
     let identity =
         dfs_auth::keyring(Some(credential), credential).ok().and_then(|keyring| keyring.identity());

@@ -18,6 +18,9 @@ use crate::core::Core;
 use crate::core::io::{DiskFault, Effect};
 use crate::core::replica::MemberState;
 
+/// The most failed replicas in one heartbeat. The others wait for its reply.
+const REPORTED_MAX: usize = 16_384;
+
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     /// Failed replicas, with the send time of the first heartbeat that reported each. A reply to it removes the entry.
@@ -32,6 +35,12 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
+    fn report(&mut self, t_send: Micros) -> Vec<ChunkId> {
+        let room = REPORTED_MAX - self.lost.values().flatten().count();
+        self.lost.values_mut().filter(|sent| sent.is_none()).take(room).for_each(|sent| *sent = Some(t_send));
+        self.lost.iter().filter_map(|(chunk, sent)| sent.map(|_| *chunk)).collect()
+    }
+
     /// Stops reporting the failed replicas that were in the heartbeat sent at `t_send`.
     pub(crate) fn heartbeat_replied(&mut self, t_send: Micros) {
         self.lost.retain(|_, sent| sent.is_none_or(|sent| sent > t_send));
@@ -67,9 +76,29 @@ impl Core {
 
     /// Returns the failed replicas that the heartbeat sent at `t_send` must report.
     pub fn lost(&mut self, t_send: Micros) -> Vec<ChunkId> {
-        for sent in self.faults.lost.values_mut() {
-            sent.get_or_insert(t_send);
+        self.faults.report(t_send)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeats_report_every_failed_replica_in_parts() {
+        let all = || (0..3 * REPORTED_MAX as u64).map(ChunkId);
+        let mut faults =
+            Faults { lost: all().skip(5).map(|chunk| (chunk, None)).collect(), ..Faults::default() };
+        // This heartbeat gets no reply, and replicas with lower ids fail meanwhile.
+        faults.report(Micros(1));
+        faults.lost.extend(all().take(5).map(|chunk| (chunk, None)));
+        let mut reported = BTreeSet::new();
+        for t_send in (2..5).map(Micros) {
+            let part = faults.report(t_send);
+            assert_eq!(part.len(), REPORTED_MAX);
+            reported.extend(part);
+            faults.heartbeat_replied(t_send);
         }
-        self.faults.lost.keys().copied().collect()
+        assert!(reported.into_iter().eq(all()) && faults.lost.is_empty());
     }
 }

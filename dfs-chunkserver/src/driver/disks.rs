@@ -37,8 +37,8 @@ const FLASH_THREADS: usize = 16;
 const SAMPLE_BYTES_MAX: u32 = 128 << 10;
 /// The average write latency from which no write runs inline. Two thread switches cost a twentieth of it.
 const QUICK_US: u64 = 1_000;
-/// The same limit during a sync. A write may then wait for the journal, and block a thread that also serves other
-/// requests. A hand-over costs some tens of microseconds.
+/// The average write latency from which no write runs inline during a sync. A write may then wait for the journal, and block a thread that
+/// also serves other requests. Passing it to another thread costs some tens of microseconds.
 const QUICK_BESIDE_US: u64 = 200;
 /// No write runs inline once a sync has taken this long.
 const LONG_SYNC_MS: u64 = 100;

@@ -29,14 +29,14 @@ use self::sockets::Activity;
 
 /// Requests in flight at which the server counts as saturated. More would only wait for one another.
 const QUEUE_FULL: u64 = 64;
-/// The same for each disk, on a server with many.
+/// Requests in flight per disk at which a server with many disks counts as saturated.
 const QUEUE_FULL_PER_DISK: u64 = 8;
 /// Buckets of the service time histogram, one per power of two of microseconds.
 const BUCKETS: usize = 32;
 
-/// Less traffic cannot load any link noticeably.
+/// Below this traffic, the network link counts as idle and is not probed.
 const IDLE_BYTES_PER_S: u64 = 100_000;
-/// A lower bound this high is reported as the utilisation.
+/// A utilisation this high is reported as known, even if it is only a lower bound.
 const FULL_PERMILLE: u16 = 900;
 /// Below this utilisation, a link has capacity for both forwarded writes and reads.
 const CONTENDED_PERMILLE: u16 = 600;
@@ -336,7 +336,7 @@ fn bucket(took: Micros) -> usize {
     usize::try_from(u64::BITS - took.0.leading_zeros()).unwrap_or(0).min(BUCKETS - 1)
 }
 
-/// The upper edge of the bucket that holds the percentile.
+/// Returns the upper edge of the histogram bucket that holds the percentile, or 0 without samples.
 fn percentile(counts: &[u64], percent: u64) -> u32 {
     let wanted = (counts.iter().sum::<u64>() * percent).div_ceil(100);
     let mut seen = 0;

@@ -12,7 +12,7 @@ use dfs_proto::chunk::{
     AskMend, Committed, ForwardKind, ForwardMeta, ForwardSync, ForwardSyncChunk, Member, Synced,
     entries_from_bytes, flag_durable, is_durable,
 };
-use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Resolver, Timeouts};
+use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Timeouts, resolver};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::{BootId, OsBootId, ServerNum};
@@ -44,7 +44,6 @@ pub(crate) const WITH_DIGEST: u64 = 1;
 #[derive(Debug)]
 pub(crate) struct Peers {
     pool: Pool,
-    resolver: Resolver,
     os_boot: OsBootId,
     addrs: watch::Sender<BTreeMap<ServerNum, Addrs>>,
     digest: Mutex<Option<u64>>,
@@ -84,7 +83,6 @@ impl Peers {
         let pool = Pool::new(hello, handler, DIAL_LIMIT);
         Peers {
             pool,
-            resolver: Resolver::default(),
             os_boot,
             addrs: watch::Sender::default(),
             digest: Mutex::default(),
@@ -105,6 +103,7 @@ impl Peers {
 
     /// Applies the reply to the last [`Peers::request`].
     pub(crate) fn set_servers(&self, servers: &Servers) {
+        resolver::prefetch(servers.list.iter().map(|server| server.tcp.as_str()));
         let table = servers.list.iter().map(|server| {
             let same_kernel = server.os_boot == self.os_boot;
             let unix = server.unix.as_ref().filter(|_| same_kernel);
@@ -141,7 +140,7 @@ impl Peers {
     fn live(&self, server: ServerNum) -> Option<Conn> {
         let addrs = self.addrs(server)?;
         let local = addrs.unix.and_then(|unix| self.pool.live(&unix));
-        local.or_else(|| self.resolver.live(&self.pool, &addrs.tcp))
+        local.or_else(|| resolver::live(&self.pool, &addrs.tcp))
     }
 
     /// Returns a connection, or the failure in the form that the core takes.
@@ -168,14 +167,14 @@ impl Peers {
                 Err(error) => log::debug!("{error}"),
             }
         }
-        let conn = self.resolver.get(&self.pool, &addrs.tcp).await;
+        let conn = resolver::get(&self.pool, &addrs.tcp).await;
         conn.map_err(|error| Unreachable { dead: false, why: error.to_string() })
     }
 
     /// Resolves the server's name again in the background.
     fn refresh(&self, server: ServerNum) {
         if let Some(addrs) = self.addrs(server) {
-            self.resolver.refresh(&addrs.tcp);
+            resolver::refresh(&addrs.tcp);
         }
     }
 

@@ -35,7 +35,6 @@ use crate::driver::reads::ReadCall;
 /// Most reports queued for the master. The core repeats unresolved ones.
 pub(crate) const REPORTS_MAX: usize = 1024;
 
-/// One chunk server process.
 pub(crate) struct Server {
     state: ProfiledMutex<State>,
     /// The open disks. A drained one leaves, and its index is not used again.

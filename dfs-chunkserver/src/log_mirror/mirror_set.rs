@@ -230,7 +230,7 @@ impl<D: Disk> MirrorSet<D> {
         for disk in self.disks.values() {
             for dir in SLOT_NAMES.map(dir_of) {
                 let about = match read_about(disk, &dir) {
-                    // It may be of a generation that stays.
+                    // A mirror whose description is unreadable may belong to a generation that must stay.
                     Err(error) if !generations.contains(&Generation(0)) => {
                         result = Err(error);
                         continue;

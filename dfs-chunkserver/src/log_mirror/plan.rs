@@ -108,8 +108,8 @@ impl Contents {
             && !listing.snapshots.iter().any(|checkpoint| self.checkpoints.contains_key(&checkpoint.index))
     }
 
-    /// One checkpoint beyond `covered` is enough, unless the member has received a later one from the leader. Frequent
-    /// checkpoints would otherwise keep the log from being fetched.
+    /// Returns whether the master's log may have a gap that only a newer checkpoint covers. One checkpoint beyond `covered` is enough,
+    /// unless that master has received a later one from the leader. Frequent checkpoints would otherwise keep the log from being fetched.
     fn may_have_gap(&self, listing: &LogListing) -> bool {
         let Some(source) = listing.source else { return false };
         let ours = self.checkpoints.last_key_value().map(|(index, _)| *index).unwrap_or_default();

@@ -97,7 +97,6 @@ struct Arriving<F> {
     crc: Crc,
 }
 
-/// One mirror.
 pub(super) struct Slot<D: Disk> {
     disk: D,
     /// The index of `disk` among the server's disks.

@@ -147,7 +147,7 @@ impl<F: DiskFile> DiskFile for ChunkFile<F> {
         self.if_own(|file| file.allocate(offset, len))
     }
 
-    /// The table already has the holes; a packed replica's next record omits their bytes.
+    /// Frees a range that the block table already marks as holes. A packed replica omits those bytes from its next record.
     fn punch(&self, offset: u64, len: u64) -> io::Result<()> {
         if let Some(view) = self.view() {
             view.lock().changed = true;

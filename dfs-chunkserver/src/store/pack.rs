@@ -8,6 +8,7 @@ mod load;
 mod reclaim;
 mod reserve;
 mod seal;
+mod zeros;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
@@ -25,6 +26,7 @@ pub(super) use self::reclaim::Pressure;
 pub(super) use self::reserve::{Reserve, is_full};
 
 use self::format::{ALIGN, ENTRY, Entry};
+use self::zeros::ZerosAhead;
 use super::error::is_resource_exhaustion;
 use super::layout::{index, pack_path, small};
 use super::migrate::Format;
@@ -107,6 +109,7 @@ struct Unsealed<F> {
     named: bool,
     /// May hold a torn record, which no `Synced` record must cover.
     torn: bool,
+    zeros: ZerosAhead,
 }
 
 impl<F> Pack<F> {
@@ -175,7 +178,14 @@ impl<F> Log<F> {
     fn activate(&mut self, number: u32, file: F) {
         let file = Arc::new(file);
         let weak = Arc::downgrade(&file);
-        let unsealed = Unsealed { file, entries: BTreeMap::new(), dirty: false, named: false, torn: false };
+        let unsealed = Unsealed {
+            file,
+            entries: BTreeMap::new(),
+            dirty: false,
+            named: false,
+            torn: false,
+            zeros: ZerosAhead::default(),
+        };
         self.packs.insert(number, Pack { file: weak, unsealed: Some(unsealed), ..Pack::new(0) });
         self.active = Some(number);
     }

@@ -118,7 +118,7 @@ impl<D: Disk> Store<D> {
         self.find_with(id, true, |home| self.read_resting(id, home))
     }
 
-    /// Like [`Store::find`], but a resting replica stays so. The result is only for reading its state.
+    /// Like [`Store::find`], but leaves an idle replica in the compact table of resting ones. Use the result only to read its state.
     pub(super) fn peek(&self, id: ChunkId) -> Result<Shared<D::File>, StoreError> {
         self.find_with(id, false, |home| self.read_resting(id, home))
     }

@@ -28,7 +28,7 @@ use super::table::{HOLE, Table};
 #[derive(PartialEq, Eq, Debug)]
 pub struct Exported {
     header: Header,
-    /// One for each block that the file's length covers.
+    /// The block table: one entry for each block that the file's length covers.
     entries: Vec<u32>,
     /// The verified data of a packed replica.
     packed: Option<Bytes>,

@@ -165,6 +165,50 @@ fn idle_replicas_of_one_kib_take_under_two_even_if_each_was_synced() {
 }
 
 #[test]
+fn small_syncs_seldom_grow_a_pack_and_survive_a_crash_among_its_zeros() {
+    let config = || StoreConfig { pack_size: 2 << 20, ..packing() };
+    // Returns how often the pack has grown. A failure of the disk ends it, and `synced` then has the durable replicas.
+    let fill = |disk: &SimDisk, store: &Store<SimDisk>, synced: &mut u64| {
+        let mut lengths = Vec::new();
+        for n in 0..60 {
+            store.create(header(id(n))).ok()?;
+            write(store, id(n), 0, &pattern(n, 1024)).ok()?;
+            store.sync(id(n), Seq(1)).ok()?;
+            *synced = n + 1;
+            lengths.push(disk.list("packs").ok()?.iter().map(|entry| entry.len).sum::<u64>());
+        }
+        lengths.dedup();
+        Some(lengths.len())
+    };
+    for stop in (0..).step_by(3) {
+        let (disk, mut synced) = (sim(stop), 0);
+        let (store, _) = open(&disk, config());
+        disk.stop_after(stop);
+        let growths = fill(&disk, &store, &mut synced);
+        drop(store);
+        disk.power_cut();
+        let (store, _) = open(&disk, config());
+        assert!((0..synced).all(|n| contents(&store, id(n), 1024) == pattern(n, 1024)), "stop {stop}");
+        if let Some(growths) = growths {
+            return assert!(growths <= 20, "{growths} of {synced} syncs have grown the pack");
+        }
+    }
+}
+
+#[test]
+fn sealing_removes_the_zeros_ahead() {
+    let disk = sim(1);
+    let (store, _) = open(&disk, StoreConfig { pack_size: 2 << 20, ..packing() });
+    for n in 0..17 {
+        put(&store, n, 1024);
+        store.sync(id(n), Seq(1)).unwrap();
+    }
+    assert!(packed_bytes(&disk) > 24 * 4096);
+    store.mark_clean_shutdown().unwrap();
+    assert!(packed_bytes(&disk) < 24 * 4096, "{} bytes", packed_bytes(&disk));
+}
+
+#[test]
 fn trashed_replicas_reach_the_trash_with_their_pack_and_leave_no_records() {
     let disk = sim(1);
     let store = filled(&disk, 500);

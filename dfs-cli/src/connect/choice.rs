@@ -46,8 +46,8 @@ pub(super) fn route(
     Ok(route)
 }
 
-/// `of_mount` is the mount's `credential` option. `needs_files` rules out the master's socket, which gives no access to chunk
-/// servers.
+/// Chooses the connection and credential for reaching `masters`. `of_mount` is the mount's `credential` option. `needs_files` rules out the
+/// master's socket, which gives no access to chunk servers.
 fn direct_route(
     masters: MasterList,
     of_mount: Option<PathBuf>,

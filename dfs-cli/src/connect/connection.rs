@@ -207,7 +207,7 @@ impl Connection {
     }
 }
 
-/// A change whose reply was lost may still be committed, even if no leader can be found now.
+/// Marks the error's outcome as unknown if a reply was lost: that change may still be committed, even if no leader is found now.
 fn with_doubt(error: anyhow::Error, is_in_doubt: bool) -> anyhow::Error {
     if is_in_doubt { error.context(OutcomeUnknown) } else { error }
 }

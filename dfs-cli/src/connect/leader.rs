@@ -87,9 +87,15 @@ pub(super) fn is_refusal(error: &DialError) -> bool {
 /// Returns the error for a route on which no master accepts a connection.
 pub(super) fn unreachable(route: &Route, why: &dyn fmt::Display, is_refusal: bool) -> anyhow::Error {
     if is_refusal {
-        let remount = "; or mount again with the current dfs-fuse, which runs commands for users without one";
-        let (note, remount) = (route.credential.note(), if route.relay.is_some() { remount } else { "" });
-        return anyhow!(Refused(format!("cannot connect to the master: {why}{note}{remount}")));
+        // The master advises to join, which is for the machine's administrator.
+        let is_ordinary_user = route.credential.role().is_none() && !rustix::process::geteuid().is_root();
+        return anyhow!(Refused(if is_ordinary_user {
+            "this command requires a credential, and you have none; ask an administrator to run it, or name one with --credential. \
+             Commands such as `dfs du` and `dfs quota show` need none on a mount"
+                .to_owned()
+        } else {
+            format!("cannot connect to the master: {why}{}", route.credential.note())
+        }));
     }
     let list = &route.masters;
     let tried = if list.endpoints().len() > 1 { format!(" (tried {list})") } else { String::new() };

@@ -26,7 +26,7 @@ pub(super) fn masters(target: &Target) -> anyhow::Result<MasterList> {
             "no cluster found: this machine has no dfs mount and no running master; use --master HOST[:PORT] or set DFS_MASTER"
         ),
         ([], _) => {
-            bail!("found several masters ({}); select one with --master or DFS_MASTER", found.join(", "))
+            bail!("found several masters ({}); select one with --master or DFS_MASTER", found.join("; "))
         }
         _ => Ok(MasterList::of(addresses.iter().map(String::as_str))?),
     }
@@ -44,7 +44,13 @@ fn is_one_cluster(target: &Target, lists: &[MasterList]) -> anyhow::Result<bool>
             .map(|thread| thread.join().expect("a survey does not panic"))
             .collect::<Result<_, _>>()
     })?;
-    let Some(first) = surveys.iter().find_map(|survey| survey.replies().next()) else { return Ok(false) };
+    let names_any = |list: &MasterList, members: &[Endpoint]| {
+        list.endpoints().iter().any(|endpoint| members.contains(endpoint))
+    };
+    let Some(first) = surveys.iter().find_map(|survey| survey.replies().next()) else {
+        // A user without a credential gets no reply.
+        return Ok(lists.iter().all(|list| names_any(list, lists[0].endpoints())));
+    };
     let members = group_members(first);
     // A restored copy shares the cluster ID, so compare processes and members.
     let is_related = |other: &Reply| {
@@ -52,9 +58,10 @@ fn is_one_cluster(target: &Target, lists: &[MasterList]) -> anyhow::Result<bool>
             || (other.cluster == first.cluster
                 && group_members(other).iter().any(|member| members.contains(member)))
     };
-    Ok(lists.iter().zip(&surveys).all(|(list, survey)| {
-        survey.replies().any(is_related) || list.endpoints().iter().any(|endpoint| members.contains(endpoint))
-    }))
+    Ok(lists
+        .iter()
+        .zip(&surveys)
+        .all(|(list, survey)| survey.replies().any(is_related) || names_any(list, &members)))
 }
 
 /// Returns the members' addresses, or none for a single master.

@@ -71,7 +71,7 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
             findings.good("cluster", format!("not checked from here; {NEEDS_CREDENTIAL}"));
             None
         }
-        // The same for a chunk server's machine, whose credential commands cannot use.
+        // A chunk server's machine is healthy too, although commands cannot use its credential.
         Err(error) if error.is::<Refused>() && keyring.identity().is_none() => {
             findings.good("cluster", format!("is secure, and not checked from here; {NEEDS_CREDENTIAL}"));
             None

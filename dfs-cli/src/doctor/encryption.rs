@@ -34,7 +34,7 @@ impl Place {
     }
 }
 
-/// `caches` are the directories of the mounts' disk caches.
+/// Checks that this machine's data directories, disk `caches`, log and swap are encrypted, if the cluster uses encrypted disks at all.
 pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, caches: &[PathBuf], findings: &mut Findings) {
     let mut places = configured(&etc.join("dfs"));
     places.extend(caches.iter().map(|dir| Place::at("disk cache", dir, false)));

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns the directories of the mounts' disk caches.
 pub(super) fn check(etc: &Path, findings: &mut Findings) -> Vec<PathBuf> {
     fuse(etc, findings);
-    request_timeouts(|name| std::fs::read_to_string(format!("/proc/sys/fs/fuse/{name}")).ok(), findings);
+    request_timeout(findings);
     clock(findings);
     mounts(findings)
 }
@@ -58,21 +58,15 @@ fn fuse(etc: &Path, findings: &mut Findings) {
     }
 }
 
-/// Warns about the kernel's timeouts for FUSE requests. `read` returns a setting in `fs.fuse`, if the kernel has it.
-fn request_timeouts(read: impl Fn(&str) -> Option<String>, findings: &mut Findings) {
-    for name in ["default_request_timeout", "max_request_timeout"] {
-        let seconds = read(name).and_then(|text| text.trim().parse::<u32>().ok()).unwrap_or(0);
-        if seconds > 0 {
-            findings.advice(
-                &format!("fs.fuse.{name}"),
-                format!(
-                    "is {seconds} s; the kernel aborts a mount if an outage or a wait for a lock lasts longer"
-                ),
-                &format!(
-                    "run `sysctl fs.fuse.{name}=0`, remove the setting from /etc/sysctl.d, and mount again"
-                ),
-            );
-        }
+/// Warns about the kernel's limit for FUSE requests, which a mount cannot lift.
+fn request_timeout(findings: &mut Findings) {
+    let text = std::fs::read_to_string("/proc/sys/fs/fuse/max_request_timeout").unwrap_or_default();
+    if let Ok(seconds @ 1..) = text.trim().parse::<u32>() {
+        findings.advice(
+            "fs.fuse.max_request_timeout",
+            format!("is {seconds} s; the kernel aborts a mount if an outage or a wait for a lock lasts longer"),
+            "run `sysctl fs.fuse.max_request_timeout=0`, remove the setting from /etc/sysctl.d, and mount again",
+        );
     }
 }
 
@@ -106,7 +100,7 @@ fn mounts(findings: &mut Findings) -> Vec<PathBuf> {
             Some(Ok(Some(Status { lost_supervisor: true, .. }))) => findings.advice(
                 &subject,
                 "has lost its supervisor, so it would not survive a crash of its client",
-                "unmount it and mount it again",
+                "its client starts another within seconds; if not, the client's log says why",
             ),
             Some(Ok(_)) => findings.good(&subject, "is responding"),
             Some(Err(error)) => findings.wrong(
@@ -132,26 +126,4 @@ fn probe(at: PathBuf) -> Option<std::io::Result<Option<Status>>> {
         sender.send(std::fs::read_dir(&at).map(|_| mount_status::read(&at, STATUS_XATTR).ok()))
     });
     receiver.recv_timeout(TIMEOUT).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::doctor::Level;
-
-    #[test]
-    fn warns_about_each_request_timeout_that_is_set() {
-        let warnings = |default: Option<&str>, max: Option<&str>| {
-            let mut findings = Findings::default();
-            let read =
-                |name: &str| (if name == "max_request_timeout" { max } else { default }).map(str::to_owned);
-            request_timeouts(read, &mut findings);
-            assert!(findings.0.iter().all(|finding| finding.level == Level::Advice));
-            findings.0.into_iter().map(|finding| finding.what).collect::<Vec<_>>()
-        };
-        assert!(warnings(None, None).is_empty());
-        assert!(warnings(Some("0\n"), Some("0\n")).is_empty());
-        assert_eq!(warnings(Some("60\n"), Some("0\n")), ["fs.fuse.default_request_timeout"]);
-        assert_eq!(warnings(Some("0\n"), Some("600\n")), ["fs.fuse.max_request_timeout"]);
-    }
 }

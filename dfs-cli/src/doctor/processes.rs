@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use dfs_daemon::kernel::Feature;
 use dfs_daemon::settings;
@@ -23,7 +23,7 @@ const DAEMONS: [(&str, u64); 7] = [
     ("dfs-gateway", 4_096),
     ("mount.dfs", 4_096),
     ("mount.fuse.dfs", 4_096),
-    // The kernel cuts the name.
+    // The kernel truncates process names to 15 bytes.
     ("mount.fuseblk.d", 4_096),
 ];
 
@@ -121,7 +121,7 @@ pub(super) fn certificates(etc: &Path, findings: &mut Findings) {
             );
             continue;
         };
-        let at = humantime::format_rfc3339_seconds(expiry.max(SystemTime::UNIX_EPOCH));
+        let at = dfs_proto::words::date(dfs_accounts::clock::unix(expiry));
         let todo = "renew it; the gateway loads the new files within 10 s";
         match expiry.duration_since(dfs_accounts::clock::now()) {
             Err(_) => findings.wrong(&subject, format!("expired at {at}"), todo),

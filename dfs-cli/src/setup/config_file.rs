@@ -35,7 +35,7 @@ pub(super) struct ConfigFile {
     is_changed: bool,
     /// Lines that the command line asks for, and that an edited file lacks.
     conflicts: Vec<String>,
-    /// The same for recommended lines.
+    /// Recommended lines that an edited file lacks.
     advice: Vec<String>,
 }
 

@@ -123,7 +123,7 @@ fn plan_creation(
     advertise: Option<Endpoint>,
     plan: &mut Plan<'_>,
 ) -> anyhow::Result<()> {
-    // These show that the administrator meant to join.
+    // An existing credential shows that the administrator meant to join a cluster, not to create one.
     let joined = [PrincipalRole::Master, PrincipalRole::ChunkServer, PrincipalRole::Client]
         .map(dfs_auth::paths::default_credential);
     let evidence =

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
 
@@ -89,8 +89,11 @@ fn was_edited_since_start(unit: &str, config: &Path) -> Option<bool> {
     // Such as `Sun 2027-01-03 14:01:41 UTC`. The option --timestamp=unix needs systemd 251.
     let show = ["TZ=UTC", "systemctl", "show", "--property=ExecMainStartTimestamp", "--value", unit];
     let text = run("env", &show).ok()?;
-    let started = humantime::parse_rfc3339_weak(text.trim().split_once(' ')?.1.strip_suffix(" UTC")?).ok()?;
-    Some(config.metadata().ok()?.modified().ok()? >= started + Duration::from_secs(1))
+    let started = text.trim().split_once(' ')?.1.replace(" UTC", "Z").parse::<jiff::Timestamp>().ok()?;
+    Some(
+        config.metadata().ok()?.modified().ok()?
+            >= SystemTime::try_from(started).ok()? + Duration::from_secs(1),
+    )
 }
 
 /// Returns the IDs of a service's user, or `None` without its package, if nothing is to be started.

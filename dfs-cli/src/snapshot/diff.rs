@@ -72,7 +72,7 @@ pub(super) fn run(target: &Target, dir: &Location, args: &Args) -> anyhow::Resul
     Ok(())
 }
 
-/// With `complete`, prints JSON.
+/// Prints the changes: as JSON if `complete` is given, as NUL-terminated paths with `null`, and otherwise one per line.
 fn print(changes: &mut Vec<Change>, null: bool, complete: Option<bool>) -> anyhow::Result<()> {
     if let Some(complete) = complete {
         let changes = Vec::from_iter(changes.iter().map(json));

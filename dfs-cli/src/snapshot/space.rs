@@ -15,9 +15,9 @@ const AGE_MAX_MS: u64 = 10_000;
 /// A report waits this long for a newer count.
 const WAIT: Duration = Duration::from_secs(2);
 
-/// Has the master renew its count, and returns the held bytes at or below each inode.
+/// Has the master recount the data that snapshots hold, and returns the bytes at or below each inode.
 ///
-/// A failure only leaves the figures unknown, because the rest of a report is still useful. A master of 0.5.0 has no count.
+/// A failure only leaves the bytes unknown, because the rest of a report is still useful. A master of 0.5.0 has no count.
 pub(crate) fn count(conn: &Connection, inos: &[Ino]) -> Vec<Option<u64>> {
     let call = |inos: &[Ino]| conn.call(&CountSnapshots { inos: inos.to_vec(), removed: Vec::new() }).ok();
     let (mut pages, deadline) = (inos.chunks(COUNTED_INOS_MAX), Deadline::after(WAIT));

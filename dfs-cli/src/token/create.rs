@@ -216,7 +216,7 @@ fn addresses(created: &TokenCreated, reached: &PeerAddr, advertised: &[String], 
     if !created.masters.is_empty() && !created.masters.iter().all(|address| is_loopback(address)) {
         return created.masters.clone();
     }
-    // They also cover a master behind NAT or a proxy.
+    // Advertised addresses come next, because they also work for a master behind NAT or a proxy.
     if !advertised.is_empty() {
         return advertised.to_vec();
     }

@@ -26,7 +26,7 @@ use crate::output::{counted, print_json, say, shown};
 const DEFERRED_MAX: Duration = Duration::from_secs(30);
 /// The most skipped paths that are named without `--json`.
 const NAMED_MAX: usize = 10;
-/// The same for each kind of path that is left out.
+/// The most paths that are named as examples of each reason for leaving paths out.
 const EXAMPLES_MAX: usize = 3;
 
 #[derive(Debug, clap::Args)]
@@ -137,7 +137,7 @@ fn select(source: &Location, listing: &Listing, id: Option<u64>) -> anyhow::Resu
     Ok(item.path.clone())
 }
 
-/// An inaccessible path counts as free, because the master never overwrites.
+/// Returns the kind of entry at a path. An inaccessible path counts as free, which is safe because the master never overwrites.
 fn probe(path: &Path) -> Found {
     path.symlink_metadata()
         .map_or(Found::Nothing, |found| if found.is_dir() { Found::Directory } else { Found::Other })

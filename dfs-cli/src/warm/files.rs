@@ -1,6 +1,6 @@
 //! Lists the files that `dfs warm` works on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsStr;
 use std::fmt::Display;
 use std::fs::File;
@@ -15,13 +15,12 @@ use dfs_manage::progress::Progress;
 use dfs_proto::words::shell_word;
 use parking_lot::Mutex;
 use walkdir::WalkDir;
-use walkdir::os::unix::MetadataExt as _;
 
-use crate::cache;
 use crate::output::{counted, shown, warn};
+use crate::{cache, mounts};
 
-/// Further failures are only counted.
-const FAILURES_SHOWN: usize = 20;
+/// Further paths of one kind are only counted.
+const PATHS_SHOWN: usize = 20;
 /// The files between two updates of the progress line.
 const PROGRESS_STEP: usize = 1000;
 
@@ -39,21 +38,23 @@ impl Listed {
     }
 }
 
-/// The paths that have failed. Each is reported once.
+/// Paths that have failed, or were skipped, each with its first reason.
 #[derive(Debug, Default)]
-pub(super) struct Failures(Mutex<BTreeSet<PathBuf>>);
+pub(super) struct Reported(Mutex<BTreeMap<PathBuf, String>>);
 
-impl Failures {
-    pub(super) fn add(&self, path: &Path, error: &dyn Display) {
-        let mut paths = self.0.lock();
-        if paths.insert(path.to_owned()) && paths.len() <= FAILURES_SHOWN {
-            // The quotes reveal a space at the end of a list's line.
-            warn(&format!("{}: {error}", shell_word(shown(path).as_ref())));
-        }
+impl Reported {
+    pub(super) fn add(&self, path: &Path, reason: &dyn Display) {
+        self.0.lock().entry(path.to_owned()).or_insert_with(|| reason.to_string());
     }
 
-    pub(super) fn count(&self) -> u64 {
-        self.0.lock().len() as u64
+    /// Prints the first paths, and returns the number of all.
+    pub(super) fn print(self) -> u64 {
+        let paths = self.0.into_inner();
+        for (path, reason) in paths.iter().take(PATHS_SHOWN) {
+            // The quotes reveal a space at the end of a list's line.
+            warn(&format!("{}: {reason}", shell_word(shown(path).as_ref())));
+        }
+        paths.len() as u64
     }
 }
 
@@ -79,44 +80,60 @@ pub(super) fn roots(paths: &[PathBuf], list: Option<&Path>) -> anyhow::Result<Ve
         .collect())
 }
 
-/// Returns a path on the mount, and the regular files under `roots`. A file with several names is listed once.
-pub(super) fn list(roots: &[PathBuf], failures: &Failures) -> anyhow::Result<(PathBuf, Vec<Listed>)> {
-    ensure!(!roots.is_empty(), "the list has no paths");
-    let mount = roots.iter().find(|root| root.exists()).unwrap_or(&roots[0]);
+/// Returns a path on the mount of `roots`.
+pub(super) fn mount(roots: &[PathBuf]) -> anyhow::Result<&Path> {
+    let mount = roots.iter().find(|root| root.exists()).or(roots.first()).context("the list has no paths")?;
     cache::status(mount)?;
-    let device = mount.metadata().with_context(|| shown(mount))?.dev();
+    Ok(mount)
+}
+
+/// Returns the regular files that `roots` lead to, each once. A path is `skipped` only if it leads to no data on dfs.
+pub(super) fn list(
+    mount: &Path,
+    roots: &[PathBuf],
+    failures: &Reported,
+    skipped: &Reported,
+) -> anyhow::Result<Vec<Listed>> {
+    let (device, dfs_mounts) = (mount.metadata().with_context(|| shown(mount))?.dev(), mounts::of_dfs()?);
     let (progress, mut seen, mut listed) = (Progress::show("listing"), BTreeSet::new(), Vec::new());
-    for root in roots {
-        for entry in WalkDir::new(root).same_file_system(true) {
-            // A symbolic link that was named is followed.
-            let stat = |entry: walkdir::DirEntry| {
-                Ok((if entry.depth() == 0 { walkdir::metadata(root)? } else { entry.metadata()? }, entry))
-            };
-            let path = entry
-                .as_ref()
-                .map_or_else(|error| error.path().unwrap_or(root), |entry| entry.path())
-                .to_owned();
-            match entry.map_err(cause).and_then(stat) {
-                Err(error) => failures.add(&path, &error),
-                Ok((metadata, entry)) if metadata.dev() != device => {
-                    ensure!(
-                        entry.depth() > 0,
-                        "{} and {} are on different mounts",
-                        shown(mount),
-                        shown(root)
-                    );
+    // If the walker followed links, it would list a directory once for each way to it, and those can be exponentially many.
+    let mut tops = VecDeque::from(roots.to_vec());
+    while let Some(top) = tops.pop_front() {
+        for entry in WalkDir::new(&top).same_file_system(true) {
+            let (path, is_named, is_link) = match entry {
+                Ok(entry) => (entry.path().to_owned(), entry.depth() == 0, entry.file_type().is_symlink()),
+                Err(error) => {
+                    let path = error.path().unwrap_or(&top).to_owned();
+                    failures.add(&path, &cause(error));
+                    continue;
                 }
-                Ok((metadata, _)) if metadata.is_file() && seen.insert(metadata.ino()) => {
-                    listed.push(Listed { path, device, size: metadata.len() });
+            };
+            match path.metadata() {
+                Err(error) if is_link => {
+                    failures.add(&path, &format_args!("cannot follow the link: {error}"))
+                }
+                Err(error) => failures.add(&path, &error),
+                Ok(stat) if stat.dev() != device => {
+                    ensure!(!is_named, "{} and {} are on different mounts", shown(mount), shown(&path));
+                    if dfs_mounts.iter().any(|other| other.device == stat.dev()) {
+                        failures.add(&path, &"it is on another dfs mount; warm it there");
+                    } else {
+                        skipped.add(&path, &"skipped, because it is not on dfs");
+                    }
+                }
+                Ok(stat) if !seen.insert(stat.ino()) => {}
+                Ok(stat) if stat.is_dir() => tops.extend((is_link && !is_named).then_some(path)),
+                Ok(stat) if stat.is_file() => {
+                    listed.push(Listed { path, device, size: stat.len() });
                     if listed.len().is_multiple_of(PROGRESS_STEP) {
                         progress.say(format!("listing: {}", counted(listed.len() as u64, "file", "files")));
                     }
                 }
-                Ok(_) => {}
+                Ok(_) => skipped.add(&path, &"skipped, because it is not a regular file"),
             }
         }
     }
-    Ok((mount.clone(), listed))
+    Ok(listed)
 }
 
 /// Returns the error without the path that the walker adds.

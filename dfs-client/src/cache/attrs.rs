@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dfs_proto::ids::{Ino, LogIndex};
-use dfs_proto::meta::{Attr, FileKind, Getattr, Name, NewMode, XattrSummary};
+use dfs_proto::meta::{Attr, FileKind, Getattr};
 
 use crate::cache::Caches;
 use crate::deadline::Until;
@@ -167,22 +167,10 @@ impl<N: Net> Caches<N> {
         })
     }
 
-    /// Caches a summary that was requested after these attributes were read, for as long as their lease holds.
+    /// Caches a summary that is no older than these attributes, for as long as their lease holds.
     pub(crate) fn note_summary(&self, attr: &CachedAttr, summary: Summary) {
         let known = KnownXattrs { summary, is_setid: is_setid(attr) };
         self.attrs.lock().summaries.insert_within(SUMMARIES_MAX, attr.ino, (known, attr.told));
-    }
-
-    /// Caches the ACL that a new file has inherited from a busy directory. Its first write would otherwise need a request for its summary.
-    /// Call it before [`Caches::note_dirs`].
-    pub(crate) fn note_inherited(&self, new: &CachedAttr, parent: Ino, mode: NewMode) {
-        // A kernel keeps this client's own changes of the default ACL apart from creations. A repeated reply may show a changed file.
-        let is_certain = self.env.is_kernel_checked() && new.xattrs && new.ctime == new.btime;
-        let of_dir = self.leases.lock().summary_during(parent, new.told, self.env.now());
-        if let Some(default) = of_dir.filter(|_| is_certain).and_then(|summary| summary.default_acl()) {
-            let access = default.inherited(mode.unmasked()).stored_value().map(Name::from);
-            self.note_summary(new, Arc::new(XattrSummary { access, ..XattrSummary::default() }));
-        }
     }
 
     /// Saves the lease from [`Caches::bare_lease`] before a local change that leaves the inode bare.
@@ -236,14 +224,14 @@ impl<N: Net> Caches<N> {
     }
 
     /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Caches::note_dirs`]. The reply may have
-    /// waited for one client while another found the inode and changed it.
+    /// waited for one client while another, or another task of this one, found the inode and changed it.
     pub(crate) fn lease_of_new(
         &self,
         attr: Attr,
         told: LeaseStamp,
         dirs_lease: Option<LeaseStamp>,
     ) -> CachedAttr {
-        let is_changed = self.leases.lock().is_called_back(attr.ino, told);
+        let is_changed = self.leases.lock().is_changed_since(attr.ino, told);
         // Without the directory's lease, the reply's stamp covers the inode but not its name.
         let told = dirs_lease.filter(|lease| !lease.has_no_lease()).unwrap_or(told);
         CachedAttr { attr, told: if is_changed { LeaseStamp::default() } else { told } }

@@ -23,6 +23,25 @@ pub const FRESH: Duration = Duration::from_millis(250);
 /// The lease time that a kernel's cached listing must have left to be reused: enough for an application to walk the directory.
 pub const LISTING_LEFT: Duration = Duration::from_secs(2);
 
+/// Cookies that differ only in this many low bits form a *group*. A page ends within a group only if it has no other, so a caller
+/// can tell which entries are the last of their groups, and continue after them with the high bits alone.
+pub const COOKIE_GROUP_BITS: u32 = 33;
+
+/// Returns the position of the first entry in the group of the entry `at`, unless that is 0.
+fn group_start(entries: &[DirEntry], at: usize) -> Option<usize> {
+    let group = entries.get(at)?.cookie >> COOKIE_GROUP_BITS;
+    Some(entries.partition_point(|entry| entry.cookie >> COOKIE_GROUP_BITS < group))
+        .filter(|start| *start > 0)
+}
+
+/// Leaves the last group to the next page, because it may continue there.
+fn whole_groups(mut entries: Vec<DirEntry>, end: bool) -> Arc<[DirEntry]> {
+    if !end && let Some(start) = group_start(&entries, entries.len().saturating_sub(1)) {
+        entries.truncate(start);
+    }
+    entries.into()
+}
+
 #[derive(Debug)]
 pub(crate) struct Page {
     /// The cookie of the request.
@@ -50,7 +69,8 @@ impl Page {
 
     /// Returns the entries for one call, from position `at`.
     pub(crate) fn part(&self, at: usize) -> &[DirEntry] {
-        &self.entries[at..self.entries.len().min(at + SERVE_MAX)]
+        let rest = &self.entries[at..];
+        &rest[..group_start(rest, SERVE_MAX).unwrap_or(rest.len().min(SERVE_MAX))]
     }
 
     /// Returns the time from the page's request to `called`.
@@ -74,7 +94,15 @@ impl<N: Net> Caches<N> {
         if let Some((Listing { parent, entries, end }, told)) = self.dirs.list(dir, cookie) {
             // The table has all of this client's commits.
             let index = LogIndex(u64::MAX);
-            return Ok(Page { after: cookie, requested, told, index, parent, entries: entries.into(), end });
+            return Ok(Page {
+                after: cookie,
+                requested,
+                told,
+                index,
+                parent,
+                entries: whole_groups(entries, end),
+                end,
+            });
         }
         let (listing, told, index) = Box::pin(self.request_page(rpc, dir, cookie, until)).await?;
         {
@@ -91,7 +119,7 @@ impl<N: Net> Caches<N> {
             parent: listing.parent,
             // An empty page that is not the end would make the caller loop forever.
             end: listing.end || listing.entries.is_empty(),
-            entries: listing.entries.into(),
+            entries: whole_groups(listing.entries, listing.end),
         })
     }
 

@@ -113,7 +113,7 @@ impl<N: Net> ChunkOps<N> {
         let mut admission = Admission::new(&self.rpc, part.range.len);
         loop {
             until.check()?;
-            let first = match admission.assign(&members, &tried).await {
+            let first = match admission.assign(None, &members, &tried).await {
                 Assignment::Member(member) => member,
                 Assignment::Retry => continue,
                 Assignment::Exhausted => break,

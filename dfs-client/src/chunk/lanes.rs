@@ -8,15 +8,15 @@ use dfs_proto::chunk::{LanePlace, Range, ReadRequest};
 use dfs_proto::meta::{ChunkPlace, GrantKind};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
+use dfs_proto::units::{ChunkIndex, Micros};
 
 use crate::chunk::ChunkOps;
 use crate::deadline::Until;
 use crate::error::Result;
-use crate::inode::Inode;
+use crate::inode::{Inode, Mapped};
 use crate::net::{Net, NetError};
 use crate::rpc::LARGE_BYTES;
-use crate::rpc::{Admission, Assignment, Refused};
+use crate::rpc::{Admission, Refused};
 
 /// The pause before a learner is asked again for blocks that it is still fetching.
 const POLL: Duration = Duration::from_millis(50);
@@ -40,6 +40,13 @@ impl<N: Net> ChunkOps<N> {
         (self.is_unchanged(inode, lane) && !self.rpc.has_failed_lately(lane.learner.server)).then_some(*lane)
     }
 
+    /// Returns the number of a chunk's lanes, if it has any.
+    pub(crate) async fn count_lanes(&self, inode: &Arc<Inode>, index: ChunkIndex) -> Option<u8> {
+        let (mapped, _) = self.read_place(inode, index, self.env.default_deadline()).await.ok()?;
+        let Mapped::Place(place) = mapped else { return None };
+        Some(place.lanes.first()?.lane.count.get())
+    }
+
     /// Returns whether no client can have written the chunk since the master named the lane.
     fn is_unchanged(&self, inode: &Inode, lane: &LanePlace) -> bool {
         self.at_rest(inode, lane.capability.index) == Some(lane.grant) && {
@@ -48,7 +55,7 @@ impl<N: Net> ChunkOps<N> {
         }
     }
 
-    /// Makes one attempt at a lane. `refused` is when its learner first refused this read.
+    /// Makes one attempt at a lane, whose learner `admission` has assigned. `refused` is when its learner first refused this read.
     pub(super) async fn read_lane(
         &self,
         inode: &Arc<Inode>,
@@ -57,9 +64,6 @@ impl<N: Net> ChunkOps<N> {
         until: Until,
     ) -> Result<LaneRead, Refused> {
         let server = lane.learner.server;
-        if let Assignment::Retry = admission.assign(&[lane.learner], &[]).await {
-            return Ok(LaneRead::Retry);
-        }
         let request = ReadRequest { capability: lane.capability, range, at_rest: false, is_of_lane: true };
         let (timeouts, fresh) = (until.transfer(admission.deadline()), self.fresh_lease());
         let members: Vec<_> = place.members.iter().map(|member| member.server).collect();

@@ -113,7 +113,7 @@ impl<N: Net> ChunkOps<N> {
         Ok(bytes)
     }
 
-    /// Fails if `bytes` may stand in place of lost data.
+    /// Fails if `bytes` may be zeros or older data where a crash has lost writes.
     async fn check_not_lost(
         &self,
         inode: &Arc<Inode>,
@@ -171,7 +171,7 @@ impl<N: Net> ChunkOps<N> {
     ) -> Result<Vec<u8>, Refused> {
         let (wanted, mut lost) = (Wanted { op: Op::ReadHashes, piece, unit }, None);
         let hashes = self.query_members(inode, wanted, (source, &mut lost), until).await?;
-        // Only the data shows whether it stands in place of lost data.
+        // The chunk has a lost range. Only its data, not its hashes, shows whether this piece is affected.
         if lost.is_some() {
             Err(Error::NotSupported.into())
         } else {
@@ -226,7 +226,20 @@ impl<N: Net> ChunkOps<N> {
             }
             admission.note_position(place.chunk(), piece.range.offset);
             admission.note_crowd(|| !place.lanes.is_empty() || inode.lock().crowd.is_large());
-            if uses_lanes && let Some(lane) = self.lane_of(inode, &place, piece.range) {
+            let lane = uses_lanes.then(|| self.lane_of(inode, &place, piece.range)).flatten();
+            let first = if std::mem::take(&mut primary) {
+                place.members.first().copied()
+            } else {
+                match admission.assign(lane.map(|lane| lane.learner), &place.members, &tried).await {
+                    Assignment::Member(member) => Some(member),
+                    Assignment::Exhausted => None,
+                    Assignment::Retry => {
+                        until.check()?;
+                        continue;
+                    }
+                }
+            };
+            if let Some(lane) = lane.filter(|lane| first == Some(lane.learner)) {
                 let read = self.read_lane(
                     inode,
                     (&place, lane, piece.range),
@@ -240,18 +253,6 @@ impl<N: Net> ChunkOps<N> {
                 }
                 continue;
             }
-            let first = if std::mem::take(&mut primary) {
-                place.members.first().copied()
-            } else {
-                match admission.assign(&place.members, &tried).await {
-                    Assignment::Member(member) => Some(member),
-                    Assignment::Exhausted => None,
-                    Assignment::Retry => {
-                        until.check()?;
-                        continue;
-                    }
-                }
-            };
             let (member, next) = match first {
                 Some(first) => match self
                     .query_member(inode, &place, (first, &tried, &mut admission), wanted, until)

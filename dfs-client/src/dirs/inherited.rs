@@ -58,7 +58,7 @@ impl<N: Net> Dirs<N> {
         queue.is_store_full = !self.env.upcalls.changes_resolved(queue.resolved.0);
     }
 
-    /// An inherited queue keeps its predecessor's position.
+    /// Saves the last log record that the queued changes may depend on. A queue inherited from an earlier process keeps that one's record.
     fn save_seen(&self, queue: &Queue) {
         if !queue.has_inherited() {
             let (term, index, _) = self.session.last_seen();

@@ -15,7 +15,7 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::net::Net;
 
-/// A request in flight. What it changes is unknown to the tables until this is dropped.
+/// Guards a request in flight. Until the guard is dropped, the directory cache treats whatever the request changes as unknown.
 pub(crate) struct Fence<N: Net>(Option<(Arc<Dirs<N>>, Box<Subjects>)>);
 
 impl<N: Net> Fence<N> {
@@ -62,7 +62,7 @@ impl State {
 }
 
 impl<N: Net> Dirs<N> {
-    /// Waits until a request may be sent. `is_for_data` marks one on which a write may depend, and so a queued size.
+    /// Waits for the queued changes that must precede a request. `is_for_data` skips the wait: a queued size may depend on such a request.
     ///
     /// # Errors
     /// `Io` for the first change after queued ones were lost.

@@ -17,7 +17,7 @@ use crate::permission::{READ, SEARCH, Summary, surely_permits};
 
 /// The entries that come with a directory's first, second and later lookups. A path to one file then costs no listing.
 const WITH_LOOKUP: [u32; 3] = [0, 32, 256];
-/// Listings carry locations for this long after an open.
+/// The tables take locations from listings for this long after an open.
 const LOCATIONS_FOR_MS: u64 = 1000;
 /// From this many cold opens in a directory on, each prefetches a few small siblings. That bounds the data that is fetched in vain.
 const SIBLINGS_AFTER: u32 = 16;
@@ -62,6 +62,12 @@ impl<N: Net> Fetch<N> {
             || state.grants.is_wanted(dir);
         state.tables.merge(view, (name, cookie), self.since, is_needed);
         state.tables.dirs.entry(dir).and_modify(|table| table.filled = sent);
+        if !state.is_opening(sent) {
+            // Only the content IDs were wanted, and a location would double its node's memory.
+            for child in view.children.iter().filter(|child| child.first.is_some()) {
+                state.tables.nodes.entry(child.entry.ino).and_modify(|node| node.first = None);
+            }
+        }
     }
 
     /// Returns whether the reply may lack a queued change of the inode.
@@ -86,8 +92,8 @@ impl<N: Net> Dirs<N> {
             }
             (Some(_), _) => (0, 0),
         };
-        let with_locations =
-            state.opened != Micros(0) && self.env.now().ms_since(state.opened) < LOCATIONS_FOR_MS;
+        // Without a file's content ID, even a hit in the data cache needs a request.
+        let with_locations = self.env.data_cache.get().is_some() || state.is_opening(self.env.now());
         LeaseDir { dir, name, creds: Default::default(), cookie, max, with_locations }
     }
 
@@ -262,6 +268,10 @@ impl<N: Net> Dirs<N> {
 }
 
 impl State {
+    fn is_opening(&self, at: Micros) -> bool {
+        self.opened != Micros(0) && at.ms_since(self.opened) < LOCATIONS_FOR_MS
+    }
+
     fn is_expiring(&self, now: Micros, within_us: u128) -> bool {
         u128::from(self.renewed_until.0.saturating_sub(now.0)) <= within_us
     }

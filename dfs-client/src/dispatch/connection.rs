@@ -11,15 +11,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::LogIndex;
+use dfs_proto::frame::Outgoing;
+use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{
-    CloseSession, GetServers, KeepAlive, OpenSession, ResumeSession, Servers, SessionOpened, SessionResumed,
+    CloseSession, GetServers, Grant, KeepAlive, OpenSession, ResumePart, ResumeSession, Servers,
+    SessionOpened, SessionResumed,
 };
 use dfs_proto::status::Status;
 use dfs_proto::words::printable;
 
 use crate::error::Result;
-use crate::net::{LinkId, Net, NetError};
+use crate::net::{LinkId, Net, NetError, Peer};
 use crate::rpc::{Backoff, Reply};
 use crate::session::View;
 use crate::shared::Shared;
@@ -43,7 +45,7 @@ impl<N: Net> Shared<N> {
         opened
     }
 
-    /// Keeps the session until the client is shut down.
+    /// Keeps the session alive with keepalives and reconnections to the master, until the client is shut down.
     pub(crate) async fn keep_session(self: Arc<Self>) {
         loop {
             let View { link, closed, frozen, .. } = self.session.view();
@@ -217,7 +219,7 @@ impl<N: Net> Shared<N> {
         let (seen_term, seen_index, durable) = self.session.last_seen();
         let (opens, locks) = self.files.claims();
         let crate::Config { name, os_boot, recover, .. } = &self.env.config;
-        let request = ResumeSession {
+        let mut request = ResumeSession {
             session,
             seen_term,
             seen_index,
@@ -229,9 +231,11 @@ impl<N: Net> Shared<N> {
             previous: Default::default(),
             name: name.clone(),
             os_boot: *os_boot,
+            part: ResumePart::default(),
         };
         let shared = Arc::clone(self);
-        let step = move |Reply { body: resumed, sent, .. }: Reply<SessionResumed>| {
+        let step = move |mut grants: Vec<_>, Reply { body: mut resumed, sent, .. }: Reply<SessionResumed>| {
+            resumed.grants.append(&mut grants);
             let _changing = shared.session_change.lock();
             if resumed.tail_lost {
                 log::error!("the master lost the tail of its log; unsynced changes may be lost");
@@ -242,10 +246,51 @@ impl<N: Net> Shared<N> {
             shared.session.confirm_caches(resumed.cache_ms, sent);
             shared.publish(link, resumed.servers, false);
         };
-        match self.rpc.apply_on(link, &request, self.env.config.master_deadline, step).await {
+        let resumed = async {
+            let grants = self.send_earlier_parts(link, &mut request).await?;
+            self.rpc
+                .apply_on(link, &request, self.env.config.master_deadline, move |reply| step(grants, reply))
+                .await
+        };
+        match resumed.await {
             // `Access`: the session belongs to the previous credential.
             Err(NetError::Status(Status::NoSession | Status::Access, _)) => self.replace_session(link).await,
             resumed => resumed,
+        }
+    }
+
+    /// Sends claims until the rest fit one request, and leaves those in `request`. Returns the grants for the other inodes.
+    ///
+    /// The replies bypass the session, which must not note the new leader's term and log before the resume is complete.
+    async fn send_earlier_parts(
+        &self,
+        link: LinkId,
+        request: &mut ResumeSession,
+    ) -> Result<Vec<(Ino, Grant)>, NetError> {
+        let crate::Config { items_per_request: most, master_deadline, .. } = self.env.config;
+        let (mut opens, locks) = (std::mem::take(&mut request.opens), std::mem::take(&mut request.locks));
+        opens.sort_by_key(|open| (open.ino, open.handle));
+        let (mut opens, mut locks, mut grants) = (opens.chunks(most), locks.chunks(most), Vec::new());
+        loop {
+            request.opens = opens.next().unwrap_or_default().to_vec();
+            request.locks = locks.next().unwrap_or_default().to_vec();
+            request.part.has_next = opens.len() + locks.len() > 0;
+            // If an inode is in several parts, the last reply decides.
+            grants.pop_if(|(ino, _)| request.opens.first().is_some_and(|open| open.ino == *ino));
+            if !request.part.has_next {
+                return Ok(grants);
+            }
+            let out = Outgoing::request(request).map_err(|_| NetError::Malformed)?;
+            let reply = self.env.net.call(&Peer::Master(link), out, master_deadline).await?;
+            let resumed: SessionResumed = reply.decode().map_err(|_| NetError::Malformed)?;
+            if !resumed.takes_releases {
+                log::error!(
+                    "the master is too old for this many open files, and has dropped some; upgrade the masters first"
+                );
+                return Err(NetError::Status(Status::NoSession, String::new()));
+            }
+            grants.extend(resumed.grants);
+            request.part.has_previous = true;
         }
     }
 

@@ -50,6 +50,7 @@ impl<N: Net> Shared<N> {
             name: self.env.config.name.clone(),
             os_boot: self.env.config.os_boot,
             known_servers: None,
+            part: Default::default(),
         };
         let out = Outgoing::request(&resume).map_err(|_| NetError::Malformed)?;
         let reply = net.call(&Peer::Master(link), out, deadline).await?;

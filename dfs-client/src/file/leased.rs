@@ -38,11 +38,28 @@ impl Entry {
 
 /// The handles that are not registered yet. Locked before the directories.
 #[derive(Debug, Default)]
-pub(super) struct LeasedOpens(BTreeMap<(Ino, Handle), Entry>);
+pub(super) struct LeasedOpens {
+    handles: BTreeMap<(Ino, Handle), Entry>,
+    /// The directory of each [`NameChange`].
+    changing: Vec<Ino>,
+}
+
+/// Keeps a directory's files from being opened without a request, until one of its names has been moved or removed.
+#[must_use]
+pub(crate) struct NameChange<'a, N: Net>(&'a Files<N>, Ino);
+
+impl<N: Net> Drop for NameChange<'_, N> {
+    fn drop(&mut self) {
+        let changing = &mut self.0.leased.lock().changing;
+        if let Some(at) = changing.iter().position(|dir| *dir == self.1) {
+            changing.swap_remove(at);
+        }
+    }
+}
 
 impl LeasedOpens {
     pub(super) fn handles(&self) -> impl Iterator<Item = (Ino, Handle)> {
-        self.0.keys().copied()
+        self.handles.keys().copied()
     }
 }
 
@@ -61,7 +78,8 @@ impl<N: Net> Files<N> {
         });
         // Held throughout, so that a callback or removal that follows the check finds the handle.
         let mut leased = self.leased.lock();
-        let LeasedFile { mut attr, dir, first, mut content, mut in_kernel } = self.dirs.open(ino, caller)?;
+        let LeasedFile { mut attr, dir, first, mut content, mut in_kernel } =
+            self.dirs.open(ino, caller).filter(|file| !leased.changing.contains(&file.dir))?;
         if may_change {
             // The first read registers the handle. Many programs open a new file only to set its attributes.
             (attr.told, content, in_kernel) = (LeaseStamp::default(), None, Arc::default());
@@ -76,7 +94,7 @@ impl<N: Net> Files<N> {
         }
         state.locations_mut().set_content(ChunkIndex(0), content);
         let file = FileHandle::leased(&inode, &mut state, attr, (id, READ), in_kernel);
-        leased.0.insert((ino, id), Entry { file: file.clone(), dir, since: self.env.now() });
+        leased.handles.insert((ino, id), Entry { file: file.clone(), dir, since: self.env.now() });
         Some((file, attr))
     }
 
@@ -102,7 +120,13 @@ impl<N: Net> Files<N> {
     }
 
     fn leased_where(&self, selects: impl Fn(&Entry) -> bool) -> Vec<FileHandle> {
-        self.leased.lock().0.values().filter(|entry| selects(entry)).map(|entry| entry.file.clone()).collect()
+        self.leased
+            .lock()
+            .handles
+            .values()
+            .filter(|entry| selects(entry))
+            .map(|entry| entry.file.clone())
+            .collect()
     }
 
     /// Handles a callback. Returns the files whose pages the kernel must drop before it is acknowledged.
@@ -116,12 +140,15 @@ impl<N: Net> Files<N> {
     }
 
     /// Registers the handles of the file that has this name, which is about to be moved or, if it `is_victim`, removed.
+    /// The result must outlive that change: the master keeps no file for the leases of the client that removes it.
     pub(crate) async fn register_named(
         self: &Arc<Self>,
         (dir, name): (Ino, &[u8]),
         is_victim: bool,
         until: Until,
-    ) -> Result<()> {
+    ) -> Result<NameChange<'_, N>> {
+        self.leased.lock().changing.push(dir);
+        let change = NameChange(self, dir);
         let named = self.dirs.named(dir, name, is_victim);
         for file in
             self.leased_where(|entry| named.map_or(entry.dir == dir, |ino| ino == Some(entry.file.ino())))
@@ -129,12 +156,12 @@ impl<N: Net> Files<N> {
             self.register(&file);
             Box::pin(self.ensure_open(&file, until)).await?;
         }
-        Ok(())
+        Ok(change)
     }
 
     /// Handles the release of a handle that was opened under a lease. `is_registered` is false if it never was.
     pub(super) fn release_leased(&self, file: &FileHandle, inode: &Inode, is_registered: bool) {
-        self.leased.lock().0.remove(&(file.ino(), file.0.first_id));
+        self.leased.lock().handles.remove(&(file.ino(), file.0.first_id));
         self.release_loose(file.ino(), file.0.first_id);
         if !is_registered {
             let content = inode.lock().content(ChunkIndex(0));
@@ -152,9 +179,9 @@ impl<N: Net> Files<N> {
             self.register(&file);
         }
         let mut leased = self.leased.lock();
-        let done = leased.0.extract_if(.., |_, entry| !entry.is_unregistered());
+        let done = leased.handles.extract_if(.., |_, entry| !entry.is_unregistered());
         done.for_each(|((ino, id), _)| self.release_loose(ino, id));
-        !leased.0.is_empty()
+        !leased.handles.is_empty()
     }
 
     /// Returns whether a handle depends on a lease, or is being registered.

@@ -21,10 +21,7 @@ impl<N: Net> Files<N> {
             let mut state = inode.lock();
             state.handles.is_turn_refused = false;
             // An appender asks with its next append, which then takes no lock that would be in the way.
-            if state.may_cache()
-                || state.is_dead()
-                || state.handles.iter().all(|(handle, _)| handle.appends())
-            {
+            if state.may_cache() || state.is_dead() || state.handles.has_only_appenders() {
                 return;
             }
             (
@@ -56,7 +53,7 @@ impl<N: Net> Files<N> {
     async fn accept(self: &Arc<Self>, ino: Ino, access: Access, mode: OpenMode, until: Until) -> Result<()> {
         let caller = until.bound(self.reopener(ino)).await??;
         let (_, file) = self.open_file(ino, access, mode, caller, until).await?;
-        let may_have_pages = file.open().inode.lock().handles.iter().any(|(handle, _)| !handle.appends());
+        let may_have_pages = !file.open().inode.lock().handles.has_only_appenders();
         self.release(file);
         if may_have_pages {
             // As at an application's open under a new grant, the kernel drops the pages from before it.

@@ -149,9 +149,12 @@ impl<N: Net> Files<N> {
     pub(crate) fn install(self: &Arc<Self>, new: &Opening<N>, reply: Reply<Opened>) -> Installed<N> {
         self.session.assert_in_step();
         let Opening { handle, access, ref truncate } = *new;
-        let Opened { attr, grant, first, allowance, quotas } = reply.body;
+        let Opened { attr, grant, first, allowance, quotas, xattrs } = reply.body;
         let (attr, chunk) = (CachedAttr { attr, told: reply.told }, self.session.facts().chunk_size);
         self.cache.note_attr(&attr, attr.told);
+        if let Some(summary) = xattrs {
+            self.cache.note_summary(&attr, summary.into());
+        }
         if truncate.is_some() {
             self.cache.note_written(attr.ino);
         }

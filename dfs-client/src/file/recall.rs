@@ -25,6 +25,8 @@ use crate::rpc::{Refused, Scope};
 
 /// How long appends continue after a recall. A hand-over takes about eight round trips, in which nobody appends.
 const TURN_MAX: Duration = Duration::from_millis(20);
+/// The time limit of the append that asked for the turn, which may need a few round trips. `TURN_MAX` begins after that append.
+const FIRST_APPEND_MAX: Duration = Duration::from_millis(500);
 /// A turn ends early after this time without an append.
 const TURN_IDLE: Duration = Duration::from_millis(4);
 
@@ -87,7 +89,7 @@ impl<N: Net> Files<N> {
     /// Starts to return a recalled grant once its appenders pause, or their time is up.
     async fn end_turn(self: Arc<Self>, inode: Arc<Inode>, id: GrantId) {
         let (recalled, mut writes) = (Instant::now(), inode.lock().writeback.writes());
-        let mut active = recalled;
+        let (mut active, mut began) = (recalled, recalled);
         loop {
             sleep(TURN_IDLE / 4).await;
             let (mut state, now) = (inode.lock(), Instant::now());
@@ -96,7 +98,10 @@ impl<N: Net> Files<N> {
             {
                 active = now;
             }
-            if now >= (active + TURN_IDLE).min(recalled + TURN_MAX) {
+            if state.handles.beginning_turn > 0 {
+                began = now.min(recalled + FIRST_APPEND_MAX);
+            }
+            if now >= (active + TURN_IDLE).min(began + TURN_MAX) {
                 return self.drain_grant(&inode, &mut state, Some(id));
             }
         }

@@ -17,7 +17,7 @@ use crate::rpc::Scope;
 /// How long closed handles are gathered into one message.
 const RELEASE_GATHER: Duration = Duration::from_millis(10);
 
-/// Most handles of one message.
+/// This many closed handles are reported without that wait.
 const RELEASE_BATCH: usize = 1024;
 
 /// The closed handles that are not reported to the master yet, each with the number of abandoned writes if some are
@@ -201,20 +201,20 @@ impl<N: Net> Files<N> {
     }
 
     pub(crate) async fn release_now(&self) {
-        let incarnation = self.session.incarnation();
+        let (incarnation, most) = (self.session.incarnation(), self.env.config.items_per_request);
         let mut list = std::mem::take(&mut *self.releases.list.lock());
         list.extend(self.session.take_releases(None).into_iter().map(|(ino, handle)| (ino, handle, None)));
-        if list.is_empty() {
-            return;
-        }
-        let left: Vec<_> = list.iter().filter_map(|(ino, _, left)| left.map(|left| (*ino, left))).collect();
-        let request = Release {
-            handles: list.into_iter().map(|(ino, handle, _)| (ino, handle)).collect(),
-            unsettled: left.iter().map(|(ino, _)| *ino).collect(),
-        };
-        match self.rpc.call_in(&request, Scope::Session(incarnation), Until::NEVER).await {
-            Ok(_) => self.note_reported(left),
-            Err(error) => log::debug!("cannot report closed handles: {error}"),
+        for batch in list.chunks(most) {
+            let left: Vec<_> =
+                batch.iter().filter_map(|(ino, _, left)| left.map(|left| (*ino, left))).collect();
+            let request = Release {
+                handles: batch.iter().map(|&(ino, handle, _)| (ino, handle)).collect(),
+                unsettled: left.iter().map(|(ino, _)| *ino).collect(),
+            };
+            match self.rpc.call_in(&request, Scope::Session(incarnation), Until::NEVER).await {
+                Ok(_) => self.note_reported(left),
+                Err(error) => log::debug!("cannot report closed handles: {error}"),
+            }
         }
     }
 }

@@ -202,7 +202,7 @@ impl<N: Net> Files<N> {
         {
             let open = file.open();
             let mut state = open.inode.lock();
-            // Its chunk goes with it, and its grant is not worth keeping.
+            // The staged inode's chunk is deleted with it, and its grant is not worth keeping.
             state.locations_mut().clear();
             state.handles.note_published();
         }

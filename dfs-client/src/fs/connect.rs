@@ -16,7 +16,7 @@ use super::view::View;
 use crate::client::ConnectError;
 use crate::net::NetError;
 use crate::net::tcp::open_keyring_for;
-use crate::{Client, Patience};
+use crate::{Client, Patience, Queueing};
 
 /// Longer timeouts are reduced to this, so that adding one to the current time cannot overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -129,6 +129,7 @@ impl ConnectOptions {
         let user = Arc::new(groups.register(credentials));
         let client =
             Client::connect(config, net, groups.clone()).await.map_err(|error| no_master(masters, &error))?;
+        client.lease_directories(Queueing::Off);
         let root = client.export().root;
         let session = Arc::new(Session::new(client, groups, self.timeout.unwrap_or(TIMEOUT_MAX)));
         let umask = process_umask().unwrap_or(DEFAULT_UMASK);
@@ -141,6 +142,7 @@ impl ConnectOptions {
             confining: 0,
             is_retry: false,
             upload: None,
+            trail: None,
         };
         Ok(Filesystem::new(view))
     }

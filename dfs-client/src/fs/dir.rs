@@ -140,7 +140,7 @@ impl DirBuilder {
         let (path, &DirBuilder { recursive, mode }) = (path.as_ref(), self);
         let create = move |view: View, path: PathBuf| async move {
             if recursive {
-                view.create_dir_all(&path, mode).await
+                View { trail: Some(Arc::default()), ..view }.create_dir_all(&path, mode).await
             } else {
                 view.create_dir(&path, mode).await
             }

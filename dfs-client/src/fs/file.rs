@@ -74,7 +74,7 @@ type Turn = OwnedMutexGuard<Cursor>;
 
 impl File {
     pub(super) fn new(view: View, handle: FileHandle, path: PathBuf, append: bool) -> File {
-        let (closed, staged) = (AtomicBool::new(false), AtomicBool::new(false));
+        let [closed, staged] = [const { AtomicBool::new(false) }; 2];
         let owner = Owner::of(&view.session);
         let open = OpenFile { view, handle, path, append, failure: OnceLock::new(), closed, staged };
         File { open: Arc::new(open), cursor: Arc::default(), stream: Stream::default(), _owner: owner }

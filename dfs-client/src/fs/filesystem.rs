@@ -51,7 +51,8 @@ pub struct Filesystem {
 
 impl Filesystem {
     pub(super) fn new(view: View) -> Filesystem {
-        Filesystem { _owner: Owner::of(&view.session), view }
+        // A trail holds only for the user, root and confinement that it was made with.
+        Filesystem { _owner: Owner::of(&view.session), view: View { trail: None, ..view } }
     }
 
     /// Connects to the master at `HOST[:PORT]` with the default options. See [`ConnectOptions::connect`].

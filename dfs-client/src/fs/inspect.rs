@@ -40,6 +40,14 @@ impl Filesystem {
         self.run(Kind::Query, "access", path.as_ref(), check).await
     }
 
+    /// Returns the inode number of the directory that holds the last name of a path. Unlike that directory's attributes, it stays
+    /// cached while files are created there. Not a stable interface.
+    #[doc(hidden)]
+    pub async fn parent_ino(&self, path: impl AsRef<Path>) -> Result<u64> {
+        let find = |view: View, path: PathBuf| async move { Ok(view.entry(&path).await?.dir.0) };
+        self.run(Kind::Query, "find the parent of", path.as_ref(), find).await
+    }
+
     /// Returns the current path of an inode, from this handle's root and starting with `/`. Of several hard links it returns
     /// the oldest below the root.
     ///

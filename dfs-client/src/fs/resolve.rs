@@ -5,6 +5,7 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
@@ -47,6 +48,37 @@ impl Filesystem {
     pub fn beneath(&self, components: usize) -> Filesystem {
         Filesystem::new(View { confining: components.max(self.view.confining), ..self.view.clone() })
     }
+
+    /// Returns a handle for one walk along a tree, in which a call's cost does not grow with its depth.
+    ///
+    /// The handle keeps the directories of its latest path open, as a caller of openat(2) does. A path that begins in the same
+    /// way uses them again, even if they were renamed or their permissions changed meanwhile. Drop it after the walk.
+    #[must_use]
+    pub fn walking(&self) -> Filesystem {
+        let mut fs = self.clone();
+        fs.view.trail.get_or_insert_with(Arc::default);
+        fs
+    }
+}
+
+/// The latest resolution of a [walking](Filesystem::walking) handle.
+#[derive(Debug, Default)]
+pub(super) struct Trail {
+    path: Vec<u8>,
+    dirs: Vec<Ino>,
+    marks: Vec<Mark>,
+}
+
+/// The state of a [`Walk`] before one component of its path.
+#[derive(Clone, Copy, Debug, Default)]
+struct Mark {
+    /// Where the component starts in the path.
+    offset: usize,
+    /// The number of components before it.
+    passed: usize,
+    depth: usize,
+    floor: usize,
+    symlinks: u32,
 }
 
 /// The state of one resolution.
@@ -57,6 +89,8 @@ pub(super) struct Walk<'a> {
     /// How many of those the walk must not leave.
     floor: usize,
     symlinks: u32,
+    /// The states whose directories are still in `dirs`. Empty unless the view has a trail.
+    marks: Vec<Mark>,
 }
 
 impl<'a> Walk<'a> {
@@ -68,7 +102,7 @@ impl<'a> Walk<'a> {
     }
 
     pub(super) fn new(view: &'a View) -> Walk<'a> {
-        Walk { view, dirs: Vec::new(), floor: 0, symlinks: 0 }
+        Walk { view, dirs: Vec::new(), floor: 0, symlinks: 0, marks: Vec::new() }
     }
 
     /// Like [`Walk::start`]. After a failure, [`Walk::dir`] is the last directory that was reached.
@@ -83,29 +117,60 @@ impl<'a> Walk<'a> {
         if path.is_empty() {
             return Err(Error::NotFound);
         }
-        self.descend(path, self.view.confining).await
+        let Some(trail) = &self.view.trail else {
+            return self.descend(path, Mark::default(), self.view.confining).await;
+        };
+        let latest = std::mem::take(&mut *trail.lock());
+        let from = if self.view.is_retry { Mark::default() } else { self.resume(latest, path) };
+        let entry = self.descend(path, from, self.view.confining).await;
+        *trail.lock() =
+            Trail { path: path.to_vec(), dirs: self.dirs.clone(), marks: std::mem::take(&mut self.marks) };
+        entry
+    }
+
+    /// Takes over the part of a trail that `path` shares, and returns where to continue.
+    fn resume(&mut self, Trail { path: latest, mut dirs, mut marks }: Trail, path: &[u8]) -> Mark {
+        marks.truncate(marks.partition_point(|mark| {
+            path.strip_prefix(&latest[..mark.offset]).is_some_and(|rest| !matches!(rest, [] | [b'/', ..]))
+        }));
+        let from = marks.pop().unwrap_or_default();
+        dirs.truncate(from.depth);
+        (self.dirs, self.marks, self.floor, self.symlinks) = (dirs, marks, from.floor, from.symlinks);
+        from
     }
 
     /// Continues through the symlink that the previous entry names.
     pub(super) async fn follow(&mut self, symlink: Ino) -> Result<Entry> {
         let target = self.read_link(symlink).await?;
-        self.descend(&target, 0).await
+        self.descend(&target, Mark::default(), 0).await
     }
 
-    /// Walks along `path`, whose first `confining` components raise the floor.
-    async fn descend(&mut self, path: &[u8], confining: usize) -> Result<Entry> {
+    /// Walks along the rest of `path`, whose first `confining` components raise the floor.
+    async fn descend(&mut self, path: &[u8], from: Mark, confining: usize) -> Result<Entry> {
+        let Mark { mut offset, mut passed, .. } = from;
         // The next component is at the end.
         let mut pending = Vec::new();
-        self.push_components(path, &mut pending)?;
+        self.push_components(&path[offset..], &mut pending)?;
         // The components of symlinks lie on top of those that remain of `path`.
-        let (total, mut remaining) = (pending.len(), pending.len());
+        let mut remaining = pending.len();
         let mut last = Last::Root;
         while let Some(name) = pending.pop() {
             if pending.len() < remaining {
-                if (1..=confining).contains(&(total - remaining)) {
-                    self.floor = self.dirs.len();
+                let depth = self.dirs.len();
+                if (1..=confining).contains(&passed) {
+                    self.floor = depth;
                 }
-                remaining = pending.len();
+                offset += path[offset..].iter().take_while(|byte| **byte == b'/').count();
+                if self.view.trail.is_some() {
+                    self.marks.push(Mark {
+                        offset,
+                        passed,
+                        depth,
+                        floor: self.floor,
+                        symlinks: self.symlinks,
+                    });
+                }
+                (offset, passed, remaining) = (offset + name.len(), passed + 1, pending.len());
             }
             last = self.classify(name).await?;
             if let Last::Name(name) = &last
@@ -145,6 +210,7 @@ impl<'a> Walk<'a> {
             return Err(Error::Access);
         }
         self.dirs.truncate(depth);
+        self.marks.truncate(self.marks.partition_point(|mark| mark.depth <= depth));
         Ok(())
     }
 
@@ -216,7 +282,7 @@ impl View {
         }
     }
 
-    /// Like [`View::lookup`], without attributes. Those of a directory change with its entries, and its name does not.
+    /// Like [`View::lookup`], but returns no attributes. A directory's cached name stays valid when new entries outdate its attributes.
     pub(super) async fn step(&self, dir: Ino, name: &[u8]) -> Result<(Ino, FileKind)> {
         match self.cached_name(dir, name) {
             Some((ino, kind)) => self.check_cached(dir, ino).await.map(|()| (ino, kind)),

@@ -9,10 +9,12 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::NewMode;
 use dfs_proto::protect::Remover;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::credentials::User;
 use super::error::Cause;
+use super::resolve::Trail;
 use super::session::Session;
 use crate::net::tcp::TcpNet;
 use crate::{Caller, Client, Error, Result};
@@ -43,6 +45,8 @@ pub(super) struct View {
     pub(super) is_retry: bool,
     /// The directory and the keeper of the upload that this view's atomic files complete.
     pub(super) upload: Option<(Ino, Caller)>,
+    /// Present on a [walking](super::Filesystem::walking) handle.
+    pub(super) trail: Option<Arc<Mutex<Trail>>>,
 }
 
 impl View {

@@ -131,8 +131,8 @@ impl Budget {
         self.allocated = length;
     }
 
-    /// `known_size` is the size before these attributes. Whatever extended the file may have left holes that its block count
-    /// does not show yet.
+    /// Marks the file as sparse if it has holes or has grown beyond `known_size`, its size before these attributes. Growth may have left
+    /// holes that the block count does not show yet.
     pub(super) fn take_attr(&mut self, attr: &Attr, known_size: u64) {
         self.is_sparse |= has_holes(attr) || attr.size > round_up(known_size);
     }

@@ -1,4 +1,4 @@
-//! The state of the file's prefetch from later chunks, which runs while many clients stream it. It serves one stream at a time.
+//! Tracks how many clients stream a file at once (a *crowd*), and the one local stream for which later chunks are then prefetched.
 
 use dfs_proto::control::HeatDetail;
 use dfs_proto::ids::Handle;
@@ -13,6 +13,8 @@ pub(crate) struct Crowd {
     reported: Micros,
     /// The stream's handle and file offset.
     stream: Option<(Handle, u64)>,
+    /// When the stream last read.
+    followed: Micros,
     /// A task is watching for the stream to become idle.
     is_watched: bool,
 }
@@ -44,8 +46,17 @@ impl Crowd {
         self.stream
     }
 
-    pub(crate) fn follow(&mut self, handle: Handle, offset: u64) {
-        self.stream = Some((handle, offset));
+    pub(crate) fn follow(&mut self, handle: Handle, offset: u64, now: Micros) {
+        (self.stream, self.followed) = (Some((handle, offset)), now);
+    }
+
+    /// Returns the offset of the stream, if it has read lately.
+    pub(crate) fn active_offset(&self, now: Micros) -> Option<u64> {
+        self.stream.filter(|_| now.ms_since(self.followed) < CROWD_MS).map(|(_, offset)| offset)
+    }
+
+    pub(crate) fn is_watched(&self) -> bool {
+        self.is_watched
     }
 
     /// Returns whether the caller must start the task that watches for the stream to become idle.
@@ -58,7 +69,7 @@ impl Crowd {
         self.stream = None;
     }
 
-    /// Forgets the stream and the report when the watching task ends.
+    /// Clears the stream and the reported number of readers, when the task that watches the stream ends.
     pub(crate) fn end_watch(&mut self) {
         *self = Crowd::default();
     }

@@ -58,6 +58,10 @@ pub(crate) struct LockCharge {
 }
 
 impl LockCharge {
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
     pub(crate) fn resize(&mut self, count: usize) {
         self.quota.used.fetch_add(count, Ordering::Relaxed);
         self.quota.used.fetch_sub(std::mem::replace(&mut self.count, count), Ordering::Relaxed);

@@ -41,6 +41,8 @@ pub(crate) struct LockState {
     charges: BTreeMap<u64, LockCharge>,
     /// Which owners have locked through which handles.
     by_handle: BTreeSet<(Handle, u64)>,
+    /// The pairs of `by_handle`, ordered by owner.
+    by_owner: BTreeSet<(u64, Handle)>,
     /// The numbers of the requests that wait in the master's queue.
     waiting: BTreeSet<u64>,
     /// The waiting requests that the master has granted.
@@ -96,6 +98,11 @@ impl LockState {
     /// Records that the owner has locked through the handle.
     pub(crate) fn attach(&mut self, handle: Handle, owner: u64) {
         self.by_handle.insert((handle, owner));
+        self.by_owner.insert((owner, handle));
+    }
+
+    fn handle_of(&self, owner: u64) -> Option<Handle> {
+        self.by_owner.range((owner, Handle(0))..=(owner, Handle(u64::MAX))).next().map(|(_, handle)| *handle)
     }
 
     pub(crate) fn held(&self) -> &RecordLocks<u64> {
@@ -144,15 +151,16 @@ impl LockState {
 
     /// Records a granted lock.
     pub(crate) fn lock(&mut self, handle: Handle, Locked { owner, pid, range, kind }: Locked<u64>) {
-        self.held.lock(owner, pid, range, kind);
-        self.by_handle.insert((handle, owner));
-        self.recount(owner);
+        self.change(owner, |held| held.lock(owner, pid, range, kind));
+        self.attach(handle, owner);
     }
 
     /// Turns the reservation of a granted request into the charge for all of the owner's locks.
-    pub(crate) fn charge(&mut self, owner: u64, reserved: LockCharge) {
-        self.charges.entry(owner).or_insert(reserved);
-        self.recount(owner);
+    pub(crate) fn charge(&mut self, owner: u64, mut reserved: LockCharge) {
+        if !self.charges.contains_key(&owner) {
+            reserved.resize(self.held.of(owner, Range { start: 0, end: u64::MAX }).count());
+            self.charges.extend((reserved.count() > 0).then_some((owner, reserved)));
+        }
     }
 
     /// Stops charging the locks, because they have ended with the session.
@@ -161,28 +169,32 @@ impl LockState {
         self.note_reported();
     }
 
-    fn recount(&mut self, owner: u64) {
-        let Some(charge) = self.charges.get_mut(&owner) else { return };
-        match self.held.iter().filter(|held| held.owner == owner).count() {
-            0 => drop(self.charges.remove(&owner)),
-            count => charge.resize(count),
+    /// Applies a change to the owner's locks, and to its charge.
+    fn change<T>(&mut self, owner: u64, how: impl FnOnce(&mut RecordLocks<u64>) -> T) -> T {
+        let before = self.held.len();
+        let result = how(&mut self.held);
+        if let Some(charge) = self.charges.get_mut(&owner) {
+            match charge.count() + self.held.len() - before {
+                0 => drop(self.charges.remove(&owner)),
+                count => charge.resize(count),
+            }
         }
+        result
     }
 
     /// Downgrades the owner's locks in `range` that are stricter than `kind`. Returns whether there were any.
     pub(crate) fn weaken(&mut self, owner: u64, range: Range, kind: LockKind) -> bool {
-        let had = self.held.weaken(owner, range, kind);
-        self.recount(owner);
-        had
+        self.change(owner, |held| held.weaken(owner, range, kind))
     }
 
     /// Releases the owner's locks in `range`. Returns whether there were any.
     pub(crate) fn unlock(&mut self, owner: u64, range: Range) -> bool {
-        let had = self.held.unlock(owner, range);
-        self.recount(owner);
+        let had = self.change(owner, |held| held.unlock(owner, range));
         if !self.has_any(owner, Range::ALL) {
             // The kernel reuses owner numbers.
-            self.by_handle.retain(|(_, other)| *other != owner);
+            while let Some(handle) = self.handle_of(owner) {
+                self.detach(handle, owner);
+            }
         }
         self.note_unlocked();
         had
@@ -201,15 +213,17 @@ impl LockState {
     /// Makes the owner's locks independent of the handle's release.
     pub(crate) fn detach(&mut self, handle: Handle, owner: u64) {
         self.by_handle.remove(&(handle, owner));
+        self.by_owner.remove(&(owner, handle));
     }
 
     /// Releases the locks of the owners that locked only through `handle`: they have exited or closed the file. Returns those
     /// owners.
     pub(crate) fn close_handle(&mut self, handle: Handle) -> Vec<u64> {
         let mut owners: Vec<u64> = self.owners_through(handle).collect();
-        self.by_handle.retain(|(other, _)| *other != handle);
-        let elsewhere = |owner: &u64| self.by_handle.iter().any(|(_, other)| other == owner);
-        owners.retain(|owner| !elsewhere(owner) && self.held.unlock(*owner, Range::ALL));
+        owners.retain(|&owner| {
+            self.detach(handle, owner);
+            self.handle_of(owner).is_none() && self.held.unlock(owner, Range::ALL)
+        });
         for owner in &owners {
             self.charges.remove(owner);
         }
@@ -260,6 +274,9 @@ impl LockState {
     /// Records a close of a handle with locks, whose release may follow until `expires`. `opens` is the inode's number of opens.
     pub(crate) fn announce_close(&mut self, handle: Handle, expires: Instant, opens: u64) {
         if self.holds_through(handle) {
+            // Each lock request examines them, and a handle that was not released keeps its entry.
+            let now = Instant::now();
+            self.announced.retain(|_, close| now < close.expires);
             self.announced.insert(handle, Announced { expires, opens });
         }
     }

@@ -18,7 +18,10 @@ pub(crate) struct Handles {
     created: bool,
     /// The handles that the master considers open.
     open: BTreeMap<Handle, Access>,
-    /// Those that the master may count as followers.
+    /// How many of them are open for writing, and how many are appenders.
+    writers: usize,
+    appenders: usize,
+    /// The handles that the master may count as followers.
     followers: BTreeSet<Handle>,
     /// The handle whose close is deferred. No application holds it.
     deferred: Option<Handle>,
@@ -32,6 +35,8 @@ pub(crate) struct Handles {
     pub(crate) is_turn_refused: bool,
     /// The appends in progress that may wait for something.
     pub(crate) appending: usize,
+    /// How many of the appends in progress have just got their turn.
+    pub(crate) beginning_turn: usize,
 }
 
 impl Handles {
@@ -64,11 +69,15 @@ impl Handles {
     }
 
     pub(crate) fn has_writer(&self) -> bool {
-        self.open.values().any(|access| access.write)
+        self.writers > 0
     }
 
     pub(crate) fn has_appender(&self) -> bool {
-        self.open.keys().any(|handle| handle.appends())
+        self.appenders > 0
+    }
+
+    pub(crate) fn has_only_appenders(&self) -> bool {
+        self.appenders == self.len()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Handle, &Access)> {
@@ -83,14 +92,20 @@ impl Handles {
     /// Adds a handle. Returns the key that the caller must remove from the idle list, if the inode was idle.
     #[must_use]
     pub(crate) fn insert(&mut self, handle: Handle, access: Access) -> Option<u64> {
-        self.open.insert(handle, access);
+        let old = self.open.insert(handle, access);
+        self.writers =
+            self.writers + usize::from(access.write) - usize::from(old.is_some_and(|old| old.write));
+        self.appenders += usize::from(old.is_none() && handle.appends());
         self.created = false;
         self.idle.take()
     }
 
     pub(crate) fn remove(&mut self, handle: Handle) -> Option<Access> {
         self.followers.remove(&handle);
-        self.open.remove(&handle)
+        let access = self.open.remove(&handle)?;
+        self.writers -= usize::from(access.write);
+        self.appenders -= usize::from(handle.appends());
+        Some(access)
     }
 
     pub(crate) fn note_follower(&mut self, handle: Handle) {

@@ -143,7 +143,7 @@ impl SizeState {
         (self.epoch, self.acked_end, self.committed) = (map.size_epoch, 0, map.size);
     }
 
-    /// Forgets the writes beyond `size`.
+    /// Lowers the recorded ends of the writes to `size`, after a truncation.
     pub(super) fn truncate_to(&mut self, size: u64) {
         self.drained = self.drained.min(size);
         self.acked_end = self.acked_end.min(size);

@@ -264,8 +264,9 @@ impl State {
         if self.may_cache() && !self.ahead().is_empty() { self.drop_ahead() } else { 0 }
     }
 
-    pub(crate) fn begin_flush(&mut self) {
-        self.writeback.begin_flush(self.buffer.bytes_held());
+    /// Records the start of a flush that waits for the data below `end`.
+    pub(crate) fn begin_flush(&mut self, end: u64) {
+        self.writeback.begin_flush(self.buffer.bytes_held(), end);
     }
 
     /// Takes the next batch to send, if another request may be in flight. Without `all`, only data that is due is taken.

@@ -16,6 +16,8 @@ pub(crate) struct WriteBack {
     dirty_since: Option<Micros>,
     /// Flushes in progress. During one, all dirty data is sent at once.
     flushes: usize,
+    /// None of them waits for data from this offset on.
+    flush_end: u64,
     /// Bytes buffered since the first of them began.
     since_flush: u64,
     /// Bytes that the buffer held then, less the bytes completed since.
@@ -28,7 +30,7 @@ pub(crate) struct WriteBack {
     discarded: bool,
     /// The commits in the queue of a directory grant.
     queued: usize,
-    /// One of them confirms a pending size, whose chunk must not change before.
+    /// A queued commit confirms a pending size. The file's chunk must not change until that commit is done.
     is_held: bool,
 }
 
@@ -73,10 +75,11 @@ impl WriteBack {
         self.flushes > 0
     }
 
-    /// Returns whether new writes must wait for a flush. A flush ends when the buffer is clean, which a steady writer would
-    /// prevent. Writers therefore wait once the flush has written as many bytes as it found.
-    pub(crate) fn blocks_writers(&self) -> bool {
-        self.is_flushing() && (self.flush_remaining == 0 || self.since_flush > BEHIND_FLUSH_MAX)
+    /// Returns whether a write at `offset` must wait for a flush. A flush ends when nothing is buffered in its range, which a
+    /// steady writer there would prevent. Such a writer therefore waits once the flush has written as many bytes as it found.
+    pub(crate) fn blocks_write_at(&self, offset: u64) -> bool {
+        let is_overdue = self.flush_remaining == 0 || self.since_flush > BEHIND_FLUSH_MAX;
+        self.is_flushing() && offset < self.flush_end && is_overdue
     }
 
     pub(crate) fn count_write(&mut self) {
@@ -91,10 +94,11 @@ impl WriteBack {
         self.flush_remaining = self.flush_remaining.saturating_sub(bytes);
     }
 
-    pub(super) fn begin_flush(&mut self, bytes_held: u64) {
+    pub(super) fn begin_flush(&mut self, bytes_held: u64, end: u64) {
         if self.flushes == 0 {
-            (self.since_flush, self.flush_remaining) = (0, bytes_held);
+            (self.since_flush, self.flush_remaining, self.flush_end) = (0, bytes_held, 0);
         }
+        self.flush_end = self.flush_end.max(end);
         self.flushes += 1;
     }
 

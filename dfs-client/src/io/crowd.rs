@@ -31,14 +31,41 @@ impl<N: Net> Io<N> {
         offset: u64,
         plan: Plan,
     ) {
-        let is_ours = match state.crowd.stream() {
+        let is_ours = match state.crowd.stream().filter(|_| state.crowd.is_watched()) {
             Some((handle, _)) => handle == owner || !state.handles.contains(handle),
-            None => state.crowd.was_reported() && plan.ahead_to < state.visible_size(),
+            None => plan.ahead_to < state.visible_size(),
         };
-        if !is_ours {
-            return;
+        if is_ours && state.crowd.was_reported() {
+            state.crowd.follow(owner, offset, self.env.now());
+            self.start_prefetch(inode, state);
+        } else if is_ours {
+            // Everything before that offset will have been requested when `join_crowds` continues from it.
+            state.crowd.follow(owner, plan.ahead_to, self.env.now());
         }
-        state.crowd.follow(owner, offset);
+    }
+
+    /// Starts the prefetch of streams whose chunks have got lanes. In a crowd, their first replies can take seconds.
+    pub(crate) fn join_crowds(self: &Arc<Self>) {
+        for inode in self.inodes.all() {
+            let Some(offset) = inode.lock().crowd.active_offset(self.env.now()) else { continue };
+            let io = Arc::clone(self);
+            self.env.spawn(async move {
+                let chunk_size = io.session.facts().chunk_size;
+                let (first, end) =
+                    (chunk_size.locate(offset).0, chunk_size.chunks_for(inode.lock().visible_size()));
+                for index in (first.0..end).take(2) {
+                    let Some(lanes) = io.chunks.count_lanes(&inode, ChunkIndex(index)).await else {
+                        continue;
+                    };
+                    let mut state = inode.lock();
+                    state.crowd.note_readers(lanes.into(), io.env.now());
+                    io.start_prefetch(&inode, &mut state);
+                }
+            });
+        }
+    }
+
+    fn start_prefetch(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
         self.prefetch_later_chunks(inode, state);
         if state.crowd.begin_watch() {
             self.env.spawn(Arc::clone(self).evict_when_idle(Arc::clone(inode)));

@@ -46,7 +46,7 @@ struct Entry {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Flush {
-    /// It has not begun, or has failed. The master's next message starts it.
+    /// The flush has not begun, or has failed. The master's next message starts it.
     Due,
     /// Holds a number of its own: the flush of an expired pause can outlast the start of the next one.
     Running(u64),

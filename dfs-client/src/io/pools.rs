@@ -65,7 +65,7 @@ impl<N: Net> Io<N> {
         let mut inodes: Vec<_> = flushed.iter().filter_map(|ino| self.inodes.get(*ino)).collect();
         inodes.retain(|inode| !inode.lock().is_flushed());
         if !inodes.is_empty() {
-            // The master waits longer for a client that has answered.
+            // Send an empty reply before the flush: the master waits longer for a client that has responded.
             self.send_return(link, &ReturnAllowances::default()).await;
             self.flush_all(inodes).await;
         }
@@ -93,7 +93,7 @@ impl<N: Net> Io<N> {
         self.report_use(link, pool, self.pool_use(pool)?).await
     }
 
-    /// The caller holds the pool's turn.
+    /// Reports a quota pool's use to the master, and returns its uncommitted bytes if the master replied. The caller holds the pool's turn.
     async fn report_use(&self, link: LinkId, pool: &Pool, used: PoolUse) -> Option<u64> {
         let has_reply =
             self.send_return(link, &ReturnAllowances { pools: vec![used], flushed: Vec::new() }).await;

@@ -172,7 +172,7 @@ impl<N: Net> Io<N> {
             match replied {
                 Ok(true) => until.check()?,
                 Ok(false) => self.rpc.pause(&mut backoff, until).await?,
-                // A queued removal may free the room.
+                // A queued removal may free enough quota, so retry after the queue has drained.
                 Err(Refused::Final(Error::Quota)) if overtakes => {
                     self.dirs.drain(until).await?;
                     drained = true;
@@ -221,7 +221,7 @@ impl<N: Net> Io<N> {
         reply.map(|reserved| reserved.is_some())
     }
 
-    /// Returns the length up to which fallocate(2) has promised the file its space.
+    /// Returns the length up to which fallocate(2) has reserved space for the file.
     pub(crate) async fn allocated_length(&self, ino: Ino, until: Until) -> Result<u64> {
         if self.cache.known_xattrs(ino).is_some_and(|known| !known.summary.has_others) {
             return Ok(0);

@@ -191,7 +191,7 @@ impl<N: Net> Io<N> {
             if !inode.lock().may_cache() {
                 let data = self.read_through(inode, (offset, len), follows.then_some(open.id), until).await?;
                 if !follows && len > 0 {
-                    // That read has recalled any write grant.
+                    // The uncached read above has recalled any write grant.
                     inode.lock().handles.end_follower(open.id);
                 }
                 return Ok(data);

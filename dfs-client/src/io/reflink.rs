@@ -47,7 +47,7 @@ impl<N: Net> Io<N> {
         self.commit_deferred(to.inode.ino, until).await?;
         let barrier = self.begin_truncate(inode, until).await?;
         let _turn = inode.turn.lock().await;
-        // Both may have been written to before the gate was closed.
+        // Check again: either file may have been written to before the barrier blocked writes.
         let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
         let request = ShareChunk {
             ino: to.inode.ino,

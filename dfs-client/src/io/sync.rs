@@ -84,8 +84,23 @@ impl<N: Net> Io<N> {
         others.and(own)
     }
 
+    /// Syncs the data of a file that is about to be published. The master learns of that only if one request could not list the chunks.
+    pub(crate) async fn sync_unnamed(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        self.drain_durably(inode, until).await?;
+        let (chunks, unrecorded, size) = {
+            let state = inode.lock();
+            (state.sync.unsynced(), state.sync.unrecorded().len(), state.size.acknowledged())
+        };
+        if chunks.len() + unrecorded > self.env.config.items_per_request {
+            return Box::pin(self.sync_and_record(inode, chunks, size, until)).await;
+        }
+        let synced = self.chunks.sync_chunks(inode, chunks, until).await?;
+        inode.lock().sync.note_unrecorded(synced);
+        Ok(())
+    }
+
     /// Syncs chunks, and reports to the master that they are durable up to `synced_size`.
-    pub(super) async fn sync_and_record(
+    pub(crate) async fn sync_and_record(
         &self,
         inode: &Arc<Inode>,
         chunks: Vec<Unsynced>,
@@ -93,7 +108,12 @@ impl<N: Net> Io<N> {
         until: Until,
     ) -> Result<()> {
         let synced = self.chunks.sync_chunks(inode, chunks, until).await?;
-        let synced = [inode.lock().sync.unrecorded(), synced].concat();
+        let (mut synced, most) =
+            ([inode.lock().sync.unrecorded(), synced].concat(), self.env.config.items_per_request);
+        while synced.len() > most {
+            let synced = synced.split_off(synced.len() - most);
+            Box::pin(self.commit(inode, Extra { durable: true, synced, synced_size }, until)).await?;
+        }
         self.commit(inode, Extra { durable: true, synced, synced_size }, until).await
     }
 

@@ -192,14 +192,14 @@ impl<N: Net> Io<N> {
         // Prefetched data may keep half of the budget, so a call larger than the other half might never fit.
         let fits = self.env.memory.has_capacity(span.len) || self.env.memory.has_spare(0);
         let is_far_ahead = state.buffer.full_windows() >= backlog + state.writeback.pipeline.limit();
-        if state.writeback.blocks_writers() || !fits || is_far_ahead {
+        let at = span.range(state.visible_size()).start;
+        if state.writeback.blocks_write_at(at) || !fits || is_far_ahead {
             self.pump(inode, &mut state);
             return Ok(Buffered::Wait);
         }
         if must_admit && !self.try_admit(inode, &mut state, span) {
             return Ok(Buffered::Admit);
         }
-        let at = span.range(state.visible_size()).start;
         for run in runs {
             self.env.memory.add(state.buffer_write(at + run.start as u64, &data[run.clone()]));
         }

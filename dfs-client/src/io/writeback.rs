@@ -47,8 +47,8 @@ struct Durable {
 struct Flushing<'a>(&'a Inode);
 
 impl<'a> Flushing<'a> {
-    fn begin(inode: &'a Inode) -> Flushing<'a> {
-        inode.lock().begin_flush();
+    fn begin(inode: &'a Inode, end: u64) -> Flushing<'a> {
+        inode.lock().begin_flush(end);
         Flushing(inode)
     }
 }
@@ -58,6 +58,11 @@ impl Drop for Flushing<'_> {
         self.0.lock().writeback.end_flush();
         self.0.changed.notify_waiters();
     }
+}
+
+/// Returns the number of writes that have returned, and their debits under a quota.
+fn writes_so_far(state: &State) -> (u64, u64) {
+    (state.writeback.writes(), state.budget.accepted())
 }
 
 impl<N: Net> Io<N> {
@@ -190,10 +195,16 @@ impl<N: Net> Io<N> {
 
     /// Sends all dirty data and waits until every replica has it.
     pub(crate) async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
-        if inode.lock().buffer.is_clean() {
+        self.drain_below(inode, u64::MAX, until).await
+    }
+
+    /// Works like [`Io::drain`], but waits only for the data below `end`.
+    async fn drain_below(self: &Arc<Self>, inode: &Arc<Inode>, end: u64, until: Until) -> Result<()> {
+        let is_drained = |state: &State| state.buffer.start().is_none_or(|start| start >= end);
+        if is_drained(&inode.lock()) {
             return Ok(());
         }
-        let _flushing = Flushing::begin(inode);
+        let _flushing = Flushing::begin(inode, end);
         // This task sends one batch itself. A small file has only one, and spawning a task would cost more than the
         // round trip.
         let own = {
@@ -205,7 +216,7 @@ impl<N: Net> Io<N> {
         if let Some(batch) = own {
             Arc::clone(self).write_batch(inode, batch).await;
         }
-        until.bound(inode.until(|state| (state.is_dead() || state.buffer.is_clean()).then_some(()))).await
+        until.bound(inode.until(|state| (state.is_dead() || is_drained(state)).then_some(()))).await
     }
 
     /// Works like [`Io::drain`] for an fsync. Sends durable writes if they can replace all of its SYNC requests. It then
@@ -265,11 +276,38 @@ impl<N: Net> Io<N> {
 
     /// Flushes the file: drains the write buffer, then commits.
     pub(crate) async fn flush(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
-        let (writes, accepted) = {
-            let state = inode.lock();
-            (state.writeback.writes(), state.budget.accepted())
-        };
+        let covered = writes_so_far(&inode.lock());
         self.drain(inode, until).await?;
+        self.commit_flushed(inode, covered, until).await
+    }
+
+    /// Flushes the writes that have returned. A stream continues behind them meanwhile, and keeps its requests in flight.
+    async fn flush_in_background(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<()> {
+        let until = self.env.default_deadline();
+        let (covered, truncations, end) = {
+            let state = inode.lock();
+            let end = state.buffer.end().max(state.size.uncommitted_end()).unwrap_or(0);
+            (writes_so_far(&state), state.size.truncations(), end)
+        };
+        self.drain_below(inode, end, until).await?;
+        {
+            let mut state = inode.lock();
+            if state.size.truncations() != truncations {
+                // `end` may now lie within an append. The next flush takes over.
+                return Ok(());
+            }
+            state.size.confirm_up_to(end);
+        }
+        self.commit_flushed(inode, covered, until).await
+    }
+
+    /// Ends a flush that began at [`writes_so_far`].
+    async fn commit_flushed(
+        &self,
+        inode: &Arc<Inode>,
+        (writes, accepted): (u64, u64),
+        until: Until,
+    ) -> Result<()> {
         self.commit(inode, Extra::default(), until).await?;
         let mut state = inode.lock();
         state.writeback.note_flushed(writes);
@@ -384,7 +422,7 @@ impl<N: Net> Io<N> {
             drop(state);
             let io = Arc::clone(self);
             self.env.spawn(async move {
-                match io.flush(&inode, io.env.default_deadline()).await {
+                match io.flush_in_background(&inode).await {
                     // A deleted file has nothing left to write.
                     Ok(()) | Err(Error::Stale) => {}
                     // The connection task has logged the reason.

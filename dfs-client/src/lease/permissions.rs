@@ -42,16 +42,6 @@ impl Leases {
         self.permissions.last(dir).filter(|known| self.covers_permissions(dir, known.told, now))
     }
 
-    /// Returns the directory's summary, if it was valid during the whole request that has this stamp.
-    pub(crate) fn summary_during(
-        &self,
-        dir: Ino,
-        told: LeaseStamp,
-        now: Micros,
-    ) -> Option<Arc<XattrSummary>> {
-        self.permissions(dir, now).filter(|_| self.covers_permissions(dir, told, now))?.summary
-    }
-
     /// Keeps a summary that was requested while `before` was valid.
     pub(crate) fn note_summary(&mut self, before: &Permissions, summary: XattrSummary, now: Micros) {
         let dir = before.attr.ino;

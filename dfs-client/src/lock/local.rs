@@ -27,7 +27,7 @@ pub(super) const FILES_MAX: usize = 512;
 const RANGES_MAX: usize = 32;
 
 fn is_full(state: &State) -> bool {
-    state.locks.held().iter().count() >= RANGES_MAX
+    state.locks.held().len() >= RANGES_MAX
 }
 
 /// Releases local locks, which needs neither grant nor lease. Returns false if the master must be asked.

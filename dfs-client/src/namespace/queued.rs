@@ -124,7 +124,7 @@ impl<N: Net> Namespace<N> {
             return Ok(None);
         }
         // The grant may have brought the lease under which a file is opened without a request.
-        self.files.register_named((request.parent, &request.name), true, until).await?;
+        let _change = self.files.register_named((request.parent, &request.name), true, until).await?;
         let removed = self.dirs.remove(request, (victim, self.is_open(victim)), caller);
         self.request_grants_below(request.parent);
         // SQLite commits by unlinking the journal that it has synced.
@@ -152,8 +152,8 @@ impl<N: Net> Namespace<N> {
         for (dir, name) in [from, to] {
             self.list_further(dir, Target::Name(name), until).await?;
         }
-        self.files.register_named(from, false, until).await?;
-        self.files.register_named(to, true, until).await?;
+        let _from = self.files.register_named(from, false, until).await?;
+        let _to = self.files.register_named(to, true, until).await?;
         let victim = self.dirs.named(to.0, to.1, false).flatten().map(|ino| (ino, self.is_open(ino)));
         let Some((renamed, ticket)) = self.dirs.rename(from, to, mode, victim, caller) else {
             return Ok(None);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use dfs_proto::conn::{
     BadEndpoint, CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, Keyring,
-    LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, Step, Timeouts, port,
+    LeaderDial, MasterList, Masters, PeerAddr, Pool, Responder, Role, Step, Timeouts, port, resolver,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, OsBootId, PrincipalId, ServerNum};
@@ -70,7 +70,6 @@ struct Inner {
     /// The cluster of the first master that replied.
     found: OnceLock<ClusterId>,
     servers: Pool,
-    resolver: Resolver,
     keyring: Keyring,
     /// Why the default credential cannot be used. Nothing is dialled then.
     bad_credential: Option<String>,
@@ -117,7 +116,6 @@ impl TcpNet {
                 masters,
                 found: OnceLock::new(),
                 servers,
-                resolver: Resolver::default(),
                 keyring,
                 bad_credential,
                 holder: Holder::default(),
@@ -291,7 +289,7 @@ impl Net for TcpNet {
         };
         self.inner.servers.transfer(&conn, (out, bytes), timeouts).await.map_err(|error| {
             if let Peer::Server(addr) = to {
-                self.inner.resolver.refresh(&addr.tcp);
+                resolver::refresh(&addr.tcp);
                 self.inner.follow_credential();
             }
             call_error(error)
@@ -299,10 +297,11 @@ impl Net for TcpNet {
     }
 
     fn round_trip(&self, to: &ServerAddr) -> Duration {
-        self.inner
-            .resolver
-            .live(&self.inner.servers, &to.tcp)
-            .map_or(Duration::ZERO, |conn| conn.round_trip())
+        resolver::live(&self.inner.servers, &to.tcp).map_or(Duration::ZERO, |conn| conn.round_trip())
+    }
+
+    fn note_servers(&self, servers: &[ServerAddr]) {
+        resolver::prefetch(servers.iter().map(|server| server.tcp.as_str()));
     }
 }
 
@@ -360,7 +359,7 @@ impl Inner {
                 Err(error) => log::debug!("cannot connect to chunk server {}: {error}", addr.num),
             }
         }
-        self.resolver.get(&self.servers, &addr.tcp).await.map_err(|error| self.server_error(addr.num, &error))
+        resolver::get(&self.servers, &addr.tcp).await.map_err(|error| self.server_error(addr.num, &error))
     }
 }
 

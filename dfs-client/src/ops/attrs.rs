@@ -1,4 +1,4 @@
-//! getattr and setattr.
+//! The client's operations that read and change an inode's attributes: getattr, setattr and atime updates.
 
 use std::sync::Arc;
 
@@ -105,7 +105,7 @@ impl<N: Net> Client<N> {
         }
         loop {
             if set.size.is_some() {
-                // A truncation that only waits for a link is never in doubt.
+                // Wait for the master link first, so that a timeout here cannot leave the truncation's outcome unknown.
                 shared.rpc.link(until).await?;
             }
             if let Some(file) = handle

@@ -41,18 +41,25 @@ impl<N: Net> std::fmt::Debug for AppendLock<N> {
 }
 
 /// Counts an append as in progress until it is dropped, so that its client's turn does not end before it.
-struct Appending(Arc<Inode>);
+struct Appending {
+    inode: Arc<Inode>,
+    begins_turn: bool,
+}
 
 impl Appending {
-    fn begin(inode: &Arc<Inode>) -> Appending {
-        inode.lock().handles.appending += 1;
-        Appending(Arc::clone(inode))
+    fn begin(inode: &Arc<Inode>, begins_turn: bool) -> Appending {
+        let handles = &mut inode.lock().handles;
+        handles.appending += 1;
+        handles.beginning_turn += usize::from(begins_turn);
+        Appending { inode: Arc::clone(inode), begins_turn }
     }
 }
 
 impl Drop for Appending {
     fn drop(&mut self) {
-        self.0.lock().handles.appending -= 1;
+        let handles = &mut self.inode.lock().handles;
+        handles.appending -= 1;
+        handles.beginning_turn -= usize::from(self.begins_turn);
     }
 }
 
@@ -196,7 +203,7 @@ impl<N: Net> Client<N> {
         let until = env.default_deadline();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
-            let _appending = write.append.then(|| Appending::begin(&open.inode));
+            let _appending = write.append.then(|| Appending::begin(&open.inode, false));
             let mut written = self
                 .shared
                 .io
@@ -206,7 +213,7 @@ impl<N: Net> Client<N> {
             if written.is_none() {
                 // If the turn ends before this append, the lock ensures its progress.
                 write.takes_turn = false;
-                Box::pin(self.take_turn(&open.inode, until)).await;
+                let _first = Box::pin(self.take_turn(&open.inode, until)).await;
                 written = Box::pin(self.shared.io.write_in_session(
                     &open,
                     write,
@@ -231,15 +238,18 @@ impl<N: Net> Client<N> {
         }
     }
 
-    async fn take_turn(&self, inode: &Inode, until: Until) {
+    /// Waits for this client's turn. If that comes, returns a guard that keeps it from ending.
+    async fn take_turn(&self, inode: &Arc<Inode>, until: Until) -> Option<Appending> {
         self.shared.files.take_turn(inode, until).await;
+        let is_granted = inode.lock().may_buffer();
+        let first = is_granted.then(|| Appending::begin(inode, true))?;
         // The last holder's open has revoked the lease, and the next append needs one. While it waited for that, the turn would end.
-        if inode.lock().may_buffer()
-            && !self.is_unprivileged(inode.ino)
+        if !self.is_unprivileged(inode.ino)
             && let Ok(attr) = self.getattr(inode.ino).await
         {
             _ = self.xattr_summary(&attr).await;
         }
+        Some(first)
     }
 
     /// Writes without waiting if the data can be buffered. On `None`, call [`Client::write`].
@@ -407,7 +417,7 @@ impl<N: Net> Client<N> {
         self.check_quota_for(handle, needed).await
     }
 
-    /// Withdraws what [`Client::allocate`] has promised from the block at `offset` on.
+    /// Releases the space that [`Client::allocate`] has reserved, from the first block boundary at or after `offset`.
     pub async fn deallocate(&self, handle: &FileHandle, offset: u64, caller: Caller) -> Result<()> {
         let (ino, length) = (handle.ino(), offset.next_multiple_of(BLOCK_SIZE.into()));
         if self.shared.io.allocated_length(ino, self.shared.env.default_deadline()).await? <= length {

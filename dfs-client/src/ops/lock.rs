@@ -1,4 +1,4 @@
-//! fcntl and flock locks.
+//! The client's operations that take, test and release fcntl and flock locks.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ impl<N: Net> Client<N> {
     pub fn lock_owners(&self, file: &FileHandle, range: Range) -> Vec<u64> {
         let open = file.open();
         let state = open.inode.lock();
-        state.locks.held().iter().filter(|held| held.range.overlaps(range)).map(|held| held.owner).collect()
+        state.locks.held().overlapping(range, LockKind::Read).map(|held| held.owner).collect()
     }
 
     /// Locks a range, replacing the owner's locks in it (F_SETLK, F_SETLKW). With `interrupted`, it waits for

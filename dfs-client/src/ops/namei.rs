@@ -282,7 +282,7 @@ impl<N: Net> Client<N> {
             shared.cache.invalidate_attrs(removed.ino);
             return Ok(removed);
         }
-        shared.files.register_named((parent, &request.name), true, until).await?;
+        let _change = shared.files.register_named((parent, &request.name), true, until).await?;
         let make = |creds| RemoveName { creds, ..request.clone() };
         shared.namespace.change_names(caller, [parent], make, note_removed).await
     }
@@ -330,8 +330,8 @@ impl<N: Net> Client<N> {
     ) -> Result<Renamed> {
         let shared = &self.shared;
         shared.namespace.note_writer(caller, Some(to.0), None);
-        shared.files.register_named(from, false, shared.env.default_deadline()).await?;
-        shared.files.register_named(to, true, shared.env.default_deadline()).await?;
+        let _from = shared.files.register_named(from, false, shared.env.default_deadline()).await?;
+        let _to = shared.files.register_named(to, true, shared.env.default_deadline()).await?;
         let (parent, name) = (from.0, Name::from(from.1));
         let (new_parent, new_name) = (to.0, Name::from(to.1));
         let make = |creds| {

@@ -1,4 +1,4 @@
-//! Create, open and release.
+//! The client's operations that create, open and release files.
 
 use std::sync::Arc;
 
@@ -121,22 +121,11 @@ impl<N: Net> Client<N> {
         let shared = Arc::clone(&self.shared);
         let (until, handle) = (shared.env.default_deadline(), shared.session.handle());
         let handle = if appends { handle.for_append() } else { handle };
-        if shared.env.is_kernel_checked() {
-            // The file's ACL is derived from it. A kernel does not read it for the directory's owner.
-            Box::pin(self.fetch_busy_summary(parent)).await?;
-        }
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
         let step = move |reply: Reply<Created>| {
-            if reply.body.new {
-                shared.cache.note_inherited(
-                    &CachedAttr { attr: reply.body.opened.attr, told: reply.told },
-                    parent,
-                    mode,
-                );
-            }
             let (made, dirs_lease) = (reply.body.new, shared.cache.note_dirs(&reply));
             let (mut opened, Created { opened: body, .. }) = (reply.with_body(()), reply.body);
             // The name of an existing file is not leased.

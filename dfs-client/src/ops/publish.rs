@@ -1,5 +1,5 @@
 //! Atomic replacement of files: stage, sync, and then publish or discard. A small file costs two requests to the master,
-//! one sync of its chunk and one of the master's log. The conditional unlink is here too.
+//! one durable write and one sync of the master's log. The conditional unlink is here too.
 
 use std::sync::Arc;
 
@@ -54,13 +54,10 @@ impl<N: Net> Client<N> {
         Ok(self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await?.1)
     }
 
-    /// Makes a staged file's data durable on all replicas. [`Client::publish`] tells the master.
+    /// Makes a staged file's data durable on all replicas. [`Client::publish`] tells the master, unless there are too many chunks for one request.
     pub async fn sync_staged(&self, handle: &FileHandle) -> Result<()> {
         let (shared, until, open) = (&self.shared, self.shared.env.default_deadline(), handle.open());
-        shared.io.drain(&open.inode, until).await?;
-        let chunks = open.inode.lock().sync.unsynced();
-        let synced = shared.chunks.sync_chunks(&open.inode, chunks, until).await?;
-        open.inode.lock().sync.note_unrecorded(synced);
+        shared.io.sync_unnamed(&open.inode, until).await?;
         // Does not consume the error: a file that has lost a write must never be published.
         open.at_close()?;
         if open.inode.lock().is_dead() { Err(Error::Io) } else { Ok(()) }
@@ -95,7 +92,7 @@ impl<N: Net> Client<N> {
         let (shared, until, open) = (&self.shared, self.shared.env.default_deadline(), handle.open());
         let (inode, Publication { condition, mtime, xattr }) = (&open.inode, publication);
         self.sync_staged(handle).await?;
-        shared.files.register_named((parent, name), true, until).await?;
+        let _change = shared.files.register_named((parent, name), true, until).await?;
         if let Precondition::Unchanged { ino, .. } = condition {
             self.flush_compared(*ino, until).await?;
         }
@@ -113,6 +110,8 @@ impl<N: Net> Client<N> {
             (written, synced, state.begin_publish())
         };
         drop(turn);
+        // The file gains extended attributes, and a lookup can find it before the reply arrives.
+        shared.cache.changed_attrs(inode.ino);
         let make = |creds| Publish {
             ino: inode.ino,
             parent,
@@ -168,7 +167,7 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<Removed> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
-        shared.files.register_named((parent, name), true, until).await?;
+        let _change = shared.files.register_named((parent, name), true, until).await?;
         self.flush_compared(file.ino, until).await?;
         let (ino, version, remover) = (file.ino, file.version(), shared.env.upcalls.deletion(caller.pid));
         let make = |creds| UnlinkIf { parent, name: Name::from(name), link, ino, version, creds, remover };

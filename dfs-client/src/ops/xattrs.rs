@@ -1,4 +1,4 @@
-//! Extended attributes and ACLs.
+//! The client's operations that read, list, set and remove extended attributes, including ACLs.
 
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ impl<N: Net> Client<N> {
     }
 
     /// Caches the extended attributes of a busy directory under its permission lease, unless they are known.
-    pub(super) async fn fetch_busy_summary(&self, ino: Ino) -> Result<()> {
+    async fn fetch_busy_summary(&self, ino: Ino) -> Result<()> {
         let shared = &self.shared;
         let busy = shared.leases.lock().permissions(ino, shared.env.now());
         if let Some(busy) = busy.filter(|busy| busy.attr.xattrs && busy.summary.is_none()) {

@@ -72,15 +72,23 @@ impl<'a, N: Net> Admission<'a, N> {
         self.rpc.env.config.chunk_deadline.saturating_mul(self.patience)
     }
 
-    /// Chooses one of `members` that is not in `tried`, or waits briefly for a window.
-    pub(crate) async fn assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Assignment {
+    /// Chooses the `learner` of the read's lane or, if its window is full, one of `members` that is not in `tried`. Otherwise waits briefly
+    /// for a window.
+    pub(crate) async fn assign(
+        &mut self,
+        learner: Option<Member>,
+        members: &[Member],
+        tried: &[ServerNum],
+    ) -> Assignment {
         let rpc = self.rpc;
         if !self.has_window() || members.iter().all(|member| tried.contains(&member.server)) {
             self.release(None);
-            return rpc.choose(members, tried).map_or(Assignment::Exhausted, Assignment::Member);
+            return learner
+                .or_else(|| rpc.choose(members, tried))
+                .map_or(Assignment::Exhausted, Assignment::Member);
         }
         let changed = pin!(rpc.window_changed.notified());
-        if let Some(member) = self.try_assign(members, tried) {
+        if let Some(member) = self.try_assign(learner, members, tried) {
             if std::mem::take(&mut self.is_queued) {
                 rpc.window_changed.notify_waiters();
             }
@@ -91,7 +99,12 @@ impl<'a, N: Net> Admission<'a, N> {
         Assignment::Retry
     }
 
-    fn try_assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
+    fn try_assign(
+        &mut self,
+        learner: Option<Member>,
+        members: &[Member],
+        tried: &[ServerNum],
+    ) -> Option<Member> {
         let (rpc, now) = (self.rpc, self.rpc.env.now());
         let (ticket, since) = *self.ticket.get_or_insert_with(|| (rpc.env.number(), now));
         let mut rng = Rng::new(rpc.env.rng.lock().next());
@@ -103,12 +116,15 @@ impl<'a, N: Net> Admission<'a, N> {
         let good =
             of_run.map_or_else(|| directory.routes.acceptable(members, tried, now), |member| vec![member]);
         let is_overdue = now.ms_since(since) >= WAIT_MAX_MS * u64::from(self.patience);
-        let is_full = |server: &ServerNum| !is_overdue && !directory.windows.admits(*server, ticket);
-        let full: Vec<ServerNum> = good.iter().map(|member| member.server).filter(is_full).collect();
-        let Some(member) =
-            directory.routes.choose(&good, &full, |num| directory.is_local(num), now, &mut rng)
-        else {
-            directory.windows.enqueue(ticket, full);
+        // A member's own lane has no other server, so a read of a learner's lane takes only a window for which no read waits.
+        let place_at_members = if learner.is_some() { u64::MAX } else { ticket };
+        let is_full = |server: ServerNum, place| !is_overdue && !directory.windows.admits(server, place);
+        let full: Vec<ServerNum> =
+            good.iter().map(|member| member.server).filter(|it| is_full(*it, place_at_members)).collect();
+        let of_members =
+            || directory.routes.choose(&good, &full, |num| directory.is_local(num), now, &mut rng);
+        let Some(member) = learner.filter(|it| !is_full(it.server, ticket)).or_else(of_members) else {
+            directory.windows.enqueue(ticket, learner.map_or(full, |it| vec![it.server]));
             return None;
         };
         directory.windows.dequeue(ticket);

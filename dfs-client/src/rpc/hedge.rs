@@ -151,7 +151,7 @@ impl<N: Net> Rpc<N> {
         (is_slow_after.filter(|after| *after < overdue), overdue)
     }
 
-    /// Like [`Self::becomes_overdue`], for a server that a crowd has just turned to. Its first replies are all late.
+    /// Like [`Self::becomes_overdue`], but waits longer: a server that a crowd of readers has just turned to sends all first replies late.
     pub(crate) async fn falls_behind(&self, server: ServerNum, others: &[ServerNum]) {
         self.until_unresponsive(
             server,

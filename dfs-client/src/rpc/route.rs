@@ -97,7 +97,7 @@ impl Routes {
         seen.in_flight = seen.in_flight.saturating_sub(1);
         (seen.load, seen.failed) = (load, None);
         if now.0.saturating_sub(us) >= seen.avoid_until.0.saturating_sub(AVOID_MS * 1000) {
-            // It has served a request that was sent after its refusal.
+            // Stop avoiding the server: it has served a request that was sent after it reported overload.
             seen.avoid_until = Micros(0);
         }
         seen.add_sample(us / units(bytes), now);

@@ -10,6 +10,8 @@ use super::Session;
 
 /// How long a release waits for another request. Closes that are further apart do not wait for one.
 const LAZY_MS: u64 = 100;
+/// One request carries all listed handles, and none leaves the list during an outage.
+const LISTED_MAX: usize = 4096;
 
 #[derive(Debug)]
 struct Lazy {
@@ -33,7 +35,7 @@ impl Session {
     pub(crate) fn release_lazily(&self, handle: (Ino, Handle), now: Micros) -> Option<usize> {
         let (mut releases, due) = (self.releases.lock(), now.plus_ms(LAZY_MS));
         let is_in_burst = now < std::mem::replace(&mut releases.burst_until, due);
-        (is_in_burst && releases.are_taken).then(|| {
+        (is_in_burst && releases.are_taken && releases.list.len() < LISTED_MAX).then(|| {
             releases.list.push(Lazy { handle, due, is_carried: false });
             releases.list.len()
         })

@@ -17,6 +17,7 @@ mod full;
 mod grants;
 mod hedge;
 mod deferred_close;
+mod limits;
 mod local_locks;
 mod locks;
 mod model;
@@ -27,6 +28,7 @@ mod rare_paths;
 mod releases;
 mod sessions;
 mod snapshots;
+mod streams;
 mod zeros;
 
 use bytes::Bytes;

@@ -30,7 +30,7 @@ pub(super) struct Writers {
     mount: PathBuf,
     /// The names of the records that this node may have, with their roots.
     own: BTreeMap<String, String>,
-    /// Those of the export's mount and of its predecessors. Another driver's volumes can have the same roots.
+    /// The devices of the export's mount and of its predecessors. Another driver's volumes can have the same roots.
     devices: BTreeSet<String>,
     /// `own` includes the records of earlier processes.
     is_loaded: bool,

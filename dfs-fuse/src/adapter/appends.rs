@@ -21,6 +21,7 @@ use dfs_client::net::tcp::TcpNet;
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::procfs::{self, call::WriteCall};
 
@@ -51,8 +52,8 @@ pub(super) struct Appends {
     queue: Mutex<BTreeSet<(Ino, u64)>>,
     finished: Notify,
     readers: Vec<Reader>,
-    /// No other lock is taken under it.
-    rests: Mutex<HashMap<Ino, Rest>>,
+    /// Each with the time at which its request is overdue. No other lock is taken under it.
+    rests: Mutex<HashMap<Ino, (Rest, Instant)>>,
 }
 
 /// The part of a synchronous append that the kernel has yet to send.
@@ -90,16 +91,13 @@ impl Appends {
 
     /// Keeps a call's lock for its next request.
     pub(super) fn await_rest(self: &Arc<Self>, ino: Ino, rest: Rest) {
-        let (appends, offset) = (Arc::clone(self), rest.offset);
-        self.rests.lock().insert(ino, rest);
+        let (appends, due) = (Arc::clone(self), Instant::now() + NEXT_PART_WAIT);
+        self.rests.lock().insert(ino, (rest, due));
         tokio::spawn(async move {
-            tokio::time::sleep(NEXT_PART_WAIT).await;
-            let lock = appends
-                .rests
-                .lock()
-                .get_mut(&ino)
-                .filter(|rest| rest.offset == offset)
-                .map(|rest| rest.lock.take());
+            tokio::time::sleep_until(due).await;
+            // The file may have the rest of a later request by now.
+            let overdue = |(rest, its_due): &mut (Rest, Instant)| rest.lock.take_if(|_| *its_due <= due);
+            let lock = appends.rests.lock().get_mut(&ino).map(overdue);
             drop(lock);
         });
     }
@@ -107,17 +105,17 @@ impl Appends {
     /// Removes the rest of the file's last call, for a request that holds the inode's lock. Such a request either continues the call, or proves that it has ended.
     pub(super) fn take_rest(&self, ino: Ino) -> Option<Rest> {
         let mut rests = self.rests.lock();
-        if rests.is_empty() { None } else { rests.remove(&ino) }
+        if rests.is_empty() { None } else { rests.remove(&ino).map(|(rest, _)| rest) }
     }
 
     pub(super) fn released(&self, ino: Ino, handle: u64) {
-        let rest = self.rests.lock().extract_if(|of, rest| (*of, rest.handle) == (ino, handle)).next();
+        let rest = self.rests.lock().extract_if(|of, (rest, _)| (*of, rest.handle) == (ino, handle)).next();
         drop(rest);
     }
 
     /// Returns whether a call is between two of its requests.
     pub(super) fn is_within_call(&self) -> bool {
-        self.rests.lock().values().any(|rest| rest.lock.is_some())
+        self.rests.lock().values().any(|(rest, _)| rest.lock.is_some())
     }
 
     /// Advances this reader's phase: after each handler, and again before it reads the next request.
@@ -186,5 +184,25 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         self.appends.queue.lock().remove(&self.key);
         self.appends.finished.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A log that is truncated again and again has its appends at the same offsets.
+    #[tokio::test(start_paused = true)]
+    async fn call_keeps_its_lock_when_an_earlier_one_at_its_offset_would_be_overdue() {
+        let (appends, call) = (Arc::new(Appends::new(0)), WriteCall::of(1024));
+        let rest = || Rest { call, handle: 1, offset: 256, bytes: 768, lock: Some(AppendLock::default()) };
+        for _ in 0..2 {
+            appends.take_rest(Ino(7));
+            appends.await_rest(Ino(7), rest());
+            tokio::time::sleep(NEXT_PART_WAIT * 3 / 4).await;
+            assert!(appends.is_within_call());
+        }
+        tokio::time::sleep(NEXT_PART_WAIT / 2).await;
+        assert!(!appends.is_within_call());
     }
 }

@@ -55,6 +55,7 @@ fn open_permitted(shared: &Shared, ino: Ino, (request, flags): (u64, i32), reply
         }
         return reply.error(Errno::ENFILE);
     };
+    shared.inodes.dir_opened(ino);
     shared.dirs.insert(handle, Arc::new(OpenDir::new(shared.client.opendir(ino), record)));
     let flags = match cache {
         CacheUse::Reuse => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
@@ -74,6 +75,7 @@ impl Shared {
     pub(super) fn release_dir(&self, handle: u64) {
         let Some(dir) = self.dirs.remove(handle) else { return };
         self.callbacks.listing_ends(dir.dir.ino());
+        self.inodes.dir_released(dir.dir.ino());
         if dir.caches {
             self.readdir_cache.release(dir.dir.ino());
         }
@@ -127,7 +129,7 @@ impl Sink for Filling<'_> {
         } else {
             shared.name_ttl(*dir, stamp)
         };
-        let ttl = shared.attr_ttl(entry.ino, attr.told).min(name_ttl);
+        let ttl = shared.attr_ttl(attr).min(name_ttl);
         let (kernel_attr, name) = (shared.kernel_attr_for(attr, *viewer), OsStr::from_bytes(&entry.name));
         let full = reply.add(next, name, &ttl, &kernel_attr, generation);
         if full {
@@ -192,7 +194,7 @@ fn fill(
     reply: &mut ReplyDirectoryPlus,
 ) -> Fill {
     let mut filling = Filling { shared, reply, dir: dir.dir.ino(), viewer: request.viewer, name_ttl: None };
-    dir.listing.lock().fill(request.offset, restart, request.began, &mut filling)
+    dir.listing.lock().fill((&shared.offsets, request.offset), restart, request.began, &mut filling)
 }
 
 /// Fills the reply from entries that are already fetched. Returns whether they sufficed.

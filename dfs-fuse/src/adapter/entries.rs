@@ -59,12 +59,14 @@ impl Shared {
     ///
     /// Call it after the reply is recorded in the inode table: a later callback then waits until the kernel has applied
     /// the reply.
-    pub(super) fn attr_ttl(&self, ino: Ino, stamp: LeaseStamp) -> Duration {
+    pub(super) fn attr_ttl(&self, attr: &CachedAttr) -> Duration {
+        let (ino, stamp) = (attr.ino, attr.told);
         if !self.default_permissions {
             // The owner depends on the caller; see `Shared::kernel_attr_for`.
             return Duration::ZERO;
         }
-        if !self.features().may_cache_attrs() {
+        if !self.features().may_cache_attrs() || attr.kind == FileKind::Dir && !self.inodes.may_cache_dir(ino)
+        {
             return Duration::ZERO;
         }
         let left = match self.client.cache_state(ino) {
@@ -103,7 +105,7 @@ impl Shared {
         // Record the reference first: a forget can arrive as soon as the kernel has the reply.
         let (generation, may_cache) = self.note_reference(attr, name);
         let name_ttl = if may_cache { self.entry_ttl(parent, attr.told) } else { Duration::ZERO };
-        let attr_ttl = self.attr_ttl(attr.ino, attr.told);
+        let attr_ttl = self.attr_ttl(attr);
         reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.kernel_attr_for(attr, viewer), generation);
     }
 
@@ -127,7 +129,7 @@ impl Shared {
 
     pub(super) fn reply_attr(&self, attr: &CachedAttr, viewer: u32, reply: AttrReply) {
         self.inodes.attributes_requested(attr);
-        reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.kernel_attr_for(attr, viewer));
+        reply.attr(&self.attr_ttl(attr), &self.kernel_attr_for(attr, viewer));
     }
 
     pub(super) fn reply_setattr(
@@ -232,7 +234,7 @@ pub(crate) fn getattr(
     let route = fh.and_then(|fh| shared.files.get(fh.0)).map(|file| file.route());
     let (fetcher, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
-        // FUSE does not tell a permission check from a stat. The reply has no lease, so the kernel shows its times to nobody.
+        // FUSE does not tell a permission check from a stat. The reply has no lease, so no application sees its outdated times.
         if fetcher.client.try_permissions(ino).is_some()
             && Box::pin(call::checks_only_permissions(caller.pid)).await
             && let Some(attr) = fetcher.client.try_permissions(ino)

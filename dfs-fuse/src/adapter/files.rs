@@ -256,7 +256,7 @@ pub(crate) fn create(
                 Err(code) => return reply.error(code),
             };
             fs.inodes.entry(&attr, hash);
-            let (attr_ttl, name_ttl) = (fs.attr_ttl(attr.ino, attr.told), fs.entry_ttl(parent, attr.told));
+            let (attr_ttl, name_ttl) = (fs.attr_ttl(&attr), fs.entry_ttl(parent, attr.told));
             let send = |size| {
                 let attr = fs.kernel_attr_for(&Attr { size, ..attr.attr }, caller.uid);
                 reply.created_with_ttls(&attr_ttl, &name_ttl, &attr, GENERATION, handle, flags);

@@ -1,9 +1,14 @@
 //! The FUSE handshake: the capabilities requested from the kernel.
 
+use std::time::Duration;
+
 use fuser::{InitFlags, KernelConfig};
 
 /// The largest write: the kernel's limit of 256 pages, which is also one cluster I/O.
 const MAX_WRITE: u32 = dfs_proto::units::IO_MAX;
+
+/// The longest timeout for a request that the protocol can express. It cannot turn off the machine's default.
+const TIMEOUT_MAX: Duration = Duration::from_secs(u16::MAX as u64);
 
 /// The capabilities to request. Each is requested separately, because the kernel may lack some; see [`super::features`].
 ///
@@ -58,6 +63,14 @@ pub(crate) fn negotiate(
     }
     if let Err(least) = config.set_max_background(max_background) {
         log::warn!("cannot set max_background: the minimum is {least}");
+    }
+    if std::fs::read("/proc/sys/fs/fuse/default_request_timeout").is_ok_and(|text| text != b"0\n")
+        && config.set_request_timeout(TIMEOUT_MAX).is_ok()
+    {
+        log::info!(
+            "replacing fs.fuse.default_request_timeout with {} s, to outlast outages",
+            TIMEOUT_MAX.as_secs()
+        );
     }
     default_permissions && config.add_capabilities(ACLS).is_ok()
 }

@@ -1,5 +1,4 @@
-//! The state of a directory listing: the fetched page, the reader's position, and the validity of the fetched
-//! attributes.
+//! The state of a directory listing: the fetched page, and the validity of the fetched attributes.
 //!
 //! Attributes in a listing are cheap but dangerous, because the kernel treats them as the inode's newest, including the
 //! size. They are therefore shown only while fresh, and never for an inode that this client has open or has changed
@@ -15,6 +14,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::DirEntry;
 use parking_lot::Mutex;
 
+use super::offsets::{Offsets, group_end};
 use crate::saved::{Record, flag};
 
 /// An open directory.
@@ -27,7 +27,7 @@ pub(crate) struct OpenDir {
     pub(crate) notes_access: bool,
     /// This descriptor has claimed the kernel's readdir cache ([`super::readdir_cache`]).
     pub(crate) caches: bool,
-    /// That cache may begin with entries that have no lease, so no callback would drop them.
+    /// The kernel's readdir cache may begin with entries that have no lease, so no callback would drop them.
     pub(crate) has_cached_unleased: AtomicBool,
     _record: Record,
 }
@@ -63,8 +63,6 @@ struct Page {
     content: DirPage,
     /// The time of the request to the master, or an earlier time.
     requested: Instant,
-    /// The index of the reader's next entry.
-    next: usize,
 }
 
 /// One line of a directory.
@@ -98,19 +96,11 @@ pub(crate) enum Fill {
     Verify { ino: Ino },
 }
 
-/// Converts a kernel offset to a cookie. Offset 0 is the start, 1 follows `.`, 2 follows `..`, and each later offset is
-/// the previous entry's cookie plus 2.
-fn cookie_at(offset: u64) -> u64 {
-    offset.saturating_sub(OFFSET_OF_COOKIE_0)
-}
-
-const OFFSET_OF_COOKIE_0: u64 = 2;
-
 impl Listing {
     /// Stores a page that was requested from the library at `called`.
     pub(crate) fn fetched(&mut self, from: u64, content: DirPage, called: Instant) {
         let requested = called - content.age;
-        self.page = Some(Page { from, content, requested, next: 0 });
+        self.page = Some(Page { from, content, requested });
     }
 
     /// Stores individually fetched attributes. `None` means that the inode is gone, and removes its entry.
@@ -126,11 +116,26 @@ impl Listing {
     /// Adds lines from `offset` on. `restart` means that the reader is at the start and needs the current contents.
     /// `began` is the time of the kernel's request. A page that was requested since then is shown however long it took
     /// to arrive.
-    pub(crate) fn fill(&mut self, offset: u64, restart: bool, began: Instant, sink: &mut impl Sink) -> Fill {
-        let cookie = cookie_at(offset);
+    pub(crate) fn fill(
+        &mut self,
+        (offsets, offset): (&Offsets, u64),
+        restart: bool,
+        began: Instant,
+        sink: &mut impl Sink,
+    ) -> Fill {
+        let mut cookie = offsets.cookie_at(offset);
         let verified = self.verified.take();
-        let Some(page) = self.page.as_mut().filter(|_| !restart) else { return Fill::Fetch { cookie } };
-        let Some(start) = page.index_after(cookie) else { return Fill::Fetch { cookie } };
+        let Some(page) = self.page.as_ref().filter(|page| !restart && page.from <= cookie) else {
+            return Fill::Fetch { cookie };
+        };
+        let start = page.content.entries.partition_point(|entry| entry.cookie <= cookie);
+        // The library finds its next page by the cookie of an entry.
+        if let Some(before) = start.checked_sub(1)
+            && group_end(page.content.entries[before].cookie) == cookie
+            && page.ends_group(before)
+        {
+            cookie = page.content.entries[before].cookie;
+        }
         // Reporting the end of the directory needs no fresh attributes.
         let is_valid = if start == page.content.entries.len() {
             page.content.end
@@ -150,17 +155,16 @@ impl Listing {
             }
         }
         let (stamp, requested) = (page.content.told, page.requested);
-        for entry in &page.content.entries[start..] {
+        for (at, entry) in page.content.entries.iter().enumerate().skip(start) {
             let listed =
                 || sink.attr(entry.ino, entry.attr.map(|attr| CachedAttr { attr, told: stamp }), requested);
             let Some(attr) = verified.filter(|attr| attr.ino == entry.ino).or_else(listed) else {
                 return if added { Fill::Done } else { Fill::Verify { ino: entry.ino } };
             };
             let line = Line::Entry { entry, stamp, attr: &attr };
-            if !sink.add(line, entry.cookie.saturating_add(OFFSET_OF_COOKIE_0)) {
+            if !sink.add(line, offsets.after(entry.cookie, page.ends_group(at))) {
                 return Fill::Done;
             }
-            page.next += 1;
             added = true;
         }
         Fill::Done
@@ -168,22 +172,11 @@ impl Listing {
 }
 
 impl Page {
-    /// Moves the reader to the entry after the cookie, and returns its index. That is the page's length after the last
-    /// entry.
-    fn index_after(&mut self, cookie: u64) -> Option<usize> {
-        let entries = &self.content.entries;
-        let is_before = |at: usize| match at.checked_sub(1) {
-            None => self.from == cookie,
-            Some(before) => entries.get(before).is_some_and(|entry| entry.cookie == cookie),
-        };
-        let found = if is_before(self.next) {
-            Some(self.next)
-        } else {
-            // The reader has moved with a seek.
-            (0..=entries.len()).find(|at| is_before(*at))
-        };
-        self.next = found?;
-        found
+    /// Returns whether no later entry of the directory is in the group of the entry `at`.
+    fn ends_group(&self, at: usize) -> bool {
+        let DirPage { entries, end, .. } = &self.content;
+        let is_other = |other: &DirEntry| group_end(other.cookie) != group_end(entries[at].cookie);
+        entries.get(at + 1).map_or_else(|| *end || is_other(&entries[0]), is_other)
     }
 }
 
@@ -244,13 +237,16 @@ mod tests {
     #[test]
     fn listing_spans_pages_and_small_replies() {
         let (mut listing, now) = (Listing::default(), clock::now());
-        assert_eq!(listing.fill(0, true, now, &mut Reply::default()), Fill::Fetch { cookie: 0 });
+        assert_eq!(
+            listing.fill((&Offsets::default(), 0), true, now, &mut Reply::default()),
+            Fill::Fetch { cookie: 0 }
+        );
         listing.fetched(0, page(1..5, false), now);
         let mut offset = 0;
         let mut seen = Vec::new();
         loop {
             let mut reply = Reply { capacity: 3, ..Reply::default() };
-            match listing.fill(offset, false, now, &mut reply) {
+            match listing.fill((&Offsets::default(), offset), false, now, &mut reply) {
                 Fill::Done if reply.lines.is_empty() => break,
                 Fill::Done => {}
                 Fill::Fetch { cookie: 4 } => {
@@ -270,10 +266,10 @@ mod tests {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..1, true), now);
         let mut reply = Reply { capacity: 9, ..Reply::default() };
-        assert_eq!(listing.fill(0, false, now, &mut reply), Fill::Done);
+        assert_eq!(listing.fill((&Offsets::default(), 0), false, now, &mut reply), Fill::Done);
         assert_eq!(names(&reply), [".", ".."]);
         let mut reply = Reply { capacity: 9, ..Reply::default() };
-        assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Done);
+        assert_eq!(listing.fill((&Offsets::default(), 2), false, now, &mut reply), Fill::Done);
         assert!(reply.lines.is_empty());
     }
 
@@ -283,11 +279,15 @@ mod tests {
         listing.fetched(0, page(1..9, true), now);
         for (offset, wanted) in [(2 + 6, vec!["7", "8"]), (2 + 3, vec!["4", "5", "6", "7", "8"])] {
             let mut reply = Reply { capacity: 9, ..Reply::default() };
-            assert_eq!(listing.fill(offset, false, now, &mut reply), Fill::Done);
+            assert_eq!(listing.fill((&Offsets::default(), offset), false, now, &mut reply), Fill::Done);
             assert_eq!(names(&reply), wanted);
         }
+        listing.fetched(0, page(1..9, false), now);
         let mut reply = Reply { capacity: 9, ..Reply::default() };
-        assert_eq!(listing.fill(2 + 77, false, now, &mut reply), Fill::Fetch { cookie: 77 });
+        assert_eq!(
+            listing.fill((&Offsets::default(), 2 + 77), false, now, &mut reply),
+            Fill::Fetch { cookie: 77 }
+        );
     }
 
     #[test]
@@ -296,13 +296,16 @@ mod tests {
         listing.fetched(0, page(1..4, true), now);
         let reply = || Reply { capacity: 9, stale: vec![Ino(102)], ..Reply::default() };
         let mut first = reply();
-        assert_eq!(listing.fill(2, false, now, &mut first), Fill::Done);
+        assert_eq!(listing.fill((&Offsets::default(), 2), false, now, &mut first), Fill::Done);
         assert_eq!(names(&first), ["1"]);
-        assert_eq!(listing.fill(3, false, now, &mut reply()), Fill::Verify { ino: Ino(102) });
+        assert_eq!(
+            listing.fill((&Offsets::default(), 3), false, now, &mut reply()),
+            Fill::Verify { ino: Ino(102) }
+        );
         let verified = CachedAttr { attr: attr(Ino(102)), told: LeaseStamp::default() };
         listing.verified(Ino(102), Some(verified));
         let mut second = reply();
-        assert_eq!(listing.fill(3, false, now, &mut second), Fill::Done);
+        assert_eq!(listing.fill((&Offsets::default(), 3), false, now, &mut second), Fill::Done);
         assert_eq!(names(&second), ["2", "3"]);
     }
 
@@ -311,9 +314,12 @@ mod tests {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), now);
         let mut reply = Reply { capacity: 9, stale: vec![Ino(101)], ..Reply::default() };
-        assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Verify { ino: Ino(101) });
+        assert_eq!(
+            listing.fill((&Offsets::default(), 2), false, now, &mut reply),
+            Fill::Verify { ino: Ino(101) }
+        );
         listing.verified(Ino(101), None);
-        assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Done);
+        assert_eq!(listing.fill((&Offsets::default(), 2), false, now, &mut reply), Fill::Done);
         assert_eq!(names(&reply), ["2", "3"]);
     }
 
@@ -322,7 +328,7 @@ mod tests {
         let (mut listing, began) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), began + 2 * FRESH);
         let mut reply = Reply { capacity: 9, ..Reply::default() };
-        assert_eq!(listing.fill(0, false, began, &mut reply), Fill::Done);
+        assert_eq!(listing.fill((&Offsets::default(), 0), false, began, &mut reply), Fill::Done);
         assert_eq!(names(&reply), [".", "..", "1", "2", "3"]);
     }
 
@@ -332,9 +338,12 @@ mod tests {
         listing.fetched(0, page(1..4, true), now);
         let late = now + 2 * FRESH;
         let mut reply = Reply { capacity: 9, ..Reply::default() };
-        assert_eq!(listing.fill(3, false, late, &mut reply), Fill::Fetch { cookie: 1 });
+        assert_eq!(
+            listing.fill((&Offsets::default(), 3), false, late, &mut reply),
+            Fill::Fetch { cookie: 1 }
+        );
         let mut end = Reply { capacity: 9, ..Reply::default() };
-        assert_eq!(listing.fill(5, false, late, &mut end), Fill::Done);
+        assert_eq!(listing.fill((&Offsets::default(), 5), false, late, &mut end), Fill::Done);
         assert!(end.lines.is_empty());
     }
 }

@@ -17,7 +17,7 @@ use crate::procfs::{self, Capability};
 /// A change of a file's data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DataChange {
-    /// It keeps all existing bytes.
+    /// The change keeps all existing bytes.
     pub(super) appends: bool,
     /// Whether the caller lacks CAP_FSETID, if the kernel has reported that.
     pub(super) unprivileged: Option<bool>,

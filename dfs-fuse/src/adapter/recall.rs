@@ -139,29 +139,35 @@ pub(crate) struct Kernel {
     pub(super) numbers: Numbers,
 }
 
+impl Kernel {
+    /// Returns the number under which the kernel may have an inode, or 0. The cluster's root is not part of the mount of a
+    /// subdirectory, and its number means that subdirectory to the kernel.
+    fn node(&self, ino: Ino) -> u64 {
+        if ino == Ino::ROOT && self.numbers.root != Ino::ROOT { 0 } else { self.numbers.number(ino).0 }
+    }
+}
+
 impl KernelCache for Kernel {
     fn invalidate_pages(&self, ino: Ino, offset: u64, len: u64) -> io::Result<()> {
-        self.device
-            .invalidate_inode(self.numbers.number(ino).0, offset.cast_signed(), len.cast_signed())
-            .map(drop)
+        self.device.invalidate_inode(self.node(ino), offset.cast_signed(), len.cast_signed()).map(drop)
     }
 
     fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()> {
-        self.device.raise_size(self.numbers.number(ino).0, size)
+        self.device.raise_size(self.node(ino), size)
     }
 }
 
 impl KernelNames for Kernel {
     fn invalidate_attrs(&self, ino: Ino) -> io::Result<bool> {
-        self.device.invalidate_attrs(self.numbers.number(ino).0)
+        self.device.invalidate_attrs(self.node(ino))
     }
 
     fn invalidate_dir(&self, dir: Ino) -> io::Result<bool> {
-        self.device.invalidate_pages(self.numbers.number(dir).0)
+        self.device.invalidate_pages(self.node(dir))
     }
 
     fn invalidate_entry(&self, dir: Ino, name: &[u8]) -> io::Result<()> {
-        self.device.invalidate_entry(self.numbers.number(dir).0, name)
+        self.device.invalidate_entry(self.node(dir), name)
     }
 
     fn invalidate_all_entries(&self) -> io::Result<()> {

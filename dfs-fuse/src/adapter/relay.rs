@@ -221,7 +221,7 @@ async fn connect(shared: &Shared, handle: u64, user: Creds, scope: Relayed) -> R
 
 async fn call(conn: Option<Conn>, op: u16, body: Vec<u8>, timeout: Duration) -> RelayReply {
     let Some(op) = Op::from_code(op).filter(|op| relay::is_relayed(*op)) else {
-        let why = "a mount relays only commands on a path; this command needs a credential";
+        let why = "this command requires a credential; ask an administrator to run it, or name one with --credential";
         return RelayReply::Failed(Status::WrongRole, why.to_owned());
     };
     let Some(conn) = conn.filter(|conn| !conn.is_closed()) else { return RelayReply::Unsent };

@@ -38,6 +38,9 @@ pub(crate) struct Handover {
     pub(crate) masters: Vec<String>,
     #[serde(default)]
     twins: SavedTwins,
+    /// The table of directory offsets.
+    #[serde(default)]
+    offsets: Vec<(u64, u64)>,
 }
 
 /// What a successor finds, apart from the library's state.
@@ -47,6 +50,7 @@ pub(crate) struct Inherited {
     handles: Vec<u64>,
     held: Vec<Attr>,
     twins: SavedTwins,
+    offsets: Vec<(u64, u64)>,
     /// The files that have lost writes, unless a handover says otherwise.
     lost: BTreeSet<Ino>,
     pub(crate) has_crashed: bool,
@@ -65,9 +69,9 @@ impl Inherited {
             records.iter().filter_map(flagged).collect()
         };
         let lost = files_with(flag::BUFFERED);
-        if let Some(Handover { client, handles, held, twins, .. }) = handover {
+        if let Some(Handover { client, handles, held, twins, offsets, .. }) = handover {
             return (
-                Inherited { records, handles, held, twins, lost, has_crashed: false },
+                Inherited { records, handles, held, twins, offsets, lost, has_crashed: false },
                 client.with_queue(saved.queue()),
             );
         }
@@ -116,6 +120,7 @@ impl Inherited {
                 handles,
                 held: Vec::new(),
                 twins: SavedTwins::default(),
+                offsets: Vec::new(),
                 lost,
                 has_crashed: true,
             },
@@ -127,11 +132,11 @@ impl Inherited {
 /// The predecessor's requests that may have no reply.
 #[derive(Debug, Default)]
 pub(crate) struct Unanswered {
-    /// Those that had begun to wait.
+    /// The requests that had begun to wait.
     waiting: Vec<u64>,
     /// Records to free once this process serves the mount.
     needless: Vec<Record>,
-    /// The files whose unsynced state must be saved before that.
+    /// The files whose unsynced state must be saved before the `needless` records are freed.
     unsaved: BTreeSet<Ino>,
 }
 
@@ -179,6 +184,7 @@ impl Shared {
             held,
             masters,
             twins: self.pages.invalidator.twins().save(),
+            offsets: self.offsets.save(),
         })
     }
 
@@ -202,6 +208,7 @@ impl Shared {
                     if dir.caches {
                         self.readdir_cache.inherit_claim(ino);
                     }
+                    self.inodes.dir_opened(ino);
                     self.dirs.insert(handle, Arc::new(dir));
                     opened_by.insert(request, OpenedBy::Dir(handle));
                 }
@@ -219,6 +226,7 @@ impl Shared {
         *self.opened_by.lock() = opened_by;
         inherited.held.iter().for_each(|attr| self.inodes.inherit_attr(attr));
         self.pages.invalidator.twins().restore(inherited.twins);
+        self.offsets.restore(inherited.offsets);
         self.review_soon();
         unanswered
     }

@@ -25,9 +25,9 @@ const TRIES: usize = 100;
 /// What a thread's earlier request means for its next one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
-    /// It got ESTALE, because the inode with this name no longer existed.
+    /// The earlier request got ESTALE, because the inode with this name no longer existed.
     Gone(NameHash),
-    /// Its rename got an [alias](super::renames).
+    /// The earlier request was a rename, and got an [alias](super::renames).
     Aliased,
 }
 

@@ -89,11 +89,8 @@ impl Shared {
 
     /// Records a change of attributes that the client has queued or deferred, before its reply. Its request names no handle.
     pub(super) fn note_unsent_attrs(&self, ino: Ino) {
-        if self.saved.survives_crash() && self.inodes.is_open(ino) {
-            self.files
-                .select(|file| file.ino() == ino)
-                .iter()
-                .for_each(|(_, file)| _ = file.record.mark(UNSYNCED));
+        if self.saved.survives_crash() {
+            self.files.of_inode(ino).iter().for_each(|file| _ = file.record.mark(UNSYNCED));
         }
     }
 

@@ -39,7 +39,7 @@ pub(super) fn syncfs(shared: &Arc<Shared>, pid: u32, reply: ReplyEmpty) {
 }
 
 impl Shared {
-    /// Makes everything durable, and reports the losses.
+    /// Makes all of the mount's writes durable. Fails if changes were lost that no earlier sync of the mount has reported.
     pub(super) async fn sync_all(&self) -> Result<(), Error> {
         let synced = self.make_durable(None).await;
         self.client.report_losses(None).and(synced)

@@ -59,6 +59,9 @@ pub(crate) fn get(
     if name == PROBE.as_bytes() || name == CAPABILITY && own_call::is_own(pid) {
         return reply.error(Errno::ENODATA);
     }
+    if name.starts_with(b"system.posix_acl_") {
+        shared.inodes.acl_requested(ino);
+    }
     if name == OPTIONS_XATTR.as_bytes() && ino == shared.numbers.root {
         shared.mount_flags.refresh();
         return respond(Ok(shared.published_options.clone()), size, reply);

@@ -75,6 +75,7 @@ impl SavedConfig {
             replace_dead: false,
             dead_device: None,
             dead_session: None,
+            is_of_mount_all: false,
         })
     }
 }

@@ -1,18 +1,72 @@
-//! Creates and checks the cache's private directory.
+//! Creates and checks the cache's private directory, and keeps it on the disk that was meant.
 //!
 //! Write access to it is enough to forge cached data, because the checksums are not keyed. Read access bypasses all permissions.
 
-use std::io;
-use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use dfs_daemon::encryption::Requirement;
+use dfs_daemon::fstab;
 use dfs_disk::real::RealDisk;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
+/// This user's subdirectory of `cachedir`.
+#[derive(Debug)]
+pub(super) struct Directory {
+    fd: OwnedFd,
+    path: PathBuf,
+    /// `path` with its symbolic links resolved when the directory was opened.
+    resolved: PathBuf,
+}
+
+impl Directory {
+    /// Returns a path that leads to this directory, whatever is renamed or mounted.
+    fn pinned(&self) -> PathBuf {
+        pinned(&self.fd)
+    }
+
+    pub(super) fn disk(&self) -> io::Result<RealDisk> {
+        RealDisk::new(&self.pinned())
+    }
+
+    pub(super) fn mount_point(&self) -> Option<PathBuf> {
+        self.resolved.ancestors().find(|dir| fstab::is_mount_point(dir)).map(Path::to_owned)
+    }
+
+    /// Returns whether its path now leads to another directory, or to none.
+    pub(super) fn is_displaced(&self) -> bool {
+        let identity = |path: &Path| path.metadata().map(|stat| (stat.dev(), stat.ino()));
+        match (identity(&self.path), identity(&self.pinned())) {
+            (Ok(named), Ok(own)) => named != own,
+            (Err(error), _) | (_, Err(error)) => error.kind() == io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Deletes the files of a displaced directory if it lies under another mount, where nobody else could. Returns whether it does.
+    pub(super) fn clear_if_covered(&self) -> bool {
+        // The kernel reports another path after a deletion, a rename or an unmount.
+        let is_covered = self.pinned().read_link().is_ok_and(|path| path == self.resolved);
+        if is_covered && let Ok(files) = fs::read_dir(self.pinned()) {
+            files.flatten().for_each(|file| _ = fs::remove_file(file.path()));
+        }
+        is_covered
+    }
+}
+
+fn pinned(fd: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
+}
+
 /// Opens this user's subdirectory of `dir`. Creates both, but not the parent of `dir`, whose absence suggests an unmounted disk.
-pub(super) fn open(dir: &Path, encryption: Requirement) -> io::Result<RealDisk> {
+/// `mount_point` is where the cache's disk was last seen.
+pub(super) fn open(dir: &Path, mount_point: Option<&Path>, encryption: Requirement) -> io::Result<Directory> {
+    let unmounted = mount_point.filter(|at| !fstab::is_mount_point(at)).map(Path::to_owned);
+    if let Some(at) = unmounted.or_else(|| fstab::missing_mount(&fs::read(fstab::PATH).ok()?, dir)) {
+        return Err(io::Error::other(format!("its disk is not mounted at {}", at.display())));
+    }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let uid = rustix::process::geteuid().as_raw();
     let own = dir.join(format!("dfs-cache-{uid}"));
@@ -37,9 +91,8 @@ pub(super) fn open(dir: &Path, encryption: Requirement) -> io::Result<RealDisk> 
         )));
     }
     // The path may have been replaced since the check.
-    let checked = format!("/proc/self/fd/{}", fd.as_raw_fd());
-    check_is_local(Path::new(&checked))?;
-    RealDisk::new(Path::new(&checked))
+    check_is_local(&pinned(&fd))?;
+    Ok(Directory { resolved: pinned(&fd).read_link()?, fd, path: own })
 }
 
 /// Fails for a path on a FUSE mount, which could be this one.

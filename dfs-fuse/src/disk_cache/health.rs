@@ -11,7 +11,7 @@ use super::READERS;
 
 /// A disk that takes this long for one read is slower than the network.
 const SLOW_MS: u64 = 1_000;
-/// It is then left alone for this long.
+/// How long reads bypass the cache after its disk was too slow.
 const BYPASS_MS: u64 = 10_000;
 /// A write may wait for the writeback of many others, and no application waits for it.
 const KEEPER_STUCK_MS: u64 = 10_000;
@@ -27,7 +27,7 @@ pub(super) struct Health {
     started: Instant,
     /// When each reader began its current operation.
     readers: [AtomicU64; READERS],
-    /// The same for the keeper.
+    /// When the keeper, the thread that writes the cache, began its current operation.
     keeper: AtomicU64,
     bypass_until: AtomicU64,
     next_warning: AtomicU64,

@@ -1,6 +1,7 @@
-//! The thread that opens the store, changes it, and opens it again after its directory was deleted.
+//! The thread that opens the store, changes it, and opens it again after its directory was deleted or its disk has changed.
 
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -13,7 +14,8 @@ use dfs_proto::chunk::Range;
 use dfs_proto::ids::ContentId;
 use tokio::sync::oneshot;
 
-use super::{State, directory};
+use super::State;
+use super::directory::{self, Directory};
 
 /// The interval at which the disk's free space is checked, a closed store is opened, and writes are tried again after an error.
 const REVIEW_MS: u64 = 2_000;
@@ -48,6 +50,10 @@ pub(super) enum Job {
 pub(super) struct Keeper {
     state: Arc<State>,
     writer: Option<Writer<RealDisk>>,
+    /// Present with the writer.
+    directory: Option<Directory>,
+    /// The mount point of the store's last disk. The filesystem under it must not take its place.
+    mount_point: Option<PathBuf>,
     /// A change has failed since the last review.
     has_failed: bool,
     next_review: u64,
@@ -55,7 +61,7 @@ pub(super) struct Keeper {
 
 impl Keeper {
     pub(super) fn new(state: Arc<State>) -> Keeper {
-        Keeper { state, writer: None, has_failed: false, next_review: 0 }
+        Keeper { state, writer: None, directory: None, mount_point: None, has_failed: false, next_review: 0 }
     }
 
     pub(super) fn run(mut self, jobs: &Receiver<Job>) {
@@ -116,11 +122,21 @@ impl Keeper {
         // Dropped outside the lock: closing the last descriptor may wait for the disk.
         let reader = self.state.reader.write().take();
         drop(reader);
-        self.state.health.set_problem(Some("its files were deleted".to_owned()));
+        let is_covered =
+            self.directory.take().is_some_and(|old| old.is_displaced() && old.clear_if_covered());
+        let problem = if is_covered {
+            "it was emptied, because its path now leads to another disk"
+        } else {
+            "its files were deleted, moved or unmounted"
+        };
+        self.state.health.set_problem(Some(problem.to_owned()));
     }
 
     fn review(&mut self) {
         let had_failed = std::mem::take(&mut self.has_failed);
+        if self.directory.as_ref().is_some_and(Directory::is_displaced) {
+            self.close();
+        }
         if self.writer.is_none()
             && let Err(error) = self.open()
         {
@@ -145,7 +161,8 @@ impl Keeper {
 
     fn open(&mut self) -> io::Result<()> {
         let state = &self.state;
-        let disk = directory::open(&state.dir, state.encryption)?;
+        let directory = directory::open(&state.dir, self.mount_point.as_deref(), state.encryption)?;
+        let disk = directory.disk()?;
         let (reader, writer) = loop {
             match dfs_cache::open(disk.clone(), state.limits, || state.health.note_keeper(true)) {
                 Err(error)
@@ -159,6 +176,7 @@ impl Keeper {
         };
         state.capacity.store(writer.capacity(), Ordering::Relaxed);
         (*state.reader.write(), self.writer) = (Some(reader), Some(writer));
+        (self.mount_point, self.directory) = (directory.mount_point(), Some(directory));
         Ok(())
     }
 }

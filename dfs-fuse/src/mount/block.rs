@@ -110,7 +110,7 @@ fn checked(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// The minor number differs from the index if loop devices may have partitions.
+/// Reads a loop device's number from sysfs. The minor number differs from the index if loop devices may have partitions.
 fn number_of(index: libc::c_int) -> io::Result<rustix::fs::Dev> {
     let text = std::fs::read_to_string(format!("/sys/block/loop{index}/dev"))?;
     let numbers =
@@ -125,6 +125,11 @@ fn make_node(nodes: &OwnedFd, path: &Path, number: rustix::fs::Dev) -> io::Resul
         rustix::fs::mkdirat(nodes, &dir, Mode::RWXU)?;
     }
     Ok(rustix::fs::mknodat(nodes, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, number)?)
+}
+
+/// Returns whether the mount table may list a mount of `source` as `shown`.
+pub(super) fn may_show(source: &OsStr, shown: &OsStr) -> bool {
+    shown == NODE || relative(shown) == relative(source)
 }
 
 /// Drops what the path of a node in a directory cannot have: a slash at either end, `.` and `..`.

@@ -16,7 +16,7 @@ pub(crate) struct MountPoint {
 }
 
 impl MountPoint {
-    /// Checks `path`. A mount that appears between this check and the mount call goes unnoticed, and is covered.
+    /// Checks `path`.
     pub(crate) fn check(path: &Path, non_empty_allowed: bool) -> Result<MountPoint, MountError> {
         // canonicalize enters the directory, and fails with ENOTCONN on a stale mount.
         let path = path.canonicalize().map_err(|error| refusal(path, error))?;
@@ -24,8 +24,7 @@ impl MountPoint {
         if !meta.is_dir() {
             return Err(MountError::NotDir(path));
         }
-        let mounted = table::top_at(&path).map_err(MountError::NoTable)?;
-        if mounted.is_some() {
+        if table::top_at(&path).map_err(MountError::NoTable)?.is_some() {
             return Err(MountError::Busy(path));
         }
         let mut entries = std::fs::read_dir(&path).map_err(|error| refusal(&path, error))?;

@@ -2,7 +2,9 @@
 
 use std::fmt;
 use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 pub(super) use dfs_daemon::mountinfo::PATH;
 use dfs_daemon::mountinfo::{Entry, parse};
@@ -50,9 +52,13 @@ impl Device {
         (self.major << 20) | self.minor
     }
 
-    /// Returns the connection's directory in fusectl.
+    /// Returns the connection's directory in fusectl. Root mounts that filesystem for itself, because a container lacks it.
     pub(crate) fn control_dir(self) -> PathBuf {
-        format!("/sys/fs/fuse/connections/{}", self.connection()).into()
+        static OWN: LazyLock<io::Result<OwnedFd>> = LazyLock::new(|| super::block::detached("fusectl", &[]));
+        match &*OWN {
+            Ok(own) => format!("/proc/self/fd/{}/{}", own.as_raw_fd(), self.connection()).into(),
+            Err(_) => format!("/sys/fs/fuse/connections/{}", self.connection()).into(),
+        }
     }
 }
 

@@ -37,7 +37,7 @@ const DIRTY_WAIT: std::time::Duration = std::time::Duration::from_secs(1);
 /// Above the descriptors that a client has when it mounts.
 const HIGH_FD: i32 = 512;
 
-/// What a write of the sector starts.
+/// The state for syncing the mount when the kernel writes back the tripwire's sector.
 struct Duty {
     /// Weak, so that [`Tripwire`] alone decides the order in which the descriptors are closed.
     tripwire: Weak<Tripwire>,
@@ -68,7 +68,7 @@ impl std::fmt::Debug for Tripwire {
 struct Server(OnceLock<Duty>);
 
 impl Tripwire {
-    /// For tests, `DFS_TEST_NO_SYNCFS` makes this and the adapter behave as on an earlier kernel. A release build ignores it.
+    /// Returns whether the kernel sends no SYNCFS. In debug builds, `DFS_TEST_NO_SYNCFS` simulates such a kernel, also for the adapter.
     pub(crate) fn is_needed() -> bool {
         !Kernel::running().sends_syncfs()
             || (cfg!(debug_assertions) && std::env::var_os("DFS_TEST_NO_SYNCFS").is_some())
@@ -123,8 +123,8 @@ impl Tripwire {
         self.dirty()
     }
 
-    /// A sync that finds the page both dirty and under writeback waits with the page locked. The write must not hold up the reply that
-    /// this sync waits for, and it is not needed then.
+    /// Dirties the device's first sector, waiting only briefly. A sync that finds the page both dirty and under writeback waits with the
+    /// page locked. The write is needless then, and must not hold up the reply that this sync waits for.
     fn dirty(self: &Arc<Self>) -> io::Result<()> {
         let (tripwire, (done, result)) = (Arc::clone(self), std::sync::mpsc::channel());
         std::thread::Builder::new().spawn(move || done.send(tripwire.block.write_all_at(&[0; SECTOR], 0)))?;

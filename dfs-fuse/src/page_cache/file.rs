@@ -29,7 +29,7 @@ pub(crate) type InFlight = watch::Receiver<u32>;
 pub(crate) struct CachedFile {
     /// The kernel's descriptors.
     opens: u32,
-    /// Those that read and write. A shared mapping can store only through one, and keeps it until its pages are written back.
+    /// The descriptors open for reading and writing. A shared mapping needs one to store, and keeps it until its pages are written back.
     mappable: u32,
     /// The last request that put data into a page, unless all pages were dropped since.
     last_fill: Option<u64>,
@@ -37,11 +37,11 @@ pub(crate) struct CachedFile {
     pub(super) covered: u64,
     /// The reads into pages that wait for their data.
     pub(super) reads: Option<watch::Sender<u32>>,
-    /// The same for the writebacks of mapped pages.
+    /// Counts the writebacks of mapped pages in progress.
     pub(super) writebacks: Option<watch::Sender<u32>>,
-    /// The same for the appends and the followers' reads through the pages, which can hold one while they wait for another client.
+    /// Counts the appends and followers' reads through the page cache, which can hold a page while they wait for another client.
     pub(super) appends: Option<watch::Sender<u32>>,
-    /// The same for the notifications that raise the size.
+    /// Counts the notifications in progress that raise the kernel's file size.
     pub(super) raises: Option<watch::Sender<u32>>,
     /// The last write through the pages.
     pub(super) last_write: u64,
@@ -83,10 +83,10 @@ pub(super) struct ForcedReply {
 /// The freshness of the kernel's cached pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Pages {
-    /// They were read under a grant, whose recall drops them.
+    /// The pages were read under a grant, whose recall drops them.
     #[default]
     Granted,
-    /// They are no older than the change with this ctime.
+    /// The pages are no older than the change with this ctime.
     Since(Timespec),
     Unknown,
 }
@@ -136,7 +136,8 @@ impl CachedFile {
         !std::mem::replace(&mut self.has_direct_writes, self.mappable > 0) && self.may_be_dirty()
     }
 
-    /// Returns whether a new page needs a twin. One that follows a lapse must be told from the older pages.
+    /// Returns whether a new page needs a *twin*: a copy that shows at writeback which bytes a mapping has changed. After a lost session,
+    /// twins also tell new pages from the old session's.
     pub(super) fn needs_twins(&self, is_shared: bool) -> bool {
         self.mappable > 0 && (is_shared || self.has_direct_writes || self.has_lapsed)
     }

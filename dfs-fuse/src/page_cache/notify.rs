@@ -88,7 +88,7 @@ impl Notify {
         self.submit(ino, Action::RaiseSize(size)).await;
     }
 
-    /// See [`own_call`]. Returns whether it has succeeded.
+    /// Lowers the kernel's cached file size by a call on the mount itself (see [`own_call`]). Returns whether that succeeded.
     pub(super) async fn reset_size(&self, ino: Ino, call: Call) -> bool {
         // The file may have been closed, or the mount detached.
         let failed = |error: &io::Error| log::debug!(ino:%; "cannot reset the kernel's file size: {error}");

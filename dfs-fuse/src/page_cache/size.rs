@@ -12,7 +12,7 @@ enum Reset {
     Needless,
     /// The kernel's size may exceed the ceiling.
     Due,
-    /// The same, until the reply to the setattr in progress.
+    /// The kernel's size may exceed the ceiling until the setattr in progress gets its reply.
     Requested,
 }
 
@@ -21,7 +21,7 @@ enum Reset {
 pub(crate) enum Risk {
     None,
     Lagging,
-    /// It also follows a failed write with `O_DIRECT`.
+    /// The kernel's size may lag, and a write with `O_DIRECT` has failed since the last setattr.
     LaggingAfterFailure,
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 /// Further reads are dropped while this many wait.
 const QUEUED_MAX: usize = 1024;
-/// The time that a waiting call gives the thread.
+/// How long a check for a page fault waits for the reader thread to read `/proc`.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 type Read = Box<dyn FnOnce() + Send>;
@@ -26,7 +26,7 @@ static ANY: Reader = Reader(OnceLock::new());
 /// Inspects the callers of requests. They wait for their reply, so its reads hardly ever block.
 pub(super) static CALLERS: Reader = Reader(OnceLock::new());
 
-/// Reads their memory, for which any other thread of their process can make it wait.
+/// Reads the callers' memory, for which any other thread of their process can make it wait.
 pub(super) static MEMORY: Reader = Reader(OnceLock::new());
 
 /// Starts the threads. Call it before serving requests, because a move between cgroups also blocks the creation of threads.

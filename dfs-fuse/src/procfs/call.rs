@@ -123,6 +123,14 @@ pub(crate) struct WriteCall {
     call: Call,
 }
 
+#[cfg(test)]
+impl WriteCall {
+    pub(crate) fn of(bytes: u64) -> WriteCall {
+        let call = Call { pid: 0, kind: Kind::Write, arguments: [0; 6], pointer_bytes: 8 };
+        WriteCall { bytes, appends: None, call }
+    }
+}
+
 impl Call {
     /// Parses a line of `/proc/PID/syscall`: the number, six arguments, the stack pointer and the program counter.
     fn parse(pid: u32, line: &str) -> Option<Call> {

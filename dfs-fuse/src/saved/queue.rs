@@ -29,7 +29,7 @@ impl Saved {
         self.get(Word::QueueHead) - self.get(Word::QueueTail)
     }
 
-    /// Half of the ring is left for the changes that the client has admitted already, and for new versions of records.
+    /// Returns whether the ring is under half full. The rest is for changes that are already admitted, and for new versions of records.
     fn queue_has_room(&self) -> bool {
         self.queue_words_used() < RING / 2
     }

@@ -43,7 +43,7 @@ pub(super) async fn restart(live: &Live) -> anyhow::Error {
     let check = async {
         let (checked, callers) = live.shared.control.callers_during(check_successor(live)).await;
         let (pid, metadata) = checked?;
-        // Nobody would serve those requests.
+        // A successor that accesses this mount while it starts would hang, because no process serves the mount then.
         let why = "it, its libraries or one of its files is on this mount";
         ensure!(!callers.contains(&pid), "{} cannot take over: {why}", program.display());
         Ok(metadata)

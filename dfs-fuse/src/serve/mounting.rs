@@ -77,10 +77,6 @@ pub(super) fn start(
         }
     });
     let client = connected?;
-    if !config.replace_dead && mount::Device::at(point.path()) != covered {
-        close_session(runtime, &client);
-        bail!("another filesystem was mounted on {} meanwhile", point.path().display());
-    }
     if let Some(session) = config.dead_session {
         // Closing the crashed client's session frees its grants and locks, also for this mount's applications.
         let ended = runtime.block_on(client.end_session_of_dead(SessionId(session)));
@@ -108,8 +104,12 @@ pub(super) fn start(
         }
         // fusermount3 needs a writable directory.
         let protection = protection.filter(|_| rustix::process::geteuid().is_root());
+        let excluded = mount::exclude_others();
+        if !config.replace_dead && mount::Device::at(point.path()).is_some() {
+            bail!("another filesystem was mounted on {} meanwhile", point.path().display());
+        }
         let (mount, device, tripwire) = Mount::new(point, &config.options, config.options.allows_others())?;
-        drop(protection);
+        drop((protection, excluded));
         let serve = || {
             config.options.flags.check_applied(mount.initial_flags)?;
             let device = Device::of(device)?;

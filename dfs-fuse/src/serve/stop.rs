@@ -16,7 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Live, handover};
+use super::{Live, handover, watch};
 use crate::adapter::Unmounting;
 use crate::config::Config;
 use crate::mount::{Mount, UnmountMode};
@@ -39,8 +39,6 @@ const SAME_SIGNAL: Duration = Duration::from_millis(250);
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    /// `None` if SIGHUP reloads the configuration instead.
-    hangup: Option<Signal>,
     /// Asks to hand over and exit. A supervisor in the foreground sends it, or the kernel when that has died.
     leave: Option<Signal>,
     /// When [`Signals::any`] last returned.
@@ -62,12 +60,10 @@ pub(crate) enum End {
 impl Signals {
     /// Installs the handlers. From then on, these signals no longer kill the process.
     pub(crate) fn new(config: &Config) -> io::Result<Signals> {
-        let hangup = signal(SignalKind::hangup())?;
         let may_leave = config.foreground && config.options.supervise;
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
-            hangup: (!config.reloads).then_some(hangup),
             leave: may_leave.then(|| signal(SignalKind::user_defined1())).transpose()?,
             last: None,
         })
@@ -79,7 +75,6 @@ impl Signals {
             tokio::select! {
                 _ = self.terminate.recv() => {}
                 _ = self.interrupt.recv() => {}
-                () = received(&mut self.hangup) => {}
                 () = received(&mut self.leave) => {}
             }
             if self.last.is_none_or(|last| last.elapsed() >= SAME_SIGNAL) {
@@ -116,6 +111,13 @@ async fn serve(live: &mut Live, signals: &mut Signals) -> Stop {
             () = signals.any() => return Stop::Signal,
             () = received(&mut leave) => true,
             () = live.shared.control.requested() => false,
+            channel = watch::supervisor_lost(live.channel.clone()), if !live.config.foreground => {
+                match watch::start_supervisor(live, &channel) {
+                    Ok(pid) => log::warn!(pid; "the supervisor has died; started another"),
+                    Err(error) => log::error!("cannot replace the dead supervisor with {}: {error}", crate::exec::program().display()),
+                }
+                continue;
+            }
         };
         if leaves {
             let has_store = live.config.fd_store.is_some();

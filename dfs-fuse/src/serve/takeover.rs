@@ -84,7 +84,9 @@ pub(crate) fn mount_fds<'a>(
 
 /// Checks that this binary could take over the mount whose saved state is the standard input.
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
-    let setup: Setup = Saved::open(crate::exec::adopt(libc::STDIN_FILENO)?, false)?.setup()?;
+    let saved = Saved::open(crate::exec::adopt(libc::STDIN_FILENO)?, false)?;
+    let setup: Setup = saved.setup()?;
+    saved.assume_addresses();
     let keyring = open_keyring_for(config.credential.as_deref(), &config.spec.masters)?;
     // This shows the running client whether any file that a successor opens is on its mount.
     let files = [&config.log_file, &config.pid_file, &config.admin.admin_port_file];

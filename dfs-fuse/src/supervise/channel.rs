@@ -1,7 +1,7 @@
 //! The socket through which a client informs its supervisor.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
@@ -52,6 +52,16 @@ impl Channel {
     /// Returns whether the supervisor is alive.
     pub(crate) fn is_open(&self) -> bool {
         !has_hung_up(self.as_fd())
+    }
+
+    /// Connects this end and its clones to a new peer, which it returns.
+    pub(crate) fn reconnect(&self) -> io::Result<Channel> {
+        let (ours, theirs) = Channel::pair()?;
+        // SAFETY: both descriptors are open, and each keeps its owner.
+        match unsafe { libc::dup3(ours.0.as_raw_fd(), self.0.as_raw_fd(), libc::O_CLOEXEC) } {
+            -1 => Err(io::Error::last_os_error()),
+            _ => Ok(theirs),
+        }
     }
 
     pub(crate) fn deposit(&self, fds: &[BorrowedFd<'_>]) {

@@ -57,7 +57,7 @@ impl Store {
         if mount.path() == mount_point && Device::at(mount_point) == Some(mount.device()) {
             return Ok(Some(held));
         }
-        // Its remaining users would wait forever.
+        // End the stored mount: no client will serve it, so processes that still use it would wait forever.
         log(&format!("ending the stored mount, because it is not mounted on {}", mount_point.display()));
         self.deposit(None);
         Ok(None)

@@ -143,18 +143,8 @@ impl Supervisor {
         let (Some(held), Some(mounted), false) = (&self.held, client.mounted(), self.is_stopping) else {
             return;
         };
-        let (mut fds, channel) = (held.fds(), client.channel.as_fd());
-        let (device, saved, tripwire) = exec::numbers_of(&fds);
-        let role = Role::Supervisor {
-            device,
-            saved,
-            tripwire,
-            channel: std::os::fd::AsRawFd::as_raw_fd(&channel),
-            client: client.pid,
-            mounted,
-        };
-        fds.push(channel);
-        let error = exec::replace(role, &self.config, &fds);
+        let fds = [held.fds(), vec![client.channel.as_fd()]].concat();
+        let error = exec::replace(Role::supervisor(&fds, client.pid, mounted), &self.config, &fds);
         self.log(
             Level::Error,
             &format!("the supervisor cannot execute {}: {error}", exec::program().display()),
@@ -166,7 +156,7 @@ impl Supervisor {
         while self.signals.as_ref().is_some_and(|signals| rustix::io::read(signals, &mut info).is_ok()) {
             // The structure begins with the signal's number.
             let signal = match i32::from_ne_bytes([info[0], info[1], info[2], info[3]]) {
-                libc::SIGHUP if self.config.reloads => Signal::HUP,
+                libc::SIGHUP => Signal::HUP,
                 libc::SIGUSR1 => continue,
                 libc::SIGTERM if self.is_stored() => Signal::USR1,
                 _ => Signal::TERM,

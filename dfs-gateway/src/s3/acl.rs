@@ -56,7 +56,7 @@ pub(super) fn of_request(headers: &HeaderMap) -> Result<Option<bool>> {
     }
 }
 
-/// Like [`of_request`], but also accepts the grants that mean the same. s3cmd sends those.
+/// Returns whether the requested ACL is public. Unlike [`of_request`], also accepts equivalent grants in the body, as s3cmd sends.
 fn requested(call: &Call<'_>, has_document: bool) -> Result<bool> {
     let grants = match (of_request(&call.headers)?, has_document) {
         (Some(is_public), false) => return Ok(is_public),

@@ -171,8 +171,10 @@ pub(super) async fn delete(
     }
     fs.sync_dir("/").await?;
     call.service.settings.remove(bucket, ino).await?;
-    for upload in multipart::uploads_in(call, bucket).await? {
-        call.service.gateway.staging.remove(&upload).await?;
+    for (_, id) in multipart::uploads_in(call, bucket).await? {
+        if let Some(upload) = multipart::upload_by_id(call, &id).await? {
+            call.service.gateway.staging.remove(&upload).await?;
+        }
     }
     Ok(dto::DeleteBucketOutput::default())
 }

@@ -50,7 +50,7 @@ pub(super) async fn many(
     );
     let removals: Vec<_> = objects.iter().map(|object| remove_listed(call, object).boxed()).collect();
     let results: Vec<_> = stream::iter(removals).buffered(CONCURRENCY).collect().await;
-    // One key of each directory stands for all.
+    // Prune each emptied directory once, through any one of its deleted keys.
     let removed = results.iter().flatten().flatten().map(|location| (location.path().parent(), location));
     let removed: BTreeMap<_, _> = removed.collect();
     let prunings: Vec<_> =

@@ -71,11 +71,12 @@ pub(super) fn outside(location: &Location<'_>) -> Error {
 /// Creates the missing directories above a key. One may be pruned at any time, so the caller must be ready to retry.
 pub(super) async fn create_parents(call: &Call<'_>, location: &Location<'_>) -> Result<()> {
     buckets::check(&call.user, location.bucket).await?;
+    let fs = call.user.fs.walking();
     for dir in location.parents() {
         let _lock = lock(call, dir).await;
         let created = async {
-            call.user.fs.create_dir(dir).await?;
-            call.user.fs.set_xattr(dir, XATTR, &Record::Implicit.encode()).await
+            fs.create_dir(dir).await?;
+            fs.set_xattr(dir, XATTR, &Record::Implicit.encode()).await
         };
         match created.await {
             Err(error) if error.errno() == libc::ENOENT => break,
@@ -88,7 +89,7 @@ pub(super) async fn create_parents(call: &Call<'_>, location: &Location<'_>) -> 
 
 /// Explains why a key's directory was still missing after [`ATTEMPTS_MAX`] attempts.
 pub(super) async fn still_missing(call: &Call<'_>, location: &Location<'_>) -> Error {
-    let fs = &call.user.fs;
+    let fs = call.user.fs.walking();
     for path in location.parents().into_iter().chain([location.path()]) {
         let is_symlink = fs.symlink_metadata(path).await.is_ok_and(|found| found.is_symlink());
         if is_symlink && matches!(fs.try_exists(path).await, Ok(false)) {
@@ -171,6 +172,7 @@ async fn link_to_dir(fs: &Filesystem, path: &Path) -> fs::Result<Option<Metadata
 /// Removes the directories above a deleted key that it leaves empty. A failure only leaves an empty directory, so it is
 /// ignored.
 pub(super) async fn prune(call: &Call<'_>, location: &Location<'_>) {
+    let call = &call.walking();
     for dir in location.parents().into_iter().rev() {
         let pruned = match call.user.fs.xattr(dir, XATTR).await {
             Err(error) => Err(error.into()),
@@ -281,6 +283,7 @@ async fn leftovers(
 
 /// Empties the request's bucket if it lists no keys and holds only directories and symlinks. Returns whether it did.
 pub(super) async fn empty_bucket(call: &Call<'_>, ino: u64) -> Result<bool> {
+    let call = &call.walking();
     let is_leftover = |entry: &DirEntry| entry.file_type().is_dir() || entry.file_type().is_symlink();
     let found = leftovers(call, Path::new(&buckets::path(&call.bucket)), is_leftover).await?;
     let Some(found) = found else { return Ok(false) };
@@ -316,6 +319,7 @@ async fn remove_leftovers(call: &Call<'_>, top: &Path) -> fs::Result<bool> {
 
 /// Removes an implicit directory without keys, so that a file can take its name. Returns whether it did.
 pub(super) async fn make_room(call: &Call<'_>, dir: &Path) -> bool {
+    let call = &call.walking();
     let removed = async {
         let is_dir = call.user.fs.symlink_metadata(dir).await?.is_dir();
         let is_vacant = is_dir && is_implicit(call, dir).await? && remove_leftovers(call, dir).await?;

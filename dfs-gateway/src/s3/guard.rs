@@ -239,7 +239,7 @@ fn check_v2(headers: &HeaderMap, query: &Query, is_refused: bool) -> Result<()> 
     Ok(())
 }
 
-/// Without this check, the holder of a presigned PUT could add `x-amz-copy-source` and read any object.
+/// Refuses unsigned `host` and `x-amz-*` headers. Otherwise a presigned PUT with an added `x-amz-copy-source` could read any object.
 fn check_signed(headers: &HeaderMap, signed: &str) -> Result<()> {
     let is_signed = |name: &str| signed.split(';').any(|found| found == name);
     ensure!(is_signed("host"), AccessDenied, "the header host must be signed");

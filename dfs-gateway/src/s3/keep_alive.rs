@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::body::XML_MAX;
 use super::error::error;
 
-/// The longest silence. An operation that ends sooner gets its proper status.
+/// The longest time without output to the client. An operation that ends sooner gets its proper HTTP status.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const DECLARATION: &[u8] = br#"<?xml version="1.0" encoding="UTF-8"?>"#;
 

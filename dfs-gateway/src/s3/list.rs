@@ -194,7 +194,7 @@ pub(super) async fn versions(
     })
 }
 
-/// A token holds the listing's random ID and its position, so any gateway can continue it. Only release 0.3.0 uses the ID.
+/// Splits a continuation token into a random ID, which only release 0.3.0 uses, and the position from which any gateway can continue.
 fn parse_token(token: &str) -> Option<([u8; 8], String)> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).ok()?;
     let (listing, after) = bytes.split_first_chunk()?;

@@ -2,7 +2,7 @@
 //!
 //! A part is a file in the upload's staging directory. Its name is its number, and its record holds its digests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
@@ -80,8 +80,12 @@ fn staging_error(error: fs::Error) -> Error {
     staging::in_upload(error).into()
 }
 
+pub(super) async fn upload_by_id(call: &Call<'_>, id: &str) -> Result<Option<Upload>> {
+    Ok(call.service.gateway.staging.get(&call.user, KIND, id).await?)
+}
+
 pub(super) async fn find_upload(call: &Call<'_>, bucket: &str, key: &str, id: &str) -> Result<Upload> {
-    let upload = call.service.gateway.staging.get::<Info>(&call.user, KIND, id).await?;
+    let upload = upload_by_id(call, id).await?;
     upload.filter(|upload| upload.info.bucket == bucket && upload.info.key == key).ok_or_else(no_upload)
 }
 
@@ -90,11 +94,19 @@ pub(super) async fn uploads_of(gateway: &Gateway, user: &User) -> Result<Vec<Upl
     Ok(gateway.staging.list(user, KIND).await?)
 }
 
-/// Returns the account's uploads to a bucket, oldest first.
-pub(super) async fn uploads_in(call: &Call<'_>, bucket: &str) -> Result<Vec<Upload>> {
-    let mut uploads = uploads_of(&call.service.gateway, &call.user).await?;
-    uploads.retain(|upload| upload.info.bucket == bucket);
-    Ok(uploads)
+/// Returns the keys and IDs of the account's uploads to a bucket. Some may be gone already.
+pub(super) async fn uploads_in(call: &Call<'_>, bucket: &str) -> Result<Vec<(String, String)>> {
+    let (top, mut found) = (format!("/{bucket}/"), Vec::new());
+    for (id, path) in call.service.gateway.staging.destinations(&call.user, KIND).await? {
+        let key = match path {
+            Some(path) => path.strip_prefix(&top).map(str::to_owned),
+            None => {
+                upload_by_id(call, &id).await?.filter(|old| old.info.bucket == bucket).map(|old| old.info.key)
+            }
+        };
+        found.extend(key.map(|key| (key, id)));
+    }
+    Ok(found)
 }
 
 pub(super) async fn parts(call: &Call<'_>, upload: &Upload) -> Result<BTreeMap<u16, Part>> {
@@ -259,34 +271,41 @@ pub(super) async fn list_uploads(
             .map(|parameter| parameter.as_deref().unwrap_or_default());
     buckets::check(&call.user, &input.bucket).await?;
     let all = uploads_in(call, &input.bucket).await?;
-    // By key or common prefix, and upload ID. A common prefix has no upload.
-    let mut sorted = BTreeMap::new();
-    for upload in all.iter().filter(|upload| upload.info.key.starts_with(prefix)) {
-        let (position, upload) = match common_prefix(&upload.info.key, prefix, delimiter) {
-            Some(common) => ((common, ""), None),
-            None => ((upload.info.key.as_str(), upload.id.as_str()), Some(upload)),
-        };
+    // A position is a key and an upload ID, or a common prefix without one.
+    let mut sorted = BTreeSet::new();
+    for (key, id) in all.iter().filter(|(key, _)| key.starts_with(prefix)) {
+        let position =
+            common_prefix(key, prefix, delimiter).map_or((key.as_str(), id.as_str()), |common| (common, ""));
         if position > (key_marker, id_marker) && (position.0 > key_marker || !id_marker.is_empty()) {
-            sorted.insert(position, upload);
+            sorted.insert((position, id));
         }
     }
-    let last = sorted.keys().take(max.into()).next_back().filter(|_| sorted.len() > max.into());
-    let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
-    for ((name, _), upload) in sorted.iter().take(max.into()) {
-        match upload {
-            None => prefixes.push((*name).to_owned()),
-            Some(upload) => uploads.push(dto::MultipartUpload {
-                key: Some(encoding.apply(name)),
-                upload_id: Some(upload.id.clone()),
-                initiated: Some(timestamp(upload.info.initiated)),
+    let (mut uploads, mut prefixes, mut last, mut is_truncated) = (Vec::new(), Vec::new(), None, false);
+    for (position, id) in sorted {
+        if last == Some(position) {
+            continue;
+        }
+        let Some(Upload { id, info, .. }) = upload_by_id(call, id).await? else { continue };
+        is_truncated = uploads.len() + prefixes.len() == usize::from(max);
+        if is_truncated {
+            break;
+        }
+        last = Some(position);
+        match position {
+            (common, "") => prefixes.push(common.to_owned()),
+            (key, _) => uploads.push(dto::MultipartUpload {
+                key: Some(encoding.apply(key)),
+                upload_id: Some(id),
+                initiated: Some(timestamp(info.initiated)),
                 initiator: Some(initiator(call)),
                 owner: Some(buckets::owner(&call.user)),
                 storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
-                checksum_algorithm: upload.info.algorithm.map(Algorithm::dto),
-                checksum_type: upload.info.checksum_type(),
+                checksum_algorithm: info.algorithm.map(Algorithm::dto),
+                checksum_type: info.checksum_type(),
             }),
         }
     }
+    let last = last.filter(|_| is_truncated);
     Ok(dto::ListMultipartUploadsOutput {
         bucket: Some(input.bucket.clone()),
         prefix: Some(encoding.apply(prefix)),
@@ -296,7 +315,7 @@ pub(super) async fn list_uploads(
         max_uploads: Some(max.into()),
         is_truncated: Some(last.is_some()),
         next_key_marker: last.map(|(key, _)| encoding.apply(key)),
-        next_upload_id_marker: last.map(|(_, id)| (*id).to_owned()),
+        next_upload_id_marker: last.map(|(_, id)| id.to_owned()),
         uploads: Some(uploads),
         common_prefixes: Some(encoding.prefixes(&prefixes)),
         encoding_type: input.encoding_type.clone(),

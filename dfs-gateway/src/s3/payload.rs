@@ -153,7 +153,7 @@ async fn write(
     }
 }
 
-/// MD5 is the slowest step of an upload, so it gets a core of its own.
+/// Writes the body to the file while another task hashes it. MD5 is the slowest step of an upload, so it gets a core of its own.
 async fn write_and_hash_concurrently(
     file: &File,
     body: impl Stream<Item = Result<Bytes>>,

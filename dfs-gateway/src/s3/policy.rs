@@ -12,7 +12,7 @@ const ARN: &str = "arn:aws:s3:::";
 /// A policy, with what it allows anyone.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Policy {
-    /// As it was sent.
+    /// The policy document as the client sent it.
     pub(super) text: String,
     /// The keys that may be read.
     pub(super) readable: Vec<Pattern>,

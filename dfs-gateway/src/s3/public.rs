@@ -57,7 +57,7 @@ pub(super) struct Visitor {
     may_list: bool,
 }
 
-/// The one refusal of visitors, which shows neither whether the bucket exists nor whether the key does.
+/// Returns the error for every refused anonymous request. It reveals neither whether the bucket exists nor whether the key does.
 fn denied() -> Error {
     error!(AccessDenied, "this is not public; sign the request with a key from `dfs key create`")
 }

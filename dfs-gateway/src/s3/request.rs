@@ -32,7 +32,7 @@ pub(super) struct Handler {
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub(super) keep_alive: KeepAlive,
-    /// Those of the bucket, once the account is known.
+    /// The bucket's settings, once the account is known.
     pub(super) settings: OnceLock<Arc<Settings>>,
 }
 

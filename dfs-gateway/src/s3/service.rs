@@ -38,7 +38,7 @@ pub(super) struct Call<'a> {
     pub(super) visitor: Option<Visitor>,
     /// Empty for `ListBuckets`.
     pub(super) bucket: String,
-    /// Those of the bucket when the request arrived.
+    /// The bucket's settings when the request arrived.
     pub(super) settings: Arc<Settings>,
     pub(super) query: Query,
     pub(super) headers: HeaderMap,
@@ -76,6 +76,12 @@ impl<'a> Call<'a> {
     pub(super) fn deleting(&self) -> &Filesystem {
         let source = (self.peer.as_ref().map(|peer| peer.addr), self.query.get("delete").is_some());
         self.deleting.get_or_init(|| self.user.fs.deleting(source, false))
+    }
+
+    /// Returns a context for removals along one branch of the tree. All of them use one [walking](Filesystem::walking) handle.
+    pub(super) fn walking(&self) -> Call<'a> {
+        let user = Arc::new(User { account: self.user.account.clone(), fs: self.deleting().walking() });
+        Call { deleting: user.fs.clone().into(), ..Call::internal(self.service, user, &self.bucket) }
     }
 
     /// Enforces `--max-file-size`.

@@ -1,4 +1,4 @@
-//! Refuses the parameters and headers that dfs would break a promise by ignoring. All other unknown ones are ignored.
+//! Refuses the unsupported S3 parameters and headers that ask for a guarantee. All other unknown ones are ignored.
 
 use super::access::Request;
 use super::checksum::Algorithm;
@@ -55,7 +55,7 @@ pub(super) const SUBRESOURCES: &[&str] = &[
     "website",
 ];
 
-/// The storage classes whose objects can be read at once. They promise no more than `STANDARD`, as which they are stored.
+/// The storage classes whose objects can be read at once. They guarantee no more than `STANDARD`, and are stored as `STANDARD`.
 const STORAGE_CLASSES: [&str; 6] =
     ["STANDARD", "REDUCED_REDUNDANCY", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"];
 
@@ -92,8 +92,8 @@ pub(super) fn check_version(version: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-/// `s3s` takes a request with an unknown subresource for the plain operation: it would run `DELETE /bucket/key?future`
-/// as `DeleteObject`.
+/// Returns `false` for a query parameter that may select another operation. `s3s` ignores an unknown subresource, and would run `DELETE
+/// /bucket/key?future` as `DeleteObject`.
 fn accepts_parameter(request: Request<'_>, name: &str, value: &str) -> bool {
     let own: &[&str] = match request.operation {
         "GetObject" | "HeadObject" => &["partNumber", "versionId"],

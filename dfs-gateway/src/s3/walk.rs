@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use dfs_client::fs::{self, Metadata};
+use dfs_client::fs::{self, Filesystem, Metadata};
 use dfs_proto::ids::Ino;
 use tokio::time::Instant;
 
@@ -53,6 +53,7 @@ struct Frame {
 
 struct Walk<'a> {
     call: &'a Call<'a>,
+    fs: Filesystem,
     /// Its field `after` advances with the page.
     selection: Selection<'a>,
     stack: Vec<Frame>,
@@ -63,15 +64,16 @@ struct Walk<'a> {
 pub(super) async fn page(call: &Call<'_>, selection: Selection<'_>) -> Result<Page> {
     let (bucket, prefix, deadline) = (selection.bucket, selection.prefix, Instant::now() + PAGE_TIME_MAX);
     let (key, name_prefix) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
+    let fs = call.user.fs.walking();
     let top = if key.is_empty() {
         let metadata = buckets::check(&call.user, bucket).await?;
         Some(Entry { name: String::new(), metadata, kind: Kind::Implicit, is_symlink: false })
     } else if let Ok(location) = Location::new(bucket, key) {
-        if_present(Entry::at(&call.user.fs, location.path(), "").await)?.flatten()
+        if_present(Entry::at(&fs, location.path(), "").await)?.flatten()
     } else {
         None
     };
-    let mut walk = Walk { call, selection, stack: Vec::new(), deadline, page: Page::default() };
+    let mut walk = Walk { call, fs, selection, stack: Vec::new(), deadline, page: Page::default() };
     let is_wanted = walk.selection.max > 0 && walk.reaches(key);
     let entered = match top.filter(|top| top.metadata.is_dir() && is_wanted) {
         Some(top) => if_present(walk.enter(key.to_owned(), top, name_prefix).await)?,
@@ -152,7 +154,7 @@ impl Walk<'_> {
         if matches!(entry.kind, Kind::Marker) && name_prefix.is_empty() {
             self.add(key.clone(), entry.clone());
         }
-        let first = reader.next(&self.call.user.fs, self.wanted()).await?;
+        let first = reader.next(&self.fs, self.wanted()).await?;
         // A dangling symlink counts as content. Otherwise deleting its target would turn this directory into a new key.
         let is_empty = name_prefix.is_empty() && first.is_none() && !reader.has_symlinks;
         if matches!(entry.kind, Kind::Plain) && is_empty {
@@ -171,7 +173,7 @@ impl Walk<'_> {
         let wanted = self.wanted();
         while let Some(frame) = self.stack.last_mut() {
             let entry = match frame.first.take() {
-                None => if_visible(frame.reader.next(&self.call.user.fs, wanted).await)?.flatten(),
+                None => if_visible(frame.reader.next(&self.fs, wanted).await)?.flatten(),
                 first => first,
             };
             match entry {
@@ -186,8 +188,7 @@ impl Walk<'_> {
     async fn is_loop(&self, key: &str, target: &Metadata) -> fs::Result<bool> {
         let path = format!("/{}/{key}", self.selection.bucket);
         for dir in Path::new(&path).ancestors().skip(1) {
-            if if_visible(self.call.user.fs.metadata(dir).await)?.is_some_and(|dir| dir.ino() == target.ino())
-            {
+            if if_visible(self.fs.metadata(dir).await)?.is_some_and(|dir| dir.ino() == target.ino()) {
                 return Ok(true);
             }
         }

@@ -62,7 +62,7 @@ pub(super) struct Connection {
     pub(super) local: SocketAddr,
     pub(super) is_tls: bool,
     pub(super) may_pause: MayPause,
-    /// Those of the current request.
+    /// The records from which the current request has its rights.
     pub(super) bases: Arc<parking_lot::Mutex<Vec<Basis>>>,
 }
 

@@ -8,7 +8,7 @@ use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Form, Query};
@@ -16,8 +16,8 @@ use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE, USER_AGENT};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use dfs_client::fs::Metadata;
-use futures_util::{StreamExt, stream};
+use dfs_client::fs::{File, Metadata};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -36,12 +36,16 @@ use crate::{clock, transfer};
 pub(super) const SELECTION_MAX: usize = 2 << 20;
 /// An archive's index stays in memory until its end. This is the memory for the indexes of all archives.
 const MEMORY_MAX: usize = 256 << 20;
-/// The same for one archive: about 200,000 entries.
+/// The memory for one archive's index: about 200,000 entries.
 const ARCHIVE_MEMORY_MAX: usize = 128 << 20;
 /// The memory of an entry, besides the copies of its name.
 const ENTRY_MEMORY: usize = 512;
 /// Output is collected until it has this size.
 const PIECE_MIN: usize = 64 << 10;
+/// The items that are read at a time, because each takes several round trips.
+const ITEMS_AHEAD: usize = 32;
+/// Only files up to this size are read ahead, which bounds that memory to 4 MiB per archive.
+const SMALL_FILE_MAX: u64 = 128 << 10;
 /// Files from this size on get ZIP64 headers.
 const LARGE_FILE: u64 = 0xFFFF_0000;
 const REPORT: &str = "NOT-INCLUDED.txt";
@@ -213,6 +217,35 @@ impl Write for Output {
     }
 }
 
+/// What is known of an entry before its turn.
+enum Item {
+    Directory(Option<Metadata>),
+    Small(Metadata, Vec<Bytes>),
+    /// It is opened again in its turn, so that a change until then does not abort the archive.
+    Large,
+    Unreadable,
+}
+
+impl Item {
+    async fn fetch(scope: Scope, path: PathBuf, is_dir: bool) -> io::Result<Item> {
+        if is_dir {
+            return Ok(Item::Directory(unless_refused(scope.stat(&path).await).map_err(io::Error::other)?));
+        }
+        Ok(match open(&scope, &path).await? {
+            None => Item::Unreadable,
+            Some((_, found)) if found.len() > SMALL_FILE_MAX => Item::Large,
+            Some((file, found)) => {
+                let pieces = transfer::send(file, 0..found.len(), Some(found.clone())).try_collect().await?;
+                Item::Small(found, pieces)
+            }
+        })
+    }
+}
+
+async fn open(scope: &Scope, path: &Path) -> io::Result<Option<(File, Metadata)>> {
+    unless_refused(scope.open(path).await).map_err(io::Error::other)
+}
+
 struct Archive {
     zip: ZipWriter<StreamWriter<Output>>,
     output: Output,
@@ -222,22 +255,34 @@ struct Archive {
 
 impl Archive {
     async fn write(mut self, mut plan: Plan) -> io::Result<()> {
-        for (path, is_dir) in &plan.items {
-            let (source, name) = (plan.top.join(path), self.recipient.name(path));
-            if *is_dir {
-                let found = unless_refused(plan.scope.stat(&source).await).map_err(io::Error::other)?;
-                self.zip.add_directory(name, self.recipient.options(found.as_ref())?)?;
-            } else if let Some((file, found)) =
-                unless_refused(plan.scope.open(&source).await).map_err(io::Error::other)?
-            {
-                self.zip.start_file(name, self.recipient.options(Some(&found))?)?;
-                let mut data = std::pin::pin!(transfer::send(file, 0..found.len(), Some(found)));
-                while let Some(piece) = data.next().await {
-                    self.zip.write_all(&piece?)?;
-                    self.output.send(PIECE_MIN, &self.pieces).await?;
+        let fetch = |at: usize| {
+            let (path, is_dir) = &plan.items[at];
+            // A task proceeds while the output is awaited.
+            tokio::spawn(Item::fetch(plan.scope.clone(), plan.top.join(path), *is_dir))
+        };
+        let mut fetched = stream::iter(0..plan.items.len()).map(fetch).buffered(ITEMS_AHEAD).enumerate();
+        while let Some((at, item)) = fetched.next().await {
+            let path = &plan.items[at].0;
+            let name = self.recipient.name(path);
+            match item?? {
+                Item::Directory(found) => {
+                    self.zip.add_directory(name, self.recipient.options(found.as_ref())?)?;
                 }
-            } else {
-                plan.omitted.push(format!("{}: not a readable file", path.display()));
+                Item::Small(found, pieces) => {
+                    self.zip.start_file(name, self.recipient.options(Some(&found))?)?;
+                    pieces.iter().try_for_each(|piece| self.zip.write_all(piece))?;
+                }
+                Item::Large if let Some((file, found)) = open(&plan.scope, &plan.top.join(path)).await? => {
+                    self.zip.start_file(name, self.recipient.options(Some(&found))?)?;
+                    let mut data = std::pin::pin!(transfer::send(file, 0..found.len(), Some(found)));
+                    while let Some(piece) = data.next().await {
+                        self.zip.write_all(&piece?)?;
+                        self.output.send(PIECE_MIN, &self.pieces).await?;
+                    }
+                }
+                Item::Large | Item::Unreadable => {
+                    plan.omitted.push(format!("{}: not a readable file", path.display()));
+                }
             }
             self.output.send(PIECE_MIN, &self.pieces).await?;
         }
@@ -276,7 +321,7 @@ impl Recipient {
         names.collect::<Vec<_>>().join("/")
     }
 
-    /// ZIP's own time field has no zone, and is read as local time. Most programs prefer the extended one, in UTC.
+    /// Returns a ZIP entry's mode and mtime. ZIP's own time field is read as local time, so the extended one, in UTC, is set too.
     fn options(&self, found: Option<&Metadata>) -> ZipResult<FullFileOptions<'static, 'static>> {
         let modified = clock::unix(found.map_or_else(clock::now, Metadata::modified));
         let local = modified.saturating_add_signed(60 * i64::from(self.utc_offset));
@@ -292,13 +337,8 @@ impl Recipient {
 
 /// Converts seconds since 1970. ZIP holds only the years from 1980 to 2107.
 fn dos_time(seconds: u64) -> Option<DateTime> {
-    // The formatter fails beyond the year 9999.
-    if seconds >= 1 << 33 {
-        return None;
-    }
-    let text =
-        humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).to_string();
-    let two = |at: usize| text.get(at..at + 2)?.parse().ok();
-    DateTime::from_date_and_time(text.get(..4)?.parse().ok()?, two(5)?, two(8)?, two(11)?, two(14)?, two(17)?)
-        .ok()
+    let time = dfs_proto::words::utc(Duration::from_secs(seconds));
+    let [month, day, hour, minute, second] =
+        [time.month(), time.day(), time.hour(), time.minute(), time.second()].map(i8::unsigned_abs);
+    DateTime::from_date_and_time(time.year().unsigned_abs(), month, day, hour, minute, second).ok()
 }

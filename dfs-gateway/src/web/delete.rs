@@ -45,7 +45,7 @@ async fn delete_path(scope: Scope, path: WebPath, progress: Progress) -> Result<
     let undo = trash.filter(|_| is_kept).map(|trash| json!({ "path": path, "since": trash.now }));
     let mut deletion = Deletion { scope: &scope, progress, undo, deleted: 0, kept: 0 };
     if found.is_dir() {
-        // Both would otherwise be refused only after the folder has been emptied.
+        // Check the parent's permissions and for snapshots now. Either would otherwise fail only after the folder has been emptied.
         fs.access(dir, 2 | 1).await?;
         let snapshots = scope.call(&ListSnapshots { dir: Ino(found.ino()), recursive: true, from: 0 }).await;
         if unless_refused(snapshots)?.is_some_and(|list| !list.snapshots.is_empty()) {

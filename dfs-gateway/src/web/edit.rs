@@ -39,7 +39,7 @@ pub(super) struct Move {
     keep_both: bool,
 }
 
-/// Never overwrites.
+/// Renames or moves an entry, and never overwrites. With `keep_both`, a name that is taken is replaced by a free variant.
 pub(super) async fn rename(
     scope: Scope,
     Json(Move { from, to, keep_both }): Json<Move>,

@@ -60,7 +60,7 @@ impl Error {
         Error::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", message)
     }
 
-    /// A temporary failure, after which clients repeat the request.
+    /// Returns a 503 error for a temporary failure, after which clients repeat the request.
     pub(super) fn unavailable(message: impl Display) -> Error {
         Error::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
     }

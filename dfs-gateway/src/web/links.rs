@@ -28,7 +28,7 @@ const COOKIE: &str = "dfs_link";
 /// How long a visitor is not asked for the password again.
 const UNLOCKED_S: u64 = 86_400;
 
-/// The one answer for every link that does not work, so that a visitor learns nothing about its owner or target.
+/// Returns the error for every share link that does not work, so that a visitor learns nothing about its owner or target.
 pub(super) fn gone() -> Error {
     Error::new(
         StatusCode::NOT_FOUND,

@@ -63,7 +63,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Without attributes, the entry is of the kind `other`.
+    /// Describes a directory entry. Without attributes, its kind is `other`.
     fn new(name: String, found: Option<&Metadata>) -> Entry {
         let (kind, size) = match found {
             Some(found) if found.is_file() => ("file", found.len()),

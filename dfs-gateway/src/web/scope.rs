@@ -140,7 +140,8 @@ impl Scope {
         self.check_upload(path)?;
         let (dir, name) = names::split(path)?;
         let Some(folder) = folder else { return Ok(path.to_owned()) };
-        if self.stat(dir).await.is_ok_and(|found| found.ino() == folder) {
+        let is_reachable = self.visit.is_none() || !Ino(folder).is_in_snapshot();
+        if is_reachable && self.fs().parent_ino(path).await.is_ok_and(|found| found == folder) {
             return Ok(path.to_owned());
         }
         let moved = async {

@@ -21,7 +21,7 @@ use crate::accounts::{Account, User};
 use crate::gateway::Cluster;
 use crate::server::Peer;
 use crate::state::{Collection, is_id};
-use crate::{password, secret};
+use crate::{password, secret, transfer};
 use dfs_accounts::logins::{self, LIFETIME_S, Session, sessions};
 use dfs_proto::actor::Via;
 
@@ -38,7 +38,10 @@ fn record_of(web: &Web, site: &Site, headers: &HeaderMap) -> Option<(Collection<
 async fn find(web: &Web, site: &Site, headers: &HeaderMap) -> Result<Option<Arc<User>>> {
     let accounts = &web.gateway.cluster.accounts;
     let Some((sessions, digest)) = record_of(web, site, headers) else { return Ok(None) };
-    let Some(session) = sessions.get(&digest).await? else { return Ok(None) };
+    // The version is always current, so a logout takes effect at once.
+    let Some(version) = sessions.version(&digest).await? else { return Ok(None) };
+    let key = format!("{digest} {:?}", transfer::version(&version));
+    let Some(session) = web.sessions.get(&key, sessions.get(&digest)).await? else { return Ok(None) };
     let user = accounts.owner(&session.owner).await?;
     if let Some(user) = user.filter(|user| session.is_valid_for(&user.account)) {
         return Ok(Some(user));

@@ -44,19 +44,18 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns the path that the file would get now, and whether that exists.
-    async fn locate(&self, scope: &Scope) -> Result<(PathBuf, bool)> {
-        let path = scope.follow(&self.path, self.folder).await?;
-        let exists = if_exists(scope.fs().symlink_metadata(&path).await)?.is_some();
+    /// Returns the path that the file would get instead of the `wanted` one, and whether that exists.
+    async fn locate(&self, scope: &Scope, wanted: &Path) -> Result<(PathBuf, bool)> {
+        let exists = if_exists(scope.fs().symlink_metadata(wanted).await)?.is_some();
         if exists && self.conflict == Conflict::KeepBoth {
-            return Ok((names::free_variant(scope.fs(), &path, None).await?, false));
+            return Ok((names::free_variant(scope.fs(), wanted, None).await?, false));
         }
-        Ok((path, exists))
+        Ok((wanted.to_owned(), exists))
     }
 
     /// Checks that a file of this size may be uploaded. Returns an unnamed file, and the path that it will get.
     pub(super) async fn open(&self, scope: &Scope, size: u64) -> Result<(File, PathBuf)> {
-        let (path, exists) = self.locate(scope).await?;
+        let wanted = scope.follow(&self.path, self.folder).await?;
         let limit = scope.gateway().config.max_file_size;
         if size > limit {
             return Err(Error::too_large(format!("the file exceeds the limit of {limit} bytes")));
@@ -64,9 +63,17 @@ impl Target {
         if self.conflict == Conflict::Replace && scope.visit.is_some() {
             return Err(Error::denied("a link's visitors cannot replace files"));
         }
+        // The name is usually free, so the creation does not wait for the lookup.
+        let (located, created) =
+            tokio::join!(self.locate(scope, &wanted), scope.fs().create_atomic(&wanted, 0o666));
+        let (path, exists) = located?;
         if exists && self.conflict == Conflict::Fail {
             return Err(Error::of_errno(libc::EEXIST, format!("{} already exists", path.display())));
         }
+        if path == wanted {
+            return Ok((created?, path));
+        }
+        drop(created);
         Ok((scope.fs().create_atomic(&path, 0o666).await?, path))
     }
 
@@ -125,7 +132,8 @@ impl Target {
 /// Returns the path that an upload would get now. A client that then uploads to exactly this path can repeat its requests
 /// without storing the file twice.
 pub(super) async fn path(scope: Scope, Query(target): Query<Target>) -> Result<Json<Value>> {
-    Ok(Json(json!({ "path": encode(target.locate(&scope).await?.0) })))
+    let wanted = scope.follow(&target.path, target.folder).await?;
+    Ok(Json(json!({ "path": encode(target.locate(&scope, &wanted).await?.0) })))
 }
 
 #[derive(Debug, Deserialize)]

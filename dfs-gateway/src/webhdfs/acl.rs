@@ -193,7 +193,7 @@ fn apply(acl: &mut Entries, edit: Edit, spec: &Entries, inherited: Option<&Entri
     }
 }
 
-/// SETACL, MODIFYACLENTRIES and REMOVEACLENTRIES. An ACL for which the request has no entry stays as it is.
+/// Serves SETACL, MODIFYACLENTRIES and REMOVEACLENTRIES. The access or default ACL is unchanged if the request has no entry for it.
 pub(super) async fn edit(call: &Call, edit: Edit) -> Result<Response> {
     let (fs, path, spec) = (&call.user.fs, &call.path, parse_spec(call, edit).await?);
     let (file, Acls { mut access, mut default }) = load(call).await?;
@@ -230,7 +230,7 @@ pub(super) async fn remove_default(call: &Call) -> Result<Response> {
     Ok(done())
 }
 
-/// REMOVEACL. The group's bits return from those of the mask to those of its own entry.
+/// Serves REMOVEACL. The mode's group bits, which showed the ACL's mask, show the owning group's entry again.
 pub(super) async fn remove_all(call: &Call) -> Result<Response> {
     let mut access = load(call).await?.1.access;
     access.retain(|subject, _| BASE.contains(subject));

@@ -19,7 +19,7 @@ use crate::transfer;
 
 const SLICE: usize = 512;
 const MD5_LEN: usize = 16;
-/// The longest silence of a response. Hadoop and proxies give up after 60 s.
+/// The longest time for which a response sends no bytes. Hadoop and proxies time out after 60 s.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) async fn file_checksum(call: &Call) -> Result<Response> {

@@ -73,7 +73,7 @@ pub(super) async fn rename(call: &Call) -> Result<Response> {
     }
 }
 
-/// The rename of `FileSystem`. It moves into an existing directory, and never overwrites.
+/// Renames as Hadoop's `FileSystem` does: moves into an existing directory, never overwrites, and returns `false` for a bad path.
 async fn move_to(call: &Call, to: &Path) -> Result<bool> {
     let (fs, from) = (&call.user.fs, &call.path);
     let Some(name) = from.file_name() else { return Ok(false) };
@@ -91,7 +91,7 @@ async fn move_to(call: &Call, to: &Path) -> Result<bool> {
     }
 }
 
-/// The rename of `FileContext`, in which every failure is an exception.
+/// Renames as Hadoop's `FileContext` does: `to` is the exact new path, and every failure is an exception.
 async fn rename_exactly(call: &Call, to: &Path, overwrite: bool) -> Result<()> {
     let (fs, from) = (&call.user.fs, &call.path);
     if from == to {

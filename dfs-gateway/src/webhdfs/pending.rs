@@ -85,12 +85,11 @@ impl Pending {
         id
     }
 
-    /// Keeps an upload registered until [`Pending::finish`].
-    pub(super) fn start(&self, call: &Call, id: &str) {
-        let target = target(call);
-        if let Some(upload) = self.uploads.lock().get_mut(id).filter(|upload| upload.target == target) {
-            upload.expiry = None;
-        }
+    /// Keeps an upload registered until [`Pending::finish`]. Returns whether it was registered and had not expired or started.
+    pub(super) fn start(&self, call: &Call, id: &str) -> bool {
+        let (target, mut uploads) = (target(call), self.uploads.lock());
+        let upload = uploads.get_mut(id).filter(|upload| upload.target == target);
+        upload.and_then(|upload| upload.expiry.take()).is_some_and(|expiry| Instant::now() < expiry)
     }
 
     /// Unregisters an upload, and returns the changes to it.

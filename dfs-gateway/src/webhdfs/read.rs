@@ -90,7 +90,7 @@ fn array(items: impl Iterator<Item = Value>) -> String {
     format!("[{}]", items.map(|item| item.to_string()).collect::<Vec<_>>().join(","))
 }
 
-/// GETFILEBLOCKLOCATIONS.
+/// Serves GETFILEBLOCKLOCATIONS.
 pub(super) async fn block_locations(call: &Call) -> Result<Response> {
     let locations = array(blocks(call).await?.1.iter().map(|Block { offset, len, replicas }| {
         json!({
@@ -107,7 +107,7 @@ pub(super) async fn block_locations(call: &Call) -> Result<Response> {
     Ok(Response::new(format!(r#"{{"BlockLocations":{{"BlockLocation":{locations}}}}}"#).into()))
 }
 
-/// GET_BLOCK_LOCATIONS, which Hadoop uses before version 3.4.
+/// Serves GET_BLOCK_LOCATIONS, which Hadoop uses before version 3.4.
 pub(super) async fn located_blocks(call: &Call) -> Result<Response> {
     let node = |address: &String| {
         let (host, port) =

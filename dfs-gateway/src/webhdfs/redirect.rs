@@ -76,7 +76,7 @@ impl PeerGateway {
         self.host.eq_ignore_ascii_case(host) || host.parse().is_ok_and(|ip| self.addresses.contains(&ip))
     }
 
-    /// Hadoop does not try another gateway by default, so a redirect to a stopped one would fail its task.
+    /// Probes the gateway, and caches the result. Hadoop tries no other by default, so a redirect to a stopped one would fail its task.
     async fn is_up(&self) -> bool {
         let mut probed = self.probed.lock().await;
         if let Some((_, is_up)) = probed.filter(|(expiry, _)| Instant::now() < *expiry) {

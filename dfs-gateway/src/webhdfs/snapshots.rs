@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use axum::response::Response;
 use dfs_client::fs::Filesystem;
@@ -74,15 +75,15 @@ pub(super) async fn check_none_below(call: &Call, dir: Ino) -> Result<()> {
     }
 }
 
-/// ALLOWSNAPSHOT. Every directory allows them.
+/// Serves ALLOWSNAPSHOT, which changes nothing: every directory allows snapshots.
 pub(super) async fn allow(call: &Call) -> Result<Response> {
     directory(call).await.map(|_| done())
 }
 
 pub(super) async fn create(call: &Call) -> Result<Response> {
     // As in HDFS: s20260131-235959.123
-    let time = humantime::format_rfc3339_millis(clock::now()).to_string();
-    let default = format!("s{}", time.replace(['-', ':', 'Z'], "").replace('T', "-"));
+    let time = dfs_proto::words::utc(clock::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+    let default = time.strftime("s%Y%m%d-%H%M%S%.3f").to_string();
     let name = call.query.bytes("snapshotname").unwrap_or(default.as_bytes());
     let token = u64::from_le_bytes(secret::random());
     let request = CreateSnapshot { root: directory(call).await?, name: Some(Name::from(name)), token };

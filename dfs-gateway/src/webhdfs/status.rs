@@ -91,7 +91,7 @@ pub(super) fn trash_root(call: &Call) -> String {
     home(call) + "/.Trash"
 }
 
-/// GETTRASHROOTS. It lists only the account's own, even with `allusers`.
+/// Serves GETTRASHROOTS. Lists only the account's own trash, even with `allusers`.
 pub(super) async fn trash_roots(call: &Call) -> Result<Response> {
     let (path, mut roots) = (trash_root(call), Vec::new());
     if let Some(dir) = found(call.user.fs.metadata(&path).await)? {

@@ -71,7 +71,7 @@ async fn totals(call: &Call, file: &Metadata, count_dirs: bool) -> Result<(Usage
     if count_dirs { walk_dirs(call, ino, usage).await } else { Ok((usage, 0)) }
 }
 
-/// The master's totals do not tell directories from files, so this visits the directories. It omits the state directory.
+/// Counts a tree's directories, which the master's totals do not tell from files. Omits the gateway's state directory, also from `usage`.
 async fn walk_dirs(call: &Call, top: Ino, mut usage: Usage) -> Result<(Usage, u64)> {
     let state = Ino(call.service.gateway.cluster.state.fs.metadata("/").await?.ino());
     let (mut queue, mut dirs) = (vec![(top, 0)], 1);
@@ -104,7 +104,7 @@ async fn walk_dirs(call: &Call, top: Ino, mut usage: Usage) -> Result<(Usage, u6
     Ok((usage, dirs))
 }
 
-/// The master has no totals for the directories in a snapshot.
+/// Returns the usage and directory count of a tree in a snapshot. Visits every entry, because the master has no totals there.
 async fn walk_snapshot(call: &Call) -> Result<(Usage, u64)> {
     let (mut queue, mut usage, mut dirs): (Vec<PathBuf>, _, _) =
         (vec![call.path.clone()], Usage::default(), 0);

@@ -33,10 +33,16 @@ pub(super) async fn create(call: &Call, body: Body) -> Result<Response> {
         return call.redirect(peer, &format!("&upload={}", pending.register(call, peer.is_some())));
     }
     let id = call.query.text("upload")?;
-    id.inspect(|id| pending.start(call, id));
+    let is_prepared = id.is_some_and(|id| pending.start(call, id));
     let received = async {
-        prepare(call, overwrite).await?;
-        let file = fs.create_atomic(&call.path, mode).await?;
+        // The publication checks the name and the permissions again in any case.
+        if !is_prepared {
+            prepare(call, overwrite).await?;
+        }
+        let file = match fs.create_atomic(&call.path, mode).await {
+            Err(error) if error.errno() == libc::EISDIR => return Err(exists(call)),
+            created => created?,
+        };
         if let Some(replication) = replication {
             attributes::replicate_own(call, &file, replication).await?;
         }

@@ -124,6 +124,7 @@ impl Client {
             os_boot: OsBootId(0),
             previous: Default::default(),
             known_servers: session.servers.1,
+            part: Default::default(),
         })
     }
 

@@ -92,7 +92,7 @@ struct Hot {
 }
 
 impl View {
-    /// `elections` is the number of recent leader changes.
+    /// Collects the reports and alerts for the status page. `elections` is the number of recent leader changes.
     pub(super) async fn fetch(source: &Source, elections: usize) -> Result<View, String> {
         let status = source.call(&ClusterStatus {}).await?;
         let servers = source.call(&ServerList {}).await?;

@@ -72,7 +72,7 @@ type Update = Arc<(&'static str, String)>;
 #[derive(Debug)]
 pub(super) struct Watch {
     own: watch::Sender<Update>,
-    /// The same, but with the leader's view on a follower.
+    /// The latest update as in `own`, except that on a follower it has the leader's view.
     relayed: watch::Sender<Update>,
     samples: Mutex<VecDeque<Sample>>,
     day: Mutex<Day>,
@@ -164,7 +164,7 @@ async fn fetch<T: Send + 'static, F: Future<Output = Result<T, String>> + Send +
 }
 
 impl Watch {
-    /// `data` is the master's directory.
+    /// Opens the history in the master's directory `data`. Subscribers get a placeholder until the first update.
     pub(super) fn new(data: &Path) -> Watch {
         let initial = Arc::new(("refused", "\"waiting for the first update\"".to_owned()));
         let (own, relayed) = (watch::Sender::new(Arc::clone(&initial)), watch::Sender::new(initial));

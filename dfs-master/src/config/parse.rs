@@ -28,6 +28,11 @@ pub(super) fn memory_limit(text: &str) -> Result<u64> {
 
 pub(super) fn renew_after_ms(text: &str) -> Result<u64> {
     let ms = delay_ms(text)?;
+    let has_unit = text.contains(char::is_alphabetic);
+    ensure!(
+        has_unit || ms >= 3_600_000,
+        "{text} is ambiguous: it can mean days or seconds; add a unit, such as {text}d"
+    );
     ensure!(ms >= 1000, "use at least 1s, such as 30d");
     Ok(ms)
 }

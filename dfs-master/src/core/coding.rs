@@ -61,9 +61,9 @@ struct Failure {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Start {
     Begun,
-    /// A limit or the budget delays it.
+    /// A limit or the budget delays the job.
     Later,
-    /// It needs servers or space. The scan offers it again.
+    /// The job lacks servers or space. The scan offers its chunk again.
     Impossible,
 }
 

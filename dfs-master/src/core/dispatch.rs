@@ -162,6 +162,7 @@ impl Core {
         self.fs_decide(|fs, cx| fs.allowances().tick(cx));
         self.fs_decide(|fs, cx| fs.staging().tick(cx));
         self.recounts_tick();
+        self.stalls_tick();
         self.scrub_tick();
         self.protect_tick();
         self.gc_tick(&self.balancing.load().raising());

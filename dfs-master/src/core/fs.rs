@@ -27,6 +27,7 @@ mod allowances;
 pub(crate) mod recount;
 mod quota_changes;
 mod space;
+mod stalls;
 mod staging;
 mod uploads;
 pub(crate) mod freeze;
@@ -63,6 +64,7 @@ pub(crate) struct Fs {
     staging: Staging,
     recounts: Recounts,
     share_waits: ShareWaits,
+    stalls: stalls::Stalls,
     freeze: Option<Freeze>,
     /// Files whose flush cannot end, found during the freeze.
     stuck_files: BTreeSet<Ino>,

@@ -64,7 +64,7 @@ pub(crate) struct Protection {
     excess: Excess,
     expiry: Expiry,
     scheduler: Scheduler,
-    /// Quotas whose event was recorded since they last had room.
+    /// Full quotas whose event is already recorded. A quota leaves this set when it is no longer full.
     full_quotas: BTreeSet<Subject>,
     /// Background records that are not applied yet. No more are proposed meanwhile.
     in_flight: usize,

@@ -34,7 +34,7 @@ mod crash_losses;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::chunk::Lane;
-use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
+use dfs_proto::ids::{ChunkId, ConfigNum, Ino, LogIndex, ServerNum};
 use dfs_proto::meta::FileKind;
 use dfs_proto::units::Micros;
 
@@ -109,6 +109,8 @@ pub(crate) struct Replication {
     gc: Gc,
     pieces: Pieces,
     departures: Departures,
+    /// The configurations that coded chunks had reached in records which a restored log lacks.
+    lost_configs: BTreeMap<ChunkId, ConfigNum>,
     comparisons: Comparisons,
     crash_losses: crash_losses::CrashLosses,
     passes: Passes,
@@ -122,9 +124,10 @@ impl Replication {
     }
 
     /// Starts over for a new term. The ages of records stay, or frequent elections would postpone deletions forever.
-    pub(super) fn reset(&mut self, state: &State) {
+    pub(super) fn reset(&mut self, state: &State, now: Micros) {
         let before = std::mem::replace(self, Replication::new(state));
         self.gc.inherit_ages(before.gc);
+        self.repair_run = RepairRun::inherited(state, now);
     }
 
     /// Tracks the ages of records while this master does not serve.
@@ -151,6 +154,7 @@ impl Replication {
         self.maintenance.remove_chunk(chunk);
         self.finalizer.remove_chunk(chunk);
         self.pieces.remove_chunk(chunk);
+        self.lost_configs.remove(&chunk);
     }
 
     /// Returns whether some server is known to have a file of the chunk.

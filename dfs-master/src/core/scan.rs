@@ -14,16 +14,17 @@ mod open;
 use std::collections::BTreeSet;
 
 use dfs_proto::admin::ServerStake;
-use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::ids::{ChunkId, DiskId, ServerNum};
 use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use self::attendance::Attendance;
-use self::lost::Searches;
+use self::lost::{COMPARED_SLICES, Searches};
 use self::open::OpenPass;
 use crate::core::Core;
 use crate::core::balancing::rebalance::{Move, Offers};
 use crate::core::cluster::census::{Counts, LayoutCounts};
 use crate::core::cluster::liveness::{Inventory, Liveness};
+use crate::core::dispatch::continuations::Then;
 use crate::core::placement::{self, NoTarget};
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::Command;
@@ -42,7 +43,12 @@ pub(super) struct Scan {
     full: FullPass,
     open: OpenPass,
     lost: Searches,
+    /// [`FullPass::disks`] of the last complete pass.
+    counted_disks: DisksInService,
 }
+
+/// Disks with their servers' incarnations, which reveal an outage between two samples.
+type DisksInService = BTreeSet<(ServerNum, u16, DiskId)>;
 
 /// The pass over all chunks.
 #[derive(Clone, Debug, Default)]
@@ -59,6 +65,10 @@ struct FullPass {
     calm_until: Micros,
     counts: Counts,
     layouts: LayoutCounts,
+    /// The chunks that are below their goal whether or not further servers register.
+    surely_below_goal: u64,
+    /// The disks that were in service when the pass began.
+    disks: DisksInService,
 
     /// Indexed by server number.
     impacts: Vec<ServerStake>,
@@ -125,7 +135,12 @@ impl Core {
             }
             self.cluster.scan_started();
             self.balancing.begin_scan_pass();
-            self.scan.full = FullPass { cursor: Some(ChunkId(0)), next: now, ..FullPass::default() };
+            self.scan.full = FullPass {
+                cursor: Some(ChunkId(0)),
+                next: now,
+                disks: self.disks_in_service(),
+                ..FullPass::default()
+            };
         }
         let from = self.scan.full.cursor.unwrap_or_default();
         let mut needs = Vec::new();
@@ -147,10 +162,13 @@ impl Core {
             if self.cluster.census().passes() == 0 && meta.open {
                 open.push((meta.ino, chunk));
             }
+            let below_goal = scan.counts.below_goal;
             let spare = meta.index.is_spare().then_some(Need::Spare);
-            if let Some(need) = spare.or_else(|| self.examine(chunk, &meta, takers, &mut scan)) {
-                needs.push((chunk, meta, need));
-            }
+            let need = spare.or_else(|| self.examine(chunk, &meta, takers, &mut scan));
+            let is_below = scan.counts.below_goal > below_goal;
+            scan.surely_below_goal +=
+                u64::from(is_below && !meta.layout.holders().any(|it| self.is_expected(it)));
+            needs.extend(need.map(|need| (chunk, meta, need)));
             if self.cluster.visits() >= visits_end || versions >= VERSIONS_PER_SLICE {
                 examined = self.config.scan_slice;
                 break;
@@ -159,7 +177,7 @@ impl Core {
         std::mem::take(&mut scan.above).into_iter().for_each(|chunk| self.balancing.note_raised(chunk));
         let left_over = std::mem::take(&mut scan.left_over);
         let outdated_backrefs = std::mem::take(&mut scan.outdated_backrefs);
-        self.cluster.scan_progressed(scan.counts.below_goal);
+        self.cluster.scan_progressed(scan.surely_below_goal);
         self.scan.full = scan;
         open.into_iter().for_each(|(ino, chunk)| self.presume_write_in_doubt(ino, chunk));
         self.shed_left_over(&left_over);
@@ -177,6 +195,12 @@ impl Core {
             }
             Some(_) | None => self.end_pass(),
         }
+    }
+
+    /// Returns whether the server has not reached this leader yet, and still has time to.
+    fn is_expected(&self, server: ServerNum) -> bool {
+        self.cluster.servers().get(server).is_some_and(|live| !live.has_heartbeat)
+            && !self.cluster.is_absent_for(&self.state, server, self.config.repair_delay_ms, self.now.mono)
     }
 
     fn meet_need(&mut self, chunk: ChunkId, meta: &ChunkMeta, need: Need) {
@@ -302,6 +326,47 @@ impl Core {
         })
     }
 
+    /// Returns how much data depends on a server, for a safety check. A server with too many chunks to count now gets the
+    /// result of the last pass. Returns `None` if an outage or an order may have outdated that.
+    pub(crate) fn current_stake(&self, server: ServerNum) -> Option<ServerStake> {
+        let counted = self.cluster.census().impact(server)?;
+        if self.engine.continuations().any(|then| matches!(then, Then::Ordered(..))) {
+            return None;
+        }
+        let most = RECOUNT_SLICES * self.config.scan_slice;
+        let (chunks, rest) =
+            self.state.chunks.find_member(|it| it == server, ChunkId(0), COMPARED_SLICES * most, most);
+        if rest.is_some() {
+            let disks = self.disks_in_service();
+            return self
+                .scan
+                .counted_disks
+                .difference(&disks)
+                .all(|(of, ..)| *of == server)
+                .then_some(counted);
+        }
+        let mut pass = FullPass::default();
+        for chunk in chunks {
+            if let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.index.is_spare()) {
+                self.examine(chunk, &meta, 0, &mut pass);
+            }
+        }
+        Some(*pass.impact_mut(server))
+    }
+
+    /// Returns the working disks of the servers that are up and not in maintenance.
+    fn disks_in_service(&self) -> DisksInService {
+        let servers = self.cluster.servers().iter().filter(|(server, live)| {
+            live.liveness(self.now.mono) == Liveness::Up && !self.state.is_in_maintenance(*server)
+        });
+        servers
+            .flat_map(|(server, live)| {
+                let working = live.disks.iter().filter(|disk| disk.failed.is_none());
+                working.map(move |disk| (server, live.incarnation.0, disk.disk))
+            })
+            .collect()
+    }
+
     /// Adds the chunk to the cluster's totals, and returns its file data without known holes.
     fn count_chunk(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, counts: &mut Counts) -> u64 {
         let ns = &self.state.ns;
@@ -372,7 +437,8 @@ impl Core {
             layouts,
             std::mem::take(&mut self.scan.full.impacts),
         );
-        self.observe_repair_end(began);
+        self.scan.counted_disks = std::mem::take(&mut self.scan.full.disks);
+        self.observe_repair_end(began, unconfirmed.is_empty());
         let offers = std::mem::take(&mut self.scan.full.offers);
         self.plan_moves(&offers);
         self.scan.full.cursor = None;

@@ -44,13 +44,13 @@ enum Kind {
 /// How a request is scheduled and counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Class {
-    /// It is one operation, and waits for its turn and for rate limits.
+    /// The request counts as one operation, and waits for its turn and for rate limits.
     Operation(Kind),
     /// It waits only for its turn: it prepares changes, or carries some that the client has already limited.
     Preparation,
     /// An operator's command on a path. It waits for its turn, and a change also while an audit log is nearly full.
     Command,
-    /// It never waits, because written data, a lock or a recall may depend on it.
+    /// The request never waits, because written data, a lock or a recall may depend on it.
     Support,
 }
 

@@ -137,7 +137,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// The metadata log has the records after `checkpoint`, up to `last`.
+    /// Opens the audit log, and notes a gap if the metadata log cannot continue it. That log has the records after `checkpoint`, to `last`.
     fn new(mut files: Files, checkpoint: LogIndex, last: LogIndex) -> Writer {
         let written = files.open().ok().flatten();
         let (received, lost) = match written {

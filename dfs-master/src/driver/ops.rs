@@ -1,6 +1,7 @@
 //! Collects the operations in flight across the cluster. Queries all connected processes concurrently, and lists those
 //! that do not respond. It passes no input to the core, so it still works if the core cannot serve.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use crate::driver::{Driver, clock};
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The most parked requests in a report, regardless of the request.
 const WAITING_MAX: u32 = 1000;
+/// The most requests in flight, and the most slow ones, of all peers together. The report must fit one message.
+const FLIGHTS_MAX: usize = 8192;
 
 impl Driver {
     pub(super) fn ops_request(self: &Arc<Driver>, frame: &Frame, reply: Responder) {
@@ -28,7 +31,12 @@ impl Driver {
             let (inner, most) = (self.lock(), request.most.min(WAITING_MAX) as usize);
             let peers =
                 inner.conns.values().filter_map(|conn| Some((name_of(conn)?, conn.clone()))).collect();
-            (peers, inner.core.waiting_requests(clock::now().mono, request.min_us, most))
+            let now = clock::now().mono;
+            let mut waiting = inner.core.waiting_requests(now, request.min_us, most);
+            waiting.extend(inner.core.stalled_writes(now, request.min_us));
+            waiting.sort_by_key(|request| Reverse(request.age_us));
+            waiting.truncate(most);
+            (peers, waiting)
         };
         drop(tokio::spawn(async move {
             let report = OpsReport { daemons: gather(request, peers).await, waiting };
@@ -48,10 +56,12 @@ fn name_of(conn: &Conn) -> Option<String> {
 async fn gather(request: Ops, peers: Vec<(String, Conn)>) -> Vec<DaemonOps> {
     let Ops { min_us, most } = request;
     let request = InFlight { min_us, most };
+    let share = u32::try_from(FLIGHTS_MAX / peers.len().clamp(1, FLIGHTS_MAX)).unwrap_or(most);
+    let of_peer = InFlight { min_us, most: most.min(share) };
     let mut tasks = JoinSet::new();
     for (name, conn) in peers {
         tasks.spawn(async move {
-            let at = match conn.call(&request, TIMEOUT).await {
+            let at = match conn.call(&of_peer, TIMEOUT).await {
                 Ok(reply) => Some(reply.body),
                 Err(error) => {
                     log::debug!("cannot list the requests in flight on {name}: {error}");

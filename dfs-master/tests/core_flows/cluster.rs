@@ -137,6 +137,7 @@ pub(crate) fn resume_of(session: SessionId) -> ResumeSession {
         name: String::new(),
         os_boot: OsBootId(0),
         known_servers: None,
+        part: Default::default(),
     }
 }
 

@@ -26,7 +26,7 @@ mod control {
     mod disks;
     mod inventory;
     mod maintenance;
-    mod routine;
+    pub(crate) mod routine;
     mod servers;
 }
 

@@ -89,7 +89,7 @@ impl Plan {
     pub(crate) fn unexplained<'a>(&'a self, target: &'a Diff) -> impl Iterator<Item = PathBuf> {
         [(&self.diff.old, &target.old), (&self.diff.new, &target.new)].into_iter().flat_map(
             |(planned, seen)| {
-                // For each node of `seen`, the planned one at its path.
+                // `twins[i]` is the node of the planned tree that has the same path as node `i` of the target's tree.
                 let mut twins = vec![None; seen.nodes.len()];
                 twins.iter_mut().take(1).for_each(|root| *root = Some(0));
                 for dir in 0..twins.len() {

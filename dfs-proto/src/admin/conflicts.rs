@@ -105,7 +105,7 @@ request!(ResolveConflict => Done);
 pub enum Resolution {
     /// Makes this server's version win the blocks without a majority.
     Choose(ServerNum),
-    /// The same, but if there are no such blocks, it wins all that await their repair.
+    /// Like `Choose`, but if every block has a majority, this server's version wins all blocks that await their repair.
     Override(ServerNum),
     /// Deletes the kept versions of a conflict that is resolved.
     Release,

@@ -8,7 +8,7 @@ pub struct DiskSummary {
     pub count: u64,
     pub reflinks: u64,
     pub compressing: u64,
-    /// These three also count the disk of each master that is up.
+    /// The number of encrypted disks. All three encryption counts include the disk of each master that is up.
     pub encrypted: u64,
     pub unencrypted: u64,
     pub encryption_unknown: u64,

@@ -9,7 +9,7 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 39] = [
+pub const EVENT_KINDS: [&str; 40] = [
     "command",
     "crash-loss",
     "credential-joined",
@@ -49,6 +49,7 @@ pub const EVENT_KINDS: [&str; 39] = [
     "snapshot-failed",
     "trash-purged",
     "unknown-replicas",
+    "writes-waiting",
 ];
 
 /// Requests the newest `most` events.

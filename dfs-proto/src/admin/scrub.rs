@@ -1,4 +1,4 @@
-//! Shows and starts scrubs.
+//! The messages with which tools show and start scrubs.
 
 use serde::{Deserialize, Serialize};
 

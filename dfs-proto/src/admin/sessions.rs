@@ -1,4 +1,4 @@
-//! Lists and evicts client sessions.
+//! The messages with which tools list and evict client sessions.
 
 use serde::{Deserialize, Serialize};
 

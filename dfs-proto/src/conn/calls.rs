@@ -36,7 +36,7 @@ const DEADLINE_MAX: Duration = Duration::from_secs(24 * 3600);
 pub struct Timeouts {
     /// The longest time without progress.
     pub stall: Duration,
-    /// The longest time in all.
+    /// The longest duration of the whole call, even if it keeps making progress.
     pub total: Duration,
 }
 

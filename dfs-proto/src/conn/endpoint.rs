@@ -1,8 +1,8 @@
 //! Addresses as operators write them: `HOST[:PORT]`, `[IPV6][:PORT]` or `unix:PATH`.
 //!
-//! Every option that takes an address is parsed, resolved, dialled and bound here. Nothing in this module caches a
-//! lookup; [`Resolver`](crate::conn::Resolver) does that for connections to chunk servers.
+//! Every option that takes an address is parsed, resolved, dialled and bound here. [`resolver`] remembers the lookups.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustix::io::Errno;
 
-use crate::conn::{ConnError, PeerAddr};
+use crate::conn::{ConnError, PeerAddr, resolver};
 
 /// Default ports.
 pub mod port {
@@ -31,8 +31,6 @@ pub mod port {
 
 /// Length of the accept queue. When it overflows, callers wait a second for a retransmission.
 const BACKLOG: i32 = 4096;
-/// Deadline of one lookup. It leaves glibc time to skip two dead name servers, at 5 s each.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Head start of a connection attempt over the attempt at the next address (the "Happy Eyeballs" delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
@@ -120,7 +118,7 @@ impl Endpoint {
         }
     }
 
-    /// Looks up the distinct TCP addresses, in the resolver's order. Blocks the thread.
+    /// Looks up the distinct TCP addresses, in the resolver's order, or else returns the last known ones. Blocks the thread.
     pub fn socket_addrs(&self) -> io::Result<Vec<SocketAddr>> {
         let (host, port) = match self {
             Endpoint::Literal(PeerAddr::Tcp(addr)) => return Ok(vec![*addr]),
@@ -129,31 +127,17 @@ impl Endpoint {
         };
         let failed =
             |error: io::Error| io::Error::new(error.kind(), format!("cannot resolve {host}: {error}"));
-        let mut addrs = Vec::new();
-        for addr in (host, port).to_socket_addrs().map_err(failed)? {
-            if !addrs.contains(&addr) {
-                addrs.push(addr);
-            }
-        }
-        Ok(addrs)
+        let mut seen = HashSet::new();
+        let found = (host, port).to_socket_addrs().map_err(failed);
+        resolver::record(self, found.map(|addrs| addrs.filter(|addr| seen.insert(*addr)).collect()))
     }
 
-    /// Looks up all addresses.
+    /// Looks up all addresses. Returns the last known ones if the name service fails or is slow.
     pub async fn resolve(&self) -> Result<Vec<PeerAddr>, DialError> {
-        if let Endpoint::Literal(addr) = self {
-            return Ok(vec![addr.clone()]);
+        match self {
+            Endpoint::Literal(addr) => Ok(vec![addr.clone()]),
+            Endpoint::Name(..) => resolver::resolve(self).await,
         }
-        let name = self.clone();
-        let lookup = tokio::task::spawn_blocking(move || name.socket_addrs());
-        match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await {
-            Ok(Ok(Ok(addrs))) => Ok(addrs.into_iter().map(PeerAddr::Tcp).collect()),
-            Ok(Ok(Err(error))) => Err(DialError::Lookup(error.to_string())),
-            Ok(Err(_)) | Err(_) => Err(self.lookup_timed_out()),
-        }
-    }
-
-    pub(super) fn lookup_timed_out(&self) -> DialError {
-        DialError::Lookup(format!("cannot resolve {self}: the name service has not replied"))
     }
 
     /// Resolves the name and returns the first success of `connect` on any of its addresses.

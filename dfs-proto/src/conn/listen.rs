@@ -30,7 +30,7 @@ const DESCRIPTOR_PARTS: usize = 4;
 const KEEP_USED: Duration = Duration::from_secs(15);
 /// Idle time after which a peer must reply to a ping. Closing unconditionally would race with its next write.
 const IDLE_MAX: Duration = Duration::from_secs(120);
-/// The same for command-line tools, which do not reply while they wait for their user or read a disk.
+/// Idle time after which a command-line tool must reply to a ping. Tools do not reply while they wait for their user or read a disk.
 const TOOL_IDLE_MAX: Duration = Duration::from_hours(12);
 const PING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after a failed accept, which mostly means that file descriptors have run out.

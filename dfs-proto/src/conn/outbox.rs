@@ -60,9 +60,9 @@ impl Drop for Cork {
 /// A task that waits for the queue to drain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Waiter {
-    /// It waits to send a request.
+    /// The task waits to send a request.
     Caller,
-    /// It waits to read from the peer.
+    /// The task waits to read from the peer.
     Reader,
 }
 

@@ -67,7 +67,7 @@ pub struct ListedSnapshot {
 pub struct ListedSegment {
     /// The index of the segment's first record, which is also its name.
     pub first: u64,
-    /// The durable length. Only the last segment can be longer.
+    /// The segment's length in bytes that is synced to disk. Only the newest segment's file can have unsynced bytes beyond it.
     pub len: u64,
 }
 
@@ -125,9 +125,9 @@ pub struct CopyReport {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MirrorGap {
-    /// It cannot replace a master's directory yet.
+    /// The mirror is incomplete, and cannot replace a master's directory yet.
     Files,
-    /// It is complete, but the master has not written two checkpoints since it began.
+    /// The mirror is complete, but the master has not written two checkpoints since the mirror began.
     Age,
 }
 

@@ -1,4 +1,4 @@
-//! The space that fallocate(2) has promised to a file.
+//! Defines the extended attribute that records the space which fallocate(2) has reserved for a file.
 
 /// The unlisted extended attribute with the length up to which a file may be written without needing more space: eight bytes,
 /// little-endian, in whole blocks. The file counts as having at least that many bytes.

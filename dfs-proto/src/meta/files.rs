@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::chunk::{Capability, Member};
 use crate::ids::{BootId, ChunkId, ChunkVersion, GrantId, Handle, Ino, ServerNum, SizeEpoch};
 use crate::key::Seal;
-use crate::meta::{Attr, Creds, Done, SetTime, request};
+use crate::meta::{Attr, Creds, Done, SetTime, XattrSummary, request};
 use crate::note::FileNote;
 use crate::protect::{Allowance, QuotaHints};
 use crate::request::{Op, Request};
@@ -60,6 +60,9 @@ pub struct Opened {
     /// Present if the file was opened for writing and the cluster has quotas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quotas: Option<QuotaHints>,
+    /// Present if the file was opened for writing and has extended attributes. Each write must check its flags and privileges.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub xattrs: Option<Box<XattrSummary>>,
 }
 
 /// Closes handles. The session keeps its grants until they are recalled or released. The client does not wait for the
@@ -118,9 +121,9 @@ pub struct LostRange {
 pub enum LostKind {
     /// Holes, and zeros at the end of the block before one.
     Holes,
-    /// Also sectors of zeros in blocks that were kept as torn writes.
+    /// Holes as in `Holes`, and also sectors of zeros in blocks that were kept as torn writes.
     Sectors,
-    /// Earlier data, which nothing tells apart from the current one.
+    /// Earlier data, which cannot be told apart from current data.
     Older,
 }
 

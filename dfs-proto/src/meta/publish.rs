@@ -54,9 +54,9 @@ pub enum StagedFor {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Precondition {
     Any,
-    /// Otherwise the request fails with `Exists`.
+    /// The name must not exist, or the request fails with `Exists`.
     Absent,
-    /// Otherwise the request fails with `Busy`.
+    /// The name must refer to this inode, with this size and mtime, or the request fails with `Busy`.
     Unchanged {
         ino: Ino,
         size: u64,

@@ -83,8 +83,25 @@ pub struct ResumeSession {
     /// See [`GetServers::known`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known_servers: Option<u64>,
+    #[serde(default, skip_serializing_if = "ResumePart::is_whole")]
+    pub part: ResumePart,
 }
 request!(ResumeSession => SessionResumed);
+
+/// The place of a [`ResumeSession`] among several that share a session's claims. They use one connection, and list the opens
+/// in the order of inode and handle. Each reply has the grants for its request's opens. Only the last request resumes the session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ResumePart {
+    pub has_previous: bool,
+    pub has_next: bool,
+}
+
+impl ResumePart {
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_whole(&self) -> bool {
+        *self == ResumePart::default()
+    }
+}
 
 /// A file that a client had open when its connection broke.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -12,11 +12,11 @@ use crate::request::{InodeOp, Op};
 /// The effect of a request on its subjects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reach {
-    /// It depends on them and changes none.
+    /// The request depends on its subjects and changes none.
     Reads,
-    /// It changes at most their data, sizes and timestamps.
+    /// The request changes at most its subjects' data, sizes and timestamps.
     Writes,
-    /// It can also change their names, owners, modes and extended attributes.
+    /// The request can also change its subjects' names, owners, modes and extended attributes.
     Changes,
 }
 

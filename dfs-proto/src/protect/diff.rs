@@ -71,7 +71,7 @@ pub struct DiffEntry {
 /// The history of an entry's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Naming {
-    /// Its directory's counterpart has it too, for the entry's counterpart.
+    /// The other snapshot has the entry's counterpart under the same name, in the corresponding directory.
     Kept,
     Removed,
     Added,

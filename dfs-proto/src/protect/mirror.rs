@@ -67,7 +67,7 @@ pub enum MirrorPhase {
     Diverged,
     /// The tree is complete, and its snapshot has the name in [`MirrorState::next`].
     Copied,
-    /// That snapshot exists.
+    /// The snapshot of the completed tree exists.
     Done,
 }
 

@@ -157,7 +157,7 @@ impl SpaceReport {
         self.total_bytes.saturating_sub(self.free_bytes)
     }
 
-    /// Returns the figures with the quota's limit as the total.
+    /// Returns the statfs(2) values, with the quota's limit, if any, as the total size.
     #[must_use]
     pub fn stats(&self) -> FsStats {
         let SpaceReport { total_bytes, free_bytes, inodes, free_inodes, limit_bytes } = *self;

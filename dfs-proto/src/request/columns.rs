@@ -33,11 +33,11 @@ pub(crate) mod callers {
 /// The handlers of the leading master that serve an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Route {
-    /// Those for client sessions. Tools may open sessions too.
+    /// The handlers for client sessions. Tools may open sessions too.
     Client,
-    /// Those for chunk servers.
+    /// The handlers for chunk servers.
     Server,
-    /// Those for administrative tools.
+    /// The handlers for administrative tools.
     Tool,
     /// None: the connection, any master, the master's driver, a chunk server or a client serves it.
     Other,
@@ -62,7 +62,7 @@ pub enum Audit {
     No,
     /// The dispatcher records it as a command line, also if it is refused: see [`CommandOp`](super::CommandOp).
     Command,
-    /// Its handler records it, with details that the dispatcher lacks.
+    /// The request's handler records it, with details that the dispatcher lacks.
     Handler,
 }
 

@@ -1,4 +1,4 @@
-//! Expands the table of operations.
+//! The macros that generate `Op` and its per-operation rules from the table of operations.
 
 /// Defines `Op`, its rows, and one enum for each rule that needs the request's body.
 macro_rules! ops {

@@ -110,7 +110,7 @@ impl Identity {
 /// How the peer of a connection was authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Authn {
-    /// Not at all. A secure cluster refuses such peers.
+    /// The peer was not authenticated. A secure cluster refuses such peers.
     #[default]
     Plaintext,
     /// By TLS without a certificate: a machine that is about to redeem a token.

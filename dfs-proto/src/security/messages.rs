@@ -22,7 +22,7 @@ pub const CREDENTIALS_MAX: u32 = 65_536;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Join {
     pub secret: TokenSecret,
-    /// Its purpose is the hash of the secret.
+    /// The key to certify, with its signature over the hash of the secret.
     pub key: KeyProof,
     /// The credential's name in reports, unless the token has one.
     pub name: String,
@@ -32,7 +32,7 @@ request!(Join => Issued);
 /// Asks for a certificate of the caller's next key. The previous key stays valid until the new one is used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Renew {
-    /// Its purpose is the URI of the caller's identity.
+    /// The next key, with its signature over the URI of the caller's identity.
     pub key: KeyProof,
 }
 request!(Renew => Issued);

@@ -69,7 +69,7 @@ impl Revocations {
 }
 
 impl Trust {
-    /// A restored log does not know the principals that joined after its backup.
+    /// Returns whether either list revokes the principal. A restored log does not know the principals that joined after its backup.
     fn is_revoked(&self, principal: PrincipalId) -> bool {
         self.revoked.contains(&principal)
             || self.revocations.0.get(&principal).is_some_and(|(oldest, _)| *oldest == Revocations::ALL_KEYS)

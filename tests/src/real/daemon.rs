@@ -116,7 +116,7 @@ impl Daemon {
         }
         let pid = self.pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         let pid = pid.ok_or_else(|| anyhow!("{} has no pid", self.name))?;
-        rustix::process::kill_process(pid, signal).with_context(|| format!("cannot signal {}", self.name))
+        super::signals::send(pid, signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
     /// Sends SIGKILL and waits for the process to exit.

@@ -19,7 +19,7 @@ pub fn enter_private_namespace(base: &Path) -> anyhow::Result<()> {
         return Err(io::Error::last_os_error()).context("cannot create a mount namespace; run as root");
     }
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-    detach(|at| at.strip_prefix(base).is_ok_and(|rest| rest.to_string_lossy().starts_with("dfs-")));
+    detach(|at| at.strip_prefix(base).is_ok_and(|rest| rest.to_string_lossy().starts_with("dfs")));
     Ok(())
 }
 

@@ -39,6 +39,7 @@ pub struct Geometry {
     /// The largest chunk that a store packs, and the size of its packs. Chunks can always outgrow a pack.
     pub pack_limit: u32,
     pub pack_size: u32,
+    pub items_per_request: usize,
 }
 
 fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
@@ -74,6 +75,7 @@ impl Geometry {
             scan_slice: pick(rng, &[1, 4, 4096, 4096]),
             pack_limit: pick(rng, &[0, 4 << 10, 16 << 10, 64 << 10]).min(chunk / 2),
             pack_size: pick(rng, &[32 << 10, 256 << 10]),
+            items_per_request: pick(rng, &[2, 8192, 8192]),
         }
     }
 

@@ -201,6 +201,7 @@ fn config_of(new: &NewClient, soft: bool, geometry: Geometry) -> Config {
         chunk_deadline: geometry.chunk_deadline,
         keepalive: geometry.keepalive,
         idle_grants: geometry.idle_grants,
+        items_per_request: geometry.items_per_request,
         owed_files: geometry.owed_files,
         // A run has only a few dozen reads, and some of them should be hedged.
         hedging: Hedging { known_after: 3, one_in: 2 },

@@ -296,6 +296,18 @@ fn submount_survives_contention_on_a_directory() {
     rustix::mount::unmount(&inside, UnmountFlags::empty()).expect("the submount survives");
 }
 
+/// The client has looked `sub` up in the cluster's root, so it is called back for that directory too.
+#[test]
+fn change_in_the_clusters_root_does_not_reach_the_mount_of_a_subdirectory() {
+    let cluster = Cluster::up(&[]);
+    fs::create_dir_all(cluster.path("sub/inside")).unwrap();
+    let second = cluster.mount_again_with("subdir=/sub");
+    let inside = second.0.join("inside");
+    rustix::mount::mount("none", &inside, "tmpfs", MountFlags::empty(), None).unwrap();
+    fs::create_dir(cluster.path("inside")).unwrap();
+    rustix::mount::unmount(&inside, UnmountFlags::empty()).expect("the submount survives");
+}
+
 #[test]
 fn submount_in_a_container_survives_with_the_submounts_option() {
     let cluster = Cluster::up(&[]);

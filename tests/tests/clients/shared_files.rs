@@ -6,6 +6,7 @@
 
 mod appends;
 mod mappings;
+mod permissions;
 mod sizes;
 
 use std::fs::{self, File, OpenOptions, Permissions};

@@ -1,11 +1,13 @@
 //! Joining and removing masters with the manual's commands and default ports, and finding a group by name or locally.
 
 use std::collections::BTreeMap;
+use std::net::UdpSocket;
 use std::path::PathBuf;
 
 use dfs_tests::cluster::{binaries, refusal};
 use dfs_tests::real::daemon::{Daemon, Host};
 use dfs_tests::sandbox::Sandbox;
+use rustix::process::Signal;
 
 /// Master N listens on the host `mN`. The name `masters` has the addresses of the first three.
 const HOSTS: &str = "127.0.0.1 localhost\n127.0.0.11 m1\n127.0.0.12 m2\n127.0.0.13 m3\n127.0.0.14 m4\n127.0.0.15 m5\n\
@@ -30,13 +32,17 @@ impl Site {
     }
 
     fn run(&mut self, name: &str) {
+        self.spawn(name);
+        self.sandbox.wait_for(&format!("dfs --master {name} master list"));
+    }
+
+    fn spawn(&mut self, name: &str) {
         let data = self.dir.join(name).display().to_string();
         let args =
             ["run", "--data", &data, "--listen", name, "--name", name, "--admin", name].map(str::to_owned);
         let mut daemon = Daemon::new(name, self.dir.join(format!("{name}.log")));
         daemon.spawn(&Host::default(), &binaries().join("dfs-master"), &args).expect("dfs-master runs");
         self.masters.insert(name.to_owned(), daemon);
-        self.sandbox.wait_for(&format!("dfs --master {name} master list"));
     }
 
     fn join(&mut self, name: &str, through: &str) {
@@ -178,4 +184,45 @@ fn first_address_that_responds_decides_the_cluster() {
         "dfs-master join --data m3 --master localhost:9720",
         "is not a master, but a chunk server",
     );
+}
+
+#[test]
+fn cluster_outlasts_an_outage_of_dns_with_a_failover_and_restarts_of_all_masters() {
+    let sandbox = Sandbox::enter(HOSTS);
+    sandbox.sh("echo 'hosts: files dns' > nsswitch.conf; printf 'nameserver 127.0.0.1\noptions timeout:30\n' > resolv.conf
+        mount --bind resolv.conf /etc/resolv.conf; dfs-master init --open --data m1 --replicas 2");
+    let mut site = Site { masters: BTreeMap::new(), dir: sandbox.sh("pwd").trim().into(), sandbox };
+    site.run("m1");
+    site.join("m2", "m1");
+    site.join("m3", "m1");
+    site.sandbox.server("cs1", "--master m1 --listen m4 --admin off");
+    site.sandbox.server("cs2", "--master m1 --listen m5 --admin off");
+    site.wait_for_list("m1", "3 of 3 voters up");
+    let mount = "mkdir mnt; exec dfs-fuse -f --master m1 -o tcp --pid-file client.pid mnt";
+    site.sandbox.start("mnt", mount, "mountpoint -q mnt");
+    // So far, no follower has called the other, and no process has called a chunk server.
+    site.sandbox.sh("for try in {1..50}; do [ \"$(jq length m?/names.json | xargs)\" != '3 3 3' ] || break; sleep 0.2; done");
+    site.sandbox.set_hosts("");
+    let write = |site: &Site, name| {
+        site.sandbox.sh(&format!("timeout -sKILL 25 dd if=/dev/zero of=mnt/{name} bs=1M count=1 conv=fsync"));
+    };
+
+    let silent_name_server = UdpSocket::bind("127.0.0.1:53").unwrap();
+    site.daemon("m1").signal(Signal::KILL).unwrap();
+    write(&site, "after-failover");
+    drop(silent_name_server);
+
+    for name in ["m2", "m3"] {
+        site.daemon(name).signal(Signal::TERM).unwrap();
+        site.daemon(name).wait_gone().unwrap();
+    }
+    site.spawn("m1");
+    site.spawn("m2");
+    write(&site, "after-restarts");
+
+    site.sandbox.sh("dfs-fuse --restart mnt");
+    write(&site, "after-client-restart");
+    site.sandbox.sh("kill -9 $(cat client.pid)");
+    write(&site, "after-client-crash");
+    site.sandbox.stop("mnt");
 }

@@ -143,3 +143,51 @@ fn any_path_mounts_and_is_escaped_in_messages() {
         [ $(grep -ac -e $'\e' -e ^forged log) = 0 ]
         mount -t dfs node "$name" -o "subdir=$name"; mount -o remount,ro "./$name"; ls "$name/f"; umount "./$name""#);
 }
+
+#[test]
+fn mount_all_can_be_repeated_and_mounts_once() {
+    run(r#"once() { [ $(grep -c " $PWD/m " /proc/mounts) = 1 ]; }
+        mount -t dfs node m; mkdir m/home; umount m; touch m/stray
+        many=$(printf 'node:9400,%.0s' {1..30})node
+        for line in 'node _netdev,nofail' 'node:/ bg' 'node,node:/home soft,timeo=30s' 'node: rw' 'node:/./home rw' \
+                    'node subdir=home' 'node fsname=mine,subtype=other' "$many rw"; do
+            echo "${line% *} $PWD/m dfs ${line#* } 0 0" > fstab
+            mount -aT fstab; mount -aT fstab; once; umount m
+        done
+        # mount(8) takes a source for a path if it can.
+        mkdir node; echo "node $PWD/m dfs fsname=mine 0 0" > fstab
+        for i in 1 2 3 4; do mount -aT fstab & racers+=($!); done
+        for racer in ${racers[@]}; do wait $racer; done
+        once; fails 32 'already mounted' mount -T fstab m
+        echo "node:/home $PWD/m dfs rw 0 0" > fstab; fails 32 'already mounted' mount -aT fstab"#);
+}
+
+#[test]
+fn sighup_reopens_the_log_file_and_ends_nothing() {
+    run(r#"touch fuse.toml
+        for way in '' '--config fuse.toml' '-o nosupervise' -f; do
+            rm -f log pid; dfs-fuse --master node $way --log-file log --pid-file pid m &
+            until [ -s pid ] && grep -q mounted log; do sleep 0.05; done
+            # The supervisor gets the signal too, and in the foreground passes it on.
+            processes=$(cat pid)
+            [ "$way" = '-o nosupervise' ] || processes+=" $(ps -o ppid= -p $processes)"
+            [ "$way" = -f ] || wait $!
+            mv log log.1; kill -HUP $([ "$way" = -f ] && echo $! || echo $processes)
+            timeout 20 sh -c 'until grep -qs reopened log; do sleep 0.05; done'
+            touch m/f; for process in $processes; do grep -q '^State:.[RSD]' /proc/$process/status; done
+            umount m; while [ -e pid ]; do sleep 0.05; done; grep -q unmounted log
+        done"#);
+}
+
+/// The setting is the machine's, so a file covers it.
+#[test]
+fn mount_lifts_the_kernels_default_request_timeout_and_doctor_reports_the_maximum() {
+    run(r#"mount -t tmpfs none /proc/sys/fs; mkdir /proc/sys/fs/fuse
+        for seconds in 0 60; do
+            echo $seconds | tee /proc/sys/fs/fuse/{default,max}_request_timeout
+            dfs-fuse --master node m --log-file log$seconds; umount m
+            dfs --master node doctor > doctor$seconds || true
+        done
+        [ $(cat log0 doctor0 | grep -c request_timeout) = 0 ]; grep -q 'max_request_timeout: is 60 s' doctor60
+        grep -q 'default_request_timeout with 65535 s' log60 || printf '%s\n' $(uname -r) 6.14 | sort -CV"#);
+}

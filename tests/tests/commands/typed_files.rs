@@ -123,3 +123,29 @@ fn audit_log_off_is_not_a_directory() {
         assert_eq!(cluster.master_dir().join("off").exists(), has_log, "{value}");
     }
 }
+
+#[test]
+fn duration_needs_a_unit_where_a_number_is_ambiguous() {
+    let renewal =
+        |value: &str| print_config("dfs-master", format!("data = '/srv'\nrenew-after = {value}").as_bytes());
+    for value in ["30", "'30'", "3599"] {
+        assert!(refusal(&renewal(value)).contains("it can mean days or seconds"), "{value}");
+    }
+    for value in ["'30s'", "'30d'", "3600", "2592000"] {
+        assert!(renewal(value).status.success(), "{value}");
+    }
+    for line in ["page --bearer --for 365", "mirror status /none --max-age 26", "warm --wait 2 /none"] {
+        let mut command = Command::new(binaries().join("dfs"));
+        let output = command.args(["--master", "unix:/none"]).args(line.split(' ')).output().unwrap();
+        assert!(refusal(&output).contains("missing a unit"), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn disk_type_is_read_in_any_case() {
+    let output = print_config("dfs-chunkserver", b"master = 'm1'\ndisk = '/srv'\ndisk-type = 'FLASH'");
+    assert!(
+        String::from_utf8_lossy(&output.stdout).to_lowercase().contains("disk-type = \"flash\""),
+        "{output:?}"
+    );
+}

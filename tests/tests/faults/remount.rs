@@ -18,7 +18,7 @@ use dfs_tests::real::clock;
 use dfs_tests::real::clock::within;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::UnmountFlags;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 
 /// The guaranteed time to a remount.
 const BACK_WITHIN: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ fn pipes(pid: u32) -> HashSet<PathBuf> {
 }
 
 fn signal(pid: u32, signal: Signal) -> rustix::io::Result<()> {
-    kill_process(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), signal)
+    dfs_tests::real::signals::send(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), signal)
 }
 
 fn kill_9(pid: u32) {

@@ -7,6 +7,7 @@
 
 mod crashes;
 mod dead_writers;
+mod limits;
 mod load;
 mod replicas;
 mod store;
@@ -23,7 +24,7 @@ use std::time::Duration;
 use dfs_tests::cluster::{Cluster, binaries};
 use dfs_tests::real::{clock, mapping::Mapping, mounts};
 use rustix::fs::FlockOperation;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 
 /// The limit for any step, on a busy or emulated machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -66,7 +67,7 @@ fn is_locked(path: &Path) -> bool {
 }
 
 fn signal(pid: u32, signal: Signal) {
-    kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
+    dfs_tests::real::signals::send(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
 }
 
 /// Returns whether a thread of this process is blocked in flock(2).

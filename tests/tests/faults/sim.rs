@@ -226,6 +226,15 @@ fn crowd_beyond_the_counted_readers_gets_lanes() {
     );
 }
 
+/// Without lanes, the four servers that hold the two chunks would allow 0.23.
+#[test]
+fn crowd_on_a_file_of_two_chunks_uses_most_of_its_links() {
+    let crowd = Crowd { clients: 12, servers: 12, mib: 100, mbit: 80 };
+    let outcome = sim::run(1, &Options { crowd: Some(crowd), faults: false, ..Options::default() });
+    let share = crowd.share(outcome.crowd_us);
+    assert!(outcome.violations.is_empty() && share > 0.65, "{share} {:?}", outcome.violations);
+}
+
 #[test]
 fn files_are_whole_after_a_restore_of_the_metadata() {
     let mut adoptions = [0; 4];

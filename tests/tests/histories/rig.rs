@@ -10,6 +10,7 @@ use std::time::Duration;
 use dfs_proto::group::{GroupReport, MasterRole};
 use dfs_tests::cluster::{Cluster, MountProcess, is_healthy, names, sh};
 use dfs_tests::real::clock;
+use dfs_tests::real::signals::{self, thread_states};
 use dfs_tests::real::threads::{self, USER};
 use rustix::net::{AddressFamily, Shutdown, SocketType, sockopt};
 use rustix::process::{self, Pid, PidfdFlags, PidfdGetfdFlags, Signal};
@@ -182,13 +183,7 @@ fn pid_of(mount: &MountProcess) -> Pid {
 
 /// Signals a client. Its ID stays valid until its [`MountProcess`] is dropped.
 fn signal(client: Pid, with: Signal) {
-    process::kill_process(client, with).expect("the client is a child of this process");
-}
-
-fn thread_states(pid: u32) -> impl Iterator<Item = char> {
-    fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().filter_map(|task| {
-        fs::read_to_string(task.path().join("stat")).ok()?.rsplit_once(") ")?.1.chars().next()
-    })
+    signals::send(client, with).expect("the client is a child of this process");
 }
 
 /// Returns whether a thread of the process is runnable, or waits for a disk.

@@ -14,8 +14,8 @@ use crate::{as_user, connect, eventually, put, requests};
 const FILE: &str = "a/b/f";
 const ACL: &str = "system.posix_acl_access";
 /// The requests that a read or a write of a small file can need.
-const OPS: [&str; 8] =
-    ["lookup", "getattr", "getxattr", "open", "map_read", "map_write", "commit", "open_chunks"];
+const OPS: [&str; 9] =
+    ["lookup", "lease_dir", "getattr", "getxattr", "open", "map_read", "map_write", "commit", "open_chunks"];
 
 /// Reads a file as a web server does. Returns its contents and its tag.
 async fn get(fs: &Filesystem) -> Result<String> {
@@ -159,6 +159,17 @@ async fn small_files_need_few_requests() {
     }
     assert_few(before);
     assert!(requests(&cluster, &["create_staged", "publish"]) >= f64::from(2 * ROUNDS));
+    let served = |op| {
+        let of_server = |server| {
+            let text =
+                dfs_tests::admin::get(cluster.dev("admin", &[server]).trim(), "/metrics").unwrap().body;
+            let family = &dfs_tests::admin::parse(&text).unwrap()["dfs_chunkserver_request_seconds"];
+            family.sum("dfs_chunkserver_request_seconds_count", &[("op", op)])
+        };
+        ["cs1", "cs2", "cs3"].map(of_server).iter().sum::<f64>()
+    };
+    // Each file's only write also syncs it.
+    assert!(served("write") >= f64::from(ROUNDS) && served("sync") < f64::from(ROUNDS / 4));
     let before = requests(&cluster, &OPS);
     for _ in 0..ROUNDS {
         assert_eq!(get(&user).await.unwrap(), "text/text");
@@ -172,5 +183,95 @@ async fn small_files_need_few_requests() {
     let opens = requests(&cluster, &["open"]);
     assert_eq!(connect(&cluster).await.read("a/b/g").await.unwrap(), b"text");
     assert!(requests(&cluster, &["open"]) < opens + 2.0, "the open was repeated after a recall");
+    fs.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn absent_name_is_cached_until_any_client_creates_it() {
+    const ROUNDS: u32 = 100;
+    let cluster = Cluster::up(&[]);
+    let (fs, other) = (connect(&cluster).await, connect(&cluster).await);
+    fs.create_dir_all("a/b").await.unwrap();
+    let before = requests(&cluster, &OPS);
+    for _ in 0..ROUNDS {
+        assert!(!fs.try_exists(FILE).await.unwrap() && !fs.try_exists("a/c/f").await.unwrap());
+    }
+    let made = requests(&cluster, &OPS) - before;
+    assert!(made < f64::from(ROUNDS / 4), "{made} requests in {ROUNDS} rounds");
+
+    put(&fs, "source", "text").await.unwrap();
+    for (nth, creator) in [&fs, &other].into_iter().enumerate() {
+        for way in ["publish", "create", "mkdir", "link", "rename"] {
+            let path = format!("a/b/{way}{nth}");
+            // The second lookup finds the directory leased.
+            assert!(!fs.try_exists(&path).await.unwrap() && !fs.try_exists(&path).await.unwrap());
+            match way {
+                "publish" => put(creator, &path, "text").await.map(drop),
+                "create" => OpenOptions::new().write(true).create(true).open(creator, &path).await.map(drop),
+                "mkdir" => creator.create_dir(&path).await,
+                "link" => creator.hard_link("source", &path).await,
+                _ => creator.rename(format!("a/b/link{nth}"), &path).await,
+            }
+            .unwrap();
+            assert!(fs.try_exists(&path).await.unwrap(), "{path}");
+        }
+    }
+    fs.set_permissions("a", Permissions::from_mode(0o700)).await.unwrap();
+    assert!(!fs.try_exists("a/c").await.unwrap());
+    assert_eq!(as_user(&fs, 1000).try_exists("a/c").await.unwrap_err().errno(), EACCES);
+    other.close().await.unwrap();
+    fs.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn atomic_file_with_an_inherited_acl_is_checked_for_privileges_only_if_it_can_have_any() {
+    const ROUNDS: u32 = 40;
+    let cluster = Cluster::up(&[]);
+    sh(&cluster.mount(), "install -d -m 777 a a/b; setfacl -m d:g:5002:rwx a/b");
+    let fs = connect(&cluster).await;
+    let user = as_user(&fs, 1000);
+    let before = requests(&cluster, &["getattr", "listxattr"]);
+    for _ in 0..ROUNDS {
+        put(&user, FILE, "text").await.unwrap();
+    }
+    let made = requests(&cluster, &["getattr", "listxattr"]) - before;
+    assert!(made < f64::from(ROUNDS / 2), "{made} requests in {ROUNDS} rounds");
+    for is_set_later in [false, true] {
+        let file = user.create_atomic("a/b/g", if is_set_later { 0o755 } else { 0o4755 }).await.unwrap();
+        if is_set_later {
+            file.set_permissions(Permissions::from_mode(0o4755)).await.unwrap();
+        }
+        file.write_all_at(b"text", 0).await.unwrap();
+        assert_eq!(file.metadata().await.unwrap().permissions().mode() & 0o4000, 0);
+    }
+    fs.close().await.unwrap();
+}
+
+/// Small files open without a request, so the master does not know that this connection still needs them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_file_stays_readable_while_its_own_connection_replaces_it() {
+    const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+    let cluster = Cluster::up(&[]);
+    let fs = connect(&cluster).await;
+    for name in NAMES {
+        put(&fs, name, "text").await.unwrap();
+    }
+    let read = async |name: &str| {
+        loop {
+            let file = fs.open(name).await.unwrap();
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            assert_eq!(file.read_bytes_at(100, 0).await.unwrap(), "text");
+            file.close().await.unwrap();
+        }
+    };
+    let replace = async {
+        for name in NAMES.repeat(100) {
+            put(&fs, name, "text").await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = replace => {}
+        _ = async { tokio::join!(read("a"), read("a"), read("b"), read("b"), read("c"), read("d")) } => {}
+    }
     fs.close().await.unwrap();
 }

@@ -208,3 +208,35 @@ async fn errors_name_the_call_and_inode_flags_apply() {
     assert_eq!(inside.create("f").await.unwrap_err().errno(), libc::ENOENT);
     fs.close().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn walking_handle_resolves_like_any_other_and_keeps_its_directories() {
+    let cluster = Cluster::shared();
+    let fs = connect(&cluster).await;
+    sh(
+        &cluster.mount(),
+        "mkdir -p a/b/c a/bc z/c; touch a/b/c/f a/bc/f z/c/f; ln -s ../z a/out; ln -s /z a/b/abs; ln -s b/c a/in; ln -s . a/s",
+    );
+    let mut paths = split(
+        "/a/b/c/f /a/b/c/ /a/b/ /a/b// /a/b//c/f /a/bc/f /a/b/c/../../bc/f /a/b/../../z/c/f /a/b/abs/c/f /a/out/c/f /a/out/../a/b
+         /a/in/f /a/in/../c/f /a/in /a/b/c/f/x /a/none/x a/b/c/f a/b/.. /z/c/f /",
+    );
+    // The last two have as many symlinks as are allowed, and one more.
+    paths.extend([20, 40, 41].map(|links| PathBuf::from(format!("/a/{}b/c", "s/".repeat(links)))));
+    let find = async |fs: &Filesystem, path: &Path| {
+        fs.metadata(path).await.map(|found| found.ino()).map_err(|error| error.errno())
+    };
+    for plain in [fs.clone(), fs.beneath(1), fs.beneath(2)] {
+        let walking = plain.walking();
+        for path in paths.iter().flat_map(|first| paths.iter().flat_map(move |second| [first, second])) {
+            assert_eq!(find(&walking, path).await, find(&plain, path).await, "{}", path.display());
+        }
+    }
+
+    let (walking, path) = (fs.walking(), Path::new("/a/b/c/f"));
+    let found = find(&walking, path).await;
+    sh(&cluster.mount(), "chmod 700 a");
+    assert_eq!(find(&crate::as_user(&walking, 1000), path).await, Err(libc::EACCES));
+    fs.rename("a", "moved").await.unwrap();
+    assert_eq!((find(&walking, path).await, find(&fs, path).await), (found, Err(libc::ENOENT)));
+}

@@ -85,11 +85,6 @@ fn maintenance_of_the_only_replicas_server_needs_force() {
     let path = cluster.path("f");
     fs::write(&path, b"x").unwrap();
     let name = cluster.holders(&path)[0].clone();
-    cluster.wait_for("it is known", |_| {
-        let list = cluster.json(&["server", "list"]);
-        let all = list["servers"].as_array().unwrap().clone();
-        all.iter().any(|server| server["name"] == name.as_str() && server["stake"]["sole"].as_u64() > Some(0))
-    });
     let mut order = Command::new(binaries().join("dfs"));
     order.args(["server", "maintenance", &name]).env("DFS_MASTER", cluster.dev("addr", &[]).trim());
     let message = refusal(&order.output().unwrap());

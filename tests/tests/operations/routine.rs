@@ -135,3 +135,72 @@ fn status_shows_bytes_and_counts_a_shared_filesystem_once() {
         assert!(cluster.dfs(&[command, cluster.path("f1").to_str().unwrap()]).contains("nothing to discard"));
     }
 }
+
+#[test]
+fn write_that_waits_for_servers_says_so_in_the_log_in_ops_and_in_an_event() {
+    let cluster = Cluster::production(&["--replicas", "3"]);
+    ["cs1", "cs2"].into_iter().for_each(|server| _ = cluster.dev("stop", &[server]));
+    let mut writer = std::process::Command::new("sh");
+    let mut writer =
+        writer.args(["-c", "echo data >f && sync f"]).current_dir(cluster.mount()).spawn().unwrap();
+    wait_for_event(&cluster, "writes-waiting");
+    let words = "a write to /f waits for chunk servers: at least 2 must be in service for its goal of 3";
+    assert!(events(&cluster, "writes-waiting").contains(words));
+    assert!(cluster.log_of(&cluster.leader()).contains(words));
+    let ops = cluster.dfs(&["ops"]);
+    assert!(ops.lines().any(|row| row.contains("MapWrite") && row.contains("too-few-servers")), "{ops}");
+    cluster.dev("start", &["cs1"]);
+    assert!(writer.wait().unwrap().success());
+    assert!(!cluster.dfs(&["ops"]).contains("too-few-servers"));
+}
+
+fn chunks(cluster: &Cluster, name: &str) -> Vec<serde_json::Value> {
+    cluster.json(&["file", "show", cluster.path(name).to_str().unwrap()])["chunks"]
+        .as_array()
+        .unwrap()
+        .clone()
+}
+
+#[test]
+fn first_chunk_that_was_never_written_is_dropped_at_the_close() {
+    let cluster = Cluster::production(&["--chunk-size", "1MiB", "--", "master", "--close-after", "1h"]);
+    let other = cluster.mount_again();
+    let script = format!(
+        "truncate -s 5000 sized; echo x | dd of=skipped bs=1M seek=2 status=none
+        exec 3>shared 4<>{}/shared; echo x | dd bs=1M seek=2 conv=notrunc status=none >&3",
+        other.0.display()
+    );
+    sh(&cluster.mount(), &script);
+    let counts = || ["sized", "skipped", "shared"].map(|name| chunks(&cluster, name).len());
+    cluster.wait_for("the drop of the first chunks", |_| counts() == [0, 1, 1]);
+    sh(&other.0, "cmp skipped shared; [ $(tr -d '\\0' <skipped) = x ]; cmp -n 5000 sized /dev/zero");
+}
+
+#[test]
+fn file_that_has_lost_all_its_data_is_readable_while_one_of_its_servers_is_down() {
+    let cluster = Cluster::production(&["--replicas", "3", "--", "master", "--lease-ms", "3s"]);
+    let all = |command| ["cs1", "cs2", "cs3"].map(|server| cluster.dev(command, &[server]));
+    sh(&cluster.mount(), "head -c 2M /dev/urandom >f");
+    all("kill");
+    sh(&cluster.local("cluster"), "rm $(find cs?/disk/chunks -name '*.chunk')");
+    all("start");
+    wait_for_event(&cluster, "crash-loss");
+    cluster.wait_for("the finalization", |_| chunks(&cluster, "f")[0]["open"] == false);
+    _ = cluster.try_dfs(&["sync", cluster.mount().to_str().unwrap()]);
+    _ = cluster.dfs(&["damaged", "--acknowledge"]);
+    all("stop");
+    ["cs1", "cs2"].into_iter().for_each(|server| _ = cluster.dev("start", &[server]));
+    sh(&cluster.mount_again().0, "timeout -s KILL 40 cmp -n 2M f /dev/zero");
+}
+
+#[test]
+fn repair_that_spans_a_failover_logs_its_end() {
+    let cluster = Cluster::production(&["--replicas", "2"]);
+    sh(&cluster.mount(), "head -c 1M /dev/urandom >f; sync f");
+    _ = cluster.dfs(&["goal", "set", cluster.path("f").to_str().unwrap(), "3"]);
+    cluster.wait_for("the third replica", |_| cluster.holders(&cluster.path("f")).len() == 3);
+    // A command logs the queued events with its own.
+    _ = cluster.dfs(&["master", "hand-over"]);
+    wait_for_event(&cluster, "repair-finished");
+    assert_eq!(events(&cluster, "repair-started").matches("repair started").count(), 1);
+}

@@ -49,20 +49,20 @@ fn crowd_reads_from_partial_copies_until_the_file_is_written() {
         learners().as_array().unwrap().len() == 2
     });
 
-    // Of every four windows, the first two are the learners'. These are their last ones.
+    // Of every four windows, the last two are the learners'. These are their last ones.
     std::thread::sleep(Duration::from_millis(300));
-    read_all([29, 28], &expected);
+    read_all([31, 30], &expected);
     holders.iter().for_each(|holder| cluster.send_signal(holder, Signal::STOP));
-    read_all([21, 12], &expected);
+    read_all([23, 14], &expected);
     holders.iter().for_each(|holder| cluster.resume(holder));
 
     cluster.dev("kill", &[learners()[0]["name"].as_str().unwrap()]);
-    read_all([25, 4], &expected);
+    read_all([27, 6], &expected);
     let _ = cluster.dfs(&["snapshot", "create", dir.to_str().unwrap(), "before"]);
     let before = expected.clone();
-    expected[12 * MIB..14 * MIB].fill(7);
-    File::options().write(true).open(&path).unwrap().write_all_at(&[7].repeat(2 * MIB), 12 << 20).unwrap();
-    read_all([13, 12], &expected);
+    expected[14 * MIB..16 * MIB].fill(7);
+    File::options().write(true).open(&path).unwrap().write_all_at(&[7].repeat(2 * MIB), 14 << 20).unwrap();
+    read_all([15, 14], &expected);
     assert!(fs::read(mounts[0].0.join("d/.snapshots/before/hot")).unwrap() == before);
 }
 

@@ -59,12 +59,11 @@ fn calls_are_served_while_their_cgroup_is_unreadable_and_count_for_their_job_aft
             }
         });
         let is_served = happens(|| calls.load(Ordering::Relaxed) > 20);
-        let answer = || {
-            drop(blocked.writer().and_then(|mut fifo| fifo.write_all(b"0::/system.slice/train.service\n")))
-        };
+        let cgroup = b"0::/system.slice/slurmstepd.scope/sEKNKTV3WPV500/step_0/user/task_0\n";
+        let answer = || drop(blocked.writer().and_then(|mut fifo| fifo.write_all(cgroup)));
         let is_counted = happens(|| {
             answer();
-            cluster.json(&["top", "--by", "job"]).to_string().contains("train.service")
+            cluster.json(&["top", "--by", "job"]).to_string().contains("slurm:sEKNKTV3WPV500")
         });
         stop.store(true, Ordering::Relaxed);
         eventually("the caller ends", || (answer(), caller.is_finished()).1);

@@ -12,5 +12,6 @@ mod linux;
 mod lock_lifetime;
 mod mapped_stores;
 mod mounted;
+mod offsets;
 mod space;
 mod times;

@@ -3,6 +3,7 @@
 mod coherence;
 mod faults;
 mod many_files;
+mod surroundings;
 
 use std::fs::{self, File};
 use std::path::Path;

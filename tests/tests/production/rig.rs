@@ -1,4 +1,4 @@
-//! A production cluster in a network namespace of its own, and the commands that its users run.
+//! A production cluster in network and mount namespaces of its own, and the commands that its users run.
 //!
 //! Commands run in the cluster's local directory, where the mount is `mnt`. Paths in these tests are relative to it.
 
@@ -10,7 +10,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use dfs_tests::admin;
-use dfs_tests::cluster::{Cluster, binaries};
+use dfs_tests::cluster::{Cluster, binaries, scratch_dir};
 use dfs_tests::real::daemon::{Daemon, Host};
 use dfs_tests::real::net::DelayedLoopback;
 use dfs_tests::real::{clock, mounts};
@@ -64,6 +64,8 @@ impl Rig {
     }
 
     pub(crate) fn up_with(round_trip_ms: u32, limit: Duration, args: &str) -> Rig {
+        // Otherwise a container that starts meanwhile would copy the mounts, and their clients would outlive `umount`.
+        mounts::enter_private_namespace(&scratch_dir()).unwrap();
         let network = DelayedLoopback::enter(round_trip_ms).unwrap();
         let rig = Rig { cluster: Cluster::production_for(limit, &words(args)), _network: network };
         open_to_users(&rig.cluster);

@@ -49,6 +49,36 @@ fn user_without_a_credential_undoes_rm_and_uses_snapshots_across_a_failover() {
 }
 
 #[test]
+fn messages_lead_a_user_without_a_credential_to_the_cause() {
+    let cluster = Cluster::production(&[]);
+    Shell::new(&cluster).run(
+        r#"install -d -o 5001 -g 5001 ann; mkdir -m 777 small roomy; install -d -g 5003 -m 2777 team
+        export DFS_MASTER=$(findmnt -no SOURCE -T .)
+        shown() { as 5001 dfs --json quota show "$@" | jq -r '[.quotas[] | "\(.type):\(.name):\(.full)"] | join(" ")'; }
+        (cd /; says 'have no quota' as 5001 dfs quota show)
+        admin() { dfs quota set "$@" >/dev/null; }
+        admin --user 5001 --bytes 4M; admin --group 5001 --inodes 100; admin --user 5002 --inodes 0; admin --group 5003 --inodes 1
+        admin small --inodes 1; admin roomy --bytes 1G
+        fails 'quota exceeded' as 5001 dd if=/dev/zero of=ann/f bs=1M count=10 conv=fsync
+        own='user:5001:true group:5001:false'
+        is "directory:/ann:false $own" shown ann; is "directory:/ann:false $own" shown ann/f
+        (cd ann; is "directory:/ann:false $own" shown); (cd /; is "$own" shown)
+        is '["/ann","5001","5001"]' json '[.quotas[].name]' quota show ann
+        as 5001 touch small/a; fails 'quota exceeded' as 5001 touch small/b
+        (cd /; is "$own directory:/small:true" shown); (cd small; is "directory:/small:true $own" shown)
+        fails 'quota exceeded' as 5001 touch team/a; says 'whether the group of team has a quota' as 5001 dfs quota show team
+        fails 'No such file' as 5001 dfs quota show ann/absent; exits 2 required dfs quota remove
+
+        for command in status 'master list'; do fails 'ask an administrator' as 5001 dfs $command; done
+        exits 2 'ask an administrator' as 5001 dfs damaged ann
+        [[ $(as 5001 dfs status 2>&1 || true) != *join* ]]
+        fails 'dfs join' dfs --credential none status
+        for command in sync cache warm du 'quota show' 'file info' 'goal show'; do fails 'not on a dfs mount' as 5001 dfs $command /tmp; done
+        fails 'No such file' as 5001 dfs file info /tmp/absent/file"#,
+    );
+}
+
+#[test]
 fn relayed_request_cannot_name_what_its_user_cannot_reach() {
     let cluster = Cluster::production(&[]);
     Shell::new(&cluster).run(

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use dfs_tests::cluster::Cluster;
+use dfs_tests::real::clock;
 
 use crate::shell::Shell;
 
@@ -17,19 +19,29 @@ fn collect(path: &Path, inodes: &mut BTreeMap<u64, Metadata>) {
     inodes.insert(found.ino(), found);
 }
 
-#[track_caller]
-fn assert_matches_recount(cluster: &Cluster, path: &str, after: &str) {
-    let (path, mut inodes) = (cluster.path(path), BTreeMap::new());
-    collect(&path, &mut inodes);
+/// Returns the inodes, length and bytes that `dfs du` reports, and those that a walk finds.
+fn report_and_recount(cluster: &Cluster, path: &Path) -> ([u64; 3], [u64; 3]) {
+    let mut inodes = BTreeMap::new();
+    collect(path, &mut inodes);
     let files = || inodes.values().filter(|inode| inode.is_file());
-    let expected = [
+    let found = [
         inodes.len() as u64,
         files().map(Metadata::len).sum(),
         files().map(|file| file.blocks() * 512).sum(),
     ];
     let report = cluster.json(&["du", path.to_str().unwrap()]);
-    let reported = ["inodes", "length", "bytes"].map(|key| report["paths"][0][key].as_u64().unwrap());
-    assert_eq!(reported, expected, "{} after {after}", path.display());
+    (["inodes", "length", "bytes"].map(|key| report["paths"][0][key].as_u64().unwrap()), found)
+}
+
+#[track_caller]
+fn assert_matches_recount(cluster: &Cluster, path: &str, after: &str) {
+    let what = format!("{path:?} after {after}");
+    clock::retry(Duration::from_secs(30), &what, || {
+        let (reported, found) = report_and_recount(cluster, &cluster.path(path));
+        assert!(reported[..2] == found[..2] && reported[2] <= found[2], "{what}: {reported:?}, {found:?}");
+        // The master frees the empty chunk of a sparse file in the background. A cached stat shows its blocks until the lease ends.
+        if reported == found { Ok(()) } else { Err((reported, found)) }
+    });
 }
 
 #[test]

@@ -74,3 +74,20 @@ fn open_cluster_listens_on_loopback_unless_told_otherwise() {
         "dfs --master 192.0.2.1 backup exposed; dfs restore exposed --to reachable; test ! -e reachable/listen",
     );
 }
+
+#[test]
+fn chunk_server_can_read_a_credential_that_was_stored_after_its_home_was_deleted() {
+    sh(
+        &sandbox(),
+        r#"trap 'dfs dev down --dir dev' EXIT
+        dfs dev up --dir dev --servers 1 --replicas 1 --base-port 9400
+        dfs token create --role chunkserver --uses 2 --output token
+        { grep -v ^dfs-chunkserver: /etc/passwd; echo dfs-chunkserver:x:1234:1234::/var/lib/dfs-chunkserver:/bin/false; } > passwd
+        mkdir lib; cp -a /etc .; rm -rf etc/dfs; cp passwd etc; mount --bind etc /etc; mount --bind lib /var/lib
+        for command in join "setup chunkserver --no-start --disk /var/lib/disk"; do
+            rm -rf lib/dfs-chunkserver
+            env -u DFS_STATE_DIR dfs $command --token-file token
+            setpriv --reuid 1234 --regid 1234 --clear-groups test -r /var/lib/dfs-chunkserver/security/chunkserver.credential
+        done"#,
+    );
+}

@@ -163,6 +163,7 @@ pub(crate) fn resume(session: SessionId) -> ResumeSession {
         os_boot: OsBootId(1),
         previous: Default::default(),
         known_servers: None,
+        part: Default::default(),
     }
 }
 

@@ -197,15 +197,15 @@ impl Core {
                 _ if !self.has_to_sync(request.chunk, to.server) => {
                     self.sync_part(job, request.chunk, Status::Ok)
                 }
-                // If this server has no space either, the client refers that to the master.
-                Status::NoSpace if is_expired || self.has_sync_failed(job, request.chunk) => {
+                // The client reports `NoSpace` to the master as the primary's, so it gets that only if this server is full too.
+                Status::NoSpace if self.has_sync_failed(job, request.chunk) => {
                     self.sync_part(job, request.chunk, Status::NoSpace);
                 }
+                _ if is_expired => self.sync_part(job, request.chunk, Status::Recovering),
                 Status::NoSpace => {
                     without_space.push(request.chunk);
                     retries.push(request);
                 }
-                _ if is_expired => self.sync_part(job, request.chunk, Status::Recovering),
                 _ => retries.push(request),
             }
         }

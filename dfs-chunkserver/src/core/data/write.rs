@@ -203,8 +203,8 @@ impl Core {
         if self.replicas.is_trashing(new.chunk) {
             return Err(Status::Overloaded);
         }
-        // The replica set may have excluded this server before it registered. The master cannot have told it so for a
-        // chunk that it does not hold.
+        // An older capability may name this server although it was excluded from the replica set before it registered. The master reports
+        // exclusions only for chunks that a server holds.
         if !self.node.lease().was_issued_since(new.given) {
             return Err(Status::BadCapability);
         }

@@ -232,7 +232,7 @@ impl Core {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         log::warn!(chunk:%; "the failed replica is readable again; requesting a recovery");
         if replica.is_coded {
-            // It is immutable, and is never recovered. The master confirms it again.
+            // A coded chunk is immutable, and needs no recovery. The master only confirms this replica again.
             replica.state = MemberState::Unconfirmed;
         } else {
             replica.state = MemberState::Fenced;

@@ -1,4 +1,4 @@
-//! One step of a build, as the core hands it to a disk.
+//! Describes the disk operation for one step of building an erasure-coded fragment or a replica from other servers' data.
 
 use bytes::Bytes;
 use dfs_proto::checksum::HOLE;
@@ -47,9 +47,9 @@ impl Piece {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WantedPiece {
     pub number: u8,
-    /// Its first block in the chunk.
+    /// The piece's first block in the chunk.
     pub first: u32,
-    /// Its entries in the stripe's table, if it must be decoded.
+    /// The piece's entries in the stripe's table. Present only if the piece must be decoded.
     pub decoded: Option<Vec<u32>>,
 }
 

@@ -20,11 +20,11 @@ use crate::core::replica::{MemberState, Replica};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 
-/// A file that a LOOK finds missing or outdated is rechecked after this delay, so that the repair does not hide it from `dfs fsck`,
+/// The delay before rechecking a file that a `Look` request found missing or outdated. An earlier repair would hide it from `dfs fsck`,
 /// which reports a problem only after finding it three times.
 const AFTER_LOOK_MS: u64 = 30_000;
 
-/// A LOOK whose files are being looked up.
+/// A `Look` request, which lists this server's replicas, while the disks check that their files exist.
 #[derive(Debug)]
 pub(super) struct HoldingsJob {
     call: CallToken,

@@ -98,7 +98,7 @@ impl Core {
         self.moves.planner.searches.entry(from).or_default().paused_until = now.plus_ms(PASS_PAUSE_MS);
     }
 
-    /// Starts at most one move from each disk that should give up replicas.
+    /// Starts at most one replica move from each disk that is draining or needs balancing.
     pub(crate) fn plan_moves(&mut self, now: Micros) {
         if !self.node.lease().is_valid(now) || self.node.is_stopped() {
             return;
@@ -252,7 +252,7 @@ impl Core {
         true
     }
 
-    /// Returns the emptiest other disk with room that passes `is_fit`. A slow disk comes last.
+    /// Returns the emptiest other disk that has free space and passes `is_fit`. A slow disk comes last.
     pub(super) fn best_target(&self, from: DiskIx, is_fit: impl Fn(DiskIx) -> bool) -> Option<DiskIx> {
         let fit = self.disks.all().filter(|to| *to != from && self.has_room(*to, 0) && is_fit(*to));
         fit.min_by_key(|to| (self.disks.is_slow(*to), self.planned_usage(*to, 0)))

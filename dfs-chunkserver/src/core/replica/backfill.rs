@@ -22,8 +22,8 @@ const PARTS_OF_CHUNK: u32 = 16;
 const PART_MIN: u32 = 4 * BLOCK_SIZE;
 /// Parts in flight, so that no link idles while waiting for a reply.
 const PARTS: usize = 4;
-/// The same for a lane, whose readers wait for its windows in order.
-const LANE_PARTS: usize = 1;
+/// Parts in flight for a lane, whose readers wait for its windows in order. The second bridges the round trips between two fetches.
+const LANE_PARTS: usize = 2;
 /// A learner leaves the chain if its upstream has delivered no part for this long.
 const STALL_MS: u64 = 8_000;
 
@@ -44,7 +44,7 @@ pub(crate) struct Backfill {
     next: u32,
     /// Parts in flight.
     parts: Vec<Part>,
-    /// It holds the lock of all blocks.
+    /// The backfill holds the lock on all of the chunk's blocks.
     locked: bool,
     /// Outstanding messages that concern no part.
     waits: u32,

@@ -72,7 +72,7 @@ pub(crate) enum Local {
 pub(crate) enum LocalSync {
     /// The write is a plain one, or its sync has failed.
     None,
-    /// It starts when the write is applied.
+    /// The sync starts once the write is applied.
     Due,
     Running,
     Done,
@@ -234,7 +234,7 @@ impl Ack {
         Ack { member, token, state, synced: false, is_in_doubt: false }
     }
 
-    /// Returns the member's last reply, if it was an error and no earlier attempt can still take effect. Only a recovery ends that doubt.
+    /// Returns the member's last reply if it was an error. Returns `None` if an earlier attempt may still take effect, until a recovery.
     pub(crate) fn refused(&self) -> Option<Status> {
         match self.state {
             _ if self.is_in_doubt => None,

@@ -82,7 +82,7 @@ struct Source {
     window: usize,
     /// Timeouts since its last reply.
     timeouts: usize,
-    /// It refused a fetch, or a whole window timed out.
+    /// The source has refused a fetch, or a whole window of fetches has timed out.
     failed: bool,
 }
 

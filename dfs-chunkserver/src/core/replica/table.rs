@@ -33,7 +33,7 @@ pub(crate) struct Replicas {
     incomplete: bool,
     /// Versions below which a chunk is refused, whether or not it has a replica here.
     fences: BTreeMap<ChunkId, ChunkVersion>,
-    /// An older capability must not be told that these chunks were never written.
+    /// Recently deleted replicas. A request with an older capability must not get the reply that their chunks were never written.
     removed: RecentlyRemoved,
     /// Chunks whose files are being deleted. No new replica may replace them until that is done.
     trashing: BTreeSet<ChunkId>,
@@ -325,7 +325,7 @@ impl Core {
         self.replicas.incomplete = true;
     }
 
-    /// See [`Core::mark_incomplete`].
+    /// Returns whether a disk was missing at startup, so that replicas may be unaccounted for. See [`Core::mark_incomplete`].
     #[must_use]
     pub fn is_incomplete(&self) -> bool {
         self.replicas.incomplete

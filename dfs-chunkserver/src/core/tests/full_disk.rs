@@ -26,7 +26,8 @@ fn full_disk_fails_no_replica_and_recovers_with_free_space() {
         let cap = bench.cap(1, 39);
         let call = bench.sync(1, cap);
         (0..100).for_each(|_| bench.pass(50, &[1, 2]));
-        assert_eq!(result(&bench, call), Some(Status::NoSpace));
+        let status = if full == [2] { Status::Recovering } else { Status::NoSpace };
+        assert_eq!(result(&bench, call), Some(status), "a primary with space must not count as full");
         let mut reports = bench.troubles.iter().flat_map(|(_, trouble)| &trouble.reports);
         assert_eq!(
             reports.any(|report| report.server == num(2)),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use dfs_proto::ids::{ChunkId, SessionId};
 use dfs_proto::units::Micros;
 
-/// Bounds of the share that reads give up.
+/// Bounds of the share of a saturated link that reads leave to other traffic.
 const RESERVED_MIN_PERMILLE: u64 = 125;
 const RESERVED_MAX_PERMILLE: u64 = 500;
 /// A backlog counts for this long after it was seen, which bridges the gaps between requests.

@@ -182,7 +182,14 @@ impl<D: Disk> Packs<D> {
             pack.len = pack.len.next_multiple_of(BLOCK_SIZE);
             pack.file = Arc::downgrade(&file);
             pack.unreadable = scanned.unreadable;
-            let unsealed = Unsealed { file, entries: scanned.entries, dirty: false, named: true, torn: true };
+            let unsealed = Unsealed {
+                file,
+                entries: scanned.entries,
+                dirty: false,
+                named: true,
+                torn: true,
+                zeros: Default::default(),
+            };
             pack.unsealed = (!scanned.unreadable).then_some(unsealed);
         }
         for entry in entries.unwrap_or_default() {

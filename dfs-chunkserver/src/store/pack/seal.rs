@@ -31,6 +31,8 @@ impl<D: Disk> Packs<D> {
             return Err(failed_before());
         }
         let (appended, mut named, mut dirty) = (log.appended, true, Vec::new());
+        // Zeros take space, so a full disk gets none.
+        let roomy = log.active.filter(|_| log.reserved);
         // Packs are sealed in order, so the unsealed ones that this process wrote are the last.
         for (number, pack) in log.packs.iter_mut().rev() {
             let Some(unsealed) = &mut pack.unsealed else { break };
@@ -39,6 +41,13 @@ impl<D: Disk> Packs<D> {
                 dirty.push((*number, Arc::clone(&unsealed.file), pack.len));
                 // A page that a sync covered is never written again, so a torn write cannot damage it.
                 pack.len = pack.len.next_multiple_of(BLOCK_SIZE);
+                // Where an overwrite allocates too, they would gain nothing.
+                if roomy == Some(*number)
+                    && unsealed.zeros.are_due(pack.len, self.size)
+                    && !self.disk.traits().is_btrfs
+                {
+                    unsealed.zeros.write(&*unsealed.file, pack.len, self.size);
+                }
             }
         }
         drop(log);
@@ -120,7 +129,7 @@ impl<D: Disk> Packs<D> {
         let footer = encode_footer(unsealed.entries.values(), self.salt(number), pack.len);
         pack.write(&[&footer])?;
         pack.unsealed = None;
-        // A pack that was the reserve may have space allocated beyond its end.
+        // Zeros may follow the footer, and a pack that was the reserve may have space allocated beyond it.
         if let Err(error) = file.set_len(pack.len.into()) {
             log::debug!("cannot release the unused space of {}: {error}", pack_path(number));
         }

@@ -410,6 +410,7 @@ impl Master {
             first,
             allowance: allowance.filter(|_| access.write),
             quotas: self.protection.hints(),
+            xattrs: None,
         }
     }
 

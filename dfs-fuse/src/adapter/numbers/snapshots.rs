@@ -81,13 +81,13 @@ type Range = (Series, u64);
 #[derive(Debug)]
 struct Node {
     ino: Ino,
-    /// Its size, mtime and ctime.
+    /// The inode's size, mtime and ctime.
     version: (u64, Timespec, Timespec),
     generation: u64,
     /// Equal inodes of deleted snapshots that were open when the kernel's inode passed to this one.
     open_before: Vec<Ino>,
     lookups: u64,
-    /// Those to the inodes that had the number before. A forget does not say which inode it means.
+    /// References to the inodes that had the number before. A FUSE FORGET does not say which inode it means.
     earlier_lookups: u64,
     /// Lets a successor resolve the number.
     record: Option<Record>,

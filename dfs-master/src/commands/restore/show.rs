@@ -1,7 +1,5 @@
 //! Prints the findings of a restore, as text or JSON.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use dfs_proto::ids::Generation;
 
 use super::{CaState, Found, Report, State};
@@ -71,9 +69,7 @@ fn describe_loss(report: &Report) -> String {
 
 /// Formats seconds since 1970 as `YYYY-MM-DD HH:MM:SS UTC`. Times outside the years 1970 to 9999 are clamped.
 fn utc(seconds: i64) -> String {
-    const END_OF_9999: i64 = 253_402_300_799;
-    let time = UNIX_EPOCH + Duration::from_secs(seconds.clamp(0, END_OF_9999).unsigned_abs());
-    humantime::format_rfc3339_seconds(time).to_string().replace('T', " ").replace('Z', " UTC")
+    dfs_proto::words::date(seconds).replace('T', " ").replace('Z', " UTC")
 }
 
 #[cfg(test)]

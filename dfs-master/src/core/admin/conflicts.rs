@@ -22,7 +22,7 @@ use crate::core::state::comparison::{ComparisonCommand, Conflict};
 const SLICE: usize = 128;
 
 impl Core {
-    /// `counted` is a recent count of the uncompared chunks, if there is one.
+    /// Reports the progress of replica comparison, and the conflicts. `counted` is a recent count of the uncompared chunks, if any.
     pub(super) fn comparison_report(&self, counted: Option<u64>) -> ComparisonReport {
         let comparison = &self.state.comparison;
         let unresolved = self.state.unresolved_conflicts().count();

@@ -22,7 +22,7 @@ use crate::core::state::durability::{DurabilityCommand, Loss};
 const SLICE: usize = 4096;
 /// A reply ends once it lists this many chunks.
 const LISTED_MAX: usize = 512;
-/// The same for chunks with a conflict, which can have all their blocks listed.
+/// A reply ends once it lists this many chunks with a conflict, each of which can have all its blocks listed.
 const CONFLICTS_LISTED_MAX: usize = 16;
 
 impl Core {

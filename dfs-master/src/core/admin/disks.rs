@@ -99,7 +99,7 @@ impl Core {
         let disks = move |server| self.cluster.servers().get(server).into_iter().flat_map(|live| &live.disks);
         let (counts, stake) =
             (self.cluster.census().counts(), self.cluster.census().impact(lost).unwrap_or_default());
-        // A stake includes holes.
+        // The server's byte count includes holes, so scale it by the cluster's share of stored bytes.
         let logical = scale(stake.bytes, counts.stored_bytes, counts.all.bytes).max(1);
         // Other programs' files count as used too. A server that has not reported its disks is taken to save nothing.
         let physical = Some(disks(lost).map(used_bytes).sum::<u64>())

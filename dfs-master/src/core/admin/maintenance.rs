@@ -13,6 +13,8 @@ use crate::core::state::min_write_for;
 
 /// The longest maintenance. For a longer outage, the server should be drained.
 const LONGEST_MS: u64 = 7 * 24 * 3_600_000;
+pub(super) const STILL_COUNTING: &str =
+    "the master is still scanning chunks after its start or a change of servers; retry in a few seconds";
 
 impl Core {
     /// Begins or ends a server's maintenance.
@@ -52,7 +54,9 @@ impl Core {
             return Err("it is being drained; run `dfs server undrain` first".to_owned());
         }
         if force {
-            return Ok(self.notes_on(self.cluster.census().impact(server).unwrap_or_default()));
+            return Ok(self.notes_on(
+                self.current_stake(server).or(self.cluster.census().impact(server)).unwrap_or_default(),
+            ));
         }
         let (others, need) = (self.other_targets(server), min_write_for(self.state.highest_goal()));
         if others < need {
@@ -61,10 +65,8 @@ impl Core {
                 others_accept(others)
             ));
         }
-        let Some(impact) = self.cluster.census().impact(server) else {
-            return Err(
-                "the master has just started and is still scanning chunks; retry in a few seconds".to_owned()
-            );
+        let Some(impact) = self.current_stake(server) else {
+            return Err(STILL_COUNTING.to_owned());
         };
         if impact.sole > 0 {
             return Err(format!(

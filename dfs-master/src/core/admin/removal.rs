@@ -3,6 +3,7 @@
 use dfs_proto::admin::{OrderReport, RemoveServer};
 use dfs_proto::status::Status;
 
+use super::maintenance::STILL_COUNTING;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::labels::chunks;
@@ -17,8 +18,7 @@ impl Core {
             return Err(Status::Hold);
         }
         let may_be_connecting = !live.has_heartbeat && !live.lease.is_over(self.now.mono);
-        let sole =
-            self.cluster.census().impact(server).filter(|_| !may_be_connecting).map(|impact| impact.sole);
+        let sole = self.current_stake(server).filter(|_| !may_be_connecting).map(|impact| impact.sole);
         let is_up = self.cluster.servers().is_up(server, self.now.mono);
         let versions = self.state.unresolved_versions_on(server);
         let why = match sole {
@@ -28,7 +28,7 @@ impl Core {
             _ if is_up => {
                 format!("it is running; run `dfs server drain {server} --wait`, stop it, then remove it")
             }
-            None if !request.force => "the master has just started; retry in a few seconds".to_owned(),
+            None if !request.force => STILL_COUNTING.to_owned(),
             Some(sole @ 1..) if !request.force && self.state.chunks.replicas_on(server) > 0 => format!(
                 "no other server has an available replica of {}; start it again, or see `dfs damaged` and use --force",
                 chunks(sole)

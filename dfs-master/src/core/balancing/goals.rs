@@ -18,7 +18,7 @@ use crate::core::state::ops;
 pub(crate) struct ChangedGoals {
     /// Changes since the current pass of the scan began.
     new: BTreeMap<Ino, bool>,
-    /// Changes from before the current pass, which therefore visits all of their chunks.
+    /// Goals that changed before the scan's current pass began. The pass therefore visits every chunk that they affect.
     scanning: BTreeMap<Ino, bool>,
     /// Files whose lower goal the next pass must see again, and those that the current one does.
     deferred: BTreeSet<Ino>,

@@ -64,7 +64,7 @@ pub(crate) struct LoadPolicy {
 
     history: History,
     crowds: Crowds,
-    /// Those of the last policy step.
+    /// The limits that the last policy step used.
     limits: Option<Limits>,
     /// The space that further surplus replicas may use, as of the last policy step.
     surplus_left_bytes: u64,
@@ -133,7 +133,7 @@ impl LoadPolicy {
         details: &[HeatDetail],
         now: Micros,
     ) {
-        self.crowds.note_report(server, hot, details);
+        self.crowds.note_report(server, hot, details, now);
         let floor = self.limits.map_or(0, |limits| limits.max.0 / NOTABLE_PARTS);
         let matters = |it: &ChunkHeat| {
             it.read_milli >= floor || self.above.contains(&it.chunk) || self.raises.contains_key(&it.chunk)

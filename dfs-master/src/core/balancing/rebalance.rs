@@ -198,7 +198,7 @@ impl Core {
         self.balancing.rebalance.arrived.retain(|(at, _)| now.ms_since(*at) < REPORT_LAG_MS);
         let usages = self.usages();
         let capacity = MOVES_MAX.saturating_sub(self.balancing.rebalance.moves.len());
-        // A target's usage is overestimated until its report has settled.
+        // Move nothing off a server with incoming moves: its usage is overestimated until its reports include them.
         let rebalancer = &self.balancing.rebalance;
         let settled = offers.movable.iter().filter(|(server, _)| rebalancer.incoming(**server) == 0);
         let movable: Vec<Movable> = settled.flat_map(|(_, (_, of))| of.iter().cloned()).collect();

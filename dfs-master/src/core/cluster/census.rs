@@ -103,7 +103,7 @@ impl Census {
         &self.layouts
     }
 
-    /// Returns the chunks below their goal that the current or latest pass has found.
+    /// Returns the chunks below their goal that the current or latest pass has found, without those of servers that may yet register.
     pub(crate) fn below_goal_so_far(&self) -> u64 {
         self.below_goal_so_far
     }

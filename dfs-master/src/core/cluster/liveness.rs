@@ -270,8 +270,8 @@ impl LiveServers {
         self.table.iter().flatten().filter(|live| live.liveness(now) == Liveness::Up).count()
     }
 
-    /// Returns whether a server has been silent for `ms`. Thousands of servers take minutes to start, so the time of one that has
-    /// not registered yet does not run while others arrive.
+    /// Returns whether a server has been unresponsive for `ms`. Thousands of servers take minutes to start, so for one that has not
+    /// registered yet, the time counts from the latest arrival of another.
     pub(crate) fn is_absent_for(&self, server: ServerNum, ms: u64, now: Micros) -> bool {
         self.get(server).is_none_or(|live| {
             let since = if live.incarnation == Incarnation(0) {

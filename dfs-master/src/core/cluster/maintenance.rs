@@ -17,7 +17,7 @@ use crate::core::state::servers::Maintenance;
 pub(super) struct Until {
     of: Maintenance,
     end: Micros,
-    /// Its end is proposed.
+    /// The record that ends the maintenance is proposed.
     ending: bool,
 }
 

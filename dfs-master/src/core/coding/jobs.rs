@@ -88,7 +88,7 @@ pub(super) struct Job {
     /// The failures that its stripe survived when it began.
     redundancy: Option<usize>,
     pub(super) awaits_budget: bool,
-    /// Its record is proposed.
+    /// The record of the job's result is proposed.
     is_committing: bool,
 }
 
@@ -115,7 +115,7 @@ impl Job {
     fn first_failure(&self) -> Option<Failed> {
         self.builds.iter().find_map(|build| {
             let status = build.result?.err()?;
-            // These two blame the sources.
+            // `NoSource` and `Corrupt` are faults of the sources, not of the server that builds.
             Some((status, (!matches!(status, Status::NoSource | Status::Corrupt)).then_some(build.server)))
         })
     }

@@ -43,7 +43,7 @@ pub(crate) struct AbandonedWrites {
     chunks: BTreeMap<ChunkId, Ino>,
     /// The files of dead sessions that still need a new mtime.
     to_touch: BTreeSet<Ino>,
-    /// A chunk stays here after its doubt has ended, until its data is known to end with its file.
+    /// Chunks that may have data beyond their file's end. Each stays until that is ruled out, even after its writes are resolved.
     pub(super) tails: Tails,
 }
 

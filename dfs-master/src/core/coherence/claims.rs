@@ -22,7 +22,7 @@ const RELEASES_MAX: usize = 16_384;
 pub(super) struct ClaimReleases {
     /// Claims that may no longer be needed.
     candidates: BTreeSet<(SessionId, Ino)>,
-    /// Their release is proposed, so they no longer count.
+    /// Claims whose release is proposed, and which therefore no longer count.
     proposed: BTreeSet<(SessionId, Ino)>,
     next: Micros,
 }

@@ -24,7 +24,7 @@ pub(super) struct Grace {
 }
 
 impl Grace {
-    /// `leases` bounds the durations that earlier leaders granted.
+    /// Starts the grace period at the election. `leases` bounds the durations that earlier leaders granted.
     pub(super) fn new(floor: Ino, leases: Leases, elected: Micros) -> Grace {
         let metadata_leases_end =
             if leases.metadata_ms == 0 { elected } else { expiry_bound(elected, leases.metadata_ms) };

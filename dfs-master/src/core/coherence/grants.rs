@@ -11,6 +11,7 @@
 mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Range, RangeInclusive};
 
 use dfs_proto::ids::{GrantId, Handle, Ino, RequestId, SessionId};
 use dfs_proto::meta::{Access, Grant, GrantKind, OpenClaim};
@@ -26,18 +27,34 @@ const RECALL_EVERY_MS: u64 = 1000;
 /// How long a refused session counts as waiting. Clients retry within a second.
 const WAITER_EXPIRY_MS: u64 = 3000;
 
-/// One open handle of a session.
+const ALL_HANDLES: RangeInclusive<Handle> = Handle(0)..=Handle(u64::MAX);
+
+/// The state of an open handle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct OpenFile {
     session: SessionId,
-    handle: Handle,
     read: bool,
     write: bool,
+    executes: bool,
+    /// It is an appender.
+    appends: bool,
     /// `None` once the session has read since.
     refresh: Option<Refresh>,
     following: Following,
     /// The session has set the mtime after its last write. It commits another before it writes again.
     keeps_mtime: bool,
+}
+
+impl OpenFile {
+    fn new(
+        session: SessionId,
+        handle: Handle,
+        Access { read, write }: Access,
+        following: Following,
+    ) -> OpenFile {
+        let (executes, appends) = (handle.executes(), handle.appends() && write && !read);
+        OpenFile { session, read, write, executes, appends, refresh: None, following, keeps_mtime: false }
+    }
 }
 
 /// A callback that makes a client's kernel drop its cached pages of a file and update the size.
@@ -61,28 +78,48 @@ struct Held {
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
-    opens: Vec<OpenFile>,
+    /// The handles, grouped by their state. A session has few groups, however often it opens the file. None is empty.
+    groups: Vec<(OpenFile, BTreeSet<Handle>)>,
     held: Vec<Held>,
     offers: Offers,
+    /// When the append lock was last requested or released.
+    append_lock_moved: Option<Micros>,
 }
 
 impl Inode {
+    /// Returns each state that a handle has.
+    fn opens(&self) -> impl Iterator<Item = &OpenFile> {
+        self.groups.iter().map(|(open, _)| open)
+    }
+
+    fn add(&mut self, open: OpenFile, mut handles: BTreeSet<Handle>) {
+        let Some((_, group)) = self.groups.iter_mut().find(|(other, _)| *other == open) else {
+            // Most files have only one group.
+            self.groups.reserve_exact(usize::from(self.groups.is_empty()));
+            return self.groups.push((open, handles));
+        };
+        if group.len() < handles.len() {
+            std::mem::swap(group, &mut handles);
+        }
+        group.extend(handles);
+    }
+
     /// Returns whether another session has a handle that is not a follower. With `writing`, only opens for writing count.
     fn opened_by_others(&self, session: SessionId, writing: bool) -> bool {
         let counts = |open: &OpenFile| open.write || (!writing && open.following != Following::Yes);
-        self.opens.iter().any(|open| open.session != session && counts(open))
+        self.opens().any(|open| open.session != session && counts(open))
     }
 
     /// Works like [`Inode::opened_by_others`], but leaves out appenders, beside which a Write grant is safe.
     fn excludes_buffering(&self, session: SessionId, writing: bool) -> bool {
         let counts = |open: &OpenFile| open.write || (!writing && open.following != Following::Yes);
-        self.opens.iter().any(|open| open.session != session && counts(open) && !open.appends())
+        self.opens().any(|open| open.session != session && counts(open) && !open.appends)
     }
 
     /// Returns the holders of a Write grant, and the sessions with a handle through which a mapping can be written.
     fn caching_writers(&self) -> impl Iterator<Item = SessionId> + '_ {
         let granted = self.held.iter().filter(|held| held.grant.kind == GrantKind::Write);
-        let mappable = self.opens.iter().filter(|open| open.read && open.write);
+        let mappable = self.opens().filter(|open| open.read && open.write);
         granted.map(|held| held.session).chain(mappable.map(|open| open.session))
     }
 
@@ -93,15 +130,15 @@ impl Inode {
     /// Returns whether the session writes, through an existing handle or the requested one. A session that writes
     /// through one handle and caches through another would miss its own writes.
     fn writes(&self, session: SessionId, write: bool) -> bool {
-        write || self.opens.iter().any(|open| open.session == session && open.write)
+        write || self.opens().any(|open| open.session == session && open.write)
     }
 
     /// Returns the strongest grant that the other opens allow `session`.
     fn best_for(&self, session: SessionId, write: bool) -> GrantKind {
         let write = self.writes(session, write);
         let takes_turns = || {
-            let mut writers = self.opens.iter().filter(|open| open.write);
-            writers.all(|open| open.appends() && open.following != Following::Never)
+            let mut writers = self.opens().filter(|open| open.write);
+            writers.all(|open| open.appends && open.following != Following::Never)
                 && !self.excludes_buffering(session, false)
         };
         match (write, self.opened_by_others(session, !write)) {
@@ -118,7 +155,7 @@ struct Waiter {
     ino: Ino,
     session: SessionId,
     write: bool,
-    /// It is an appender, which gets its turn as soon as a Write grant is returned.
+    /// It is an appender, and waits for its turn or, without `write`, for the append lock. It denies no other appender its grant.
     appends: bool,
 }
 
@@ -162,19 +199,26 @@ impl Grants {
     /// Returns whether the session has the inode open. With `write`, only opens for writing count.
     #[must_use]
     pub(crate) fn is_open(&self, ino: Ino, session: SessionId, write: bool) -> bool {
-        self.opens_of(ino).iter().any(|open| open.session == session && (open.write || !write))
+        self.opens_of(ino).any(|open| open.session == session && (open.write || !write))
     }
 
     /// Returns whether the session has a handle of the inode that is not write-only.
     #[must_use]
     pub(crate) fn is_open_to_read(&self, ino: Ino, session: SessionId) -> bool {
-        self.opens_of(ino).iter().any(|open| open.session == session && (open.read || !open.write))
+        self.opens_of(ino).any(|open| open.session == session && (open.read || !open.write))
     }
 
     /// Returns whether the handle is open for writing.
     #[must_use]
     pub(crate) fn writes(&self, ino: Ino, session: SessionId, handle: Handle) -> bool {
-        self.opens_of(ino).iter().any(|open| open.session == session && open.handle == handle && open.write)
+        self.open_file(ino, session, handle).is_some_and(|open| open.write)
+    }
+
+    fn open_file(&self, ino: Ino, session: SessionId, handle: Handle) -> Option<OpenFile> {
+        let mut groups = self.inodes.get(&ino)?.groups.iter();
+        groups
+            .find(|(open, handles)| open.session == session && handles.contains(&handle))
+            .map(|(open, _)| *open)
     }
 
     /// Returns the sessions that have the inode open or hold a grant on it.
@@ -183,7 +227,7 @@ impl Grants {
         let inode = self.inodes.get(&ino).into_iter();
         inode
             .flat_map(|inode| {
-                let open = inode.opens.iter().map(|open| open.session);
+                let open = inode.opens().map(|open| open.session);
                 open.chain(inode.held.iter().map(|held| held.session))
             })
             .collect()
@@ -242,22 +286,22 @@ impl Grants {
         self.handles.get(&session).copied().unwrap_or(0)
     }
 
-    /// Returns the session and the inode of each open handle.
+    /// Returns the inodes that each session has open. A pair can appear several times.
     pub(crate) fn opens(&self) -> impl Iterator<Item = (SessionId, Ino)> + '_ {
-        self.inodes.iter().flat_map(|(ino, inode)| inode.opens.iter().map(|open| (open.session, *ino)))
+        self.inodes.iter().flat_map(|(ino, inode)| inode.opens().map(|open| (open.session, *ino)))
     }
 
     /// Returns whether any session has the inode open or waits for its grants.
     #[must_use]
     pub(crate) fn is_in_use(&self, ino: Ino) -> bool {
-        self.inodes.get(&ino).is_some_and(|inode| !inode.opens.is_empty())
+        self.inodes.get(&ino).is_some_and(|inode| !inode.groups.is_empty())
             || self.waiters_for(ino).next().is_some()
     }
 
     /// Returns whether any session has the inode open for writing.
     #[must_use]
     pub(crate) fn is_written(&self, ino: Ino) -> bool {
-        self.inodes.get(&ino).is_some_and(|inode| inode.opens.iter().any(|open| open.write))
+        self.inodes.get(&ino).is_some_and(|inode| inode.opens().any(|open| open.write))
     }
 
     #[must_use]
@@ -268,7 +312,7 @@ impl Grants {
     /// Returns whether another session runs the file as a program.
     #[must_use]
     pub(crate) fn is_executed_by_other(&self, ino: Ino, session: SessionId) -> bool {
-        self.opens_of(ino).iter().any(|open| open.session != session && open.handle.executes())
+        self.opens_of(ino).any(|open| open.session != session && open.executes)
     }
 
     /// Returns whether the session has the inode open or holds a grant on it.
@@ -307,41 +351,43 @@ impl Grants {
         self.is_open(ino, writer, true).then_some(writer)
     }
 
-    fn opens_of(&self, ino: Ino) -> &[OpenFile] {
-        self.inodes.get(&ino).map_or(&[], |inode| &inode.opens)
+    fn opens_of(&self, ino: Ino) -> impl Iterator<Item = &OpenFile> {
+        self.inodes.get(&ino).into_iter().flat_map(Inode::opens)
     }
 
-    /// Returns the session and the last refresh of each handle that is open for reading.
+    /// Changes the state of all of the session's handles of the inode.
+    fn change_opens(&mut self, ino: Ino, session: SessionId, change: impl Fn(OpenFile) -> OpenFile) {
+        let Some(inode) = self.inodes.get_mut(&ino) else { return };
+        let changed =
+            inode.groups.extract_if(.., |(open, _)| open.session == session && change(*open) != *open);
+        for (open, handles) in changed.collect::<Vec<_>>() {
+            inode.add(change(open), handles);
+        }
+    }
+
+    /// Returns the session and the last refresh of the handles that are open for reading.
     pub(super) fn readers(&self, ino: Ino) -> impl Iterator<Item = (SessionId, Option<Refresh>)> + '_ {
-        self.opens_of(ino).iter().filter(|open| open.read).map(|open| (open.session, open.refresh))
+        self.opens_of(ino).filter(|open| open.read).map(|open| (open.session, open.refresh))
     }
 
-    /// Returns the session of each handle that is open for writing.
+    /// Returns the sessions that have the inode open for writing. One can appear several times.
     pub(super) fn writers(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
-        self.opens_of(ino).iter().filter(|open| open.write).map(|open| open.session)
+        self.opens_of(ino).filter(|open| open.write).map(|open| open.session)
     }
 
     /// Sets the last refresh on all of the session's handles of the inode.
     pub(crate) fn note_refresh(&mut self, ino: Ino, session: SessionId, refresh: Option<Refresh>) {
-        let opens = self.inodes.get_mut(&ino).map_or(&mut [][..], |inode| &mut inode.opens);
-        opens.iter_mut().filter(|open| open.session == session).for_each(|open| open.refresh = refresh);
+        self.change_opens(ino, session, |open| OpenFile { refresh, ..open });
     }
 
     /// Records that a session has changed the inode's mtime, to a time of its own or by a write.
     pub(super) fn note_mtime(&mut self, ino: Ino, session: SessionId, is_explicit: bool) {
-        let opens = self.inodes.get_mut(&ino).map_or(&mut [][..], |inode| &mut inode.opens);
-        opens
-            .iter_mut()
-            .filter(|open| open.session == session)
-            .for_each(|open| open.keeps_mtime = is_explicit);
+        self.change_opens(ino, session, |open| OpenFile { keeps_mtime: is_explicit, ..open });
     }
 
     /// Returns whether the session has set the inode's mtime after its last write, as `cp -p` does.
     pub(super) fn keeps_mtime(&self, ino: Ino, session: SessionId) -> bool {
-        self.opens_of(ino)
-            .iter()
-            .filter(|open| open.session == session && open.write)
-            .all(|open| open.keeps_mtime)
+        self.opens_of(ino).filter(|open| open.session == session && open.write).all(|open| open.keeps_mtime)
     }
 
     /// Returns the session's grant on the inode, or [`NO_GRANT`].
@@ -388,19 +434,12 @@ impl Grants {
         access: Access,
         cache: bool,
     ) -> Grant {
-        let Access { read, write } = access;
+        let write = access.write;
         assert!(self.conflicts(ino, session, write).is_empty(), "{ino} opened against a grant");
         self.stop_following(ino, session);
-        let open = OpenFile {
-            session,
-            handle,
-            read,
-            write,
-            refresh: None,
-            following: Following::No,
-            keeps_mtime: false,
-        };
-        let held = self.note_open(ino, open).held_by(session);
+        let held = self
+            .note_open(ino, handle, OpenFile::new(session, handle, access, Following::No))
+            .held_by(session);
         let best = if cache { self.best_for(ino, session, write) } else { GrantKind::None };
         match held {
             // The grant is being recalled. Replacing it would let its holder starve other sessions.
@@ -410,24 +449,35 @@ impl Grants {
         }
     }
 
-    fn note_open(&mut self, ino: Ino, open: OpenFile) -> &mut Inode {
-        self.close_all_but(ino, open.session, |handle| handle != open.handle);
+    /// Adds a handle, or replaces its state.
+    fn note_open(&mut self, ino: Ino, handle: Handle, open: OpenFile) -> &mut Inode {
+        self.close(ino, open.session, handle..=handle, |_| true);
         self.by_session.insert((open.session, ino), ());
         *self.handles.entry(open.session).or_default() += 1;
         let inode = self.inodes.entry(ino).or_default();
-        inode.opens.push(open);
-        if !open.appends() {
+        inode.add(open, BTreeSet::from([handle]));
+        if !open.appends {
             inode.offers.note_open();
         }
         inode
     }
 
-    /// Closes the session's handles for which `stays` is false. [`Grants::tidy`] removes the entries that become empty.
-    fn close_all_but(&mut self, ino: Ino, session: SessionId, stays: impl Fn(Handle) -> bool) {
+    /// Closes those of the session's handles in a range that `selects` accepts. [`Grants::tidy`] removes the entries that become empty.
+    fn close(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        among: RangeInclusive<Handle>,
+        selects: impl Fn(Handle) -> bool,
+    ) {
         let Some(inode) = self.inodes.get_mut(&ino) else { return };
-        let before = inode.opens.len();
-        inode.opens.retain(|open| open.session != session || stays(open.handle));
-        let closed = (before - inode.opens.len()) as u64;
+        let mut closed = 0;
+        inode.groups.retain_mut(|(open, handles)| {
+            if open.session == session {
+                closed += handles.extract_if(among.clone(), |handle| selects(*handle)).count() as u64;
+            }
+            !handles.is_empty()
+        });
         assert!(self.open_files(session) >= closed, "session {session} closes handles that were not counted");
         if let Some(handles) = self.handles.get_mut(&session) {
             *handles -= closed;
@@ -468,15 +518,8 @@ impl Grants {
         let following = if follows && !write { Following::Yes } else { Following::No };
         self.note_open(
             ino,
-            OpenFile {
-                session,
-                handle,
-                read: !write_only,
-                write,
-                refresh: None,
-                following,
-                keeps_mtime: false,
-            },
+            handle,
+            OpenFile::new(session, handle, Access { read: !write_only, write }, following),
         );
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
@@ -494,31 +537,37 @@ impl Grants {
         if held.kind == wanted { held } else { self.issue(ino, session, wanted) }
     }
 
-    /// Replaces the session's opens with those that it lists after a reconnect. Its grants on unlisted inodes are
-    /// dropped, because the client no longer has them. Returns the inodes that are no longer open for writing.
-    pub(super) fn keep_opens(&mut self, session: SessionId, opens: &[OpenClaim]) -> Vec<Ino> {
-        let mut written = self.written_by(session);
+    /// Closes the session's handles among `keys` that it does not list after a reconnect. Its grants on unlisted inodes are
+    /// dropped, because the client no longer has them. Returns the inodes among `keys` that were open for writing.
+    pub(super) fn keep_opens(
+        &mut self,
+        session: SessionId,
+        opens: &[OpenClaim],
+        keys: Range<(Ino, Handle)>,
+    ) -> Vec<Ino> {
         let claims: BTreeSet<(Ino, Handle)> = opens.iter().map(|claim| (claim.ino, claim.handle)).collect();
-        for ino in self.inodes_of(session) {
-            let named = claims.range((ino, Handle(0))..=(ino, Handle(u64::MAX)));
-            let named: Vec<Handle> = named.map(|(_, handle)| *handle).collect();
-            self.close_all_but(ino, session, |handle| named.contains(&handle));
-            if let Some(inode) = self.inodes.get_mut(&ino) {
-                inode.held.retain(|held| held.session != session || !named.is_empty());
-            }
-            self.tidy(ino, session);
-        }
-        for claim in opens {
-            let known = self.inodes.get(&claim.ino).is_some_and(|inode| {
-                inode.opens.iter().any(|open| (open.session, open.handle) == (session, claim.handle))
+        let inos = self.by_session.range((session, keys.start.0)..=(session, keys.end.0));
+        let mut written = Vec::new();
+        for ino in inos.map(|((_, ino), ())| *ino).collect::<Vec<_>>() {
+            written.extend(self.is_open(ino, session, true).then_some(ino));
+            let first = if ino == keys.start.0 { keys.start.1 } else { Handle(0) };
+            let last = if ino == keys.end.0 { keys.end.1 } else { Handle(u64::MAX) };
+            self.close(ino, session, first..=last, |handle| {
+                keys.contains(&(ino, handle)) && !claims.contains(&(ino, handle))
             });
-            if !known {
-                self.claim(session, OpenClaim { grant: GrantKind::None, ..*claim }, false);
+            // The previous part has listed the inode at which this one starts.
+            if first == Handle(0) && claims.range((ino, first)..=(ino, last)).next().is_none() {
+                self.close_all(ino, session);
             }
         }
-        let writes = self.written_by(session);
-        written.retain(|ino| writes.binary_search(ino).is_err());
         written
+    }
+
+    /// Restores an open that is unknown, without a new grant.
+    pub(super) fn claim_unknown(&mut self, session: SessionId, claim: OpenClaim) {
+        if self.open_file(claim.ino, session, claim.handle).is_none() {
+            self.claim(session, OpenClaim { grant: GrantKind::None, ..claim }, false);
+        }
     }
 
     /// Returns the inodes that the session has open or holds a grant on.
@@ -530,7 +579,7 @@ impl Grants {
 
     /// Closes a handle; the grant stays.
     pub(crate) fn release(&mut self, ino: Ino, session: SessionId, handle: Handle) {
-        self.close_all_but(ino, session, |other| other != handle);
+        self.close(ino, session, handle..=handle, |_| true);
         self.tidy(ino, session);
     }
 
@@ -562,7 +611,7 @@ impl Grants {
 
     /// Removes the session's handles of the inode, and its grant.
     pub(super) fn close_all(&mut self, ino: Ino, session: SessionId) {
-        self.close_all_but(ino, session, |_| false);
+        self.close(ino, session, ALL_HANDLES, |_| true);
         if let Some(inode) = self.inodes.get_mut(&ino) {
             inode.held.retain(|held| held.session != session);
         }
@@ -571,12 +620,12 @@ impl Grants {
 
     fn tidy(&mut self, ino: Ino, session: SessionId) {
         let Some(inode) = self.inodes.get(&ino) else { return };
-        let any = inode.opens.iter().any(|open| open.session == session) || inode.held_by(session).is_some();
+        let any = inode.opens().any(|open| open.session == session) || inode.held_by(session).is_some();
         if !any {
             self.by_session.remove(&(session, ino));
             self.dropped.push((session, ino));
         }
-        if inode.opens.is_empty() && inode.held.is_empty() {
+        if inode.groups.is_empty() && inode.held.is_empty() {
             self.inodes.remove(&ino);
         }
     }
@@ -677,7 +726,13 @@ mod tests {
     fn open_files_are_counted() {
         let mut grants = Grants::new(1);
         let count = |grants: &Grants| {
-            let of = |session| grants.opens().filter(|(of, _)| *of == session).count() as u64;
+            let groups = || grants.inodes.values().flat_map(|inode| &inode.groups);
+            let of = |session| {
+                groups()
+                    .filter(|(open, _)| open.session == session)
+                    .map(|(_, all)| all.len() as u64)
+                    .sum::<u64>()
+            };
             assert_eq!((grants.open_files(A), grants.open_files(B)), (of(A), of(B)));
             (of(A), of(B))
         };
@@ -693,10 +748,32 @@ mod tests {
         grants.release(INO, A, Handle(1));
         assert_eq!(count(&grants), (2, 1));
         let claim = |ino, handle: Handle| claim(ino, handle.0, false, GrantKind::None);
-        grants.keep_opens(A, &[claim(INO, Handle(2)), claim(Ino(11), Handle(4)), claim(Ino(12), Handle(5))]);
+        let listed = [claim(INO, Handle(2)), claim(Ino(11), Handle(4)), claim(Ino(12), Handle(5))];
+        grants.keep_opens(A, &listed, (Ino(0), Handle(0))..(Ino(13), Handle(0)));
+        listed.into_iter().for_each(|claim| grants.claim_unknown(A, claim));
         assert_eq!(count(&grants), (3, 1));
         grants.end_session(A);
         assert_eq!(count(&grants), (0, 1));
+    }
+
+    #[test]
+    fn handles_of_one_file_stay_in_few_groups() {
+        let mut grants = Grants::new(1);
+        for handle in (1..=1000).map(Handle) {
+            grants.open(INO, A, handle, if handle.0 % 2 == 0 { READ } else { WRITE }, true);
+            grants.follow(INO, A, handle);
+            grants.note_refresh(
+                INO,
+                A,
+                Some(Refresh { callback: handle.0, size: 0, has_skipped_writes: false }),
+            );
+            if handle.0 % 7 == 0 {
+                grants.forbid_following(INO, A);
+            }
+            assert!(grants.inodes[&INO].groups.len() <= 5, "{grants:?}");
+        }
+        assert_eq!(grants.open_files(A), 1000);
+        assert!((1..=1000).all(|handle| grants.writes(INO, A, Handle(handle)) == (handle % 2 == 1)));
     }
 
     #[test]

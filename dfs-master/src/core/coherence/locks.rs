@@ -26,7 +26,7 @@ use crate::core::engine::request::Client;
 const SESSION_SPLITS_MAX: usize = 2 * SESSION_LOCKS_MAX;
 
 /// A lock owner, as identified by a client's kernel.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 struct Owner {
     session: SessionId,
     owner: u64,
@@ -71,9 +71,9 @@ pub(crate) struct GrantedLock {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileLocks {
     inodes: BTreeMap<Ino, Inode>,
-    /// The inodes on which each session holds or awaits a lock.
-    by_session: BTreeSet<(SessionId, Ino)>,
-    /// The number of locks and waiting requests of each session.
+    /// The number of locks and waiting requests of each session on each inode, unless it is zero.
+    by_session: BTreeMap<(SessionId, Ino), usize>,
+    /// The number of locks and waiting requests of each session, over all inodes.
     counts: BTreeMap<SessionId, usize>,
     closing: Closing,
     databases: databases::Databases,
@@ -178,26 +178,19 @@ impl FileLocks {
                 false
             });
         }
-        let mut by_inode: BTreeMap<Ino, Vec<Locked<Owner>>> = BTreeMap::new();
-        for &LockClaim { ino, owner, pid, range, kind } in claims {
-            by_inode.entry(ino).or_default().push(Locked {
-                owner: Owner { session, owner },
-                pid,
-                range,
-                kind,
-            });
+        let wanted = |&LockClaim { ino, owner, pid, range, kind }: &LockClaim| {
+            (ino, Locked { owner: Owner { session, owner }, pid, range, kind })
+        };
+        if claims.iter().map(wanted).any(|(ino, lock)| self.blockers(ino, lock).next().is_some()) {
+            return Err(());
         }
-        for (ino, claimed) in by_inode {
-            let mut has_conflict = false;
+        for (ino, Locked { owner, pid, range, kind }) in claims.iter().map(wanted) {
             self.change(ino, session, &mut Vec::new(), |inode| {
-                has_conflict = !inode.held.merge(&claimed);
+                inode.held.lock(owner, pid, range, kind);
                 false
             });
-            if has_conflict {
-                return Err(());
-            }
-            self.outdate_connections(ino);
         }
+        self.inodes_of(session).into_iter().for_each(|ino| self.outdate_connections(ino));
         // Serve the waiters only now, because the session has held the claimed ranges throughout.
         for ino in had {
             self.change(ino, session, granted, |_| true);
@@ -207,7 +200,7 @@ impl FileLocks {
 
     /// Drops the session's locks and waiters on an inode that it has closed.
     pub(crate) fn closed(&mut self, ino: Ino, session: SessionId, granted: &mut Vec<GrantedLock>) {
-        if self.by_session.contains(&(session, ino)) {
+        if self.has_any(ino, session) {
             self.change(ino, session, granted, |inode| {
                 inode.waiting.retain(|waiting| waiting.owner.session != session);
                 inode.held.retain(|held| held.owner.session != session)
@@ -229,19 +222,20 @@ impl FileLocks {
     }
 
     pub(super) fn has_any(&self, ino: Ino, session: SessionId) -> bool {
-        self.by_session.contains(&(session, ino))
+        self.by_session.contains_key(&(session, ino))
     }
 
     /// Returns whether any session but `except` holds or awaits a lock on the inode.
     pub(super) fn is_used(&self, ino: Ino, except: Option<SessionId>) -> bool {
-        self.inodes.get(&ino).is_some_and(|inode| {
-            let waiting = inode.waiting.iter().map(|waiting| waiting.owner);
-            inode.held.iter().map(|held| held.owner).chain(waiting).any(|owner| Some(owner.session) != except)
-        })
+        let own = except.and_then(|session| self.by_session.get(&(session, ino)));
+        self.inodes.get(&ino).is_some_and(|inode| Some(&inode.len()) != own)
     }
 
     fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
-        self.by_session.range((session, Ino(0))..=(session, Ino(u64::MAX))).map(|(_, ino)| *ino).collect()
+        self.by_session
+            .range((session, Ino(0))..=(session, Ino(u64::MAX)))
+            .map(|((_, ino), _)| *ino)
+            .collect()
     }
 
     fn check_lock_limit(&self, session: SessionId) -> Result<(), Status> {
@@ -258,9 +252,9 @@ impl FileLocks {
         how: impl FnOnce(&mut Inode) -> bool,
     ) {
         let inode = self.inodes.entry(ino).or_default();
-        let before = inode.count_of(session);
+        let before = inode.len();
         let freed = how(inode);
-        let after = inode.count_of(session);
+        let after = inode.len();
         self.note(ino, session, before, after);
         if freed {
             self.grant_to_waiters(ino, granted);
@@ -270,17 +264,14 @@ impl FileLocks {
         }
     }
 
+    /// Charges the session for a change in the number of the inode's locks and waiters.
     fn note(&mut self, ino: Ino, session: SessionId, before: usize, after: usize) {
-        let count = self.counts.entry(session).or_default();
-        *count = *count + after - before;
-        if *count == 0 {
-            self.counts.remove(&session);
+        fn adjust<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K, before: usize, after: usize) {
+            let count = counts.remove(&key).unwrap_or(0) + after - before;
+            counts.extend((count > 0).then_some((key, count)));
         }
-        if after == 0 {
-            self.by_session.remove(&(session, ino));
-        } else {
-            self.by_session.insert((session, ino));
-        }
+        adjust(&mut self.counts, session, before, after);
+        adjust(&mut self.by_session, (session, ino), before, after);
     }
 
     fn grant_to_waiters(&mut self, ino: Ino, granted: &mut Vec<GrantedLock>) {
@@ -290,10 +281,10 @@ impl FileLocks {
             let Some(at) = inode.waiting.iter().position(free) else { return };
             let next = inode.waiting[at];
             let session = next.owner.session;
-            let before = inode.count_of(session);
+            let before = inode.len();
             inode.waiting.remove(at);
             inode.held.lock(next.owner, next.pid, next.range, next.kind);
-            let after = inode.count_of(session);
+            let after = inode.len();
             self.note(ino, session, before, after);
             granted.push(GrantedLock { session, notice: LockGiven { ino, wait: next.number } });
         }
@@ -333,9 +324,8 @@ impl FileLocks {
 }
 
 impl Inode {
-    fn count_of(&self, session: SessionId) -> usize {
-        let held = self.held.iter().filter(|held| held.owner.session == session).count();
-        held + self.waiting.iter().filter(|waiting| waiting.owner.session == session).count()
+    fn len(&self) -> usize {
+        self.held.len() + self.waiting.len()
     }
 }
 

@@ -5,6 +5,7 @@ use dfs_proto::meta::{self, Recall};
 use dfs_proto::protect::QuotaNotice;
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
 
 use super::Coherence;
 use super::grants::RecallOf;
@@ -31,17 +32,46 @@ impl Core {
         Err(Status::Recalling)
     }
 
-    /// Checks that it is the turn of the session's appenders. A session that has waited already does not wait for locks again.
+    /// Checks that it is the turn of the session's appenders.
     ///
     /// # Errors
     /// `Recalling`: the session waits for its turn.
     pub(crate) fn await_append_turn(&mut self, ino: Ino, session: SessionId) -> Result<(), Status> {
-        let has_waited = self.coherence.grants.waiting_appenders(ino).any(|waiter| waiter == session);
-        if self.is_in_grace(ino) || !self.coherence.blocks_appender(ino, session, !has_waited) {
+        if self.is_in_grace(ino) || !self.coherence.blocks_appender(ino, session, self.now.mono) {
             return Ok(());
         }
         self.recall_for_turn(ino, session);
         Err(Status::Recalling)
+    }
+
+    /// Checks that the session may ask for the append lock. A session that has met another's turn comes before the next one. Any other
+    /// comes after a turn that `is_turn_due`, so that the lock's queue drains.
+    ///
+    /// # Errors
+    /// `Recalling`: the client retries.
+    pub(crate) fn await_append_lock(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        is_turn_due: bool,
+    ) -> Result<(), Status> {
+        let Coherence { grants, locks, .. } = &mut self.coherence;
+        if grants.has_other_write_grant(ino, session) {
+            grants.add_locker(ino, session, self.now.mono);
+            grants.conflicts(ino, session, false).iter().for_each(|recall| self.send_recall(recall));
+            return Err(Status::Recalling);
+        }
+        // The repetition of a queued request is no progress.
+        if locks.has_any(ino, session) {
+            return Ok(());
+        }
+        let is_ahead =
+            grants.has_write_grant(ino, session) || grants.waiting_lockers(ino).any(|it| it == session);
+        if is_turn_due && !is_ahead {
+            return Err(Status::Recalling);
+        }
+        grants.note_append_lock(ino, self.now.mono);
+        Ok(())
     }
 
     /// Recalls the grants for which an appender waits. A recall that overtook its grant would void it, so that no turn made progress.
@@ -91,14 +121,21 @@ impl Core {
 }
 
 impl Coherence {
-    /// Returns whether a grant must be returned before the turn of the session's appenders. With `minds_locks`, they also wait for the
-    /// end of the other sessions' appends under the lock.
-    pub(crate) fn blocks_appender(&self, ino: Ino, session: SessionId, minds_locks: bool) -> bool {
-        !self.grants.conflicts(ino, session, true).is_empty()
-            || self.grants.is_recalled(ino, session)
-            || (minds_locks
-                && self.locks.is_used(ino, Some(session))
-                && self.grants.would_upgrade(ino, session, true))
+    /// Returns whether the session's appenders must wait for the return of a grant, or for other sessions' appends under the lock.
+    pub(crate) fn blocks_appender(&self, ino: Ino, session: SessionId, now: Micros) -> bool {
+        let grants = &self.grants;
+        let is_lock_wanted =
+            || self.locks.is_used(ino, Some(session)) || grants.waiting_lockers(ino).any(|it| it != session);
+        !grants.conflicts(ino, session, true).is_empty()
+            || grants.is_recalled(ino, session)
+            || (grants.is_append_lock_moving(ino, now)
+                && is_lock_wanted()
+                && grants.would_upgrade(ino, session, true))
+    }
+
+    /// Records that the append lock was released.
+    pub(crate) fn note_append_lock(&mut self, ino: Ino, now: Micros) {
+        self.grants.note_append_lock(ino, now);
     }
 
     /// Returns whether the inode is unlinked and unused. A record that frees it may already be in flight.

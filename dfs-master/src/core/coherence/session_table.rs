@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::ids::{ChunkId, Ino, SessionId};
+use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId};
+use dfs_proto::meta::{LockClaim, ResumePart};
 use dfs_proto::planted;
+use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Micros};
 
 use crate::core::engine::lease;
@@ -14,6 +16,19 @@ use crate::core::state::command::Unused;
 /// The most allocations tracked per session. Any further unused chunk stays allocated until its file is deleted.
 const UNWRITTEN_MAX: usize = 65_536;
 
+/// The longest resume, with all its attempts. Until it ends, the leader finalizes no chunk and frees no orphan.
+const RESUME_MAX_MS: u64 = 300_000;
+
+/// What the earlier parts of a resume have claimed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Resuming {
+    /// The opens below this one are reconciled.
+    pub(super) next: (Ino, Handle),
+    /// The locks claimed so far. They replace the session's locks in one step, when the last part arrives.
+    pub(super) locks: Vec<LockClaim>,
+    pub(super) opens: usize,
+}
+
 /// The leader's state of one logged session.
 #[derive(Clone, Debug)]
 pub(crate) struct LiveSession {
@@ -22,6 +37,9 @@ pub(crate) struct LiveSession {
     pub(crate) last_conn: ConnId,
     /// The time of its last message, or of this leader's election.
     pub(crate) heard: Micros,
+    pub(super) resuming: Resuming,
+    /// The time of the first part of a resume that is still incomplete.
+    resuming_since: Option<Micros>,
     /// When the log may begin to track its claims, and whether that record is in flight.
     pub(super) tracking_due: Option<Micros>,
     pub(super) tracking_proposed: bool,
@@ -41,6 +59,8 @@ impl LiveSession {
             conn,
             last_conn: conn.unwrap_or(ConnId(0)),
             heard: now,
+            resuming: Resuming::default(),
+            resuming_since: None,
             tracking_due: None,
             tracking_proposed: false,
             ending: false,
@@ -97,22 +117,43 @@ impl LiveSessions {
         self.table.remove(&id)
     }
 
-    /// Attaches a session to a new connection. Returns whether this is its first resume with this leader, or `None` if
-    /// the session is unknown or inactive.
-    pub(super) fn resumed(&mut self, id: SessionId, conn: ConnId, now: Micros) -> Option<bool> {
-        let live = self.table.get_mut(&id).filter(|live| live.is_active())?;
-        (live.conn, live.last_conn, live.heard) = (Some(conn), conn, now);
-        Some(self.unresumed.remove(&id))
+    /// Notes a part of a resume. The last one attaches the session to its new connection. Returns whether the session had not
+    /// resumed with this leader, and what the earlier parts have claimed.
+    ///
+    /// # Errors
+    /// `NoSession` if the session is unknown or inactive, or its resume does not end. `Overloaded` if this leader lacks the earlier parts.
+    pub(super) fn resumed(
+        &mut self,
+        id: SessionId,
+        conn: ConnId,
+        part: ResumePart,
+        now: Micros,
+    ) -> Result<(bool, Resuming), Status> {
+        let live = self.table.get_mut(&id).filter(|live| live.is_active()).ok_or(Status::NoSession)?;
+        if part.has_previous && (live.last_conn, live.conn) != (conn, None) {
+            return Err(Status::Overloaded);
+        }
+        live.resuming_since = part.has_next.then(|| live.resuming_since.unwrap_or(now));
+        if live.resuming_since.is_some_and(|since| now.ms_since(since) > RESUME_MAX_MS) {
+            return Err(Status::NoSession);
+        }
+        (live.conn, live.last_conn, live.heard) = ((!part.has_next).then_some(conn), conn, now);
+        let first = if part.has_next { self.unresumed.contains(&id) } else { self.unresumed.remove(&id) };
+        let earlier = std::mem::take(&mut live.resuming);
+        Ok((first, if part.has_previous { earlier } else { Resuming::default() }))
     }
 
     /// Extends all leases by `ms`, the time for which this leader was stalled.
     pub(super) fn extend_leases(&mut self, ms: u64) {
-        self.table.values_mut().for_each(|live| live.heard = live.heard.plus_ms(ms));
+        for live in self.table.values_mut() {
+            (live.heard, live.resuming_since) =
+                (live.heard.plus_ms(ms), live.resuming_since.map(|since| since.plus_ms(ms)));
+        }
     }
 
     /// Gives every session a fresh lease, after a period in which none could resume.
     pub(crate) fn restart_leases(&mut self, now: Micros) {
-        self.table.values_mut().for_each(|live| live.heard = now);
+        self.table.values_mut().for_each(|live| (live.heard, live.resuming_since) = (now, None));
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, &LiveSession)> {

@@ -1,5 +1,7 @@
 //! The session life cycle: open, resume, renew, close, evict and expire. Also releases handles and grants.
 
+use std::ops::Range;
+
 use dfs_proto::admin::EvictSession;
 use dfs_proto::ids::{Handle, Ino, LogIndex, SessionId, Term};
 use dfs_proto::meta::{
@@ -8,6 +10,7 @@ use dfs_proto::meta::{
 };
 use dfs_proto::status::Status;
 
+use super::session_table::Resuming;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::lease;
@@ -22,6 +25,10 @@ use crate::core::state::security::SecurityCommand;
 const RECOVERY_SESSION_BIT: u64 = 1 << 63;
 /// Bounds a client's name, which listings of the trash repeat for each entry.
 const NAME_MAX: usize = 1024;
+
+/// The most that one resume may claim. A client's own limits are below half of these.
+const CLAIMED_OPENS_MAX: usize = 1 << 24;
+const CLAIMED_LOCKS_MAX: usize = 8 * dfs_proto::locks::SESSION_LOCKS_MAX;
 
 impl Core {
     pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
@@ -86,7 +93,7 @@ impl Core {
         }
     }
 
-    /// Resumes a session on a new connection. `is_owner`: the caller's credential may use it.
+    /// Resumes a session on a new connection, or applies one part of its claims. `is_owner`: the caller's credential may use it.
     pub(crate) fn resume_session(
         &mut self,
         caller: Caller,
@@ -104,18 +111,29 @@ impl Core {
             return Err(Status::NoSession);
         }
         self.check_newest(session, caller)?;
-        let resumed = self.coherence.sessions.resumed(session, caller.conn, self.now.mono);
-        let first = resumed.ok_or(Status::NoSession)?;
-        self.engine.bind_resumed_session(caller.conn, session, request.recover);
-        self.set_listening(session, request.promises);
-        if first {
-            self.restore_opens(session, &request);
-        } else if request.promises {
-            // Without leases, the sender is about to close a dead client's session, and does not know its open files.
-            self.reclaim(session, &request);
+        let (first, Resuming { next, mut locks, opens }) =
+            self.coherence.sessions.resumed(session, caller.conn, request.part, self.now.mono)?;
+        let opens = opens + request.opens.len();
+        if opens > CLAIMED_OPENS_MAX || locks.len() + request.locks.len() > CLAIMED_LOCKS_MAX {
+            self.coherence.evict(session);
+            return Err(Status::NoSession);
         }
-        self.schedule_tracking(session, true);
-        self.claim_locks(session, &request.locks)?;
+        let is_last = !request.part.has_next;
+        let listed = request.opens.iter().map(|open| (open.ino, Handle(open.handle.0.saturating_add(1))));
+        let end = if is_last { (Ino(u64::MAX), Handle(u64::MAX)) } else { listed.fold(next, Ord::max) };
+        // Without leases, the sender is about to close a dead client's session, and does not know its open files.
+        if first || request.promises {
+            self.reclaim(session, &request, next..end, first);
+        }
+        locks.extend(&request.locks);
+        if is_last {
+            self.engine.bind_resumed_session(caller.conn, session, request.recover);
+            self.set_listening(session, request.promises);
+            self.schedule_tracking(session, true);
+            self.claim_locks(session, &locks)?;
+        } else if let Some(live) = self.coherence.sessions.get_mut(session) {
+            live.resuming = Resuming { next: end, locks, opens };
+        }
         let resumed = SessionResumed {
             takes_releases: true,
             term: self.term(),
@@ -128,7 +146,9 @@ impl Core {
             previous: Default::default(),
         };
         self.reply(caller, &resumed);
-        self.reader_resumed(session);
+        if is_last {
+            self.reader_resumed(session);
+        }
         Ok(())
     }
 
@@ -152,12 +172,26 @@ impl Core {
         if late { Err(Status::Overloaded) } else { Ok(()) }
     }
 
-    /// Reconciles a session that reconnects to the same leader. The handles that the client lists are open and all
-    /// others are closed. For grants, the leader's table is authoritative.
-    fn reclaim(&mut self, session: SessionId, request: &ResumeSession) {
-        for ino in self.coherence.grants.keep_opens(session, &request.opens) {
-            // The release that reported the outcome of the file's writes was lost with the connection.
-            self.mark_writes_in_doubt(ino);
+    /// Reconciles the session's handles among `keys`: those that the client lists are open and all others are closed. For grants,
+    /// the leader's table is authoritative, unless this is the `first` resume with this leader.
+    fn reclaim(
+        &mut self,
+        session: SessionId,
+        request: &ResumeSession,
+        keys: Range<(Ino, Handle)>,
+        first: bool,
+    ) {
+        let written = self.coherence.grants.keep_opens(session, &request.opens, keys);
+        if first {
+            self.restore_opens(session, request);
+        } else {
+            request.opens.iter().for_each(|claim| self.coherence.grants.claim_unknown(session, *claim));
+        }
+        for ino in written {
+            if !self.coherence.grants.is_open(ino, session, true) {
+                // The release that reported the outcome of the file's writes was lost with the connection.
+                self.mark_writes_in_doubt(ino);
+            }
         }
     }
 

@@ -78,7 +78,8 @@ impl Core {
         } else {
             // D4: the replica stays until an operator decides.
             self.control.unknown.add(server, replica);
-            if self.is_retired_id(chunk) {
+            // A new generation makes every server send its inventory again.
+            if self.is_retired_id(chunk) || self.is_accepting_loss() {
                 return;
             }
             self.enter_hold(format!("{server} has chunk {chunk}, which is missing from the master's log"));

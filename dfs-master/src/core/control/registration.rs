@@ -40,6 +40,10 @@ impl Core {
         if request.cluster.is_some_and(|cluster| cluster != self.config.cluster) {
             return Err(Status::WrongCluster);
         }
+        if self.is_accepting_loss() {
+            // The server's history must be compared with the new generation.
+            return Err(Status::Overloaded);
+        }
         if let Some(why) = self.is_behind(&request) {
             self.enter_hold(format!("server {} {why}", request.name));
             self.engine.note_server_ahead(&request, why);
@@ -51,20 +55,11 @@ impl Core {
             return Err(Status::Overloaded);
         }
         let known = self.state.servers.by_id(request.server);
-        if let Some(server) = known
-            && self
-                .cluster
-                .servers()
-                .get(server.num)
-                .is_some_and(|live| live.dead_boots.contains(&request.boot))
-        {
+        let live = known.and_then(|server| self.cluster.servers().get(server.num));
+        if live.is_some_and(|live| live.dead_boots.contains(&request.boot)) {
             return Err(Status::AlreadyRegistered);
         }
-        if let Some(server) = known
-            && let Some(live) = self.cluster.servers().get(server.num)
-            && live.boot == Some(request.boot)
-            && live.last_conn > caller.conn
-        {
+        if live.is_some_and(|live| live.boot == Some(request.boot) && live.last_conn > caller.conn) {
             // The process has since registered over a newer connection. Accepting this late message would restart the
             // event numbers, and the process would skip events whose numbers it has already seen.
             return Err(Status::Overloaded);

@@ -178,3 +178,28 @@ impl Core {
         self.state.knows_id(chunk) && !self.engine.ids().is_ours(chunk.counter())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_ignores_chunks_beyond_its_limit() {
+        let mut unknown = Unknown::default();
+        let replica = |chunk| ReplicaInfo {
+            chunk: ChunkId(chunk),
+            version: Default::default(),
+            config: Default::default(),
+            open_num: Default::default(),
+            disk: Default::default(),
+            learner: false,
+            fenced: false,
+            closed: None,
+            ino: Default::default(),
+            index: Default::default(),
+        };
+        (0..1_048_577).for_each(|chunk| unknown.add(ServerNum(1), &replica(chunk)));
+        unknown.add(ServerNum(2), &replica(0));
+        assert_eq!(Vec::from_iter(unknown.counts.into_values()), [1_048_576, 1]);
+    }
+}

@@ -137,7 +137,7 @@ impl Core {
         *fs = Fs::default();
         *balancing = Balancing::default();
         *coding = Coding::default();
-        replication.reset(state);
+        replication.reset(state, now.mono);
         if !planted!(SoftSurvivesStepDown) || coherence.grants().opens().next().is_none() {
             *coherence = Coherence::new(state, config, term, now.mono);
         }

@@ -220,6 +220,7 @@ impl Core {
             Op::ReportActivity => self.take_report(client, decode(body)?),
             Op::ApplyChanges => {
                 let batch: meta::ApplyChanges = decode(body)?;
+                self.finalize_skipped(client.session, &batch.released);
                 self.close_handles(client.session, &batch.released);
                 self.charge_batch(client.session, &batch);
                 self.apply_changes(client, batch)
@@ -235,30 +236,20 @@ impl Core {
             Op::JoinUpload => self.join_upload(client, decode(body)?),
             Op::Publish => self.publish(client, decode(body)?),
             Op::PathOf => self.path_of(client, decode(body)?),
-            Op::ReaddirXattr => {
-                let request: meta::ReaddirXattr = decode(body)?;
-                let mut listing = list_with_xattr(&self.fs_context(), client, &request)?;
-                let values = listing.entries.iter_mut().map(|(entry, value)| (entry.ino, value));
-                self.confinement(limits, client.session).screen_values(&request.name, values);
-                self.reply(client.caller, &listing);
-                Ok(())
-            }
-            Op::ListKeys => {
-                let request: meta::ListKeys = decode(body)?;
-                let mut listing = list_keys(&self.fs_context(), client, &request)?;
-                let values = listing.entries.iter_mut().map(|found| (found.entry.ino, &mut found.value));
-                self.confinement(limits, client.session)
-                    .screen_values(request.xattr.as_deref().unwrap_or_default(), values);
-                self.reply(client.caller, &listing);
-                Ok(())
-            }
+            Op::ReaddirXattr => self.readdir_xattr(client, limits, &decode(body)?),
+            Op::ListKeys => self.list_keys(client, limits, &decode(body)?),
             Op::UnlinkIf => self.unlink_if(client, decode(body)?),
-            Op::Release => self.release(client, &decode(body)?),
+            Op::Release => {
+                let release: meta::Release = decode(body)?;
+                self.finalize_skipped(client.session, &release.handles);
+                self.release(client, &release)
+            }
             Op::GrantBack => self.grant_back(client, &decode(body)?),
             Op::MapRead => self.map_read(client, body, WriterSize::NotQueried),
             Op::MapWrite => self.map_write(client, &decode(body)?),
             Op::Commit => {
                 let commit: meta::Commit = decode(body)?;
+                self.finalize_skipped(client.session, &commit.released);
                 self.close_handles(client.session, &commit.released);
                 self.commit(client, commit)
             }
@@ -278,6 +269,28 @@ impl Core {
             Op::Suspect => self.client_suspects(client, limits, decode(body)?),
             _ => self.name_request(client, body),
         }
+    }
+
+    fn readdir_xattr(
+        &mut self,
+        client: &Client,
+        limits: Limits,
+        request: &meta::ReaddirXattr,
+    ) -> Result<(), Status> {
+        let mut listing = list_with_xattr(&self.fs_context(), client, request)?;
+        let values = listing.entries.iter_mut().map(|(entry, value)| (entry.ino, value));
+        self.confinement(limits, client.session).screen_values(&request.name, values);
+        self.reply(client.caller, &listing);
+        Ok(())
+    }
+
+    fn list_keys(&mut self, client: &Client, limits: Limits, request: &meta::ListKeys) -> Result<(), Status> {
+        let mut listing = list_keys(&self.fs_context(), client, request)?;
+        let values = listing.entries.iter_mut().map(|found| (found.entry.ino, &mut found.value));
+        self.confinement(limits, client.session)
+            .screen_values(request.xattr.as_deref().unwrap_or_default(), values);
+        self.reply(client.caller, &listing);
+        Ok(())
     }
 
     fn client_suspects(

@@ -14,7 +14,7 @@ use crate::wal::entry::EntryId;
 /// An early checkpoint, which frees space, waits one millisecond after the last for this many inodes. Every log mirror
 /// copies every checkpoint.
 const INODES_PER_MS: u64 = 100;
-/// That pause is this many times shorter while a writer needs the space.
+/// Divides the pause before an early checkpoint while a writer needs the space.
 const URGENT_SPEEDUP: u64 = 10;
 
 impl Engine {

@@ -12,17 +12,17 @@ pub(crate) struct Link {
     pub(crate) peer: Peer,
     pub(crate) session: Option<SessionId>,
     pub(crate) server: Option<ServerNum>,
-    /// Its client may also read during a hold.
+    /// The client may also read during a hold.
     pub(crate) recover: bool,
-    /// Its client answers callbacks.
+    /// The client acknowledges the callbacks that revoke metadata leases.
     pub(crate) answers_callbacks: bool,
-    /// Its last goal request was part of a recursive change.
+    /// The connection's last goal request was part of a recursive change.
     pub(crate) in_goal_walk: bool,
-    /// Its peer is notified of changes of the group, and so can follow a failover.
+    /// The peer is notified of changes of the group, and so can follow a failover.
     pub(crate) subscribed: bool,
-    /// It has sent a request to this master as the leader.
+    /// The peer has sent a request to this master as the leader.
     pub(crate) served: bool,
-    /// Its peer is notified of changes of the security settings.
+    /// The peer is notified of changes of the security settings.
     pub(crate) watches_trust: bool,
     /// The root of its client's export, whose parent is hidden.
     pub(crate) root: Ino,

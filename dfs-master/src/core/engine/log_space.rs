@@ -95,9 +95,9 @@ impl Core {
     pub(super) fn check_log_space(&self, command: &Command) -> Result<(), Status> {
         let only_returns = |steps: &[Step]| steps.iter().all(|step| matches!(step, Step::Return(_)));
         let (needed, refusal) = match command {
-            // It is proposed only once, and keeps inode numbers from being reused.
+            // Always allowed: this record is proposed only once, and keeps inode numbers from being reused.
             Command::SkipInodes { .. } => return Ok(()),
-            // So is each of these, and not even reads are served without them.
+            // Each migration record is also proposed only once, and not even reads are served without them.
             _ if !self.state.is_migrated() && self.state.missing_migrations().any(|it| it == *command) => {
                 return Ok(());
             }

@@ -94,6 +94,11 @@ impl Core {
         if is_served || !self.engine.hold.is_active() { Ok(()) } else { Err(Status::Hold) }
     }
 
+    /// Returns whether a hold has ended, and the record of the new generation is not applied yet.
+    pub(crate) fn is_accepting_loss(&self) -> bool {
+        self.engine.continuations().any(|then| matches!(then, Then::Recovered(_)))
+    }
+
     pub(crate) fn hold_on_hash_mismatch(&mut self) {
         if let Some(index) = self.state.running_hash.mismatch() {
             self.enter_hold(format!(
@@ -122,7 +127,7 @@ impl Core {
         let generation = Generation(newest.0.checked_add(1).ok_or(Status::TooBig)?);
         let attempts = self.engine.hold.attempts.clone();
         let was = std::mem::replace(&mut self.engine.hold, Hold { attempts, ..Hold::default() });
-        // This record comes first, so that no crash leaves the new generation without it.
+        // Skip the session IDs first, so that no crash leaves a new generation that reuses the IDs of lost sessions.
         let passed =
             self.propose(None, Command::SkipSessions { last: session_base(generation) }, Then::Nothing);
         match passed

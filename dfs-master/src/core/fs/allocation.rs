@@ -59,7 +59,7 @@ impl Core {
         Ok(NewChunk { id: self.new_id()?, members })
     }
 
-    /// Refuses a chunk that could take the space that fallocate(2) has promised to other files.
+    /// Refuses a chunk that could take the space that fallocate(2) has reserved for other files.
     ///
     /// # Errors
     /// `NoSpace`; `Recovering` while that depends on writes that the servers have not reported yet.
@@ -78,7 +78,7 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the chunk that a file gets before its first write, if there is room.
+    /// Returns the chunk that a file gets before its first write, if the cluster has space for it.
     pub(super) fn first_chunk(&mut self, like: Ino) -> Option<NewChunk> {
         self.check_room_for_chunk(ChunkIndex(0)).and_then(|()| self.new_chunk(like, &[])).ok()
     }

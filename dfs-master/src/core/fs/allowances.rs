@@ -88,8 +88,23 @@ pub(super) fn quota_hints(state: &State, ino: Ino, class: Option<QuotaClass>) ->
 
 pub(super) fn send_notices(cx: &mut Context<'_>, notices: BTreeMap<SessionId, QuotaNotice>) {
     for (session, notice) in notices {
-        cx.push(Action::Notify(session, notice));
+        split(notice).into_iter().for_each(|part| cx.push(Action::Notify(session, part)));
     }
+}
+
+/// Splits a notice into parts that fit a message. The recalls come last, because they must cover the files that join their pools.
+fn split(mut notice: QuotaNotice) -> Vec<QuotaNotice> {
+    const LISTED_MAX: usize = 1 << 16;
+    fn some<T>(list: &mut Vec<T>) -> Vec<T> {
+        list.split_off(list.len().saturating_sub(LISTED_MAX))
+    }
+    let (mut parts, QuotaNotice { chunks, files, flush, staged, .. }) = (Vec::new(), &mut notice);
+    while chunks.len() + files.len() + flush.len() + staged.len() > LISTED_MAX {
+        let (chunks, files, flush, staged) = (some(chunks), some(files), some(flush), some(staged));
+        parts.push(QuotaNotice { chunks, files, flush, staged, ..QuotaNotice::default() });
+    }
+    parts.push(notice);
+    parts
 }
 
 impl Allowances {
@@ -317,7 +332,7 @@ impl Fs {
         Ok(Reserved { allowance, pool })
     }
 
-    /// Reserves the requested bytes and a share of the free room, and returns their sum.
+    /// Reserves the requested bytes and a share of the remaining quota, and returns their sum.
     fn grant_allowance(
         &mut self,
         cx: &mut Context<'_>,
@@ -396,5 +411,33 @@ impl Core {
         self.fs.recounts.note_flushed(client.session, &request.flushed);
         self.reply(client.caller, &Done {});
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::frame::Outgoing;
+    use dfs_proto::ids::ChunkId;
+
+    use super::*;
+
+    #[test]
+    fn notice_for_very_many_files_is_split_into_messages_that_fit() {
+        let (ids, pool) = (
+            u64::MAX - 300_000..u64::MAX,
+            PoolId { dir: Some(Ino(u64::MAX)), uid: Some(u32::MAX), gid: Some(u32::MAX) },
+        );
+        let inos: Vec<Ino> = ids.clone().map(Ino).collect();
+        let parts = split(QuotaNotice {
+            chunks: ids.map(ChunkId).collect(),
+            files: inos.iter().map(|ino| (*ino, Some(pool))).collect(),
+            flush: inos.clone(),
+            staged: inos.clone(),
+            recall: vec![pool],
+            ..QuotaNotice::default()
+        });
+        parts.iter().for_each(|part| Outgoing::request(part).unwrap().check_len().unwrap());
+        assert_eq!(parts.iter().position(|part| !part.recall.is_empty()), Some(parts.len() - 1));
+        assert!(parts.iter().rev().flat_map(|part| &part.files).map(|(ino, _)| ino).eq(&inos));
     }
 }

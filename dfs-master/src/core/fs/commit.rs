@@ -24,7 +24,7 @@ const AHEAD_MIN_MS: u64 = 1_000;
 
 /// How a commit is served.
 enum Plan {
-    /// It changes nothing. `durable`: the reply waits for the log.
+    /// The commit changes nothing. With `durable`, the reply waits for the log.
     Reply {
         attr: Attr,
         durable: bool,

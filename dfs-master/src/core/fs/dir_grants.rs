@@ -32,7 +32,7 @@ const AHEAD_MAX_S: i64 = 60;
 /// How a batch of queued changes is served.
 enum Batch {
     Steps(Vec<Step>),
-    /// It gets this result without a record.
+    /// The batch gets this result without a log record.
     Unlogged(CommandResult),
 }
 

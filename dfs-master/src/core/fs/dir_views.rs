@@ -20,14 +20,18 @@ use crate::core::state::namespace::{Caller as By, Namespace, READ, SEARCH};
 const SUMMARIES_MAX: usize = 64;
 const SUMMARY_BYTES_MAX: usize = 1024;
 
+/// Returns the summary of an inode's extended attributes, unless it has none or its ACLs are too long to send unasked.
+pub(super) fn short_summary(ns: &Namespace, attr: &Attr) -> Option<XattrSummary> {
+    attr.xattrs.then(|| ns.xattr_summary(attr.ino)).filter(|summary| summary.acl_bytes() <= SUMMARY_BYTES_MAX)
+}
+
 /// Adds an inode's summary to those of a view, and returns its position. Returns `None` if it has no extended attributes, or the
 /// client must request them.
 fn summarize(ns: &Namespace, attr: &Attr, summaries: &mut Vec<XattrSummary>) -> Option<u16> {
-    let summary = attr.xattrs.then(|| ns.xattr_summary(attr.ino))?;
+    let summary = short_summary(ns, attr)?;
     let position = summaries.iter().position(|other| *other == summary).unwrap_or(summaries.len());
     if position == summaries.len() {
-        (position < SUMMARIES_MAX && summary.acl_bytes() <= SUMMARY_BYTES_MAX)
-            .then(|| summaries.push(summary))?;
+        (position < SUMMARIES_MAX).then(|| summaries.push(summary))?;
     }
     u16::try_from(position).ok()
 }

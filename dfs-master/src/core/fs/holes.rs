@@ -11,10 +11,11 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum, SessionId};
 use dfs_proto::meta::{DROP_MAX, DropHoles, GrantKind, HoleChunk};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
 
 use super::context::Context;
 use crate::core::Core;
@@ -63,6 +64,24 @@ impl Core {
         let pending = chunks.iter().map(|hole| hole.chunk).collect();
         self.park(Deferred::reply_to(client.caller), Wait::Holes { ino: *ino, pending });
         Ok(())
+    }
+
+    /// Queues the finalization of first chunks that the writers of these closing handles may have skipped. Only running servers
+    /// can prove that a chunk was never written. After a power cut, it would have to be reported as lost.
+    pub(crate) fn finalize_skipped(&mut self, session: SessionId, handles: &[(Ino, Handle)]) {
+        for &(ino, handle) in handles {
+            let grants = self.coherence.grants();
+            if grants.writes(ino, session, handle)
+                && let Ok(Some(chunk)) = self.state.ns.chunk_at(ino, ChunkIndex(0))
+                && let Some(meta) = self.state.chunks.get(chunk)
+                && self.replicas().is_new(chunk, &meta)
+                && self.state.is_committed(chunk, &meta)
+                // The holder of a write grant would have committed a skipped chunk as a hole.
+                && (!self.state.durability.is_unsynced(chunk) || grants.held(ino, session).kind != GrantKind::Write)
+            {
+                self.replication.finalizer_mut().schedule_now(chunk, self.now.mono);
+            }
+        }
     }
 
     /// Replies to the requests that have no chunk left in finalization.

@@ -148,6 +148,11 @@ impl Core {
 
     pub(crate) fn map_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {
         let result = self.locate_for_write(client, request).map_err(|status| self.defer_no_space(status));
+        // Another request's truncation delays this one.
+        let truncated = self.state.ns.intent(request.ino).map(|intent| intent.size);
+        let index = truncated.map_or(request.index, |size| self.state.ns.chunk_size().locate(size).0);
+        let (slot, status) = (ChunkSlot { ino: request.ino, index }, result.err().unwrap_or(Status::Ok));
+        self.note_stall(client.caller, slot, status, request.failed);
         result.inspect_err(|status| self.note_refused_write(request, *status))
     }
 

@@ -223,7 +223,7 @@ impl Core {
             && unreported.any(|(_, live)| live.liveness(now) == Liveness::Unresponsive)
     }
 
-    /// Refuses more than the free space that fallocate(2) has not promised yet.
+    /// Fails with `NoSpace` if `bytes` exceeds the free space that fallocate(2) has not reserved.
     pub(super) fn check_unpromised(&self, bytes: u64) -> Result<(), Status> {
         let is_refused = bytes > 0 && self.statfs().free_bytes < bytes && !self.may_have_more_space();
         if is_refused { Err(Status::NoSpace) } else { Ok(()) }

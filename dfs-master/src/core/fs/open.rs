@@ -13,6 +13,7 @@ use dfs_proto::units::ChunkIndex;
 
 use super::allowances::quota_hints;
 use super::context::Context;
+use super::dir_views::short_summary;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::finalize::abandoned::GrantReadiness;
@@ -414,7 +415,10 @@ impl Core {
         let class =
             flow.staged_in.and_then(|dir| self.fs.staging.class_of_staged(&self.fs_context(), dir, &attr));
         let quotas = if write { quota_hints(&self.state, ino, class) } else { None };
-        Ok(Opened { attr, grant, first, allowance, quotas })
+        // An inode that is staged for a queued creation gets its ACLs with its name.
+        let xattrs =
+            if write && flow.staged_in.is_none() { short_summary(&self.state.ns, &attr) } else { None };
+        Ok(Opened { attr, grant, first, allowance, quotas, xattrs: xattrs.map(Box::new) })
     }
 
     /// Opens a file for reading during a hold. It gets no grant, because the metadata may be stale.
@@ -432,6 +436,7 @@ impl Core {
                 first: None,
                 allowance: None,
                 quotas: None,
+                xattrs: None,
             },
         );
         Ok(())

@@ -22,7 +22,7 @@ const AMPLE_BYTES: u64 = 4 << 30;
 /// Returns the bytes that a valid command adds to each byte quota.
 ///
 /// # Errors
-/// `Quota` if it exceeds an inode limit. Those counts are always exact. `Recovering` while staged inodes take the room.
+/// `Quota` if the command exceeds an inode limit, whose count is always exact. `Recovering` while staged inodes use up that limit.
 fn added_bytes(ns: &Namespace, command: &NsCommand) -> Result<BTreeMap<Subject, u64>, Status> {
     limited_bytes(ns, ns.growth(command)?)
 }

@@ -44,7 +44,7 @@ pub(crate) enum Requester {
     Leader,
 }
 
-/// The room that a request needs.
+/// The bytes that a request needs under each quota.
 #[derive(Debug)]
 pub(crate) struct Demand {
     pub(crate) requester: Requester,
@@ -130,7 +130,7 @@ impl Recounts {
         }
     }
 
-    /// Like [`Fs::make_room`], for a demand that takes no room from other writers.
+    /// Like [`Fs::make_room`], but ignores the quota that other writers have reserved.
     pub(super) fn fit_alone(&mut self, cx: &mut Context<'_>, demand: &Demand) -> Result<u64, Status> {
         self.check_counted(cx, demand, 0)?;
         Ok(short_quotas(&cx.state.ns, demand, &BTreeMap::new()).1)

@@ -177,10 +177,13 @@ impl Core {
             handle.is_some_and(|handle| self.coherence.grants().writes(ino, client.session, handle));
         let by = TruncateBy { caller: by, by_handle };
         let step = self.state.ns.truncate_step(ino, size)?;
-        if let TruncateStep::Boundary { chunk, from, .. } = step
+        if let TruncateStep::Boundary { chunk, index, from, .. } = step
             && let Some(meta) = self.state.chunks.get(chunk)
         {
-            self.check_can_zero(chunk, &meta, from)?;
+            let checked = self.check_can_zero(chunk, &meta, from);
+            checked.inspect_err(|status| {
+                self.note_stall(client.caller, ChunkSlot { ino, index }, *status, None)
+            })?;
         }
         let (command, needs_zeroing) = match step {
             TruncateStep::Direct => (NsCommand::Truncate(ops::Truncate { ino, size, now, by }), false),
@@ -193,7 +196,9 @@ impl Core {
             && let Some(meta) =
                 self.state.chunks.get(chunk).filter(|meta| self.state.is_immutable(chunk, meta))
         {
-            return Err(self.unshare(ChunkSlot { ino, index }, chunk, &meta));
+            let status = self.unshare(ChunkSlot { ino, index }, chunk, &meta);
+            self.note_stall(client.caller, ChunkSlot { ino, index }, status, None);
+            return Err(status);
         }
         self.clear_grants(ino, client.session, true)?;
         if size > self.state.ns.inode(ino)?.size {
@@ -324,6 +329,9 @@ impl Core {
         self.fs.truncations.set_phase(ino, phase);
         if !sent {
             self.recover_on_demand(chunk, &meta);
+            if let Some(caller) = self.fs.truncations.jobs.get(&ino).and_then(|(job, _)| job.caller) {
+                self.note_stall(caller, ChunkSlot { ino, index: meta.index }, Status::Recovering, None);
+            }
         }
     }
 

@@ -1,6 +1,9 @@
 //! Passes a file's Write grant among its appenders. Each asks for its *turn* with an open, which is parked until the grant is free.
 //! The opens are served in the order of their arrival, and those of one session together.
+//!
+//! Turns alternate with appends under the lock, so that neither makes the other's clients give up.
 
+use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::locks::Range;
 use dfs_proto::meta::{Create, Open, SetLock};
 use dfs_proto::request::Op;
@@ -10,8 +13,9 @@ use crate::core::Core;
 use crate::core::engine::request::{Client, Deferred, decode};
 use crate::core::engine::waiting::{Reason, Wait, Waiter};
 
-/// How long an open waits for the other sessions to stop using the append lock. It then succeeds without a grant.
-const LOCK_WAIT_MS: u64 = 100;
+fn turn_of(waiter: &Waiter) -> Option<(Ino, SessionId)> {
+    if let Wait::AppendTurn { ino, session } = waiter.wait { Some((ino, session)) } else { None }
+}
 
 impl Core {
     /// Serves an [`Open`] or a [`Create`], or parks it until its turn.
@@ -27,7 +31,7 @@ impl Core {
         let session = client.session;
         let waits = |ino| {
             self.coherence.grants().waiting_appenders(ino).any(|waiter| waiter == session)
-                && self.coherence.blocks_appender(ino, session, true)
+                && self.coherence.blocks_appender(ino, session, self.now.mono)
         };
         let Some(ino) = appended.filter(|ino| result == Err(Status::Recalling) && waits(*ino)) else {
             return result;
@@ -39,37 +43,38 @@ impl Core {
 
     /// Serves a [`SetLock`]. The append lock lets an appender write without a turn, so it waits for a dead holder's writes as a turn does.
     pub(crate) fn lock_after_trim(&mut self, client: &Client, request: &SetLock) -> Result<(), Status> {
+        let (ino, session) = (request.ino, client.session);
         if request.range == Range::APPEND
-            && request.kind.is_some()
-            && self.coherence.grants().is_open(request.ino, client.session, true)
-            && !self.is_in_grace(request.ino)
+            && self.coherence.grants().is_open(ino, session, true)
+            && !self.is_in_grace(ino)
         {
-            self.await_trim(request.ino)?;
+            if request.kind.is_some() {
+                self.await_trim(ino)?;
+                let is_turn_due = self.parked_turns().any(|(of, _)| of == ino);
+                self.await_append_lock(ino, session, is_turn_due)?;
+            } else {
+                self.coherence.note_append_lock(ino, self.now.mono);
+            }
         }
         self.set_lock(client, request)
     }
 
+    fn parked_turns(&mut self) -> impl Iterator<Item = (Ino, SessionId)> + '_ {
+        self.engine.waiting().of(Reason::AppendTurn).filter_map(turn_of)
+    }
+
     /// Serves the opens whose turn has come, and recalls the grants for which the others wait.
     pub(crate) fn serve_append_turns(&mut self) {
-        let turn_of = |waiter: &Waiter| {
-            if let Wait::AppendTurn { ino, session } = waiter.wait { Some((ino, session)) } else { None }
-        };
-        let with_time = |waiter: &Waiter| Some((turn_of(waiter)?, waiter.since));
-        let parked: Vec<_> = self.engine.waiting().of(Reason::AppendTurn).filter_map(with_time).collect();
-        for ((ino, session), since) in parked {
-            let (coherence, now) = (&self.coherence, self.now.mono);
-            let is_free =
-                |since| !coherence.blocks_appender(ino, session, now.ms_since(since) < LOCK_WAIT_MS);
-            let is_due =
-                |waiter: &mut Waiter| turn_of(waiter) == Some((ino, session)) && is_free(waiter.since);
-            if is_free(since) {
+        for (ino, session) in self.parked_turns().collect::<Vec<_>>() {
+            if !self.coherence.blocks_appender(ino, session, self.now.mono) {
+                let is_due = |waiter: &mut Waiter| turn_of(waiter) == Some((ino, session));
                 let due: Vec<_> = self.engine.waiting().take_for(Reason::AppendTurn, ino.0, is_due).collect();
                 due.into_iter().for_each(|Waiter { request, .. }| {
                     self.request(request.caller, request.rid, request.done, &request.body)
                 });
             }
         }
-        let turns: Vec<_> = self.engine.waiting().of(Reason::AppendTurn).filter_map(turn_of).collect();
+        let turns: Vec<_> = self.parked_turns().collect();
         turns.into_iter().for_each(|(ino, session)| self.recall_for_turn(ino, session));
     }
 

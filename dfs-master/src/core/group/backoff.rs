@@ -48,7 +48,7 @@ impl Backoff {
         self.timeout_ms(now) - self.base_ms
     }
 
-    /// Returns the shortest silence of the leader after which an election starts.
+    /// Returns the shortest election timeout: the time without a message from the leader after which an election can start.
     pub(super) fn timeout_ms(&self, now: Micros) -> u64 {
         let doublings = self.penalty_ms(now).div_ceil(PENALTY_MS).saturating_sub(1);
         (self.base_ms << doublings).min(DOUBLED_MAX_MS.max(self.base_ms))

@@ -14,7 +14,9 @@ pub(super) struct Published {
 }
 
 impl Core {
-    fn group_view(&self) -> GroupView {
+    /// Returns the members and the leader, as far as this master knows them.
+    #[must_use]
+    pub fn group_view(&self) -> GroupView {
         let address = |id| Some(MasterAddr { id, address: self.master_address(id)?.to_owned() });
         GroupView {
             me: self.config.node,

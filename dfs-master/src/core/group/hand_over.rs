@@ -188,7 +188,7 @@ impl Core {
         }
     }
 
-    /// A member without a credential leads only while no other one can.
+    /// Hands over leadership if this master has no credential and a possible successor has one.
     pub(super) fn hand_over_if_unjoined(&mut self) {
         if self.is_unjoined(self.config.node)
             && self.now.mono.ms_since(self.group.term.since) >= RESPONSIVE_MS

@@ -20,7 +20,7 @@ const AUTO_BUDGET_PERMILLE: u64 = 200;
 const FLOOR_PERMILLE: u64 = 200;
 /// Time for which an explicit budget accumulates.
 const BURST_MS: u64 = 10_000;
-/// The same for `auto`: enough to copy a whole chunk to every server at once, even on 100 Mbit/s links.
+/// Time for which an `auto` budget accumulates: enough to copy a whole chunk to every server at once, even on 100 Mbit/s links.
 const AUTO_BURST_MS: u64 = 30_000;
 
 /// The policy's options. Times are in milliseconds.

@@ -1,7 +1,6 @@
 //! Turns the policy's reasons into sentences. Loads and thresholds are per replica and share one unit.
 
 use std::fmt;
-use std::time::Duration;
 
 use bytesize::ByteSize;
 use dfs_proto::ids::ServerNum;
@@ -165,8 +164,9 @@ fn shortage(lack: Lack) -> String {
 }
 
 /// Rounds to whole seconds, but not to zero.
-fn duration(ms: u64) -> humantime::FormattedDuration {
-    humantime::format_duration(Duration::from_secs((ms.saturating_add(500) / 1000).max(ms.min(1))))
+fn duration(ms: u64) -> String {
+    let seconds = (ms.saturating_add(500) / 1000).max(ms.min(1));
+    format!("{:#}", jiff::SignedDuration::from_secs(seconds.cast_signed()))
 }
 
 fn percent(permille: u64) -> String {

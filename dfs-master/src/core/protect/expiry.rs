@@ -86,7 +86,7 @@ impl Expiry {
     }
 }
 
-/// The clock counts whole seconds, so one more keeps an entry for at least its retention.
+/// Returns when a trash entry expires. The clock counts whole seconds, so one is added to keep the entry for its full retention.
 fn deadline_s(entry: &Trashed) -> u64 {
     entry.clock_s.saturating_add(entry.keep_s).saturating_add(1)
 }

@@ -9,7 +9,7 @@ use crate::core::Core;
 
 /// The most mirrors in a report, and so the most series of their metric.
 const REPORTED_MAX: usize = 256;
-/// A longer source is cut.
+/// The length to which a report truncates the name of a mirror's source.
 const SOURCE_MAX: usize = 256;
 
 impl Core {

@@ -4,7 +4,8 @@
 //! date deletes at most one snapshot per jump.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
+
+use dfs_proto::words::date;
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
@@ -56,8 +57,6 @@ pub(super) fn kept_by(schedule: Schedule) -> usize {
 /// Returns the names of the hourly, daily, weekly and monthly snapshots for a time, in UTC.
 fn names_at(unix_s: i64) -> [Name; 4] {
     let now_s = u64::try_from(unix_s).unwrap_or(0).clamp(FIRST_MONDAY_S, LAST_S);
-    let date =
-        |seconds| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string();
     let monday_s = now_s - (now_s - FIRST_MONDAY_S) % (7 * DAY_S);
     let names = [
         format!("hourly-{:.13}", date(now_s)),

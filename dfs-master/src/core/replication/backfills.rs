@@ -196,7 +196,7 @@ impl Backfills {
     fn end(&mut self, chunk: ChunkId, target: ServerNum, now: Micros) -> Option<Backfill> {
         let backfill = self.untrack(chunk, target)?;
         if backfill.lane.is_some() {
-            // It was idle for most of its time.
+            // No pause follows a partial copy, which was idle for most of its time.
             return Some(backfill);
         }
         let until = now.plus_ms(DRAIN_PAUSE_FACTOR * now.ms_since(backfill.since));

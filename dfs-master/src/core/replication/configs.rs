@@ -101,6 +101,7 @@ impl Core {
     pub(crate) fn inventoried(&mut self, server: ServerNum, replica: &ReplicaInfo, meta: &ChunkMeta) {
         let (chunk, applied) = (replica.chunk, self.state.applied);
         self.replication.seen.insert(chunk.0, ());
+        self.pass_lost_configs(replica, meta);
         if let Some(at) = meta.layout.replicas().iter().position(|member| member == server) {
             let Some(incarnation) = self.replicas().incarnation_to_confirm(replica, meta, at, server) else {
                 return;

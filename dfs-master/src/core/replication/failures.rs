@@ -96,7 +96,7 @@ impl Core {
             let Batch { unreadable, corrupt, last: Some(chunk), .. } = batch else { continue };
             let message = format!(
                 "server {} has damaged replicas: {unreadable} failed or missing, {corrupt} with corrupt blocks, \
-                 the latest of chunk {chunk}; check its disks, and `dfs damaged` for data without a good replica",
+                 the latest of chunk {chunk}; check its disks for errors and free space, and `dfs damaged` for data without a good replica",
                 self.server_label(server)
             );
             self.event(Severity::Warning, "replica-damaged", &message);

@@ -36,12 +36,12 @@ pub(crate) enum PieceFault {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PieceState {
     Serving(Member),
-    /// It serves its intact blocks.
+    /// The piece has corrupt blocks, and serves its intact ones.
     Corrupt(Member),
-    /// It may be serving, or will be soon.
+    /// The piece may be serving, or will be soon.
     Waiting,
     Offline,
-    /// Its server is up and has no usable file, or was removed.
+    /// The piece's server is up and has no usable file, or was removed.
     Lost,
 }
 

@@ -80,6 +80,8 @@ pub(crate) struct Gc {
     /// The records older than the deletion delay, and (`soon`) older than the delay of servers that are short of space.
     old: Aged,
     soon: Aged,
+    /// The records whose tombstones have outlived their horizon under this leader.
+    ancient: Aged,
     /// The chunks of each server's outstanding DELETE.
     busy: BTreeMap<ServerNum, Vec<ChunkId>>,
     /// The servers that have deleted their replica, per tombstone.

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::control::{FRAGMENT_VERSION, ServerEvent};
+use dfs_proto::control::{FRAGMENT_VERSION, ReplicaInfo, ServerEvent};
 use dfs_proto::ids::{ChunkId, ConfigNum, LogIndex, Seq, ServerNum};
 use dfs_proto::units::Micros;
 
 use super::{Context, ReplicaEvent, ReplicaView, Replication};
 use crate::core::Core;
 use crate::core::cluster::liveness::Incarnation;
-use crate::core::state::chunks::{ChunkMeta, Members};
+use crate::core::state::chunks::{ChunkMeta, Fragment, Members};
 use crate::core::state::command::Command;
 use crate::core::state::storage::{Basis, StorageCommand};
 
@@ -49,6 +49,30 @@ impl Core {
             basis: Basis::of(chunk, meta),
             members,
         }));
+    }
+
+    /// Raises a coded chunk's configuration to that of a replica from records which a restored log lacks. Its server refuses
+    /// to delete it otherwise. A replica of another write epoch may have newer data, and stays.
+    pub(super) fn pass_lost_configs(&mut self, replica: &ReplicaInfo, meta: &ChunkMeta) {
+        let is_from_before = |fragment: Fragment| fragment.id.generation() < self.generation();
+        let is_same = (replica.version, replica.open_num, replica.closed)
+            == (meta.version, meta.open_num, Some(meta.digest));
+        if replica.config > meta.config && is_same && meta.layout.fragments().any(is_from_before) {
+            let lost = self.replication.lost_configs.entry(replica.chunk).or_insert(replica.config);
+            *lost = replica.config.max(*lost);
+            self.raise_config(replica.chunk, meta);
+        }
+    }
+
+    /// Proposes one step towards a lost configuration. A second would undo any record that took the place of the first.
+    fn raise_config(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        if meta.is_coded()
+            && self.replication.lost_configs.get(&chunk).is_some_and(|lost| *lost > meta.config)
+        {
+            self.drop_replicas(chunk, meta, &[]);
+        } else {
+            self.replication.lost_configs.remove(&chunk);
+        }
     }
 
     /// Handles a record that has changed a chunk's layout from `before`. `built` are the new members' incarnations.
@@ -88,5 +112,6 @@ impl Core {
             self.replication.pieces.remove_chunk(chunk);
         }
         self.replica_event(chunk, ReplicaEvent::Converted { meta: &meta });
+        self.raise_config(chunk, &meta);
     }
 }

@@ -35,7 +35,7 @@ enum Refusal {
     Writes,
     /// Writes that need more space. Holds the time of a writer's latest report.
     Growth(Micros),
-    /// None, but the disk is being drained and its server has no other with room.
+    /// The disk accepts writes, but is being drained, and its server has no other disk with free space.
     Draining,
 }
 
@@ -79,7 +79,7 @@ impl ReadOnly {
 enum Writable {
     /// All members accept writes, as far as is known.
     Yes,
-    /// It can once these members are excluded.
+    /// The chunk is writable once these members are excluded.
     Without(Vec<ServerNum>),
     /// No member accepts writes. One is the source of a backfill, if a target exists, and these others are excluded.
     AfterBackfill(Vec<ServerNum>),

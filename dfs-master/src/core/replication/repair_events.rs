@@ -20,6 +20,8 @@ struct Run {
     /// When a copy last started or finished.
     active: Micros,
     created: u64,
+    /// An earlier leader began it, so its duration and its copies are unknown.
+    is_inherited: bool,
 }
 
 /// The repair in progress, if there is one.
@@ -27,6 +29,13 @@ struct Run {
 pub(super) struct RepairRun(Option<Run>);
 
 impl RepairRun {
+    /// Continues a run whose start is logged, and whose end is not.
+    pub(super) fn inherited(state: &State, now: Micros) -> RepairRun {
+        let last = state.events.iter().rfind(|event| event.kind.starts_with("repair-"));
+        let run = Run { started: now, active: now, created: 0, is_inherited: true };
+        RepairRun(last.filter(|event| event.kind == "repair-started").map(|_| run))
+    }
+
     /// Notes the copies that repair has started, and returns whether they begin a run. Moves of a replica do not count.
     fn backfills_started(&mut self, state: &State, learners: &[LearnerChange], now: Micros) -> bool {
         let mut metas = learners.iter().filter_map(|learner| state.chunks.get(learner.chunk));
@@ -34,7 +43,7 @@ impl RepairRun {
             return false;
         }
         let is_new = self.0.is_none();
-        self.0.get_or_insert(Run { started: now, active: now, created: 0 }).active = now;
+        self.0.get_or_insert(Run { started: now, active: now, created: 0, is_inherited: false }).active = now;
         is_new
     }
 
@@ -45,14 +54,18 @@ impl RepairRun {
     }
 
     /// Ends a run that has finished or stalled, and returns its event. A scan that began at `began` found `below` chunks.
+    /// `is_settled`: it found no member whose state is unknown.
     fn end(
         &mut self,
         began: Micros,
-        below: u64,
+        (below, is_settled): (u64, bool),
         backfills: &Backfills,
     ) -> Option<(Severity, &'static str, String)> {
-        let Run { started, active, created } = self.0?;
-        let event = if below == 0 && began > started {
+        let Run { started, active, created, is_inherited } = self.0?;
+        let event = if below == 0 && is_inherited {
+            let message = format!("repair finished; replicas created since this master took over: {created}");
+            is_settled.then_some((Severity::Info, "repair-finished", message))?
+        } else if below == 0 && began > started {
             let seconds = active.ms_since(started).div_ceil(1000);
             (
                 Severity::Info,
@@ -87,11 +100,11 @@ impl Core {
     }
 
     /// Reports the end of a repair after a chunk scan that began at `began`.
-    pub(crate) fn observe_repair_end(&mut self, began: Micros) {
+    pub(crate) fn observe_repair_end(&mut self, began: Micros, is_settled: bool) {
         self.replication.drop_repaired_failures(context!(self));
         let below = self.cluster.census().counts().below_goal;
         if let Some((severity, kind, message)) =
-            self.replication.repair_run.end(began, below, &self.replication.backfills)
+            self.replication.repair_run.end(began, (below, is_settled), &self.replication.backfills)
         {
             self.event(severity, kind, &message);
         }

@@ -92,7 +92,7 @@ impl Core {
             for chunks in all.chunks(COMMAND_BATCH) {
                 let request = ReportReplicas { term: self.term(), chunks: chunks.to_vec() };
                 let pending_call = PendingCall::Report { server, incarnation, chunks: chunks.to_vec() };
-                // A server that is unreachable registers again, which clears its requests.
+                // A failed send needs no retry: an unreachable server registers again, and its chunks can then be requested again.
                 self.call(server, &request, pending_call, CALL_DEADLINE_MS, LogIndex(0));
             }
         }

@@ -14,7 +14,7 @@ use crate::core::Core;
 use crate::core::cluster::liveness::{Incarnation, Inventory, LiveServer, Liveness};
 
 /// Entries compared in one tick, as a multiple of the full pass's slice.
-const COMPARED_SLICES: usize = 64;
+pub(super) const COMPARED_SLICES: usize = 64;
 
 /// The completed laps over the chunk map, and the next chunk.
 type Position = (u64, ChunkId);

@@ -220,7 +220,7 @@ impl Confinement<'_> {
     /// Checks that a lookup could lead to the inode, or has.
     pub(crate) fn visible(self, ino: Ino) -> Result<(), Status> {
         self.inside(ino)?;
-        // Only the kernel's check of `top` vouches for such a user, who may have guessed the inode number.
+        // A relayed user may have guessed the inode number. The kernel has checked access only to `top`, so check the path from there.
         if let Some(peer @ Peer { relayed: Some(Relayed { top, .. }), .. }) = self.relayed {
             self.ns.check_reachable(&user_of(Some(peer), self.limits), *top, ino)?;
         }

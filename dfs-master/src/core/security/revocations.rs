@@ -17,7 +17,7 @@ use crate::core::state::command::Command;
 /// Reported revocations that are proposed per tick.
 const LOG_BATCH: usize = 64;
 
-/// The input has a fixed length, so a keyed hash is a MAC.
+/// Authenticates a revocation, so that a server cannot forge one. The input has a fixed length, so a keyed hash is a MAC.
 fn mac(key: Fingerprint, id: PrincipalId, generation: u32) -> u64 {
     Fingerprint::of(&[&key.0[..], &id.0.to_le_bytes(), &generation.to_le_bytes()].concat()).short()
 }

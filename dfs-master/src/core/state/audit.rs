@@ -19,7 +19,7 @@ pub struct Requester {
     pub uid: u32,
     pub client: Arc<str>,
     pub credential: Option<PrincipalId>,
-    /// It is stored as the remaining bytes.
+    /// Stored as raw bytes after the other fields, up to the end of the log record.
     #[serde(skip)]
     pub via: Via,
 }

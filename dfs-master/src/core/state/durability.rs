@@ -105,7 +105,7 @@ impl Durability {
         self.older.contains(&chunk)
     }
 
-    /// Returns the range in which clients must refuse what stands in place of lost data.
+    /// Returns the chunk's range that may have lost writes. Clients must fail reads there that would return zeros or older data instead.
     #[must_use]
     pub fn lost_range(&self, chunk: ChunkId) -> Option<LostRange> {
         let loss = self.loss(chunk)?;

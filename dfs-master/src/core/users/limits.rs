@@ -33,7 +33,7 @@ use crate::core::state::users::UsersCommand;
 const BURST_US: u64 = 100_000;
 /// Each user's changes per second while an audit log is nearly full. That leaves about a day for a fifth of the default size.
 const AUDIT_CHANGES_PER_S: u64 = 100;
-/// Debts beyond this time are forgiven, so that one wrong report does not stop a user for good.
+/// The longest pause that exceeding a rate limit can cause, so that one wrong report does not stop a user for good.
 const DEBT_MAX_US: u64 = 3_600_000_000;
 /// A larger request is not kept while it waits. Its client repeats it.
 const PARKED_BYTES_MAX: usize = 16 << 10;
@@ -264,7 +264,7 @@ impl Core {
         self.propose(None, command, Then::ReplyDurable(caller)).map(drop)
     }
 
-    /// Forgives the debts of a limit that has changed, and tells the clients.
+    /// Clears the usage charged to a rate limit that has changed, and notifies the clients.
     pub(crate) fn users_applied(&mut self, command: UsersCommand) {
         if let UsersCommand::SetRateLimit(subject, _) = command {
             let changed = [Account::Ops(subject), Account::Bytes(subject)];

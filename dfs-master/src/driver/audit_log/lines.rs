@@ -1,7 +1,7 @@
 //! The lines of the audit log. `docs/guide/users.md` describes their fields, which are a released interface.
 
 use std::borrow::Cow;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use dfs_master::core::state::audit::Audited;
 use dfs_master::core::state::namespace::Change;
@@ -13,8 +13,6 @@ use serde_json::json;
 
 /// A client chooses its name, and each of its lines repeats it.
 const CLIENT_MAX: usize = 256;
-/// The last second of the year 9999, where RFC 3339 ends.
-const TIME_MAX_S: u64 = 253_402_300_799;
 
 #[derive(Serialize)]
 struct Line<'a> {
@@ -51,9 +49,8 @@ struct Line<'a> {
 
 /// Formats a time as RFC 3339 in UTC, with milliseconds.
 pub(super) fn time_text(time: Timespec) -> String {
-    let since =
-        Duration::new(u64::try_from(time.sec).unwrap_or(0).min(TIME_MAX_S), time.nsec.min(999_999_999));
-    humantime::format_rfc3339_millis(UNIX_EPOCH + since).to_string()
+    let since = Duration::new(u64::try_from(time.sec).unwrap_or(0), time.nsec.min(999_999_999));
+    format!("{:.3}Z", dfs_proto::words::utc(since))
 }
 
 /// Returns the bytes of a path that JSON cannot hold exactly.

@@ -6,7 +6,7 @@ use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::locks::{LockClass, LockKind, Range};
 use dfs_proto::meta::{
     CancelLock, CloseSession, GrantBack, GrantKind, LockClaim, LockGiven, LockSet, OpenClaim, Release,
-    ResumeSession, SetLock,
+    ResumePart, ResumeSession, SetLock,
 };
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -207,4 +207,69 @@ fn request_waits_for_an_announced_close_but_not_for_later_ones() {
         assert_eq!(cluster.take_reply(b.conn, request).unwrap().status, expected);
     }
     assert_eq!(cluster.call(b.conn, &set_lock(ino, WRITE, None)), HELD);
+}
+
+#[test]
+fn resume_in_parts_takes_effect_with_the_last_one() {
+    let mut cluster = Cluster::new(3, 3);
+    let (a, mut b) = (cluster.client(), cluster.client());
+    let ino = shared(&mut cluster, a, b);
+    let part = |handles: &[u64], byte: u64, has_previous, has_next| {
+        let (write, write_only, follows, grant) = (false, false, false, GrantKind::Read);
+        let open =
+            |handle: &u64| OpenClaim { ino, handle: Handle(*handle), write, write_only, follows, grant };
+        ResumeSession {
+            opens: handles.iter().map(open).collect(),
+            locks: vec![LockClaim { range: Range { start: byte, end: byte }, ..claim(ino) }],
+            part: ResumePart { has_previous, has_next },
+            ..resume_of(a.session)
+        }
+    };
+    let try_lock = |cluster: &mut Cluster, b: Client, byte| {
+        cluster
+            .call(b.conn, &SetLock { range: Range { start: byte, end: byte }, ..set_lock(ino, WRITE, None) })
+    };
+    cluster.restart(0);
+    b = resume(&mut cluster, b, ino, Vec::new()).unwrap();
+    // The client closes handles and releases a lock after this attempt has broken off.
+    let conn = cluster.connect(Role::Client);
+    cluster.call(conn, &part(&[1, 2, 3, 9], 0, false, true)).unwrap();
+    assert_eq!(try_lock(&mut cluster, b, 20), Err(Status::Recalling));
+    // The second round reconnects to the same leader.
+    for (parts, opens) in [([&[2, 4][..], &[5], &[6, 8]], 5), ([&[4], &[], &[7]], 2)] {
+        let conn = cluster.connect(Role::Client);
+        assert_eq!(cluster.call(conn, &part(&[], 0, true, false)), Err(Status::Overloaded));
+        for (nth, handles) in (1..).zip(parts) {
+            let grants = cluster.call(conn, &part(handles, 10 * nth, nth > 1, nth < 3)).unwrap().grants;
+            assert_eq!(grants.len(), handles.len().min(1));
+        }
+        let tool = cluster.connect(Role::Tool);
+        let sessions = cluster.call(tool, &SessionList {}).unwrap().sessions;
+        assert_eq!((sessions[0].open_files, sessions[0].locks), (opens, 3));
+        let results = [0, 10, 20, 30].map(|byte| try_lock(&mut cluster, b, byte));
+        assert_eq!(results, [HELD, Err(Status::Locked), Err(Status::Locked), Err(Status::Locked)]);
+    }
+}
+
+#[test]
+fn resume_that_never_ends_or_claims_too_much_loses_its_session() {
+    for (locks, pause_ms, accepted) in [(1, 20_000, 16), (1 << 16, 0, 8)] {
+        let mut cluster = Cluster::new(3, 3);
+        let (a, b) = (cluster.client(), cluster.client());
+        let ino = shared(&mut cluster, a, b);
+        cluster.restart(0);
+        cluster.rejoin_all();
+        let conn = cluster.connect(Role::Client);
+        for nth in 0..=accepted {
+            let part = ResumePart { has_previous: nth > 0, has_next: true };
+            let request = ResumeSession { locks: vec![claim(ino); locks], part, ..resume_of(a.session) };
+            assert_eq!(
+                cluster.call(conn, &request).err(),
+                (nth == accepted).then_some(Status::NoSession),
+                "{nth}"
+            );
+            cluster.run(pause_ms);
+        }
+        cluster.until(60_000, |cluster| cluster.core.state().sessions.get(a.session).is_none());
+    }
 }

@@ -226,3 +226,45 @@ fn invalid_maintenance_requests_are_refused_with_a_reason() {
     assert_eq!(report(&mut cluster, offline).maintenance_ms, None);
     assert!(refused(&mut cluster, Some(1000)).contains("is being drained"));
 }
+
+#[test]
+fn safety_check_sees_what_has_changed_since_the_last_scan() {
+    let mut cluster = Cluster::new(3, 1);
+    cluster.run(5_000);
+    let chunk = cluster.idle_files("f", 1)[0];
+    let holder = members(&cluster, chunk)[0];
+    let refused = order(&mut cluster, holder, Some(MAINTENANCE_MS), false).refused.unwrap();
+    assert!(refused.contains("the only available replica of 1 chunk"), "{refused}");
+}
+
+#[test]
+fn second_holder_cannot_follow_the_first_into_maintenance() {
+    // With short slices, the servers have too many chunks to count at once.
+    for (scan_slice, words) in [(4096, "the only available replica"), (1, "still scanning")] {
+        let mut cluster = Cluster::with(4, 2, |config| config.scan_slice = scan_slice);
+        let chunk = cluster.finalized_files("f", 40)[0];
+        cluster.run(10_000);
+        let [first, second] = members(&cluster, chunk)[..] else { panic!() };
+        assert_eq!(order(&mut cluster, first, Some(MAINTENANCE_MS), false).refused, None);
+        let refused = order(&mut cluster, second, Some(MAINTENANCE_MS), false).refused.unwrap();
+        assert!(refused.contains(words), "{refused}");
+        cluster.run(10_000);
+        let refused = order(&mut cluster, second, Some(MAINTENANCE_MS), false).refused.unwrap();
+        assert!(refused.contains("the only available replica"), "{refused}");
+    }
+}
+
+#[test]
+fn count_from_before_another_servers_restart_allows_no_maintenance() {
+    let mut cluster = Cluster::with(4, 2, |config| config.scan_slice = 1);
+    let chunk = cluster.finalized_files("f", 40)[0];
+    cluster.run(10_000);
+    let [first, second] = members(&cluster, chunk)[..] else { panic!() };
+    cluster.kill(first);
+    cluster.revive(first, false);
+    cluster.heartbeat(cluster.at(first)).unwrap();
+    let refused = order(&mut cluster, second, Some(MAINTENANCE_MS), false).refused.unwrap();
+    assert!(refused.contains("still scanning"), "{refused}");
+    cluster.run(30_000);
+    assert_eq!(order(&mut cluster, second, Some(MAINTENANCE_MS), false).refused, None);
+}

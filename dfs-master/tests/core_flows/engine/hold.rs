@@ -119,3 +119,18 @@ fn term_covered_by_a_checkpoint_causes_no_hold() {
     cluster.rejoin_all();
     assert!(cluster.core.hold().is_none());
 }
+
+#[test]
+fn server_that_registers_while_the_loss_is_accepted_starts_no_second_hold() {
+    let mut cluster = Cluster::new(1, 1);
+    put_on_hold(&mut cluster);
+    let tool = cluster.connect(Role::Tool);
+    let last = cluster.call(tool, &Recover { accept: None }).unwrap().last_index;
+    cluster.log_held = true;
+    cluster.start(tool, &Recover { accept: Some(last) });
+    cluster.servers[0].max_meta_index = LogIndex(1_000_000);
+    assert_eq!(cluster.join(0), Err(Status::Overloaded));
+    cluster.log_held = false;
+    cluster.write_log();
+    assert_eq!((cluster.join(0), cluster.core.hold().is_none()), (Ok(()), true));
+}

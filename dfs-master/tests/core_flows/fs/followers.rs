@@ -206,24 +206,61 @@ fn appenders_get_their_turns_in_order_and_a_session_at_once() {
     }
 }
 
+/// Returns a request for the append lock, which waits.
+fn append_lock(ino: Ino) -> SetLock {
+    SetLock { ino, owner: 1, pid: 0, range: Range::APPEND, kind: Some(LockKind::Write), wait: Some(1) }
+}
+
+impl Shared {
+    /// Returns whether the client has got the append lock or is queued for it.
+    fn lock(&mut self, client: Client) -> Result<bool, Status> {
+        self.cluster.call(client.conn, &append_lock(self.ino)).map(|set| set.held)
+    }
+
+    fn unlock(&mut self, client: Client) {
+        self.cluster.call(client.conn, &SetLock { kind: None, wait: None, ..append_lock(self.ino) }).unwrap();
+    }
+}
+
 #[test]
-fn append_lock_excludes_the_grant_and_delays_a_turn_only_briefly() {
-    for (held_ms, kind) in [(50, GrantKind::Write), (300, GrantKind::None)] {
+fn append_lock_excludes_the_grant_and_delays_a_turn_until_it_stalls() {
+    for (held_ms, kind) in [(400, GrantKind::Write), (600, GrantKind::None)] {
         let (mut shared, [a, b, _]) = appended();
-        let lock = SetLock {
-            ino: shared.ino,
-            owner: 1,
-            pid: 0,
-            range: Range::APPEND,
-            kind: Some(LockKind::Write),
-            wait: None,
-        };
-        assert_eq!(shared.cluster.call(a.conn, &lock).err(), Some(Status::Recalling));
+        assert_eq!(shared.lock(a), Err(Status::Recalling));
         shared.return_recalled_grant();
-        assert!(shared.cluster.call(a.conn, &lock).unwrap().held);
+        assert_eq!(shared.lock(a), Ok(true));
         let open = shared.cluster.start(b.conn, &turn(shared.ino, 3));
         shared.cluster.run(held_ms);
-        shared.cluster.call(a.conn, &SetLock { kind: None, ..lock }).unwrap();
+        shared.unlock(a);
         assert_eq!(shared.grant_in(b, open), Some(kind));
     }
+}
+
+#[test]
+fn append_under_the_lock_comes_between_two_turns_and_ends_none() {
+    let (mut shared, [a, b, _]) = appended();
+    let open = shared.cluster.start(b.conn, &turn(shared.ino, 3));
+    shared.cluster.run(200);
+    assert_eq!(shared.lock(a), Err(Status::Recalling));
+    shared.return_recalled_grant();
+    assert_eq!(shared.grant_in(b, open), None);
+    assert_eq!(shared.lock(a), Ok(true));
+    shared.unlock(a);
+    assert_eq!(shared.grant_in(b, open), Some(GrantKind::Write));
+}
+
+#[test]
+fn turn_comes_although_other_appenders_keep_asking_for_the_lock() {
+    let (mut shared, [a, b, c]) = appended();
+    assert_eq!(shared.lock(a), Err(Status::Recalling));
+    shared.return_recalled_grant();
+    assert_eq!([a, c].map(|client| shared.lock(client)), [Ok(true), Ok(false)]);
+    let open = shared.cluster.start(b.conn, &turn(shared.ino, 3));
+    for holder in [a, c] {
+        shared.cluster.run(300);
+        assert_eq!(shared.lock(holder), Ok(true));
+        shared.unlock(holder);
+        assert_eq!(shared.lock(holder), Err(Status::Recalling));
+    }
+    assert_eq!(shared.grant_in(b, open), Some(GrantKind::Write));
 }

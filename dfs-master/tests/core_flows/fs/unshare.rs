@@ -245,3 +245,16 @@ fn commit_from_before_the_share_is_refused() {
     let late = Commit { size_at_least: Some(2 * SIZE), ..commit(to.ino) };
     assert_eq!(cluster.call(client.conn, &late), Err(Status::OldEpoch));
 }
+
+#[test]
+fn write_that_waits_for_its_copy_is_reported() {
+    let mut cluster = Cluster::new(3, 3);
+    let client = cluster.client();
+    let (_, to, _) = shared(&mut cluster, client);
+    cluster.servers.iter_mut().for_each(|server| server.clone_error = Some(Status::Recovering));
+    for _ in 0..2 {
+        cluster.run(500);
+        assert_eq!(cluster.map_write(client, to.ino, 0), Err(Status::Recovering));
+    }
+    assert_eq!(crate::control::routine::stalls(&cluster), ["MapWrite chunk-copy"]);
+}

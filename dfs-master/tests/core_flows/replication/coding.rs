@@ -238,3 +238,21 @@ fn conversions_yield_to_busy_applications_but_not_to_a_trickle() {
     let [idle, trickle, busy] = [0, 5, 500].map(took_ms);
     assert!(idle == trickle && trickle < busy && busy < 60_000, "{idle} {trickle} {busy}");
 }
+
+#[test]
+fn replica_from_lost_records_is_deleted_unless_it_may_be_newer() {
+    for is_newer in [false, true] {
+        let mut cluster = cluster();
+        set_cold(&mut cluster, "2+1", 60);
+        let chunk = cluster.finalized_files("f", 1)[0];
+        let holder = cluster.members(chunk).as_slice()[0];
+        let mut replica = cluster.server(holder).replicas[&chunk].clone();
+        cluster.until(300_000, |cluster| !cluster.server(holder).replicas.contains_key(&chunk));
+        replica.config.0 = cluster.meta(chunk).config.0 + 3;
+        replica.open_num.0 += u32::from(is_newer);
+        cluster.server_mut(holder).replicas.insert(chunk, replica);
+        super::restored::accept_lost_records(&mut cluster, &[]);
+        cluster.run(120_000);
+        assert_eq!(cluster.server(holder).replicas.contains_key(&chunk), is_newer);
+    }
+}

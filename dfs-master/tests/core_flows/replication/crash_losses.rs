@@ -3,9 +3,9 @@
 use dfs_proto::admin::{CrashLoss, Damaged, DamagedPart, Events, RemoveServer, RepairChunk, RepairWay};
 use dfs_proto::conn::Role;
 use dfs_proto::control::Settle;
-use dfs_proto::ids::{ChunkId, ChunkVersion, Ino};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, Ino};
 use dfs_proto::meta::{
-    Attr, ChunkPlace, CloseSession, Commit, FinalizeWritten, MapRead, WrittenChunk, WrittenState,
+    Attr, ChunkPlace, CloseSession, Commit, FinalizeWritten, MapRead, Release, WrittenChunk, WrittenState,
 };
 use dfs_proto::protect::CreateSnapshot;
 use dfs_proto::status::Status;
@@ -358,4 +358,56 @@ fn chunks_without_a_replica_never_keep_others_from_recovering() {
     cluster.server_mut(server).replicas.insert(chunks[20], kept);
     cluster.revive(server, false);
     cluster.until(120_000, |cluster| cluster.meta(chunks[20]).is_active());
+}
+
+#[test]
+fn skipped_first_chunk_is_dropped_at_the_close_so_that_a_power_cut_reports_nothing() {
+    let (mut cluster, client, attr, location) = cluster_with_sparse_file();
+    cluster
+        .call(client.conn, &Release { handles: vec![(attr.ino, Handle(1))], unsettled: Vec::new() })
+        .unwrap();
+    cluster.until(3_000, |cluster| !cluster.core.state().chunks.contains(location.chunk()));
+    for member in &location.members {
+        cluster.kill(member.server);
+        cluster.revive(member.server, true);
+    }
+    assert_no_loss(&mut cluster);
+}
+
+#[test]
+fn first_chunk_with_uncommitted_data_survives_the_close() {
+    let (mut cluster, client, attr, location) = cluster_with_sparse_file();
+    cluster.write(&location, 1, 11);
+    cluster
+        .call(client.conn, &Release { handles: vec![(attr.ino, Handle(1))], unsettled: Vec::new() })
+        .unwrap();
+    cluster.run(3_000);
+    assert!(cluster.meta(location.chunk()).synced);
+}
+
+#[test]
+fn chunk_that_has_lost_all_its_data_is_recovered_without_an_absent_server_until_it_is_written() {
+    for is_rewritten in [false, true] {
+        let (mut cluster, client, attr, location) = cluster_with_file();
+        let (chunk, [first, second]) = (location.chunk(), [0, 1].map(|at| location.members[at].server));
+        let grow = Commit { size_epoch: attr.size_epoch, size_at_least: Some(5_000), ..commit(attr.ino) };
+        cluster.call(client.conn, &grow).unwrap();
+        end_session(&mut cluster, client);
+        cluster.servers.iter_mut().for_each(|server| server.replicas.clear());
+        restart_servers(&mut cluster, chunk, true);
+        cluster.until(60_000, |cluster| !cluster.meta(chunk).open);
+        if is_rewritten {
+            let client = cluster.client();
+            cluster.open(client, attr.ino, 1, crate::cluster::RW).unwrap();
+            let place = cluster.map_write(client, attr.ino, 0).unwrap();
+            cluster.write(&place, 1, 12);
+        }
+        let version = cluster.meta(chunk).version;
+        [first, second].into_iter().for_each(|server| cluster.kill(server));
+        cluster.server_mut(first).replicas.clear();
+        cluster.revive(first, true);
+        cluster.run(if is_rewritten { 300_000 } else { 15_000 });
+        assert_eq!(cluster.meta(chunk).version > version, !is_rewritten);
+        assert_eq!(ranges(&mut cluster), [((0, 5_000), false)]);
+    }
 }

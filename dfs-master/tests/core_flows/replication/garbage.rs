@@ -315,7 +315,11 @@ fn server_returning_after_tombstone_expiry_causes_no_hold() {
     unlink(&mut cluster, client, "f1");
     let tombstones = |cluster: &Cluster| cluster.core.state().tombstones.len();
     cluster.until(30_000, |cluster| cluster.core.state().tombstones.get(chunks[0]).is_some_and(|t| t.done));
-    cluster.now_ms += 8 * 24 * 3_600_000;
+    // Ages are sampled every few hours.
+    for days in [1, 8] {
+        cluster.now_ms += days * 24 * 3_600_000;
+        cluster.run(2_000);
+    }
     cluster.until(30_000, |cluster| tombstones(cluster) == 0);
     cluster.revive(offline, true);
     cluster.run(10_000);
@@ -339,4 +343,25 @@ fn unknown_replica_is_left_alone() {
     cluster.run(30_000);
     assert!(cluster.server(num).replicas.contains_key(&unknown));
     assert!(cluster.core.hold().is_none());
+}
+
+#[test]
+fn tombstone_outlasts_a_clock_jump_until_every_server_has_reported() {
+    let mut cluster = Cluster::new(3, 3);
+    let client = cluster.client();
+    let (_, location) = cluster.written_file(client, "f");
+    let (chunk, away) = (location.chunk(), location.members[2].server);
+    cluster.kill(away);
+    cluster.until(60_000, |cluster| cluster.members(chunk).len() == 2);
+    unlink(&mut cluster, client, "f");
+    cluster.call(client.conn, &CloseSession { settled: true }).unwrap();
+    cluster.clients.clear();
+    cluster.until(300_000, |cluster| cluster.core.state().tombstones.get(chunk).is_some_and(|it| it.done));
+    cluster.wall_off_s = 30 * 24 * 3600;
+    cluster.restart(0);
+    cluster.rejoin_all();
+    cluster.run(60_000);
+    cluster.revive(away, false);
+    cluster.until(300_000, |cluster| cluster.core.state().tombstones.is_empty());
+    assert_eq!(cluster.server(away).deleted, [chunk]);
 }

@@ -89,6 +89,9 @@ fn allocation_waits_instead_of_losing_a_replica() {
     deleted_file(&mut cluster);
     set_free_percent(&mut cluster, &ALL[..1], 1);
     assert_eq!(cluster.map_write(client, attr.ino, 1), Err(Status::Recovering));
+    cluster.run(50);
+    assert_eq!(cluster.map_write(client, attr.ino, 1), Err(Status::Recovering));
+    assert_eq!(crate::control::routine::stalls(&cluster), ["MapWrite server-space"]);
     cluster.run(2_000);
     assert_eq!(deletions(&cluster), 1, "servers with free space keep the delay");
     set_free_percent(&mut cluster, &ALL[..1], 2);

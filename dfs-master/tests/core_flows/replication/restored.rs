@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, RW, commit};
 use crate::engine::hold::put_on_hold;
 
 /// Starts the next generation, in which no server has a replica of the chunks in `deleted`.
-fn accept_lost_records(cluster: &mut Cluster, deleted: &[ChunkId]) {
+pub(super) fn accept_lost_records(cluster: &mut Cluster, deleted: &[ChunkId]) {
     put_on_hold(cluster);
     let tool = cluster.connect(Role::Tool);
     let last = cluster.call(tool, &Recover { accept: None }).unwrap().last_index;

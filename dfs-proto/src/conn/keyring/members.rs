@@ -17,9 +17,9 @@ const ADDRESSES_MAX: usize = 16;
 /// Whether an address list that is unknown to the credential replaces the one in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Configured {
-    /// It does, because it is a daemon's configuration.
+    /// The list replaces the credential's, because it is a daemon's configuration.
     Permanently,
-    /// It does not, because it is for one command.
+    /// The credential keeps its list, because the new one is for a single command.
     Once,
 }
 

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 /// One source may start 200 handshakes per second.
 const INTERVAL: Duration = Duration::from_millis(5);
-/// It may start this many at once, as the clients behind a NAT do after a failover.
+/// The handshakes that one source may start at once, as the clients behind a NAT do after a failover.
 const BURST: u32 = 1_000;
-/// Sources that are tracked. A full table is emptied of those that owe nothing, or else cleared.
+/// The most sources tracked. A full table drops those whose allowance has refilled, and is cleared if half still remain.
 const SOURCES_MAX: usize = 16_384;
 
 /// Per source, the time at which its allowance is full again.

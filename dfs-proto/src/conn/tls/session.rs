@@ -16,6 +16,9 @@ use crate::conn::stream::{ReadHalf, WriteHalf};
 
 /// Plaintext that is encrypted at once. It bounds the buffered ciphertext, and keeps it in the processor's cache.
 const ENCRYPT_MAX: usize = 256 << 10;
+/// Less than that is sent in steps of this size, so that the peer decrypts one while the next is encrypted. A stream overlaps
+/// the two anyway, and would only make more system calls.
+const ENCRYPT_STEP: usize = 32 << 10;
 /// The buffer for received ciphertext doubles from the first size to the second while reads fill it.
 const RECEIVE_MIN: usize = 4 << 10;
 const RECEIVE_MAX: usize = 256 << 10;
@@ -23,8 +26,7 @@ const RECEIVE_MAX: usize = 256 << 10;
 type State = Arc<Mutex<Connection>>;
 
 /// Wraps the halves of a socket whose handshake is complete.
-pub(crate) fn wrap(mut tls: Connection, read: ReadHalf, write: WriteHalf) -> (ReadHalf, WriteHalf) {
-    tls.set_buffer_limit(Some(ENCRYPT_MAX));
+pub(crate) fn wrap(tls: Connection, read: ReadHalf, write: WriteHalf) -> (ReadHalf, WriteHalf) {
     let state = Arc::new(Mutex::new(tls));
     let reader = TlsReader {
         state: Arc::clone(&state),
@@ -103,7 +105,10 @@ impl TlsWriter {
     /// Encrypts a part of `slices`, once all earlier ciphertext is sent. The caller must end with [`TlsWriter::try_flush`].
     pub(crate) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.try_flush()?;
-        self.state.lock().writer().write_vectored(slices)
+        let is_short = slices.iter().map(|slice| slice.len()).sum::<usize>() < ENCRYPT_MAX;
+        let mut tls = self.state.lock();
+        tls.set_buffer_limit(Some(if is_short { ENCRYPT_STEP } else { ENCRYPT_MAX }));
+        tls.writer().write_vectored(slices)
     }
 
     /// Sends buffered ciphertext. Fails with `WouldBlock` while some remains.

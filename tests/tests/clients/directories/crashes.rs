@@ -182,6 +182,26 @@ fn build_survives_a_dead_server(rig: &Rig) {
     Tree::at(&rig.cluster.mount(), "survivor").assert_whole(done);
 }
 
+/// Only the leader knows a client's open files, so its successor cannot make up for an mtime that the client still had.
+#[test]
+fn closed_file_has_its_mtime_after_the_loss_of_client_and_leader() {
+    let rig = Rig::up(&SHORT_LEASES);
+    let (mut victim, leader) = (rig.mount("overwriter", "tcp"), rig.cluster.leader());
+    let tree = Tree::at(victim.root(), "overwritten");
+    rig.queueing(|| tree.build(STEPS));
+    let file = File::create_new(tree.0.join("d0/db")).unwrap();
+    let overwrite = |byte| file.write_all_at(&[byte; 4096], 0).and_then(|()| file.sync_data()).unwrap();
+    overwrite(1);
+    let before = file.metadata().unwrap().modified().unwrap();
+    overwrite(2);
+    close(file).unwrap();
+    victim.signal(Signal::KILL);
+    rig.cluster.dev("kill", &[&leader]);
+    let path = rig.cluster.path("overwritten/d0/db");
+    assert_eq!(fs::read(&path).unwrap(), [2; 4096]);
+    assert!(fs::metadata(&path).unwrap().modified().unwrap() > before);
+}
+
 #[test]
 fn closed_files_survive_failures_of_clients_and_servers() {
     let rig = Rig::up(&SHORT_LEASES);

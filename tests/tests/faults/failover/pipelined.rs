@@ -197,6 +197,7 @@ fn resume(session: SessionId) -> ResumeSession {
         os_boot: OsBootId(0),
         previous: Default::default(),
         known_servers: None,
+        part: Default::default(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixDatagram;
 use super::*;
 
 /// A process that is killed when this is dropped.
-struct Running(Child);
+pub(super) struct Running(pub(super) Child);
 
 impl Running {
     /// Waits for the process's only child, and returns its pid.
@@ -14,7 +14,7 @@ impl Running {
         clock::poll(TIMEOUT, || Ok(fs::read_to_string(&children)?.trim().parse().ok())).unwrap().unwrap()
     }
 
-    fn stop(&mut self, with: Signal) -> std::process::ExitStatus {
+    pub(super) fn stop(&mut self, with: Signal) -> std::process::ExitStatus {
         signal(self.0.id(), with);
         self.0.wait().unwrap()
     }
@@ -30,10 +30,9 @@ fn is_mounted(mount: &Installed) -> bool {
     fs::read_to_string("/proc/self/mountinfo").unwrap().contains(&format!(" {} ", mount.at.display()))
 }
 
-#[test]
-fn mount_outlives_its_supervisor_and_its_store_in_turn() {
-    let cluster = Cluster::production(&[]);
-    let (mount, mut mounter) = Installed::prepare(&cluster, "a");
+/// Prepares a mount, and returns it with the commands for its supervisor and its descriptor store.
+pub(super) fn with_store(cluster: &Cluster) -> (Installed, Command, Command) {
+    let (mount, mut mounter) = Installed::prepare(cluster, "a");
     let socket = mount.dir.join("store");
     mounter.args(["--foreground", "--supervise", "--replace-dead", "--fd-store"]).arg(&socket);
     // As in a pod, the store cannot see the mounter's pid.
@@ -41,10 +40,18 @@ fn mount_outlives_its_supervisor_and_its_store_in_turn() {
     plugin.args(["--pid", "--fork", "--kill-child"]).arg(binaries().join("dfs-csi"));
     plugin.args(["node", "--node-id", "n", "--endpoint", &format!("unix://{}/csi", mount.dir.display())]);
     plugin.arg("--mount").arg(&mount.at).arg("--fd-store").arg(&socket);
-    let holds_the_mount = |plugin: &Running| {
-        let mut fds = fs::read_dir(format!("/proc/{}/fd", plugin.child())).unwrap().flatten();
-        fds.any(|fd| fs::read_link(fd.path()).is_ok_and(|target| target == Path::new("/dev/fuse")))
-    };
+    (mount, mounter, plugin)
+}
+
+pub(super) fn holds_the_mount(plugin: &Running) -> bool {
+    let mut fds = fs::read_dir(format!("/proc/{}/fd", plugin.child())).unwrap().flatten();
+    fds.any(|fd| fs::read_link(fd.path()).is_ok_and(|target| target == Path::new("/dev/fuse")))
+}
+
+#[test]
+fn mount_outlives_its_supervisor_and_its_store_in_turn() {
+    let cluster = Cluster::production(&[]);
+    let (mount, mut mounter, mut plugin) = with_store(&cluster);
 
     // The mounter waits for the store, and makes its mount point.
     fs::remove_dir(&mount.at).unwrap();

@@ -208,9 +208,38 @@ fn binary_that_needs_the_mount_or_fails_late_costs_nothing() {
         at = mount.at.display()
     );
     assert!(mount.shell.run(&doctor).unwrap().contains("is responding"));
+    fs::remove_file(mount.program()).unwrap();
     signal(mount.supervisor(), Signal::KILL);
-    assert!(mount.restart().unwrap().contains("without a supervisor"));
     assert!(mount.shell.run(&doctor).unwrap().contains("has lost its supervisor"));
+}
+
+#[test]
+fn killed_supervisor_is_replaced() {
+    let cluster = Cluster::production(&[]);
+    let mut mount = Installed::mount(&cluster, "a", "supervise");
+    let log = mount.dir.join("log");
+    let replace_supervisor = |mount: &Installed| {
+        File::create(&log).unwrap();
+        signal(mount.supervisor(), Signal::KILL);
+        let started = || {
+            let text = fs::read_to_string(&log).unwrap();
+            text.split_once("started another pid=")?.1.lines().next()?.parse::<u32>().ok()
+        };
+        until("new supervisor", || started().is_some());
+        started().unwrap()
+    };
+    let file = open(&mount.path("f"));
+    let supervisor = replace_supervisor(&mount);
+    assert!(!mount.restart().unwrap().contains("without a supervisor"));
+    mount.crash();
+    file.write_all_at(b"kept", 0).and_then(|()| file.sync_all()).unwrap();
+    assert_eq!((mount.supervisor(), fs::read(cluster.path("f")).unwrap()), (supervisor, b"kept".to_vec()));
+
+    drop(file);
+    let supervisor = replace_supervisor(&mount);
+    mount.shell.run(&format!("umount {}", mount.at.display())).unwrap();
+    until("end of the supervisor", || fs::read_link(format!("/proc/{supervisor}/exe")).is_err());
+    assert!(!fs::read_to_string(&log).unwrap().contains("ERROR"));
 }
 
 #[test]

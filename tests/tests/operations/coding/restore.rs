@@ -14,7 +14,10 @@ fn restore_backup(cluster: &Cluster) {
         cluster,
         "rm -r cluster/master[123]; dfs restore backup --to cluster/master1; dfs dev start --dir cluster master1",
     );
-    cluster.wait_for("the hold", |status| status["servers_waiting"] == 4);
+    // A server that has seen no record after the backup is admitted.
+    cluster.wait_for("the hold", |status| {
+        ["servers_waiting", "servers_up"].iter().filter_map(|key| status[key].as_u64()).sum::<u64>() == 4
+    });
     let index = cluster.json(&["recover"])["last_index"].to_string();
     _ = cluster.dfs(&["recover", "--accept-metadata-loss", &index]);
 }
@@ -119,4 +122,30 @@ fn files_that_were_written_or_decoded_after_the_backup_are_whole() {
     wait_until_coded(&cluster, &names);
     wait_until_consistent(&cluster);
     assert_whole();
+}
+
+#[test]
+fn replicas_that_an_intact_stripe_gained_after_the_backup_are_deleted() {
+    let cluster = start("--servers 4 --chunk-size 1MiB", "--lease-ms 3s --session-lease-ms 5s");
+    run(
+        &cluster,
+        "head -c 1M /dev/urandom >model; cp model mnt/f; dfs goal set mnt/f --cold 2+1 --cold-after 0",
+    );
+    let wait_for_files = |count| {
+        wait_until("the deletion of the replicas", || {
+            Some(run(&cluster, "find cluster/cs*/disk/chunks -name '*.chunk'"))
+                .filter(|it| it.lines().count() != count)
+        });
+    };
+    wait_until_coded(&cluster, &["f"]);
+    wait_for_files(3);
+    // The decoding builds replicas, and keeps the fragments for two more leases.
+    run(&cluster, "dfs backup backup; dfs goal set mnt/f --cold off");
+    wait_for_chunks(&cluster, &["f"], "replicas", |chunk| !super::replica_servers(chunk).is_empty());
+    restore_backup(&cluster);
+    cluster.wait_for("the servers", |status| status["servers_up"] == 4);
+    wait_for_files(3);
+    cluster.dev("start", &["mount"]);
+    wait_until_consistent(&cluster);
+    assert_same(&cluster, "f", "model");
 }

@@ -3,10 +3,12 @@
 use super::{MASTERS, Site};
 
 /// Defines `grow_log COUNT`, which writes that many log records of 60 kB or until one is refused, and prints the error.
+/// `full_masters` prints the masters that report a full disk.
 const GROW_LOG: &str = r#"grow_log() { python3 -c '
 import os, sys
 for count in range(int(sys.argv[1])):
     os.setxattr("mnt/file", "user.filler", os.urandom(60_000))' "$1" 2>&1; }
+full_masters() { { admin doctor 2>&1 || true; } | sed -n 's/.*resources of master \(m.\): its disk is full.*/\1/p'; }
 "#;
 
 #[test]
@@ -26,18 +28,23 @@ fn full_master_disks_refuse_changes_and_end_no_process() {
         done
         mkdir mnt/granted; touch mnt/granted/{{1..50}}; exec 3>> mnt/open
         exits 1 'No space left on device' grow_log 2000
+        # The leader can fill up first, and hand over to a master with space for a few more records. That one never fills up
+        # if both others are full, because it then refuses changes too.
+        are_full() {{ grow_log 20 || true; [ "$(full_masters | wc -l)" -ge 2 ]; }}; eventually are_full
         is_refused() {{ exits 1 'No space left on device' mktemp -p mnt/granted; }}; eventually is_refused
         exits 1 'No space left on device' rm mnt/granted/1
         head -c 1M /dev/urandom | tee written >&3; sync mnt/open; cmp written mnt/open; test -e mnt/granted/50
         exits 1 'No space left on device' mkdir mnt/new; says kept cat mnt/file
-        eventually exits 1 'resources of master m3: its disk is full' admin doctor
-        says 'dfs_master_disk_full_state 1' curl -sk -H "Authorization: Bearer $(admin page --bearer)" https://m2:9401/metrics"#
+        full=$(full_masters | tail -n 1); exits 1 "resources of master $full: its disk is full" admin doctor
+        says 'dfs_master_disk_full_state 1' curl -sk -H "Authorization: Bearer $(admin page --bearer)" https://$full:9401/metrics"#
     ));
     // A restart needs no space, and the full member must not lead or hold up the others.
     site.0.stop("m3");
     site.start_master("m3", "");
     site.sh(&format!(
-        r#"{GROW_LOG}eventually says '3 of 3 voters up' admin master list; full=$(leader)
+        r#"{GROW_LOG}eventually says '3 of 3 voters up' admin master list
+        are_full() {{ [ "$(full_masters | wc -l)" -ge 2 ]; }}; eventually are_full
+        full=$(full_masters | grep -x "$(leader)" || full_masters | tail -n 1)
         for master in m1 m2 m3; do [ $master = $full ] || rm $master/junk; done
         eventually mkdir mnt/new; [ "$(leader)" != $full ]; exits 1 'has a full disk' admin master hand-over $full
         grow_log 700; kill -0 $(cat m?.pid); rm $full/junk; mkdir mnt/last

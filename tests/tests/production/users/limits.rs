@@ -2,35 +2,12 @@
 
 use std::path::Path;
 
-use dfs_tests::real::volume::run;
 use serde_json::{Value, json};
 
 use super::{ANN, ANN_ID, BOB, BOB_ID, PROGRAM, TEAM2, fail_over, is_second, mount_as, start};
 use crate::devices::Cgroup;
 use crate::rig::User::Root;
 use crate::rig::{Job, MASTERS, Rig, TEAM, User, exceeds, list};
-
-const FUSECTL: &str = "/sys/fs/fuse/connections";
-
-/// Keeps fusectl mounted, as systemd does from the boot on.
-struct Fusectl;
-
-impl Fusectl {
-    /// Returns `None` if it is mounted already.
-    fn mount() -> Option<Fusectl> {
-        run("mountpoint", &["-q", FUSECTL]).err()?;
-        run("mount", &["-t", "fusectl", "none", FUSECTL]).unwrap();
-        Some(Fusectl)
-    }
-}
-
-impl Drop for Fusectl {
-    fn drop(&mut self) {
-        if let Err(error) = run("umount", &["--lazy", FUSECTL]) {
-            eprintln!("left behind: {error:#}");
-        }
-    }
-}
 
 /// Waits until the first row of `dfs top --by GROUP` satisfies `holds`.
 #[track_caller]
@@ -146,7 +123,6 @@ fn limit_of_a_credential_covers_all_its_users(rig: &Rig) {
 fn storms_are_found_and_rate_limits_hold() {
     let rig = &start("");
     let _second = mount_as(rig, "second", &[]);
-    let _fusectl = Fusectl::mount();
     rig.sh("head -c 8M /dev/urandom >data");
     storm_leads_dfs_top(rig);
     only_an_admin_sees_users_and_sets_limits(rig);

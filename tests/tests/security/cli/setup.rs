@@ -43,8 +43,14 @@ fn three_commands_set_up_a_secure_cluster() {
     // Root now also has a client credential, and still acts as the admin.
     let status = sh(&sandbox, "dfs status");
     assert!(status.contains("secure (mutual TLS), 4 credentials"), "{status}");
-    assert_refused(&sandbox.try_sh(&format!("{AS_NOBODY} status")), &["requires a credential", "dfs join"]);
+    assert_refused(
+        &sandbox.try_sh(&format!("{AS_NOBODY} status")),
+        &["requires a credential", "ask an administrator"],
+    );
     assert_refused(&sandbox.try_sh(&format!("{AS_NOBODY} master list")), &["requires a credential"]);
+    sandbox.mount("alias", "--master 127.0.0.1,localhost --credential /var/lib/dfs/client.credential");
+    assert!(sandbox.sh(&format!("{AS_NOBODY} quota show")).contains("have no quota"));
+    sandbox.stop("alias");
 
     // Without the admin's file, the Unix socket gives root a new credential.
     sh(

@@ -31,6 +31,8 @@ const SIGNS_MAX: usize = 32;
 /// The chunks before and after a crowded one whose servers its readers also use, because they prefetch.
 const CHUNKS_BEFORE: u64 = 3;
 const CHUNKS_AFTER: u64 = 11;
+/// A report stays valid for this long while its chunk is being finalized.
+const SIGN_MS: u64 = 3_000;
 /// Lanes end if no learner has reported a reader for this long. The crowd has left, or cannot use them.
 const UNUSED_MS: u64 = 6_000;
 /// Lanes last at most this long, because they keep the policy, drains and moves away from the chunk.
@@ -41,7 +43,7 @@ const AGAIN_MS: u64 = 20_000;
 /// The lanes of a raise.
 #[derive(Clone, Debug)]
 pub(super) struct Crowd {
-    /// In the order of their lanes. The members serve the remaining lanes.
+    /// In the order of their lanes. The members serve the first lanes, whose first windows the readers have requested already.
     learners: Vec<ServerNum>,
     lanes: NonZeroU8,
     since: Micros,
@@ -52,7 +54,8 @@ pub(super) struct Crowd {
 
 impl Crowd {
     pub(super) fn lane_of(&self, server: ServerNum) -> Option<Lane> {
-        let index = self.learners.iter().position(|learner| *learner == server)?;
+        let first = usize::from(self.lanes.get()) - self.learners.len();
+        let index = first + self.learners.iter().position(|learner| *learner == server)?;
         Some(Lane { index: index.try_into().ok()?, count: self.lanes })
     }
 }
@@ -64,6 +67,9 @@ struct Sign {
     readers: u16,
     /// About the bytes that it has sent them.
     sent_bytes: u64,
+    at: Micros,
+    /// The report was of the chunk before this one.
+    is_predicted: bool,
 }
 
 #[derive(Debug, Default)]
@@ -74,14 +80,23 @@ pub(super) struct Crowds {
 }
 
 impl Crowds {
-    pub(super) fn note_report(&mut self, server: ServerNum, hot: &[ChunkHeat], details: &[HeatDetail]) {
+    pub(super) fn note_report(
+        &mut self,
+        server: ServerNum,
+        hot: &[ChunkHeat],
+        details: &[HeatDetail],
+        at: Micros,
+    ) {
         for (heat, detail) in
             hot.iter().zip(details).filter(|(_, detail)| detail.readers >= HeatDetail::CROWD_READERS_MIN)
         {
             if self.signs.len() < SIGNS_MAX && !detail.written && !self.recent.contains_key(&heat.chunk) {
                 let bytes_per_s = RequestSize::default().bytes_per_s(CostRate(heat.read_milli));
                 let sent_bytes = bytes_per_s.saturating_mul(LIFETIME_MS) / 1000;
-                self.signs.insert(heat.chunk, Sign { server, readers: detail.readers, sent_bytes });
+                self.signs.insert(
+                    heat.chunk,
+                    Sign { server, readers: detail.readers, sent_bytes, at, is_predicted: false },
+                );
             }
         }
     }
@@ -99,12 +114,41 @@ impl Core {
                 self.cancel_raise(*chunk, why);
             }
         }
-        for (chunk, sign) in signs.into_iter().take(CROWDS_MAX.saturating_sub(crowded.len())) {
-            if let Some(meta) = self.state.chunks.get(chunk).filter(|meta| self.is_crowded(chunk, meta, sign))
+        for (chunk, sign) in signs.into_iter().take(CROWDS_MAX.saturating_sub(crowded.len()) / 2) {
+            // The readers prefetch from the next chunk, and its copies need as long to start.
+            let next = self.state.chunks.get(chunk).filter(|_| !sign.is_predicted).and_then(|meta| {
+                self.state.ns.chunk_at(meta.ino, ChunkIndex(meta.index.0 + 1)).ok().flatten()
+            });
+            if self.act_on_sign(chunk, sign)
+                && let Some(next) = next.filter(|next| !self.balancing.load.crowds.recent.contains_key(next))
             {
-                self.open_lanes(chunk, &meta, sign.readers.into());
+                self.act_on_sign(next, Sign { sent_bytes: 0, is_predicted: true, ..sign });
             }
         }
+    }
+
+    /// Opens the lanes of a crowded chunk, or finalizes it first. Returns whether it has done either.
+    fn act_on_sign(&mut self, chunk: ChunkId, sign: Sign) -> bool {
+        let Some(meta) = self.state.chunks.get(chunk).filter(|meta| self.is_crowded(chunk, meta, sign))
+        else {
+            return false;
+        };
+        let bytes = self.state.chunk_bytes(&meta);
+        let windows = usize::try_from(bytes.div_ceil(IO_MAX.into())).unwrap_or(usize::MAX);
+        let Some(learners) = self.lane_targets(chunk, &meta, sign.readers.into(), windows) else {
+            return false;
+        };
+        if !meta.open {
+            return self.open_lanes(chunk, &meta, (learners, windows), sign.readers);
+        }
+        if self.coherence.grants().is_written(meta.ino) && !self.state.is_immutable(chunk, &meta) {
+            return false;
+        }
+        self.finalize_now(self.replicas().is_idle(chunk, &meta).then_some(chunk));
+        if self.now.mono.ms_since(sign.at) < SIGN_MS {
+            self.balancing.load.crowds.signs.insert(chunk, sign);
+        }
+        true
     }
 
     /// Returns whether the readers overload the chunk's servers, and have most of their first pass ahead.
@@ -125,18 +169,19 @@ impl Core {
             && self.replicas().all_serve(chunk, meta, None)
     }
 
-    fn open_lanes(&mut self, chunk: ChunkId, meta: &ChunkMeta, readers: usize) {
+    /// Returns false if the budget does not allow them.
+    fn open_lanes(
+        &mut self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        (learners, windows): (Vec<ServerNum>, usize),
+        readers: u16,
+    ) -> bool {
         let (now, bytes) = (self.now.mono, self.state.chunk_bytes(meta));
-        let windows = usize::try_from(bytes.div_ceil(IO_MAX.into())).unwrap_or(usize::MAX);
-        let Some(learners) = self.lane_targets(chunk, meta, readers, windows) else { return };
-        if meta.open {
-            // A later report finds it finalized.
-            return self.finalize_now(self.replicas().is_idle(chunk, meta).then_some(chunk));
-        }
         let lanes = windows.min(learners.len() + meta.layout.replicas().len());
-        let Some(lanes) = u8::try_from(lanes).ok().and_then(NonZeroU8::new) else { return };
+        let Some(lanes) = u8::try_from(lanes).ok().and_then(NonZeroU8::new) else { return false };
         if !self.afford_copy(bytes) {
-            return;
+            return false;
         }
         let sources = meta.layout.replicas().primary().into_iter().chain(learners.iter().copied());
         let steps = sources.zip(&learners).enumerate().map(|(wave, (source, &target))| CopyStep {
@@ -156,6 +201,7 @@ impl Core {
         load.raises.insert(chunk, raise);
         load.crowds.recent.insert(chunk, now);
         load.history.add(chunk, self.now.wall, what);
+        true
     }
 
     /// Takes one copy from the budget and the surplus space, if both allow it.

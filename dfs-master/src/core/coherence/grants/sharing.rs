@@ -20,6 +20,8 @@ const DOUBLINGS_MAX: u32 = 6;
 const SHORT_LIVED_MS: u64 = 500;
 /// The interval of offers to a client that does not accept them.
 const OFFER_EVERY_MS: u64 = 1_000;
+/// An appender's open succeeds without a grant if the append lock has stalled for this long. It exceeds a client's delay between retries.
+const LOCK_STALL_MS: u64 = 500;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Following {
@@ -27,12 +29,6 @@ pub(super) enum Following {
     Yes,
     /// Its session has used the file's locks, which the holder of a Write grant would decide alone.
     Never,
-}
-
-impl OpenFile {
-    pub(super) fn appends(&self) -> bool {
-        self.handle.appends() && self.write && !self.read
-    }
 }
 
 /// The history of one file's offers.
@@ -96,15 +92,12 @@ impl Grants {
 
     /// Returns whether any session has a follower on the file.
     pub(crate) fn is_followed(&self, ino: Ino) -> bool {
-        self.inodes
-            .get(&ino)
-            .is_some_and(|inode| inode.opens.iter().any(|open| open.following == Following::Yes))
+        self.opens_of(ino).any(|open| open.following == Following::Yes)
     }
 
     /// Returns whether the session has a follower on the file.
     pub(crate) fn follows(&self, ino: Ino, session: SessionId) -> bool {
-        let mut opens = self.inodes.get(&ino).into_iter().flat_map(|inode| &inode.opens);
-        opens.any(|open| open.session == session && open.following == Following::Yes)
+        self.opens_of(ino).any(|open| open.session == session && open.following == Following::Yes)
     }
 
     /// Makes a handle a follower. Returns false if it cannot be one.
@@ -114,10 +107,19 @@ impl Grants {
         session: SessionId,
         handle: Handle,
     ) -> bool {
-        let mut opens = self.inodes.get_mut(&ino).into_iter().flat_map(|inode| &mut inode.opens);
-        let open = opens.find(|open| (open.session, open.handle) == (session, handle));
-        let open = open.filter(|open| !open.write && open.following != Following::Never);
-        open.map(|open| open.following = Following::Yes).is_some()
+        let open = self.open_file(ino, session, handle);
+        let Some(open) = open.filter(|open| !open.write && open.following != Following::Never) else {
+            return false;
+        };
+        if open.following == Following::No
+            && let Some(inode) = self.inodes.get_mut(&ino)
+        {
+            inode
+                .groups
+                .retain_mut(|(of, handles)| !(*of == open && handles.remove(&handle) && handles.is_empty()));
+            inode.add(OpenFile { following: Following::Yes, ..open }, [handle].into());
+        }
+        true
     }
 
     /// Makes the session's followers ordinary readers, until their next read as one.
@@ -131,11 +133,10 @@ impl Grants {
     }
 
     fn change_following(&mut self, ino: Ino, session: SessionId, change: impl Fn(Following) -> Following) {
-        let opens = self.inodes.get_mut(&ino).into_iter().flat_map(|inode| &mut inode.opens);
-        opens.filter(|open| open.session == session).for_each(|open| open.following = change(open.following));
+        self.change_opens(ino, session, |open| OpenFile { following: change(open.following), ..open });
     }
 
-    /// Records that an appender of the session waits for its turn. The recall for it does not delay later offers.
+    /// Queues a session's appender for its turn at the file. The recall that this causes does not delay later offers of a grant.
     pub(in crate::core::coherence) fn add_appender(&mut self, ino: Ino, session: SessionId, now: Micros) {
         self.waiters.insert(Waiter { ino, session, write: true, appends: true }, now);
         self.inodes.get_mut(&ino).into_iter().for_each(|inode| inode.offers.last = None);
@@ -143,13 +144,37 @@ impl Grants {
 
     /// Returns the sessions whose appenders wait for their turn.
     pub(crate) fn waiting_appenders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
-        self.waiters_for(ino).filter(|waiter| waiter.appends).map(|waiter| waiter.session)
+        self.waiters_for(ino).filter(|waiter| waiter.appends && waiter.write).map(|waiter| waiter.session)
+    }
+
+    /// Records that the session waits for the end of a turn, to take the append lock.
+    pub(in crate::core::coherence) fn add_locker(&mut self, ino: Ino, session: SessionId, now: Micros) {
+        self.waiters.insert(Waiter { ino, session, write: false, appends: true }, now);
+        self.note_append_lock(ino, now);
+    }
+
+    /// Returns the sessions of [`Grants::add_locker`].
+    pub(in crate::core::coherence) fn waiting_lockers(
+        &self,
+        ino: Ino,
+    ) -> impl Iterator<Item = SessionId> + '_ {
+        self.waiters_for(ino).filter(|waiter| waiter.appends && !waiter.write).map(|waiter| waiter.session)
+    }
+
+    pub(in crate::core::coherence) fn note_append_lock(&mut self, ino: Ino, now: Micros) {
+        self.inodes.get_mut(&ino).into_iter().for_each(|inode| inode.append_lock_moved = Some(now));
+    }
+
+    /// Returns whether appends under the lock are making progress.
+    pub(in crate::core::coherence) fn is_append_lock_moving(&self, ino: Ino, now: Micros) -> bool {
+        let moved = self.inodes.get(&ino).and_then(|inode| inode.append_lock_moved);
+        moved.is_some_and(|at| now.ms_since(at) < LOCK_STALL_MS)
     }
 
     /// Returns whether no session has a grant, and all writers are appenders.
     pub(in crate::core::coherence) fn is_between_turns(&self, ino: Ino) -> bool {
         self.inodes.get(&ino).is_some_and(|inode| {
-            inode.held.is_empty() && inode.opens.iter().all(|open| !open.write || open.appends())
+            inode.held.is_empty() && inode.opens().all(|open| !open.write || open.appends)
         })
     }
 

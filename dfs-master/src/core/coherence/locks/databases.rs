@@ -36,7 +36,8 @@ pub(super) struct Databases {
 impl Inode {
     /// Returns the sessions that have locked exactly this range.
     fn holders_of(&self, range: Range) -> impl Iterator<Item = SessionId> + '_ {
-        self.held.iter().filter(move |held| held.range == range).map(|held| held.owner.session)
+        let exact = self.held.overlapping(range, LockKind::Read).filter(move |held| held.range == range);
+        exact.map(|held| held.owner.session)
     }
 }
 
@@ -50,13 +51,20 @@ impl FileLocks {
         };
         let is_outdated =
             |held: &&Locked<Owner>| held.owner.session != writer && held.range.end == ATTACHED.end;
-        self.outdate(ino, inode.held.iter().filter(is_outdated).copied().collect());
+        self.outdate(
+            ino,
+            inode.held.overlapping(ATTACHED, LockKind::Read).filter(is_outdated).copied().collect(),
+        );
     }
 
     /// Marks a session's connections to a WAL index as outdated again. Its client does not know of the mark, and has claimed
     /// SQLite's lock.
     pub(super) fn keep_outdated(&mut self, ino: Ino, session: SessionId) {
-        let held = self.inodes.get(&ino).into_iter().flat_map(|inode| inode.held.iter());
+        let held = self
+            .inodes
+            .get(&ino)
+            .into_iter()
+            .flat_map(|inode| inode.held.overlapping(ATTACHED, LockKind::Read));
         let connections = held.filter(|it| it.owner.session == session && it.range.end == ATTACHED.end);
         self.outdate(ino, connections.copied().collect());
     }
@@ -78,7 +86,7 @@ impl FileLocks {
 
     fn locked_files(&self, session: SessionId) -> impl Iterator<Item = Ino> + '_ {
         let all = self.by_session.range((session, Ino(0))..=(session, Ino(u64::MAX)));
-        all.map(|(_, ino)| *ino).take(LOCKED_FILES_MAX)
+        all.map(|((_, ino), _)| *ino).take(LOCKED_FILES_MAX)
     }
 
     fn is_outdated(&self, ino: Ino, session: SessionId) -> bool {

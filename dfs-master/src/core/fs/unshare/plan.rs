@@ -28,9 +28,9 @@ const MOVES_PER_SERVER: usize = 4;
 /// Why a job does not use a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fault {
-    /// It had no space for the clone at this time.
+    /// The server had no space for the clone at this time.
     Full(Micros),
-    /// It could not read its replica or write the clone.
+    /// The server could not read its replica or write the clone.
     Broken,
     /// A move to it failed.
     TakesNoReplica,

@@ -34,7 +34,7 @@ enum Home {
     Wanted(Vec<Candidate>),
     /// The copy is to be created in the counterpart of this directory of the snapshot.
     Chosen(Ino),
-    /// It has this name. `kept` is its number, unless it is a new copy.
+    /// The live inode has this name. `kept` is its number, unless it is a new copy.
     Named { dir: Ino, name: Name, kept: Option<Ino> },
 }
 

@@ -29,13 +29,13 @@ pub(super) struct Repair {
     pub(super) meta: ChunkMeta,
     pub(super) source: ServerNum,
     pub(super) is_source_serving: bool,
-    /// It has all its replicas, and no writer waits for it.
+    /// The chunk has all its replicas, and no writer waits for it.
     pub(super) is_drain_only: bool,
-    /// It is one failure from being lost, or a writer waits for it.
+    /// The chunk is one failure from being lost, or a writer waits for it.
     pub(super) is_urgent: bool,
     /// A writer waits for the replica to leave a full disk.
     is_awaited: bool,
-    /// It may stay as it is if its replicas cannot be compared.
+    /// The chunk may stay as it is if its replicas cannot be compared.
     is_optional: bool,
 }
 

@@ -11,7 +11,7 @@ use crate::core::state::chunks::ChunkMeta;
 /// No further comparison is accepted on demand while this many are in progress.
 const JOBS_MAX: usize = 8192;
 const RESULTS_MAX: usize = 65_536;
-/// How long a result answers further demands.
+/// How long a comparison's result is reused: if the replicas were equal, and if it failed.
 const EQUAL_MS: u64 = 3_600_000;
 const FAILED_MS: u64 = 30_000;
 /// The pause before a job's next attempt, and the most attempts that read the replicas.

@@ -10,6 +10,7 @@ use dfs_proto::status::Status;
 use super::{Gc, SHORT_DELAY_MS, SHORT_PARTS, StaleReason, TOMBSTONES_PER_ROUND};
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::cluster::liveness::Inventory;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::replication::{Context, ReplicaView, Replication, context};
 use crate::core::state::State;
@@ -143,17 +144,26 @@ impl Gc {
         done
     }
 
-    /// Returns the expired tombstones in the next batch. Uses the wall clock, which survives restarts. A clock jump
-    /// only changes how long the replicas of offline servers are recognised, and deletes no data.
+    /// Returns the expired tombstones in the next batch. Uses the wall clock, which survives restarts. That clock can jump, so
+    /// the monotonic one must agree unless every server has reported its replicas.
     fn past_horizon(&mut self, cx: &Context<'_>) -> Vec<ChunkId> {
-        let keep_s = HORIZON_S.saturating_add_unsigned(cx.config.gc_delay_ms / 1000);
+        let (keep_s, now) = (HORIZON_S.saturating_add_unsigned(cx.config.gc_delay_ms / 1000), cx.now.mono);
+        let ancient = self.ancient.advance(now, cx.state.applied, keep_s.unsigned_abs().saturating_mul(1000));
+        let have_reported = cx.cluster.servers().iter().all(|(server, live)| {
+            (cx.cluster.servers().is_up(server, now) && live.inventory == Inventory::Complete)
+                || cx.cluster.is_unlisted(cx.state, server, now)
+        });
         let (from, mut past, mut next) = (self.horizon_cursor, Vec::new(), ChunkId(0));
         for (chunk, tombstone) in cx.state.tombstones.iter_from(from).take(TOMBSTONES_PER_ROUND) {
             next = ChunkId(chunk.0.saturating_add(1));
             // Replicas that are kept for an operator must not reappear as unknown chunks.
             let kept = cx.state.accepted_losses.contains_key(&chunk)
                 || cx.state.comparison.unsaved(chunk).next().is_some();
-            if tombstone.done && !kept && cx.now.wall.sec.saturating_sub(tombstone.sec) > keep_s {
+            let is_due = tombstone.done && !kept && cx.now.wall.sec.saturating_sub(tombstone.sec) > keep_s;
+            if is_due
+                && (tombstone.index <= ancient
+                    || (have_reported && self.stale_holders(chunk).next().is_none()))
+            {
                 past.push(chunk);
             }
         }

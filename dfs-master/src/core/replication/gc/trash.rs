@@ -48,7 +48,7 @@ impl Gc {
         self.trash.bytes.clone()
     }
 
-    /// Asks for `bytes` on a server. Returns whether the trash may have any there.
+    /// Asks for a purge of the trash that frees `bytes` on `server`. Returns whether deleted files may still hold data on that server.
     pub(super) fn demand_trash(&mut self, cx: &Context<'_>, server: ServerNum, bytes: u64) -> bool {
         // A server that has yet to register may make the purge needless.
         let is_early = cx.cluster.is_space_unknown(cx.state, cx.now.mono);

@@ -32,7 +32,7 @@ const HASHED_BYTES_MAX: u64 = 4 * CHUNK_SIZE_MAX as u64;
 /// With more recoveries than this, those that have their replies continue at the next tick, so that they share a record.
 const PROMPT_JOBS_MAX: usize = 32;
 
-/// One recovery's progress in these steps.
+/// One recovery's progress in hashing the replicas, saving their differing blocks, and repairing them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
     hashing_since: Option<Micros>,
@@ -72,7 +72,7 @@ pub(super) enum Step {
     Repair(Repair),
 }
 
-/// What follows a reply.
+/// The recovery's next action after a server's reply.
 enum Next {
     /// Log the conflict, if all voters have replied.
     LogConflict,
@@ -115,7 +115,7 @@ impl Contents {
         self.hashes.remove(&server);
     }
 
-    /// If the base, which is the first of `members`, is repaired, drops the members that are not. Returns the repaired disputes.
+    /// Drops the unrepaired members if the base replica, `members[0]`, was repaired. Returns the disputes that this repair has covered.
     pub(super) fn keep_repaired(&self, members: &mut Vec<Process>) -> Vec<(ConflictId, Dispute)> {
         let Some(repair) = self.repair.as_ref().filter(|repair| repair.targets.contains(&members[0])) else {
             return Vec::new();

@@ -193,6 +193,11 @@ impl Core {
                 self.replication.announce_crash_loss(&self.state, chunk);
             }
             self.notify_activated(index, chunk, &meta, &plan);
+            if !plan.has_file {
+                // Only a finalization logs that the chunk is empty. The members must have their event first.
+                let due = self.now.mono.plus_ms(self.config.heartbeat_ms.min(self.config.close_after_ms));
+                self.replication.finalizer.schedule(chunk, due);
+            }
             if plan.is_compared {
                 self.replication.note_compared(context!(self), chunk, &meta);
             } else if plan.is_contested {

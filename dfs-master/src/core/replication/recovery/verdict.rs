@@ -368,7 +368,15 @@ impl ReplicaView<'_> {
     }
 
     fn is_written(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        meta.written || self.state.dir_grants.expects(meta.ino, chunk)
+        (meta.written || self.state.dir_grants.expects(meta.ino, chunk)) && !self.is_finalized_empty(meta)
+    }
+
+    /// Returns whether all members were found without data, and no client could write since. That is not certain for a
+    /// version from before a restore.
+    fn is_finalized_empty(&self, meta: &ChunkMeta) -> bool {
+        meta.content_epoch().is_some()
+            && !meta.synced
+            && meta.version >= ChunkVersion(0).raised(self.generation())
     }
 
     /// Returns whether a recovery that finds no file ends once the members that are not removed reply.
@@ -401,8 +409,8 @@ impl ReplicaView<'_> {
         }
         // Only a chunk that was never synced may restart empty. Its writes may have been lost with every member's page
         // cache, but wait for an offline member that may still have them.
-        let may_be_elsewhere =
-            (self.is_written(chunk, meta) && tally.absent > 0) || (tally.may_return && !tally.untouched);
+        let may_be_elsewhere = (self.is_written(chunk, meta) && tally.absent > 0)
+            || (tally.may_return && !tally.untouched && !self.is_finalized_empty(meta));
         if meta.synced || may_be_elsewhere || self.may_have_moved(chunk, meta, generation) {
             log::debug!("chunk {chunk}: no reachable server has its replica; waiting for the other servers");
             return Verdict::Park;

@@ -1,4 +1,4 @@
-//! The space that fallocate(2) has promised: it counts as used before it is written. See [`ALLOCATED_XATTR`].
+//! Accounts for the space that fallocate(2) has reserved, which counts as used before it is written. See [`ALLOCATED_XATTR`].
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{ALLOCATED_XATTR, SetxattrMode, allocated_length};
@@ -9,7 +9,7 @@ use super::{Inode, Namespace};
 use crate::core::state::ops::Setxattr;
 
 impl Namespace {
-    /// Returns the length up to which the file's space is promised.
+    /// Returns the length up to which fallocate(2) has reserved space for the file.
     pub(crate) fn allocated_length(&self, ino: Ino, inode: &Inode) -> u64 {
         let value = inode.xattrs.then(|| self.xattrs_of(ino)?.get(ALLOCATED_XATTR)).flatten();
         value.and_then(|value| allocated_length(value)).unwrap_or(0)
@@ -20,7 +20,7 @@ impl Namespace {
         self.stored_bytes(ino, inode).max(self.allocated_length(ino, inode))
     }
 
-    /// Returns the part of the promise that is not written yet.
+    /// Returns the bytes that fallocate(2) has reserved for the file and that are not written yet.
     pub(super) fn unwritten_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
         let length = self.allocated_length(ino, inode);
         if length == 0 {
@@ -57,7 +57,7 @@ impl Namespace {
         Ok(if inode.nlink == 0 && more > 0 { length } else { more })
     }
 
-    /// Withdraws the promise beyond the end of a file that was truncated. The caller stores the inode.
+    /// Releases the reserved space beyond the end of a truncated file. The caller stores the inode.
     pub(crate) fn trim_allocation(&mut self, ino: Ino, inode: &mut Inode) {
         let length = inode.size.div_ceil(BLOCK_SIZE.into()).saturating_mul(BLOCK_SIZE.into());
         if length == 0 {

@@ -23,9 +23,9 @@ pub(crate) struct Totals {
     pub(crate) groups: CowTable<Usage>,
     /// The sum of each upload's parts.
     pub(crate) parts: CowTable<Usage>,
-    /// Of all inodes in the trash, including those whose directory is gone.
+    /// The usage of all inodes in the trash, including those whose directory is gone.
     pub(crate) trash: Usage,
-    /// The same for each owner.
+    /// The usage of each owner's inodes in the trash.
     pub(crate) trash_of_users: CowTable<Usage>,
     /// See [`Namespace::promised_bytes`].
     pub(crate) promised: u64,
@@ -167,7 +167,7 @@ impl Namespace {
         Usage { inodes: 1, length, bytes, ..Usage::default() }
     }
 
-    /// An orphan counts against no quota, so it has a charge only for large attributes.
+    /// Returns an inode's contribution to the usage totals. An orphan counts against no quota, and has one only for large attributes.
     pub(crate) fn charge(&self, ino: Ino, inode: &Inode) -> Option<Charge> {
         let (size, own_footprint) = (self.size_of(ino, inode), self.footprint_of(ino, inode));
         let own = match inode.nlink {

@@ -55,7 +55,7 @@ pub(crate) enum Space {
     Acl(AclKind),
     /// The inode flags. Restricted to the owner, and the protecting flags also need a capability.
     Flags,
-    /// The promise of fallocate(2). Restricted to the owner and to those who may write the file.
+    /// The length that fallocate(2) has reserved. Restricted to the owner and to those who may write the file.
     Allocation,
 }
 

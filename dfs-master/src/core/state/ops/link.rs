@@ -20,7 +20,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// `unnamed`: an inode without links is accepted.
+    /// Checks that the link can be created. With `unnamed`, the inode may have no links yet.
     pub(super) fn check(&self, ns: &Namespace, unnamed: bool) -> Result<(), Status> {
         check_time(self.now)?;
         let inode = ns.inode(self.ino)?;

@@ -182,7 +182,7 @@ impl Publish {
         if inode.size == self.size { Ok(old) } else { Err(Status::Io) }
     }
 
-    /// The file's mode does not matter, because the caller has written all of it.
+    /// Checks the extended attribute to set. The file's mode does not matter, because the caller has written the whole file.
     fn check_xattr(&self, ns: &Namespace) -> Result<(), Status> {
         let Some((name, value)) = &self.xattr else { return Ok(()) };
         match Space::of(name)? {
