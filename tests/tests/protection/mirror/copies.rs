@@ -71,7 +71,9 @@ fn run_reads_only_what_has_changed() {
         r#"sample tree; fill big 66; truncate -s 1T vast; echo end >> vast; chattr +i tree/one; chattr +a tree/sub
         sqlite3 db 'create table t(x); insert into t values (42)'; snap one
         is false copied .incremental; is 42 sqlite3 "file:$T/.snapshots/one/db?immutable=1" 'select x from t'
-        is "$(stat -c '%s %b' vast)" stat -c '%s %b' "$T/vast"; is end tail -c 4 "$T/vast"
+        is "$(stat -c %s vast)" stat -c %s "$T/vast"; is end tail -c 4 "$T/vast"
+        # One block has the data. The empty first chunk counts as another if a snapshot has kept it from being freed.
+        is_sparse() { [ "$(stat -c %b "$T/vast")" -le 16 ]; }; eventually is_sparse
         says 'is up to date' mirror; says 'equals the source' dfs mirror verify "$T"
 
         # A rename cycle, and a directory that becomes its child's child.
