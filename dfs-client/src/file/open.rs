@@ -149,7 +149,7 @@ impl<N: Net> Files<N> {
     pub(crate) fn install(self: &Arc<Self>, new: &Opening<N>, reply: Reply<Opened>) -> Installed<N> {
         self.session.assert_in_step();
         let Opening { handle, access, ref truncate } = *new;
-        let Opened { attr, grant, first, allowance, quotas, xattrs } = reply.body;
+        let Opened { attr, grant, first, allowance, quotas, xattrs, was_taken_over } = reply.body;
         let (attr, chunk) = (CachedAttr { attr, told: reply.told }, self.session.facts().chunk_size);
         self.cache.note_attr(&attr, attr.told);
         if let Some(summary) = xattrs {
@@ -166,6 +166,7 @@ impl<N: Net> Files<N> {
         self.io.restore_unsynced(attr.ino, &mut state);
         // A publish that timed out may have named a file that was then discarded.
         state.writeback.set_discarded(false);
+        state.was_taken_over |= was_taken_over;
         let was_granted = state.is_granted();
         let truncate_again = truncate.as_ref().is_some_and(|how| match how {
             // If the inode was evicted meanwhile, its closed gate went with it.

@@ -341,6 +341,12 @@ impl FileHandle {
         self.0.pages != Pages::Uncached
     }
 
+    /// Returns whether another client may have written the file between an earlier session of this client and the present one.
+    #[must_use]
+    pub fn was_taken_over(&self) -> bool {
+        self.open().inode.lock().was_taken_over
+    }
+
     /// Returns whether the kernel's pages from earlier opens are valid: the grant or lease was held since it last dropped them.
     #[must_use]
     pub fn keeps_pages(&self) -> bool {

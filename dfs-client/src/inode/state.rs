@@ -52,6 +52,8 @@ pub(crate) struct State {
     pub(crate) read_pipeline: Pipeline,
     pub(crate) crowd: Crowd,
     pub(crate) locks: LockState,
+    /// See [`dfs_proto::meta::Opened::was_taken_over`].
+    pub(crate) was_taken_over: bool,
 }
 
 /// The writes and the deferred change that a commit in flight covers.
@@ -80,6 +82,7 @@ impl State {
             read_pipeline: Pipeline::default(),
             crowd: Crowd::default(),
             locks: LockState::default(),
+            was_taken_over: false,
         }
     }
 

@@ -14,10 +14,8 @@ use crate::inode::{FileHandle, OpenFile};
 use crate::io::Write;
 use crate::net::Net;
 
-/// With more runs of changed bytes, whole words are written. An array of small numbers would otherwise take one request for each 2 KiB.
-/// A simultaneous plain write into such a word can be undone.
-const EXACT_RUNS_MAX: usize = 8 * RANGES_MAX;
-const WORD: usize = 8;
+/// The most runs of changed bytes in one write, which bounds its memory. An array of small numbers has a run for each element.
+const RUNS_MAX: usize = 8 * RANGES_MAX;
 
 /// The result of [`Client::merge`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,24 +26,14 @@ pub enum Merged {
     Conflict(u64),
 }
 
-/// Returns the runs of bytes that differ, compared in units of `N` bytes. Returns `None` if there are more than `most`.
-fn differences<const N: usize>(old: &[u8], new: &[u8], most: usize) -> Option<Vec<Range<usize>>> {
-    let ((old_units, old_rest), (new_units, new_rest)) = (old.as_chunks::<N>(), new.as_chunks::<N>());
-    let mut differ = old_units
-        .iter()
-        .zip(new_units)
-        .map(|(old, new)| old != new)
-        .chain([old_rest != new_rest])
-        .enumerate();
-    let mut runs = Vec::new();
-    while let Some((start, _)) = differ.find(|(_, differs)| *differs) {
-        if runs.len() == most {
-            return None;
-        }
-        let end = differ.find(|(_, differs)| !differs).map_or(new.len(), |(end, _)| end * N);
-        runs.push(start * N..end);
-    }
-    Some(runs)
+/// Returns the first [`RUNS_MAX`] runs of bytes that differ. The slices have the same length.
+fn differences(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
+    let mut differ = old.iter().zip(new).map(|(old, new)| old != new).enumerate();
+    let next_run = || {
+        let (start, _) = differ.find(|(_, differs)| *differs)?;
+        Some(start..differ.find(|(_, differs)| !differs).map_or(new.len(), |(end, _)| end))
+    };
+    std::iter::from_fn(next_run).take(RUNS_MAX).collect()
 }
 
 /// Applies the changes from `base` to `ours` to a copy of `current`. Also returns the first byte that both sides have changed.
@@ -98,20 +86,20 @@ impl<N: Net> Client<N> {
         let within = Some(handle.open().inode.size_epoch());
         let current = self.read(handle, offset, len).await?;
         let (merged, conflict) = combine(base, data, &current, |at| is_own(offset + at as u64));
+        let (merged, mut from) = (Bytes::from(merged), 0);
         // A plain write takes no lock, so the bytes that have not changed are left alone.
-        let words = || differences::<WORD>(&current, &merged, usize::MAX);
-        let runs = differences::<1>(&current, &merged, EXACT_RUNS_MAX).or_else(words).unwrap_or_default();
-        if !runs.is_empty() {
+        while let runs @ [.., last] = differences(&current[from..], &merged[from..]).as_slice() {
             let write = Write {
-                offset,
-                data: &Bytes::from(merged),
-                runs: &runs,
+                offset: offset + from as u64,
+                data: &merged.slice(from..from + last.end),
+                runs,
                 append: false,
                 follows: None,
                 within,
                 takes_turn: false,
             };
             self.write_runs(handle, write, &mut AppendLock::default()).await?;
+            from += last.end;
         }
         Ok(conflict.map_or(Merged::All, |at| Merged::Conflict(offset + at as u64)))
     }
@@ -132,10 +120,10 @@ mod tests {
     }
 
     #[test]
-    fn runs_cover_the_changed_bytes_or_their_words() {
-        let (old, new) = (b"...................", b"ab.c..............d");
-        assert_eq!(differences::<1>(old, new, 3), Some(vec![0..2, 3..4, 18..19]));
-        assert_eq!(differences::<1>(old, new, 2), None);
-        assert_eq!(differences::<WORD>(old, new, 2), Some(vec![0..8, 16..19]));
+    fn runs_cover_only_the_changed_bytes() {
+        assert_eq!(differences(b"...................", b"ab.c..............d"), [0..2, 3..4, 18..19]);
+        for runs in [RUNS_MAX - 1, RUNS_MAX, RUNS_MAX + 1] {
+            assert_eq!(differences(&b"..".repeat(runs), &b"x.".repeat(runs)).len(), runs.min(RUNS_MAX));
+        }
     }
 }

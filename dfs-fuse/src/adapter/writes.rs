@@ -224,7 +224,7 @@ impl Shared {
         result
     }
 
-    /// Returns whether pages without twins are from an earlier session, while another client has the file open.
+    /// Returns whether pages without twins are from an earlier session, and another client has the file open or has written it since.
     async fn may_undo_others(&self, file: &Opened, offset: u64) -> Result<bool, Error> {
         let is_granted =
             matches!(self.client.cache_state(file.ino()), CacheState::Granted(left) if !left.is_zero());
@@ -233,6 +233,6 @@ impl Shared {
         }
         // The read waits through an outage, and reopens the file.
         self.client.read(file, offset, 1).await?;
-        Ok(self.pages.has_lapsed(file.ino()) && self.pages.own_size(file).is_none())
+        Ok(self.pages.has_lapsed(file.ino()) && (self.pages.own_size(file).is_none() || file.was_taken_over()))
     }
 }

@@ -209,7 +209,8 @@ fn mappings_and_running_programs_survive() {
     let file = rig.create("dirty", b"a");
     let (dirty, clean) = (map(&file), map(&rig.create("clean", b"a")));
     let (contested, mut rival) = (map(&rig.create("contested", b"aa")), None);
-    assert_eq!(contested.get(0), b'a');
+    let rewritten = map(&rig.create("rewritten", b"aa"));
+    assert_eq!((contested.get(0), rewritten.get(0)), (b'a', b'a'));
     assert_eq!((dirty.get(0), clean.get(0)), (b'a', b'a'));
     rig.outage(
         || (),
@@ -217,6 +218,8 @@ fn mappings_and_running_programs_survive() {
             dirty.store(0, b"d");
             contested.store(0, b"d");
             rival.insert(open(&rig.near("contested"))).write_all_at(b"r", 1).unwrap();
+            rewritten.store(0, b"d");
+            open(&rig.near("rewritten")).write_all_at(b"r", 1).unwrap();
             open(&rig.near("clean")).write_all_at(b"c", 0).unwrap();
             fs::set_permissions(rig.near("private"), Permissions::from_mode(0o000)).unwrap();
         },
@@ -227,6 +230,11 @@ fn mappings_and_running_programs_survive() {
     assert_eq!(
         (contested.sync(), contents(&rival.unwrap()).unwrap()),
         (Err(rustix::io::Errno::IO), "ar".into())
+    );
+    // The other mount has closed this file before the outage ended.
+    assert_eq!(
+        (rewritten.sync(), fs::read(rig.near("rewritten")).unwrap()),
+        (Err(rustix::io::Errno::IO), b"ar".into())
     );
     drop(child.stdin.take());
     assert_eq!(output.next().unwrap().unwrap(), "secret");

@@ -411,6 +411,7 @@ impl Master {
             allowance: allowance.filter(|_| access.write),
             quotas: self.protection.hints(),
             xattrs: None,
+            was_taken_over: false,
         }
     }
 

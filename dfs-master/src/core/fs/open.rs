@@ -418,7 +418,8 @@ impl Core {
         // An inode that is staged for a queued creation gets its ACLs with its name.
         let xattrs =
             if write && flow.staged_in.is_none() { short_summary(&self.state.ns, &attr) } else { None };
-        Ok(Opened { attr, grant, first, allowance, quotas, xattrs: xattrs.map(Box::new) })
+        let was_taken_over = write && self.follows_other_writer(ino, flow.session);
+        Ok(Opened { attr, grant, first, allowance, quotas, xattrs: xattrs.map(Box::new), was_taken_over })
     }
 
     /// Opens a file for reading during a hold. It gets no grant, because the metadata may be stale.
@@ -437,6 +438,7 @@ impl Core {
                 allowance: None,
                 quotas: None,
                 xattrs: None,
+                was_taken_over: false,
             },
         );
         Ok(())

@@ -74,6 +74,31 @@ fn stores_undo_no_write_to_other_bytes_of_their_page() {
 }
 
 #[test]
+fn stores_into_an_array_undo_no_write_to_other_bytes_of_their_words() {
+    const LEN: usize = 16 * PAGE;
+    let team = &Team::up();
+    as_user(|| {
+        let (mapped, written) = (team.open(0, "array", 0), team.open(1, "array", 0));
+        mapped.set_len(LEN as u64).unwrap();
+        // Each round of stores takes several writes, and the other mount's writes fall between them.
+        let is_written = |at: usize| at % 128 == 1;
+        on_both(|side| {
+            if side == 1 {
+                let mut all = (0..LEN).filter(|at| is_written(*at));
+                return all.try_for_each(|at| written.write_all_at(b"w", at as u64)).unwrap();
+            }
+            let mapping = Mapping::new(&mapped, 0, LEN).unwrap();
+            for round in 1..=20 {
+                (0..LEN).step_by(4).for_each(|at| mapping.store(at, &[round]));
+                mapping.sync().unwrap();
+            }
+        });
+        let expected = |at| if is_written(at) { b'w' } else { 20 * u8::from(at % 4 == 0) };
+        assert_eq!(mismatches(team, "array", expected), [0, 0]);
+    });
+}
+
+#[test]
 fn second_store_into_one_byte_fails_and_changes_nothing_there() {
     let team = &Team::up();
     as_user(|| {
